@@ -42,11 +42,11 @@ class Algorithm:
     """A job's advantage estimator and loss, as its framework names them. No field affects timing.
 
     Attributes:
-        by_std: Whether GRPO divides by the group's standard deviation.
+        by_std: Whether GRPO divides advantages by the group's standard deviation.
         clip: How far the probability ratio may go below and above 1.
         per_token: Whether the loss weights tokens equally, rather than trajectories.
-        omitted: The terms that Libra's executor does not implement.
-        trl: A TRL job's settings, which replace the other fields.
+        omitted: The job's loss terms that Libra's executor does not implement.
+        trl: For a TRL job, its loss and optimizer arguments, which are used instead of the other fields.
     """
 
     estimator: str = "grpo"
@@ -61,7 +61,7 @@ class Algorithm:
     def translated(self, num_updates: int = 1) -> Translation:
         """Translate a TRL job's loss and optimizer settings for `executor.train`.
 
-        The result is empty for other frameworks.
+        The result is empty for other frameworks. `num_updates` is the run's total number of optimizer steps.
         """
         translation = Translation(self.trl)
         if self.trl:

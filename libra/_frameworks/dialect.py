@@ -22,13 +22,13 @@ class Metrics:
     """The format of the metrics in a framework's training log.
 
     Attributes:
-        names: The logged names for each `Log` field. The first one present is used.
-        training: Groups of stages that sum to the training time. A group applies if its first stage is
-            logged.
+        names: For each metric that Libra reads, its possible names in the log. The first one present is used.
+        training: Alternative lists of timers that sum to the training time. The first list whose first timer
+            is logged is used.
         line: A regex for a console line of metrics, capturing the step number.
         pair: A regex for a name and value in such a line.
         prefixes: The prefixes that dashboards add to names.
-        signs: Substrings, one of which is in every such line, for fast prefiltering.
+        signs: Marker substrings for fast prefiltering. Every metrics line contains one.
         per_update: Whether a logged step is one optimizer step.
     """
 

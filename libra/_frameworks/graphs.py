@@ -1,4 +1,4 @@
-"""Parsing and editing of vLLM's and SGLang's CUDA graph options in any framework's config."""
+"""Parsing and editing of the vLLM and SGLang options that limit or disable CUDA graphs, in any RL framework."""
 
 import re
 from dataclasses import replace

@@ -35,9 +35,10 @@ class HostedJob:
 
     Attributes:
         config: verl's resolved config, without secrets.
-        hardware: The GPU, as in a Libra experiment, or None if unknown.
-        model: The model architecture, likewise.
-        is_priced: Whether the record's manifest describes the actual engines rather than placeholders.
+        hardware: The GPU's name or specification, or None if unknown.
+        model: The model's name or architecture, or None if unknown.
+        is_priced: Whether a cost model could be built for the job. If not, the record's manifest has
+            placeholder engine settings.
     """
 
     verl_version: str
@@ -72,7 +73,8 @@ class HostedJob:
     def pricing(self, job: Job, mean_tokens: float = 0.0) -> Pricing:
         """Return the job's cost model, raising `UserError` if the GPU or model is unknown.
 
-        A critic or reward model is assumed to have the policy's architecture.
+        A critic or reward model is assumed to have the policy's architecture. `mean_tokens` is the mean
+        sample length.
         """
         if self.hardware is None:
             raise UserError("the job's GPU is not known", key="hardware_config", fix="name it, as in H100")
@@ -87,9 +89,9 @@ class HostedJob:
 
 
 def by_key_path(tree: dict[str, Any]) -> dict[str, Any]:
-    """Flatten an experiment config into dotted keys that describe a verl job.
+    """Flatten the Libra experiment config that models a verl job into a dict with dotted keys.
 
-    Workload and routing settings are dropped, because the job has its own.
+    Workload and routing settings are dropped, because the verl job has its own.
     """
     settings = {".".join(path): value for path, value in leaves(tree) if path[0] not in _UNFLATTENED_KEYS}
     settings |= {key: tree[key] for key in _UNFLATTENED_KEYS} | {"name": "verl"}

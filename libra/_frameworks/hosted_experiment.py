@@ -41,7 +41,10 @@ def settings_of(hosted: HostedJob, record: Path) -> dict[str, Any]:
 
 
 def as_it_ran(job: Job, steps: Steps) -> Job:
-    """Return the job with its length, batch and concurrency limits adjusted to the recorded steps."""
+    """Return the job with its sequence length limit raised to cover the longest recorded sequence.
+
+    If the job filters out groups, its generated batch size and concurrency limit also come from the record.
+    """
     # An agent's last turn may start just below the limit, and verl truncates it only afterwards.
     job = replace(job, max_model_len=max(job.max_model_len, steps.longest_tokens + 1))
     if not job.filters:
@@ -68,7 +71,7 @@ def played_job(resolved: Resolved) -> tuple[HostedJob, Path] | None:
 def hosted_notes(resolved: Resolved) -> list[str]:
     """Return notes on the assumptions made in simulating a recorded verl job.
 
-    If the costs are uncalibrated, they include the recorded step time.
+    For a synchronous job with an uncalibrated cost model, one note gives the recorded step time.
     """
     if (played := played_job(resolved)) is None:
         return []

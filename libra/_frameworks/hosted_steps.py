@@ -51,9 +51,10 @@ class Steps:
 
 
 def steps_of(record: Path) -> Steps:
-    """Reconstruct a recorded run's steps, grouping rollouts by the weight version that finished their group.
+    """Reconstruct a recorded verl job's training steps from its rollouts.
 
-    An incomplete last step is dropped, unless it is the only one.
+    A prompt's rollouts all count toward the step of the newest weight version that any of them used. An
+    incomplete last step is dropped, unless it is the only one.
 
     Raises:
         UserError: If the record is unreadable or no trajectory finished.

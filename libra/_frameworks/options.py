@@ -21,7 +21,7 @@ def number_of(name: str) -> Option:
 
 
 def setting(names: str | Iterable[str], value: str = "VALUE") -> Option:
-    """Format the `--set NAME=VALUE` options for these keys or variables, for use in an error message."""
+    """Format a `--set NAME=VALUE` option for each of `names`, for use in an error message."""
     bare = [name.lstrip("-") for name in ([names] if isinstance(names, str) else names)]
     pairs = ", ".join(f"{name!r}: {value}" for name in bare)
     return Option(" ".join(f"--set {name}={value}" for name in bare), f"set={{{pairs}}}")

@@ -118,7 +118,7 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
 def _validated_config(config: str | dict[str, Any]) -> str | dict[str, Any]:
     """Validate a model config, marking it approximate if its architecture is unsupported.
 
-    Results then warn about the approximation.
+    Predictions for an approximate model carry a warning.
     """
     try:
         find_model(config)

@@ -30,7 +30,10 @@ DEGREES: Final = (1, 2, 4, 8, 16, 32, 64)
 _TIE_FACTOR: Final = 1.015
 """Trainers within this factor of the fastest count as tied, and the one with the fewest changes wins."""
 _BUDGET_SEARCH_FACTOR: Final = 1.2
-"""Larger token budgets are tried for layouts within this factor of the fastest that needs no extra memory."""
+"""Only layouts within this factor of the best time, or the user's own, are tried with larger micro-batches.
+
+The best time is that of the fastest layout that needs no more memory than the user's.
+"""
 _LOSS_WEIGHT_TOLERANCE: Final = 1.05
 """The loss counts as unchanged if the token weight of the longest responses changes by at most this factor."""
 _NEED_PACKING: Final = frozenset({jobs.DYNAMIC, jobs.DYNAMIC_PASSES, jobs.FUSED})
@@ -40,12 +43,12 @@ Timed = dict[Trainer, float]
 
 
 class Trainers:
-    """A search over the trainer's parallelism and optional optimizations, for any GPU count.
+    """A search for the fastest trainer parallelism and optimizations, for any GPU count.
 
     Attributes:
-        least_gain_s: The time per step that a change must save to justify using more memory than the user's
+        least_gain_s: The seconds per step that a candidate must save if it needs more memory than the user's
             setup.
-        fits: Whether the user's setup is estimated to fit, or a log shows that it ran.
+        fits: Whether the user's setup is estimated to fit in GPU memory, or a log shows that it ran.
     """
 
     def __init__(
@@ -91,7 +94,6 @@ class Trainers:
         return self._switched(switches)[1]
 
     def _switch(self, switches: Switches) -> tuple[Job, Pricing]:
-        """Return the job and its cost model with the named optimizations enabled."""
         if not (switches and self._source):
             return self._job, self._pricing
         job = self._source.framework.read(self._applied(self._source.settings, switches))
@@ -125,11 +127,17 @@ class Trainers:
         return self.pricing(trainer.switches).train_s(self.layout(trainer, num_gpus))
 
     def resident_gib(self, layout: TrainLayout, switches: Switches = frozenset()) -> float:
-        """Return the memory that a colocated trainer keeps on each GPU during rollout."""
+        """Return the GiB that a colocated trainer keeps on each GPU during rollout.
+
+        `switches` names the optional optimizations to enable.
+        """
         return self.pricing(switches).stages.resident_gib(layout)
 
     def _memory_gibs(self, trainer: Trainer, num_gpus: int) -> list[float]:
-        """Return two peak memory estimates: the likely one, and one without a specialized loss kernel."""
+        """Return a trainer GPU's peak memory in GiB, first as expected and then with all logits materialized.
+
+        The second estimate covers jobs that lack a memory-saving loss kernel.
+        """
         pricing, layout = self.pricing(trainer.switches), self.layout(trainer, num_gpus)
         return [pricing.memory(layout, whole_logits=each).total_gib for each in (False, True)]
 
@@ -162,9 +170,9 @@ class Trainers:
         return max(self.need_gibs(setup)) <= self._most_gib
 
     def weight(self, trainer: Trainer, num_gpus: int) -> float:
-        """Return the weight that the loss gives a token of the longest responses.
+        """Return the loss weight of a token in the longest responses, relative to a plain mean over tokens.
 
-        The weight depends on micro-batching, and is 1 for an exact mean over all tokens.
+        A loss that is averaged per micro-batch makes this weight depend on the micro-batch size.
 
         Raises:
             UserError: If the trainer's layout is invalid.
@@ -188,6 +196,7 @@ class Trainers:
 
         Args:
             colocate: Whether rollout engines share the trainer's GPUs.
+            any_loss: Whether to allow micro-batch sizes that change the loss's token weights.
         """
         with suppress(UserError):
             if any_loss or self._keeps_loss(trainer, num_gpus):
@@ -225,7 +234,8 @@ class Trainers:
     def _best(self, num_gpus: int, colocate: bool, any_loss: bool = False) -> Trainer | None:
         """Return the fastest valid trainer configuration, or None.
 
-        The initial search uses memory-saving optimizations only if nothing else fits.
+        Memory-saving optimizations are tried if nothing else fits, and again when refining the winner.
+        `any_loss` allows changes to the loss's token weights.
         """
         place, timed, fastest = (num_gpus, colocate, any_loss), Timed(), None
         free = self._offered & {jobs.UNPADDED, jobs.DYNAMIC_PASSES}
@@ -253,12 +263,13 @@ class Trainers:
     def _time_candidates(
         self, place: tuple[int, bool, bool], switches: Switches, like: Trainer | None = None
     ) -> Timed:
-        """Predict the step time of each candidate layout at its smallest micro-batch token budget.
+        """Predict the step times of the candidate trainers with the optimizations in `switches`.
 
-        Layouts close to the fastest are also timed at every larger budget.
+        Each parallel layout is timed with its smallest micro-batches, and promising layouts also with larger
+        ones.
 
         Args:
-            place: The arguments of `best`.
+            place: The tuple `(num_gpus, colocate, any_loss)` to pass to `seconds`.
             like: A trainer whose parallelism to keep.
         """
         num_gpus = place[0]
@@ -284,7 +295,10 @@ class Trainers:
         return timed
 
     def _fastest(self, timed: Timed, num_gpus: int) -> Trainer | None:
-        """Return the fastest trainer that the framework accepts, breaking near ties by fewest changes."""
+        """Return the fastest trainer in `timed` that passes the RL framework's assertions, or None.
+
+        Near ties go to the trainer that changes the fewest of the user's settings.
+        """
         given, ranked = astuple(self._job.deployment.trainer)[:-1], sorted(timed, key=timed.__getitem__)
         first = next((each for each in ranked if self._is_accepted(each, num_gpus)), None)
         near = [
@@ -306,7 +320,10 @@ class Trainers:
             return True  # The GPU count was rejected, but that depends on the whole deployment.
 
     def _candidates(self, num_gpus: int, switches: Switches, like: Trainer | None) -> Iterator[list[Trainer]]:
-        """Yield, for each parallel layout, its trainers in ascending order of micro-batch token budget."""
+        """Yield one list of candidate trainers per parallel layout, sorted by tokens per micro-batch.
+
+        If `like` is given, only its parallelism is considered.
+        """
         job, model = self._switched(switches)[0], self._pricing.model
         given, is_plain = job.deployment.trainer, self._is_plain
         open_values: dict[str, list[Any]] = {

@@ -20,7 +20,7 @@ OTHER_PURPOSE: Final = (
 def unknown_keys(read: Settings, framework: Framework) -> list[str]:
     """Return the config keys that Libra does not recognize.
 
-    Disabled options count only if given on the command line, since a full config has hundreds.
+    A disabled key is omitted unless it is on the command line, since a full config has hundreds.
 
     Args:
         read: Settings that have already been parsed into a job.
@@ -40,7 +40,10 @@ def unknown_keys(read: Settings, framework: Framework) -> list[str]:
 
 
 def suspects(read: Settings, framework: Framework) -> list[str]:
-    """Return the unrecognized config keys that are enabled, except those for evaluation or other models."""
+    """Return the enabled config keys that Libra does not recognize and that could affect training.
+
+    Keys for evaluation, logging or auxiliary models such as the critic are omitted.
+    """
     switched_on = filter(read.is_on, unknown_keys(read, framework))
     return [key for key in switched_on if not re.search(OTHER_PURPOSE, key)]
 
@@ -51,16 +54,16 @@ def is_foreign(read: Settings, framework: Framework) -> bool:
 
 
 def require_sizes(read: Settings, framework: Framework, job: Job, unread: Sequence[str]) -> list[str]:
-    """Check that it is safe to use defaults for the job's size, model and algorithm.
+    """Check that Libra can safely assume defaults for any size, model or algorithm setting that the job omits.
 
     Args:
         unread: Messages about referenced files that were not found.
 
     Returns:
-        Warnings about unknown keys that may multiply the configured sizes.
+        Warnings that the job may be larger than its settings show.
 
     Raises:
-        UserError: If an unknown key, a missing file or the program itself could override such a default.
+        UserError: If an unknown key, a missing file or the training program could supply an omitted setting.
     """
     unknown = suspects(read, framework)
     unsafe_defaults: dict[str, str] = {}
@@ -110,9 +113,10 @@ def require_sizes(read: Settings, framework: Framework, job: Job, unread: Sequen
 
 
 def _same_named_key(read: Settings, unknown: Sequence[str], key: str) -> str:
-    """Return an unknown argument that has the same last component as `key` but another value, or "".
+    """Return an unrecognized argument that may override `key`, or "".
 
-    Single-word components are too vague to match.
+    For example, `b.batch_size` may override `a.batch_size` if their values differ. One-word names are too
+    vague to match.
     """
     name = key.rpartition(".")[2]
     found = (each for each in unknown if each.endswith(f".{name}") and "_" in name and read.words(each))
@@ -120,7 +124,10 @@ def _same_named_key(read: Settings, unknown: Sequence[str], key: str) -> str:
 
 
 def misspellings(read: Settings) -> list[str]:
-    """Return a warning for each unused key that looks like a typo of a key left at its default."""
+    """Return a warning for each unused config key that looks like a typo of a key left at its default.
+
+    `read` must already have been parsed into a job.
+    """
     unread = [key for key in read.entries if key not in read.asked]
     return [
         f"{read.place(key)}: {key} is not read, so {meant} is {default}; did you mean that key?"

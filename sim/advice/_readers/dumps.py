@@ -38,8 +38,8 @@ class DumpFinder:
     It handles Ray's process-name prefixes and interleaved output from other processes.
 
     Attributes:
-        dump: The last config found.
-        model: The `config.json` of the last run's first model.
+        dump: The last training config found.
+        model: The first model `config.json` printed after that config.
         changed: The keys whose values differ between restarts.
         command: The last command that launched training.
     """

@@ -30,10 +30,10 @@ _SWITCH: Final = (
 
 @dataclass(slots=True)
 class Fork:
-    """What a fork of an RL framework appears to add to a job.
+    """The inferred effects of a forked RL framework's extra config keys and code on a job.
 
     Attributes:
-        roles: The config keys that limit "turns" and tool "calls".
+        roles: A map from "turns" or "calls" to the config key that limits a trajectory's turns or tool calls.
         doubts: Messages about unrecognized features that could make trajectories multi-turn.
     """
 
@@ -91,7 +91,7 @@ def fork_of(read: Settings, framework: Framework, job: Job, program: Path | None
 def _switches(both: Settings, framework: Framework) -> tuple[list[str], list[str]]:
     """Return the fork's config keys that enable tool use, and those that disable it.
 
-    A narrower option such as `use_tool_reward` never counts as disabling.
+    Turning off a mere detail, such as `use_tool_reward`, does not disable tools.
     """
     found = {
         key: match
@@ -111,10 +111,13 @@ def _is_limit(key: str) -> bool:
 
 
 def _add_turns(fork: Fork, both: Settings, limits: list[str], read: Settings, *, has_tools: bool) -> None:
-    """Choose the config key that limits a trajectory's turns, and record it in `fork`.
+    """Guess which key in `limits` caps a trajectory's turns, and record it in `fork`.
 
-    Explicit keys win over defaults, and turn counts over other limits. The job must set the key or use tools,
-    or both if the key's name is vague.
+    Keys that the user set are preferred to defaults, and turn limits to other limits. A default needs
+    `has_tools`. A vague name such as `max_rounds` needs `has_tools` and must be set by the user.
+
+    Args:
+        both: The user's settings, `read`, merged with the framework's defaults.
     """
     for is_given in (True, False):
         for role, pattern in (("turns", _TURNS), ("calls", _CALLS), ("turns", _STEPS)):
@@ -136,7 +139,8 @@ def _sample_count_warnings(
     """Return warnings about unknown config keys that may multiply the samples per prompt.
 
     Raises:
-        UserError: If the algorithm needs groups and only such a key could set their size.
+        UserError: If a group-based algorithm has one sample per prompt, and an unknown key may hold the real
+            number.
     """
     own = next(key for key, hint in framework.DIALECT.sizes.items() if hint == SAMPLES)
     counts = [

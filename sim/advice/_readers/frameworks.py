@@ -61,7 +61,10 @@ def _by_words(texts: Sequence[str]) -> tuple[Framework, int] | None:
 
 
 def _by_config(texts: Sequence[str], folders: Sequence[Path]) -> tuple[Framework, int] | None:
-    """Identify a custom program's framework from its YAML config's keys or the trainer it imports."""
+    """Identify a custom program's RL framework from its YAML config or its imports.
+
+    Return the framework and the program's index in the command's words, `texts`, or None.
+    """
     at = next((i for i, text in enumerate(texts) if "=" not in text and _is_program(texts, i)), None)
     if at is None:
         return None

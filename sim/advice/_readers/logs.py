@@ -59,17 +59,17 @@ class Log:
         longest_tokens: The length of a step's longest response.
         turns: Model turns per trajectory.
         tool_s: Tool wait time per trajectory.
-        rounds: Mean generation batches per step.
+        rounds: The mean number of batches generated per train step.
         peak_gib: The most memory that a trainer rank allocated.
-        steps: The metrics of each included step.
-        decoding_s: The decoding part of generation.
-        reshard_s: The resharding part of generation.
+        steps: The metrics of each step after warm-up.
+        decoding_s: The generation time spent decoding.
+        reshard_s: The generation time spent resharding weights.
         reward_s: Reward function time after generation.
         gpus: The GPU count implied by throughput and token counts.
         trajectories: The batch size implied by token counts.
         rollout_s: Rollout time for a whole batch, including any overlap with training.
         command: The last logged launch command.
-        profile: The framework's cost profile, or "" for a table.
+        profile: The cost model profile of the framework that wrote the log, or "" for a metrics table.
         recorded: The verl job, if `path` is its run record.
     """
 

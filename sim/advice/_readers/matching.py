@@ -1,4 +1,7 @@
-"""Matching of a log to the job config that produced it, so that calibration never uses a changed job."""
+"""Matching of a training log to the job config that produced it.
+
+This prevents calibrating the logged times against a config that has since changed.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -22,11 +25,11 @@ _BEFORE_ADVICE: Final = "may be older than this advised file (if it is not, remo
 def logged_job(
     source: Source, log: Log, sets: Mapping[str, str], reopen: Callable[..., Source | None]
 ) -> Source | None:
-    """Reconstruct the job config that produced a training log, or return None if none matches.
+    """Return the job config that produced a training log, or None if no config matches the log.
 
-    Use the log's config or launch command, or else the user's file without the `--set` overrides. Return
-    `source` itself if no setting that affects predictions differs. Differences and mismatches are added to
-    `source.warnings`.
+    The config comes from the log if possible, or else from the user's file without its `--set` overrides. If
+    that config predicts the same times as `source`, the result is `source` itself. Any difference is reported
+    in `source.warnings`.
     """
 
     def opened(sets: Mapping[str, str], command: str = "") -> Source | None:
@@ -100,7 +103,10 @@ def _batch_mismatch(job: Job, log: Log, interval: str) -> str:
 
 
 def _differs(source: Source, logged: Settings, log: Log) -> bool:
-    """Warn about each changed setting that affects step time, and return whether there are any."""
+    """Return whether the job's settings differ from the `logged` ones in a way that affects step time.
+
+    Each such difference is added to `source.warnings`.
+    """
     source.framework.read(own := source.settings.changed({}))
     job, found = _comparable_job(source, own), list[str]()
     for key, text in own.differences(logged).items():

@@ -67,8 +67,9 @@ class Source:
         unread: Messages about missing files that could contain settings.
         is_log: Whether the file is a log, which cannot be rewritten.
         program: The entry point's source file, if found nearby.
-        python: The parsed entry point, if it contains the arguments to rewrite.
-        is_presumed: Whether the job's log leaves some settings unconfirmed.
+        python: The parsed entry point, if its code builds the trainer's config.
+        is_presumed: Whether some settings are only assumed to match the logged run, because the log omits
+            them.
     """
 
     path: Path
@@ -99,15 +100,15 @@ def open_source(
     command: str = "",
     has_steps: bool = False,
 ) -> Source | None:
-    """Parse a launch script, program, YAML config or log into framework settings.
+    """Parse a launch script, program, YAML config or log into an RL framework's settings.
 
-    Return None for a Libra experiment, and raise `UserError` for invalid input.
+    Return None if the file is one of Libra's own experiment configs. Invalid input raises `UserError`.
 
     Args:
-        sets: The `--set` overrides of variables and config keys.
+        sets: The `--set` overrides of script variables and config keys.
         num_gpus: The cluster size, if the script takes it from its environment.
         version: The framework's version.
-        dump: The config printed in the job's log, which may be `path` itself.
+        dump: The config printed in the job's log. `path` may be that log.
         command: A logged launch command to parse instead of the file.
         has_steps: Whether the user passed `--steps`.
     """
@@ -189,7 +190,7 @@ def _put_program(source: Source, *, has_steps: bool) -> None:
     """Merge the settings found in a TRL program's code into those from its command line.
 
     Raises:
-        UserError: If the program has a circular value, or was given alone but needs command-line settings.
+        UserError: If a value is defined circularly, or the program needs a launch script and none was given.
     """
     written, words = source.written, source.launch.words if source.launch else []
     start = words.index(written.entries[ENTRY].value) + 1 if words else 0
@@ -251,10 +252,14 @@ def _as_arguments(entries: dict[str, Entry], framework: Framework) -> dict[str, 
 
 
 def _record_missing_bases(source: Source, absent: Sequence[tuple[str, str]]) -> None:
-    """Record the missing base configs, raising `UserError` if one is required.
+    """Record in `source` the base files that a YAML config inherits from but that were not found.
 
-    The framework's own base configs are optional, because their defaults are built in. They and Hydra config
-    groups are listed under `defaults` for the framework's parser.
+    Missing Hydra config groups and standard framework configs are harmless, because Libra has the framework's
+    defaults built in.
+
+    Raises:
+        UserError: If another base file is missing. With a launch script for a framework other than NeMo RL,
+            that only causes a note.
     """
     dialect = source.framework.DIALECT
     for name, place in absent:
@@ -385,10 +390,13 @@ def _put_flags(
 
 
 def _put_config_file(source: Source, named: Settings, folders: list[Path]) -> Path | None:
-    """Merge the job's YAML config into the settings at lowest precedence, and return its path.
+    """Merge the job's YAML config into its settings at lowest precedence, and return the config's path.
+
+    The framework's standard config is not merged, since Libra has its defaults built in.
 
     Args:
-        named: The command-line settings. If they specify no config, the program's default is used.
+        named: The command-line settings, which may specify the file. Otherwise the program's default file is
+            used.
     """
     dialect, settings = source.framework.DIALECT, source.written
     key, *folder_keys = dialect.config_keys or ("",)
@@ -434,7 +442,10 @@ def shown(source: Source, changes: Changes) -> list[str]:
 
 
 def _program_config_changes(source: Source, changes: Changes) -> Changes:
-    """Return the changes that belong in a TRL program's config, not its launcher, server or model."""
+    """Return the changes that are arguments of a TRL config class such as `GRPOConfig`.
+
+    Launcher, vLLM server and model settings are left out.
+    """
     others = (*source.framework.DIALECT.launcher_flags, TRAINER_KEY, trl.MODEL_KEY, *_OUTSIDE_CONFIG)
     return {key: text for key, text in changes.items() if not key.startswith(others)}
 
@@ -538,7 +549,7 @@ def _with_origin(text: str, path: Path) -> str:
 
 
 def _is_group(path: Path, source: Source) -> bool:
-    """Return whether a file is a Hydra config group option, which a rewritten config still references."""
+    """Return whether a file belongs to a Hydra config group, so that rewriting should not inline it."""
     return f"{path.parent.name}/{path.stem}" not in read_text(source.path) and ".." not in path.parts
 
 

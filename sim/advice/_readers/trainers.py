@@ -28,11 +28,12 @@ class Loop:
 
     Attributes:
         live: The config keys that the loop references.
-        dead: Always empty.
-        repeats: The location of each key used in replicating prompts.
-        copies: Always empty.
-        calls: The location of each call, by function name.
-        generations: The locations where a step may generate. Those in inner loops appear twice.
+        dead: Unused and always empty.
+        repeats: For each config key involved in duplicating prompts, where that happens.
+        copies: Unused and always empty.
+        calls: The location of each function's first call, by name.
+        generations: The locations of a step's rollout generation calls. A call in an inner loop appears
+            twice.
     """
 
     live: set[str] = field(default_factory=set)
@@ -95,7 +96,7 @@ def _training_nodes(program: Path | None) -> Iterator[tuple[str, ast.AST, list[a
 
 
 def trainer_files(program: Path | None) -> list[Path]:
-    """Return the program's file and those it imports a trainer class from, directly or transitively."""
+    """Return the program's file and the files reached by following its imports of trainer classes."""
     paths = [program.resolve()] if program else []
     wanted: dict[Path, set[str]] = {}
     for path in paths:

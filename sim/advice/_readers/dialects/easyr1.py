@@ -128,7 +128,7 @@ def read(settings: Settings) -> Job:
 def _micro_batches(settings: Settings, section: str, longest: int) -> tuple[MicroBatch, MicroBatch]:
     """Return the micro-batch sizes for the update and for forward-only passes.
 
-    Versions that predate dynamic batching lack its key.
+    If the config lacks `dynamic_batching`, assume an older EasyR1 with fixed sample counts.
     """
     update = settings.count(f"{section}micro_batch_size_per_device_for_update", 4)
     forward = settings.count(f"{section}micro_batch_size_per_device_for_experience", 16)

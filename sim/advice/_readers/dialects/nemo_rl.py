@@ -128,7 +128,7 @@ def _budget_key(settings: Settings) -> str:
 
 
 def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int] | None) -> Release:
-    """Return the only supported NeMo RL release."""
+    """Return the only supported NeMo RL release, raising `UserError` if `version` is another."""
     return jobs.only_release("NeMo RL 0.7.0", version)
 
 

@@ -133,7 +133,7 @@ def _has(settings: Settings, flag: str) -> bool:
 
 
 def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int] | None) -> Release:
-    """Return the only supported slime release."""
+    """Return the only supported slime release, raising `UserError` if `version` is another."""
     return jobs.only_release("slime 0.3.1", version)
 
 

@@ -1,7 +1,7 @@
 """Parsing and editing of TRL GRPO arguments from a command line, YAML file or Python program.
 
-Defaults follow `trl/trainer/grpo_config.py` from v0.14 on, and the asynchronous trainer follows v1.20. A step
-is one generation batch and its updates.
+Defaults follow `trl/trainer/grpo_config.py` from v0.14 on, and the asynchronous trainer follows v1.20. Libra
+counts one generation batch and all its optimizer updates as one step.
 """
 
 import json
@@ -106,9 +106,10 @@ _ENGINE_KEYS: Final = {"tp": "--vllm_tensor_parallel_size", "memory_share": "--v
 
 
 def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int] | None) -> Release:
-    """Determine the TRL version from `version`, a vendored trainer, a dependency pin or the arguments.
+    """Return the job's TRL release, with any defaults from the launcher's config files.
 
-    Also read the launcher's config files, and mark the GPU count as unknown if nothing specifies it.
+    Without `version`, infer it from a vendored trainer, a dependency pin or the arguments. If nothing
+    specifies the GPU count, mark it as unknown in `settings`.
     """
     if version is not None and version < (0, 14):
         raise UserError("TRL has GRPO from 0.14 on; give that or a later one", place=VERSION)
@@ -127,9 +128,10 @@ def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int
 
 
 def _vendored_trainer_version(settings: Settings, program: Path | None) -> tuple[tuple[int, int], str] | None:
-    """Return version 0.14 and the reason if the program imports a copy of that TRL trainer, or None.
+    """Detect whether the program imports a vendored copy of TRL 0.14's GRPO trainer.
 
-    That trainer is recognized by its lack of a sampler that repeats prompts.
+    Return that version and an explanation for the user, or None. Unlike later versions, 0.14 has no sampler
+    that repeats prompts.
     """
     texts = {path: read_text(path) for path in trainer_files(program)}
     copies = [
@@ -420,7 +422,7 @@ def _objective(settings: Settings) -> Algorithm:
 def _value(settings: Settings, name: str) -> Any:
     """Parse an argument's value as TRL would.
 
-    An unrecognized value stays a string, so that it is later rejected by name.
+    An unrecognized value stays a string, so that validation can reject it later.
     """
     written, text = settings.entries[f"--{name}"].value.text, settings.peek(f"--{name}")
     if not text:
@@ -444,9 +446,9 @@ def refusals(settings: Settings, job: Job) -> list[str]:
 
 
 def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
-    """Return a list of the job's current scheduling mode if it has this staleness bound, or `[]`.
+    """Return `[mode]` if the job's current scheduling mode has the given staleness bound, or else `[]`.
 
-    No other mode is offered, because a vLLM server needs a separate command.
+    Libra suggests no other mode for TRL, because a vLLM server needs a separate launch command.
     """
     return [job.deployment.mode] * (staleness == job.deployment.mode.staleness)
 

@@ -57,7 +57,7 @@ class Program:
 
     @property
     def has_arguments(self) -> bool:
-        """Whether the program spells out all its config arguments, so command-line flags do not apply."""
+        """Whether the program builds one trainer config with explicit arguments, so that TRL's flags do not apply."""
         return len(self._configs) == 1 and REST not in self._values.keywords(self._configs[0])
 
     def put_settings(self, settings: Settings, model_key: str) -> None:
@@ -90,9 +90,10 @@ class Program:
         self._put_class(settings)
 
     def _put_class(self, settings: Settings) -> None:
-        """Record the trainer class in `settings` if it is asynchronous or unknown.
+        """Record in `settings` that the trainer class is asynchronous or unrecognized, if so.
 
-        Known classes are TRL's GRPO classes and those whose source was found.
+        A class is unrecognized unless it is one of TRL's GRPO classes or is defined in a file that the
+        program imports.
         """
         text, *sources = [*map(read_text, trainer_files(self._path))] or [""]
         calls = [*self._trainers, *self._configs]
@@ -137,9 +138,10 @@ class Program:
         return found | self._overridden(given) if is_parsed else found
 
     def _training(self, *, has_steps: bool) -> Fields:
-        """Return the `resume*` arguments of the program's `train()` calls.
+        """Return the checkpoint arguments, such as `resume_from_checkpoint`, of the program's `train()` calls.
 
-        If training may run more than once, also mark `max_steps` as unknown.
+        If `max_steps` is set (`has_steps`) but `train()` may run repeatedly, also return `max_steps` as
+        unknown.
         """
         given = [self._values.keywords(each) for each in self._trains]
         found = {name: value for each in given for name, value in each.items() if name.startswith("resume")}
@@ -165,9 +167,10 @@ class Program:
                 return [reward] if re.search(_NON_FUNCTION_NAMES, values.name(made)) else []
 
     def _unpriced(self, arguments: Fields) -> Fields:
-        """Return the AST nodes that indicate a reward model or frozen weights, by setting name.
+        """Find signs that the program uses a reward model or freezes weights, which Libra does not model.
 
-        TRL loads a reward given as a string as a model.
+        The result maps a setting name to an AST node. A reward given as a string counts, since TRL loads it
+        as a model.
         """
         values = self._values
         suspect_rewards = self._non_function_rewards(
@@ -180,9 +183,10 @@ class Program:
         return {name: nodes[0] for name, nodes in signs.items() if nodes}
 
     def _overridden(self, given: set[str]) -> Fields:
-        """Return unknown-value placeholders for the command-line settings that the program overrides.
+        """Find the TRL settings that the program may override, and map each to an unknown value.
 
-        The program overrides a setting by assigning to it or declaring its own default.
+        These are the settings that it assigns to, or declares with its own default. A default is ignored if
+        the flag is in `given`.
         """
         names = {*SETTINGS, *SIZES, *_LORA_KEYS.values(), _MODEL, "use_peft"}
         targets = (each.target for each in self._values.nodes if isinstance(each, ast.AnnAssign))
@@ -194,7 +198,7 @@ class Program:
     def _policy(self, arguments: Fields, trainer: ast.Call, *, is_parsed: bool) -> Fields:
         """Return the policy model and LoRA settings found in the program.
 
-        Values that TRL's own helpers take from the command line are omitted.
+        If the program parses TRL's flags (`is_parsed`), values that come from those flags are omitted.
         """
         values, found = self._values, dict[str, Any]()
         constant = partial(ast.Constant, lineno=trainer.lineno)

@@ -88,6 +88,7 @@ def follow(
     """Interpret a shell script statically to find the commands that launch training.
 
     Args:
+        pinned: Variable values that override the script's assignments.
         flipped: The source locations of undecidable conditions to assume true instead of false.
 
     Raises:
@@ -267,7 +268,8 @@ class _Shell(Expander):
         """Interpret a shell loop.
 
         Args:
-            passes: Yields before each iteration: True, or a falsy value if further iterations are unknown.
+            passes: An iterator with one item per iteration. A falsy item means that the remaining iteration
+                count is unknown.
         """
         before, num_launches = dict(self.variables), len(self.reading.launches)
         for count, is_known in enumerate(passes):
@@ -400,7 +402,8 @@ class _Shell(Expander):
     def substitute(self, node: Node) -> str | None:
         """Evaluate a command substitution, or return None if its output is unknown.
 
-        Supports text commands on known values, and `$(probe && echo a || echo b)` with a guessed probe.
+        Simple commands such as `echo` and `basename` are emulated. In `$(cmd && echo a || echo b)`, an
+        undecidable `cmd` is assumed to fail by default.
         """
         inner = node.named_children[0] if len(node.named_children) == 1 else node
         commands = inner.named_children if inner.type == "pipeline" else [inner]
@@ -501,9 +504,11 @@ class _Shell(Expander):
 
     @contextmanager
     def _scope(self, node: Node, wrappers: Sequence[Word] = (), *, is_call: bool = False) -> Iterator[None]:
-        """Temporarily apply a command's `VAR=value` prefixes, including those after `env`.
+        """Temporarily apply the `VAR=value` assignments that precede a command.
 
-        With `is_call`, also open a scope for local variables.
+        Args:
+            wrappers: The command's leading words, such as `env VAR=value`.
+            is_call: Whether to also open a scope for local variables.
         """
         outer, before = self._locals, dict(self.variables)
         for each in node.children:

@@ -1,7 +1,8 @@
 """Static evaluation of the values in a Python program, without importing or running it.
 
-A variable resolves if it is bound once, or only within one block. An object keeps the fields that no use of
-it could change. Branches and loops are not followed, and all other values are `Open` (unknown).
+A variable's value is known only if it is assigned once, or always in the same block. An object's field is
+known only if no code could mutate it. Branches and loops are not followed. Unknown values are represented by
+`Open`.
 """
 
 import argparse
@@ -148,10 +149,10 @@ class Values:
         return self.may_repeat(call) if (call := self._only_call(outer)) else outer is not None
 
     def _binding(self, node: ast.Name, bindings: list[Any]) -> ast.AST:
-        """Return the binding that reaches this use of a variable, or `Open` if it is ambiguous.
+        """Return the assignment that defines the variable at `node`, or an unknown-value placeholder.
 
-        With several bindings, the last one before the use wins, provided that one block contains them all and
-        the use.
+        With several assignments, the last one before `node` wins, but only if all are in one block with
+        `node`.
         """
         if all(isinstance(each, ast.alias) and each.name == bindings[0].name for each in bindings):
             return bindings[0]
@@ -204,7 +205,8 @@ class Values:
     def _stored(self, change: Any, made: ast.AST) -> ast.AST | None:
         """Return the value that an `obj.field = value` statement stores, or None if it is uncertain.
 
-        The statement must be in the block that creates the object, and only such assignments may precede it.
+        The value is certain if the statement is in the block that creates `obj`, and every earlier use of
+        `obj` also assigns a field.
         """
         match statement := self._parents[change], self._parents.get(made):
             case ast.Assign(_, value), ast.Assign([name]) as start if _field(change) != REST:
@@ -215,7 +217,10 @@ class Values:
                 return None
 
     def _initial(self, made: ast.AST) -> Fields | None:
-        """Return an object's fields at construction, or None if its type is unsupported."""
+        """Return the initial fields of the object that the expression `made` creates.
+
+        Return None unless it is a dict, a known config class or parsed argparse options.
+        """
         match made:
             case ast.Dict(keys, items) if all(isinstance(each, ast.Constant) for each in keys):
                 return {str(self.value(key)): item for key, item in zip(keys, items, strict=True) if key}
@@ -227,7 +232,10 @@ class Values:
                 return None
 
     def _options(self, made: ast.AST) -> Fields | None:
-        """Parse the command line as the program's only argparse parser would, leaving defaults unevaluated."""
+        """Return the options that the argparse parser created by `made` would parse from the command line.
+
+        Values are AST nodes, so defaults stay unevaluated. Return None if the parser cannot be emulated.
+        """
         parser, methods = _Parser(add_help=False), [each.attr for each in self.attributes]
         if not isinstance(made, ast.Call) or self.name(made.func) != "argparse.ArgumentParser":
             return None
@@ -258,7 +266,10 @@ class Values:
         return [change for each in further for change in self.changes(each)]
 
     def _receivers(self, node: ast.AST) -> list[Any] | None:
-        """Return the nodes that the object at `node` flows to, or None if it may be mutated here."""
+        """Return the variables and expressions that become aliases of the object at `node`.
+
+        Return None if this use may mutate the object.
+        """
         match parent := self._parents.get(node), self._parents.get(parent):
             case ast.Assign(targets), _ if all(isinstance(each, ast.Name) for each in targets):
                 return targets
@@ -300,7 +311,7 @@ def _converted(kind: str, place: ast.AST, text: str) -> ast.AST:
 
 
 def _field(change: ast.AST) -> str:
-    """Return the name of the field that a mutation sets, or `REST` if it could be any field."""
+    """Return the name of the field that a mutation sets, or the wildcard `REST` if it could be any field."""
     match change:
         case ast.Attribute(_, name, ast.Store()) | ast.Subscript(_, ast.Constant(str() as name), ast.Store()):
             return name
