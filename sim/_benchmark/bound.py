@@ -38,7 +38,10 @@ def bounds_of(resolved: Resolved, problem: Problem) -> SetupBounds:
 
 
 def least_makespan_s(resolved: Resolved) -> float:
-    """Return a lower bound on the makespan, allowing sandbox prewarming, or NaN if the job cannot be bounded."""
+    """Return a lower bound on a job's makespan under any GPU layout, or NaN if none can be computed.
+
+    The bound holds even if tool sandboxes are started ahead of time.
+    """
     problem = problem_of(resolved)
     sizes = {
         "train_tp_size": 0,

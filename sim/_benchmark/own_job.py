@@ -38,11 +38,12 @@ def scenarios_of(
 ) -> tuple[dict[str, Scenario], str, list[str]]:
     """Build a benchmark scenario from the user's job for each placement (colocated or disaggregated).
 
-    A job that specifies its replicas keeps them. Otherwise, the candidate GPU layouts are the best ones
-    according to the step-time model, plus the result of `best_static`. Raises `UserError` for an invalid job.
+    A job that specifies its rollout replicas keeps them. Any other job gets the GPU layouts with the shortest
+    predicted step times. Raises `UserError` for an invalid job.
 
     Args:
-        best_static: A search for the best static layout, given the search space and the folder name.
+        best_static: A function that finds one more layout to try, given the search space and the results
+            folder's name.
 
     Returns:
         The scenarios, the name of their results folder, and notes for the user.
@@ -89,16 +90,16 @@ def scenarios_of(
 
 
 def _of_other_placement(by_placement: Mapping[bool, _Setups], is_colocated: bool) -> _Setups:
-    """Return the GPU layouts of the opposite placement (colocated or disaggregated).
+    """Return the disaggregated GPU layouts if `is_colocated`, and otherwise the colocated ones.
 
-    The baseline tries these too, so that all ratios are relative to the best synchronous layout.
+    The baseline tries both kinds, so that all speedups are relative to the best synchronous layout.
     """
     suffix = "split" if is_colocated else "colocated"
     return {f"{name}-{suffix}": tree for name, tree in by_placement.get(not is_colocated, {}).items()}
 
 
 def _remove_method(document: Document) -> list[str]:
-    """Remove the settings that benchmarked methods control from the config, and return their keys."""
+    """Remove the job's own policies and speedup settings, which each method sets, and return their keys."""
     given = [key for key in METHOD_KEYS if key != STALENESS and value_at(document, key) is not None]
     for key in given:
         section, _, name = key.rpartition(".")
@@ -109,8 +110,8 @@ def _remove_method(document: Document) -> list[str]:
 def _best_setups(space: Space, searched: Setup | None) -> Iterator[tuple[str, bool, dict[str, Any]]]:
     """Yield (name, is colocated, settings) for each GPU layout to benchmark.
 
-    Except for `searched`, the winner of a static search, all have equal-sized replicas and support streaming
-    training.
+    These are the best-ranked layouts that have equal-sized replicas and support streaming training, plus
+    `searched`, the winner of a layout search.
     """
     for is_colocated, plans in (
         (True, space.colocations),

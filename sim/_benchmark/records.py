@@ -58,14 +58,16 @@ def step_length_spread(run: Run) -> float:
 
 
 def reordering(run: Run) -> dict[str, float]:
-    """Measure how much a run sorted its prompts by length, relative to the workload's original order.
+    """Measure how much a run sorted its prompts by output length, which can inflate throughput.
 
-    Groups are batched in start order and in original order. Both metrics are 1 if the orders match.
+    The prompt groups are split into batches twice: in the order in which they started, and in the workload's
+    order. Both metrics are 1 if the orders match, and sorting raises them.
 
     Returns:
-        order_spread: The max/min ratio of the batches' mean lengths, in start order over original order.
-        order_tail: The sum of the batches' longest trajectories, in original order over start order. It is
-            inverted because gathering stragglers in one step shortens all other steps.
+        order_spread: The max/min ratio of the batches' mean lengths in start order, divided by that in
+            workload order.
+        order_tail: The sum of the batches' longest trajectories in workload order, divided by that in start
+            order. Gathering stragglers in one batch shortens all others.
     """
     trained = run.trajectories.query("place == 'trained'")
     starts: Frame = run.actions.query("type == 'StartTrajectory'").groupby("trajectory_id")["action_id"].max()

@@ -50,7 +50,7 @@ AVERAGED: Final = [
 ]
 _UNEVEN: Final = 1.2
 """A method's training steps count as uneven if their max/min ratio of mean sample length exceeds the
-baseline's by this factor.
+baseline's by this factor. The same limit applies to `order_spread`, which detects sorted prompts.
 """
 _SHORTER_TAILS: Final = 1.03
 """A prompt order counts as sorted by length if it shortens the steps' longest trajectories by more than this
@@ -63,15 +63,15 @@ class Outcome:
     """The result of one method in one benchmark scenario.
 
     Attributes:
-        runs: The metrics of its best GPU layout, by seed.
+        runs: The metrics on the method's best GPU layout, by seed.
         causes: Why any simulations were rejected or failed.
-        broken_rule: The rule violations on the first reported seed that has any.
+        broken_rule: The rule violations on the first measured seed that has any.
         warnings: (layout and seed, message) pairs from all runs.
-        changes_setup: Whether it changed the replicas or trainer of a fixed-layout scenario that has a
-            `track`.
-        files: The files that its runs read.
-        job: A text description of the job on its best layout.
-        record: A function that opens its run on the first reported seed.
+        changes_setup: Whether the method changed a GPU layout that the scenario fixes. Always False in suite
+            v1.
+        files: The files that the runs read.
+        job: A text description of the job on the best layout.
+        record: A function that opens the run on the first measured seed.
     """
 
     method: str
@@ -92,15 +92,17 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """The user's benchmarked method, and the extra table rows that make its comparison fair.
+    """The user's benchmarked method, and the extra runs that make its comparison fair.
 
     *Switches* are speedup settings that work with any policy, such as streaming training.
 
     Attributes:
-        matched: The row that adds the best reference method's switches, if it has further ones.
-        switches: The switches that `matched` adds, by scenario.
-        differences: How the method still differs from that reference, by scenario.
-        control: The row for the default policies with the first row's switches, if it has any.
+        matched: The name of the method's rerun with the best reference method's switches, or "" if none was
+            needed.
+        switches: The switches added for that rerun, by scenario.
+        differences: How the method still differs from the best reference, by scenario.
+        control: The name of the run of the default policies with all of the method's switches, or "" if it
+            has none.
     """
 
     name: str
@@ -111,15 +113,15 @@ class Entry:
 
     @property
     def names(self) -> list[str]:
-        """The user's table rows, starting with the one whose settings match the best reference method's."""
+        """The table labels of the user's method: its rerun with added speedup settings, if any, then itself."""
         return [name for name in (self.matched, self.name) if name]
 
 
 class BenchmarkResult:
     """Each method's throughput in each benchmark scenario, and whether it altered the training data.
 
-    `entry` is the name of your method, if you gave one. Printing then shows only the results relevant to it,
-    and `details` shows everything.
+    If you benchmarked your own method, `entry` is its name, and printing the result shows only what concerns
+    that method. `details` shows everything.
     """
 
     def __init__(
@@ -144,23 +146,26 @@ class BenchmarkResult:
 
     @cached_property
     def frame(self) -> Frame:
-        """A table with one row per method and scenario, averaged over the reported seeds.
+        """A table with one row per method and scenario, averaged over the measured seeds.
 
         Its columns include:
 
         - `speedup`: Trained output tokens per second relative to the `sync` baseline, with a paired 95 %
           confidence interval in `speedup_low` and `speedup_high`.
-        - `untrained`: The fraction of samples never trained on.
-        - `distortion`: `untrained` plus the absolute `length_bias`.
+        - `untrained`: The fraction of samples never trained on. Except in suite v1, dropped samples count
+          even if they were replaced.
+        - `distortion`: How much the training data was altered: `untrained` plus the absolute `length_bias`.
         - `status`: `finished`, `failed`, or `refused` by the scenario.
-        - `verdict`: `highest`, or `tied`, `undecided` or `lost` against the highest method.
-        - `cause`, `broken_rule`, `never_acted`, `warnings`: One message per line, or empty.
+        - `verdict`: `highest` for the scenario's fastest method, and `tied`, `undecided` or `lost` for those
+          compared with it.
+        - `cause`, `broken_rule`, `never_acted`, `warnings`: Failures, rule violations, features that had no
+          effect, and warnings, one per line.
         - `is_ranked`: Whether the method kept the rules in every scenario.
-        - `track`: The placement and staleness bound, each ranked separately. Empty in version 1. Within a
-          track, dropped samples count as untrained even if they were replaced.
+        - `track`: The group of scenarios that are ranked together, by placement and staleness bound. Empty in
+          suite v1.
         - `changes_setup`: Whether the method chose its own replicas or trainer, which excludes it from
           comparisons.
-        - `bound_share`: Throughput as a fraction of the scenario's method-independent upper bound on the same
+        - `bound_share`: Throughput as a fraction of the upper bound for any method on the same scenario and
           seed.
         - `is_sorted`: Whether the prompts' start order followed their lengths, which counts as altered data.
         - `train_share`: The fraction of the makespan in which the trainer computed.
@@ -234,9 +239,9 @@ class BenchmarkResult:
             yield f"the steps differ more in length than {BASELINE}'s (see Spread), which may change what is learned"
 
     def _ratio(self, method: str, rivals: Mapping[str, str]) -> Ratio | None:
-        """Return a method's throughput relative to the baseline that `rivals` gives for each scenario.
+        """Return a method's throughput relative to other methods, or None unless all their runs finished.
 
-        Returns None unless all of these runs finished.
+        `rivals` maps each scenario to the method to compare with.
         """
         keys = [((method, scenario), (rival, scenario)) for scenario, rival in rivals.items()]
         if not all(own in self._runs and rival in self._runs for own, rival in keys):
@@ -254,7 +259,7 @@ class BenchmarkResult:
         return ratio.verdict if ratio and row["method"] != highest else "highest"
 
     def _same_as_defaults(self, outcome: Outcome) -> Iterator[str]:
-        """Yield a message if the method's results equal those of a baseline with the default policies."""
+        """Yield a message if the method had no effect, because its results equal the default policies'."""
         control = [self._own.control] if outcome.method in self._own.names else []
         for rival in (BASELINE, DEFAULTS, *control):
             if outcome.method == rival or outcome.status != "finished":
@@ -265,13 +270,14 @@ class BenchmarkResult:
                 return
 
     def over_best(self, method: str | type, rivals: Iterable[str] | None = None) -> pd.Series:
-        """Return a method's throughput relative to the best competitor with unaltered data, per scenario.
+        """Return a method's throughput divided by that of its fastest competitor, per scenario.
 
-        The ratio is NaN for an unranked method. Raises `UserError` for a method that is not in the table.
+        Competitors that altered the training data or the GPU layout are ignored. The ratio is NaN if the
+        method broke a benchmark rule. Raises `UserError` for an unknown method.
 
         Args:
-            rivals: The competitors. By default, all other methods except oracles, your own rows and `default
-                policies + switches`.
+            rivals: The competitors. By default, all other methods except oracles and the `+ switches` reruns
+                with added speedup settings. Your method never competes with itself by default.
         """
         frame = self.frame[self.frame["is_ranked"]]
         method = self._method(method)
@@ -320,7 +326,6 @@ class BenchmarkResult:
         return text.sample_line(list({each.scenario.name: each.scenario for each in self._outcomes}.values()))
 
     def _remarks(self, frame: Frame) -> list[str]:
-        """Return the remarks, caveats and warnings for the methods in `frame`."""
         outcomes = [each for each in self._outcomes if each.method in set(frame["method"])]
         warnings = [
             (each.method, f"{each.scenario.name} ({place})", line)
@@ -351,9 +356,9 @@ class BenchmarkResult:
         return [*legend, *self._remarks(own), *self._own_job_lines(), *self._about, text.MORE]
 
     def _own_job_lines(self) -> Iterator[str]:
-        """For a user-supplied job, yield a description of each scenario and the fastest method overall.
+        """If the user supplied the job, yield a line describing each scenario, then the fastest method overall.
 
-        The latter is needed because ratios are only comparable within a scenario.
+        Speedups do not reveal the overall winner, because they are only comparable within a scenario.
         """
         if not self._is_own_job:
             return
@@ -368,7 +373,7 @@ class BenchmarkResult:
             )
 
     def _best_references(self, track: Frame) -> dict[str, str]:
-        """Return the best reference method in each scenario."""
+        """Return each scenario's fastest built-in method, among those that can be compared fairly."""
         return _fastest_by_scenario(track[~track["method"].isin([*self._own.names, self._own.control])])
 
     def _conclusions(self) -> list[str]:
@@ -386,7 +391,8 @@ class BenchmarkResult:
     def _verdict_on(self, entry: str, track: Frame) -> Iterator[str]:
         """Yield sentences that compare a user's method with the default policies and the best reference methods.
 
-        Yields nothing unless the method has a ratio in every scenario of `track`.
+        `track` contains the rows of scenarios that are ranked together. Nothing is yielded unless the method
+        can be compared in all of them.
         """
         scenarios = track["scenario"].unique()
         is_repeat = entry == self._own.matched and self._own.switches.keys().isdisjoint(scenarios)
@@ -450,8 +456,8 @@ class BenchmarkResult:
     ) -> Figure:
         """Plot the training steps of two methods on one seed, like `SweepResult.plot_steps`.
 
-        The defaults are your method and `sync`, in the first scenario. A reference method with precomputed
-        results is simulated on demand.
+        By default, your method (or else the fastest) is compared with `sync` in the first scenario. A
+        reference method with precomputed results is simulated on demand.
         """
         scenario = self._scenarios[0] if scenario is None else scenario
         if not isinstance(cast(object, scenario), str) or scenario not in self._scenarios:
@@ -494,7 +500,7 @@ class BenchmarkResult:
 
 
 def best_references(outcomes: Sequence[Outcome]) -> list[Outcome]:
-    """Return the outcome of the fastest comparable method in each scenario."""
+    """Return each scenario's fastest outcome, ignoring oracles and methods with an unfair advantage."""
     best = _fastest_by_scenario(BenchmarkResult(outcomes, "", Path()).frame)
     return [each for each in outcomes if best.get(each.scenario.name) == each.method]
 
@@ -507,13 +513,13 @@ def _is_sorted(outcome: Outcome) -> bool:
 def _comparable(frame: Frame) -> Frame:
     """Return the result rows of the methods that can be compared fairly.
 
-    These kept the rules, the training data and the scenario's GPU layout, and are not oracles.
+    This excludes oracles, and methods that broke a rule, altered the training data or changed the GPU layout.
     """
     return frame[frame["is_ranked"] & frame["is_undistorted"] & ~frame["is_oracle"] & ~frame["changes_setup"]]
 
 
 def _fastest_by_scenario(frame: Frame) -> dict[str, str]:
-    """Return the fastest comparable method of each scenario."""
+    """Return each scenario's fastest method, among those that can be compared fairly."""
     fair = _comparable(frame)
     best = fair.loc[fair.groupby("scenario")[THROUGHPUT].idxmax()]
     return dict(zip(best["scenario"], best["method"], strict=True))
@@ -522,7 +528,7 @@ def _fastest_by_scenario(frame: Frame) -> dict[str, str]:
 def _untrained_fraction(means: Mapping[str, float], scenario: Scenario) -> float:
     """Return the fraction of samples that were never trained on.
 
-    In scenarios with a `track`, dropped samples count even if replaced, since resampling cuts the long tail.
+    Except in suite v1, dropped samples count even if replaced, since resampling avoids the longest samples.
     """
     missing = 1 - means["num_trained"] / scenario.num_trajectories
     if not scenario.track:

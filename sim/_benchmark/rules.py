@@ -20,7 +20,7 @@ from sim._benchmark.suite import STALENESS
 
 
 def broken_rules(run: Run, setup: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a message for each benchmark rule that the run's training steps violate.
+    """Yield a message for each benchmark rule that a run broke, such as the batch size or staleness bound.
 
     Args:
         setup: The scenario's settings, without the method's overrides.
@@ -42,11 +42,10 @@ def broken_rules(run: Run, setup: Mapping[str, Any]) -> Iterator[str]:
 
 
 def broken_by_actions(run: Run, resolved: Resolved) -> Iterator[str]:
-    """Replay the run's events and actions on a fresh cluster state, and yield any rule violations.
+    """Replay a run's events and actions on a fresh cluster state, and yield any rule violations.
 
-    A live run validates actions against the state that policies see, so a policy that mutates it can bypass
-    any check. Also, only the admission policy, which a method may replace, enforces the limit on trajectories
-    in flight.
+    The checks during the run are not enough. A policy can bypass them by mutating the state that it is shown,
+    and a custom admission policy can ignore the limit on trajectories in flight.
     """
     experiment = resolved.experiment
     limits, most = ahead_limits(experiment), experiment.max_concurrent_rollouts
@@ -79,10 +78,10 @@ def broken_by_actions(run: Run, resolved: Resolved) -> Iterator[str]:
 
 
 def _exceeds_batches_ahead(state: ClusterState, experiment: ExperimentConfig) -> bool:
-    """Return whether more groups have been started than `max_batches_ahead` allows.
+    """Return whether more prompt groups have been started than `max_batches_ahead` allows.
 
-    Only the admission policy enforces this limit. It counts from the published weights, which one replica may
-    load before the others.
+    A custom admission policy could ignore this limit. The allowance is based on the latest published weights,
+    because one replica may load them before the others.
     """
     if experiment.max_batches_ahead is None:
         return False

@@ -43,7 +43,6 @@ class Simulations:
     entry: str = ""
 
     def outcomes(self, method: str, sweep: MethodSweep, scenarios: Sequence[Scenario]) -> list[Outcome]:
-        """Return a method's outcome in each of the scenarios."""
         if not sweep.cases:
             return [
                 Outcome(method, each, False, "refused", causes=[sweep.refused[each.name]])
@@ -53,12 +52,15 @@ class Simulations:
             return list(runner.outcomes(scenarios))
 
     def cells(self, method: str, sweep: MethodSweep, keys: Sequence[tuple[str, int]]) -> Frame:
-        """Run the given (case, seed) simulations unless cached, and return the sweep's metrics by case and seed."""
+        """Run a method's simulations unless cached, and return its whole sweep's metrics.
+
+        `keys` and the result's index are (case, seed) pairs. A case is one scenario on one GPU layout.
+        """
         with self._runner(method, sweep) as runner:
             return runner.run(keys, "checking")
 
     def record(self, method: str, sweep: MethodSweep, key: tuple[str, int]) -> Run:
-        """Return the run record for one (case, seed), simulating it unless cached."""
+        """Return a simulation's record, running it unless cached. `key` is ("SCENARIO-LAYOUT", seed)."""
         with self._runner(method, sweep) as runner:
             runner.run([key], "recording")
             return runner.record(*key)
@@ -173,7 +175,11 @@ class _Runner:
         )
 
     def _extra_metrics(self, run: Run, scenario: Scenario) -> dict[str, float]:
-        """Return metrics beyond the run's summary: length spread, reordering and the baseline's throughput bound."""
+        """Return the benchmark's metrics that a run's summary lacks.
+
+        They measure uneven sample lengths and prompt reordering. The baseline's runs also get the scenario's
+        upper bound on throughput.
+        """
         figures = {"step_length_spread": records.step_length_spread(run), **records.reordering(run)}
         if self._method == BASELINE:
             least_s = least_makespan_s(as_given(scenario, run.config["seed"]))
@@ -181,11 +187,13 @@ class _Runner:
         return figures
 
     def record(self, case: str, seed: int) -> Run:
-        """Open the record of a finished simulation."""
         return Run.open(self._output.directory / CELLS / self._cells[case, seed].name)
 
     def run(self, keys: Sequence[tuple[str, int]], phase: str) -> Frame:
-        """Run the given (case, seed) simulations unless cached, and return the whole sweep's metrics."""
+        """Run the simulations in `keys` unless cached, and return the whole sweep's metrics.
+
+        Each key is ("SCENARIO-LAYOUT", seed). `phase` labels the progress bar.
+        """
         directory, cells = self._output.directory, [self._cells[key] for key in keys]
         stored = stored_results(directory, [cell.name for cell in cells])
         kept = {each.name for each in stored if not (each.error and self._is_entry)}

@@ -57,23 +57,27 @@ def benchmark(
     jobs: int = 1,
     fresh: bool = False,
 ) -> BenchmarkResult:
-    """Compare your scheduling method with reference methods on a fixed suite, by throughput and training data.
+    """Compare your scheduling method with built-in reference methods on a suite of simulated jobs.
 
-    The policies and `config` are as in `run`. If the best reference uses switches (policy-independent
-    speedups, such as `stream_training`) that you did not set, your policies also run with them, as `NAME +
-    switches`. Policies with switches are also compared with `default policies + switches`.
+    The result shows each method's throughput, and whether it altered the training data. The policies and
+    `config` are as in `run`.
 
-    A method that fails in a scenario is shown as failed there. One that does not perform the scenario's
+    Switches are speedup settings that work with any policy, such as `stream_training`. If the best reference
+    uses switches that you did not set, your policies are rerun with them, as `NAME + switches`. The default
+    policies also run with your switches, as `default policies + switches`.
+
+    A method that fails in a scenario is shown as failed there. A method that does not perform the scenario's
     training updates is listed separately.
 
     Args:
         set: The method's other settings.
-        name: Its name in the table. Defaults to its policies' names.
+        name: The method's name in the table. Defaults to its policies' names.
         suite: `v1` (the default), or `v2`, which is based on recorded runs and has precomputed reference
             results.
         experiment: Your own job or trace, as in `search`, to use instead of a suite.
-        scenarios, references: Run only these. The baseline always runs.
-        seeds: The reported seeds, as a count or a list. Defaults to the scenario's.
+        scenarios: Run only these scenarios.
+        references: Run only these reference methods. The `sync` baseline always runs.
+        seeds: The seeds to measure on, as a count or a list. Defaults to the scenario's.
         out: The results directory. Results from other code or settings are replaced.
         jobs: The number of parallel simulations.
         fresh: Simulate everything again, including the references.
@@ -181,7 +185,7 @@ def _scenarios(
 
 
 def _legacy_cost_notes(chosen: Sequence[Scenario]) -> list[str]:
-    """Return a note if any scenario uses the older cost settings of the precomputed reference results."""
+    """Return a note if any scenario keeps older cost settings, to match its precomputed results."""
     costs = {key: value for each in chosen for key, value in each.costs.items()}
     settings = ", ".join(f"{key}={str(value).lower()}" for key, value in costs.items())
     return [f"All methods have the earlier costs of the shipped results: {settings}."] if costs else []

@@ -81,10 +81,11 @@ def reproduced(
     chosen: Sequence[Scenario],
     methods: Sequence[str] = (),
 ) -> tuple[dict[str, list[Outcome]], str]:
-    """Return the precomputed reference results that this machine reproduces, and a note for the user.
+    """Return the precomputed reference results that pass a spot check here, and a note for the user.
 
-    None are used unless one baseline run reproduces in each chosen scenario. Each of `methods` whose results
-    came from a different code version is also rerun once.
+    The baseline is rerun once in each `chosen` scenario, and any mismatch discards all results. Each of
+    `methods` that another code version simulated is also rerun once, and a mismatch discards that method's
+    results.
     """
     stored = read(chosen)
     baseline = stored.get(BASELINE, [])
@@ -113,9 +114,9 @@ def reproduced(
 
 
 def _probes(stored: Mapping[str, Sequence[Outcome]], methods: Sequence[str], code_hash: str) -> list[Outcome]:
-    """Choose one stored result to recheck for each reference method that a different code version simulated.
+    """Choose the precomputed results to spot-check: one per method that another code version simulated.
 
-    The chosen result is the one whose throughput differs most from the default policies'.
+    Each method is checked in the scenario in which its throughput differs most from the default policies'.
     """
     rows, references = _stored(), suite.references_for(each.scenario for each in stored[BASELINE])
     defaults = {each.scenario.name: each for each in stored.get(DEFAULTS, ()) if each.status == "finished"}
@@ -138,7 +139,7 @@ def _probes(stored: Mapping[str, Sequence[Outcome]], methods: Sequence[str], cod
 def differences(
     simulations: Simulations, outcomes: Sequence[Outcome], known: Mapping[str, Scenario]
 ) -> list[str]:
-    """Rerun a reference method on its first reported seed, and return the scenarios whose results differ."""
+    """Rerun a method on one seed, and return the scenarios in which its stored `outcomes` do not repeat."""
     method = outcomes[0].method
     keys = [_first_cell(each) for each in outcomes]
     cells = simulations.cells(method, _sweep_of(method, known), keys)
@@ -150,7 +151,7 @@ def differences(
 
 
 def _with_record(outcome: Outcome, simulations: Simulations, known: Mapping[str, Scenario]) -> Outcome:
-    """Return the outcome with a `record` function that simulates its first run on demand."""
+    """Give a precomputed outcome, which has no run record, a `record` function that simulates one on demand."""
 
     def record() -> Run:
         return simulations.record(outcome.method, _sweep_of(outcome.method, known), _first_cell(outcome))

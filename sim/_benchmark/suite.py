@@ -26,8 +26,8 @@ from sim.sweeps.grid import expand
 
 SUITE: Final = EXAMPLES / "benchmark" / "v1"
 RECORDED_SUITE: Final = EXAMPLES / "benchmark" / "v2"
-"""The folder of benchmark v2, whose workloads are fitted to recorded runs. Each of its scenarios belongs to
-one separately ranked track.
+"""The folder of benchmark v2, whose workloads are fitted to recorded runs. Its scenarios form groups (tracks)
+that are ranked separately.
 """
 OPEN_LAYOUT: Final = "open_layout"
 """The subfolder of the scenarios in which a method may choose its own GPU layout."""
@@ -76,13 +76,15 @@ class Scenario:
     """One benchmark job, with the candidate GPU layouts (setups) on which methods run it.
 
     Attributes:
-        setups: The full settings of each setup.
-        seeds: The first selects a method's best setup, and the others are reported.
-        track: The ranking group, defined by placement and staleness bound. Empty in version 1.
-        sync_setups: Extra setups on the same GPUs, which only the baseline tries.
+        setups: The full settings of each layout.
+        seeds: The first seed selects a method's best layout, and the others measure its throughput.
+        track: The group of scenarios that are ranked together, by placement and staleness bound. Empty in
+            suite v1.
+        sync_setups: Extra layouts on the same GPUs, which only the synchronous baseline tries.
         is_open: Whether a method may choose and change its layout.
-        batches_ahead: How many batches rollout may run ahead, if fixed separately from the staleness bound.
-        costs: Cost overrides from `SHIPPED_COSTS`.
+        batches_ahead: How many batches rollout may run ahead of training, if fixed separately from the
+            staleness bound.
+        costs: Older cost settings, kept to match the precomputed results (`SHIPPED_COSTS`).
     """
 
     name: str
@@ -103,12 +105,12 @@ class Scenario:
 
 @dataclass(frozen=True, slots=True)
 class MethodSweep:
-    """The sweep that runs one method on every benchmark scenario and GPU layout that accepts it.
+    """The sweep that runs one method on every benchmark scenario and GPU layout for which it is valid.
 
     Attributes:
-        cases: The scenario and layout of each point on `AXIS`.
-        resolved: The cases' configs, in the same order.
-        refused: Why a scenario rejected the method, by scenario.
+        cases: The (scenario, layout) of each grid point, by name.
+        resolved: The grid points' configs, in the same order.
+        refused: Why the method cannot run on any of a scenario's layouts, by scenario.
         lost: For the other scenarios, each rejected layout and the reason.
     """
 
@@ -159,15 +161,19 @@ def read_scenarios(suite: str = "v1") -> dict[str, Scenario]:
 
 
 def track_of(is_colocated: bool, staleness: int, ahead: float | None = None) -> str:
-    """Return the name of the ranking group for a placement and staleness limit, like "split, staleness 1"."""
+    """Return the name of a group of scenarios that are ranked together, like "split, staleness 1".
+
+    `ahead` is the number of batches that rollout may run ahead of training.
+    """
     limits = f"staleness {staleness}" if ahead is None else limits_label(ahead, staleness)
     return f"{'colocated' if is_colocated else 'split'}, {limits}"
 
 
 def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) -> dict[str, Scenario]:
-    """Return the scenarios with their reported seeds replaced, raising `UserError` for invalid seeds.
+    """Return the scenarios with other seeds to measure on, raising `UserError` for invalid seeds.
 
-    `seeds` is a list, or a count starting at the suite's first reported seed.
+    `seeds` is a list, or a count of consecutive seeds. The seed that selects each method's GPU layout is
+    kept.
     """
     tuning, first = next(iter(scenarios.values())).seeds[:2]
     given = range(first, first + int(seeds)) if isinstance(seeds, Integral) else seeds
@@ -217,7 +223,7 @@ def check_method_keys(keys: Iterable[str], *, is_open: bool = False) -> None:
 
 
 def sweep_of(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenario]) -> MethodSweep:
-    """Build a method's sweep over all GPU layouts that accept it, raising `UserError` if none does."""
+    """Build a method's sweep over all GPU layouts on which it can run, raising `UserError` if there are none."""
     sweep = accepted_setups(name, settings, scenarios)
     if not sweep.cases:
         raise UserError(list(sweep.refused.values())[-1].splitlines()[-1])
@@ -225,7 +231,7 @@ def sweep_of(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenari
 
 
 def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenario]) -> MethodSweep:
-    """Build a method's sweep over all GPU layouts that accept it, which is empty if none does."""
+    """Build a method's sweep over all GPU layouts on which it can run. The sweep may be empty."""
     points: dict[str, dict[str, Any]] = {}
     cases: dict[str, tuple[str, str]] = {}
     resolved: list[Resolved] = []
@@ -271,9 +277,9 @@ def as_given(scenario: Scenario, seed: int) -> Resolved:
 
 
 def _keep_queue_limit(document: Document, scenario: Scenario, setup: Mapping[str, Any]) -> None:
-    """Apply the scenario's `max_queue_length` to a method's router that supports it but leaves it unset.
+    """Give a method's router the scenario's limit on requests per replica (`max_queue_length`).
 
-    This applies only to scenarios with a `track`.
+    Nothing changes in suite v1, or if the router lacks this setting or sets its own value.
     """
     if (
         scenario.track
@@ -284,7 +290,10 @@ def _keep_queue_limit(document: Document, scenario: Scenario, setup: Mapping[str
 
 
 def _cap_sync_interval(document: Document, settings: Mapping[str, Any], name: str) -> None:
-    """Cap the weight sync interval to fit a method that lowers the staleness bound, as the baseline does."""
+    """Cap `sync_interval` at a method's own staleness bound plus 1, so that the method can meet its bound.
+
+    A bound of 0, which the baseline sets, also stops rollout from running ahead of training.
+    """
     bound = settings.get(STALENESS)
     if type(bound) is int and given_size(document, "sync_interval") > bound + 1:
         document.replace("sync_interval", bound + 1, name)

@@ -28,14 +28,15 @@ def matched_entry(
     *,
     has_policies: bool,
 ) -> tuple[Entry, list[Outcome]]:
-    """Rerun the user's policies with any speedup settings that only the best reference method uses.
+    """Rerun the user's policies with the best reference method's speedup settings, for a fair comparison.
 
     Args:
+        own: The outcomes of the user's method as given.
         best: The best reference's outcome and settings, by scenario.
         known: All scenarios of the suite.
 
     Returns:
-        A description of the user's method, and the reruns' outcomes, if any were needed.
+        A description of the user's method, and the reruns' outcomes ([] if no settings were missing).
     """
     name = simulations.entry
     matched: list[Outcome] = []
@@ -65,7 +66,9 @@ def control_outcomes(
     chosen: Sequence[Scenario],
     known: Sequence[Scenario],
 ) -> list[Outcome]:
-    """Run the default policies with the user's speedup settings as a control, or return [] if there are none.
+    """Run the default policies with the user's speedup settings, to isolate the effect of the user's policies.
+
+    Returns [] if the user's method has no such settings.
 
     Args:
         defaults: Any known outcomes of the default policies without those settings.
@@ -93,9 +96,9 @@ def _job_of(outcome: Outcome, settings: Mapping[str, Any]) -> Config:
 
 
 def _missing_switches(settings: Mapping[str, Any], job: Config, rival_job: Config) -> dict[str, Any]:
-    """Return the reference method's speedup settings that the user's job lacks.
+    """Return the speedup settings in which `rival_job` differs from the user's job, with its values.
 
-    Settings that the user gave explicitly are part of their method, and are left alone.
+    Settings that the user gave explicitly are part of their method, and are left out.
     """
     given = {dotted(path) for path, _ in leaves(settings)}
     own, rival = other_settings(job), other_settings(rival_job)
@@ -109,9 +112,9 @@ def _with_switches(
     scenario: Scenario,
     known: Sequence[Scenario],
 ) -> Outcome:
-    """Run a method in one scenario with extra speedup settings, and return its outcome.
+    """Run a method in one scenario with extra speedup settings (`switches`), and return its outcome.
 
-    Each combination gets its own sweep, since the best reference method differs between scenarios.
+    Each set of switches is cached as a separate sweep, because scenarios may need different sets.
     """
     label = "+".join([simulations.entry, *switches])
     sweep = suite.accepted_setups(label, {**settings, **switches}, known)

@@ -29,7 +29,6 @@ _NUMBER: Final = re.compile(r"(?<![\w.])\d[\d,.]*( to \d[\d,.]*)?")
 
 
 def aligned(table: Table) -> list[str]:
-    """Format a table as lines with aligned columns."""
     return columns_of_text(table, 1, max_cell=60)
 
 
@@ -46,7 +45,7 @@ def short_legend(frame: Frame) -> list[str]:
 
 
 def sample_line(scenarios: Sequence[Scenario]) -> str:
-    """Return a sentence stating the scenarios' numbers of training steps and their reported seeds."""
+    """Return a sentence stating how many training steps the scenarios run, and on which seeds."""
     steps = sorted({setup["total_steps"] for each in scenarios for setup in each.setups.values()})
     length = " to ".join(dict.fromkeys(map(str, steps[:1] + steps[-1:])))
     seeds = sorted({seed for each in scenarios for seed in each.seeds[1:]})
@@ -61,8 +60,11 @@ def entry_lines(
 ) -> Iterator[str]:
     """Yield sentences on the settings added to the user's method, and how it differs from the best references.
 
-    `names[0]` is the method with the added `switches`, and `names[-1]` is the original. The mappings are
-    keyed by scenario.
+    Args:
+        names: The method's name with the added settings, if any, then its original name.
+        switches: The added settings, by scenario.
+        differences: The remaining differences, by scenario.
+        rivals: The best reference method, by scenario.
     """
     places: dict[str, list[str]] = {}
     for scenario, added in switches.items():
@@ -79,9 +81,9 @@ def entry_lines(
 def overviews(
     track: str, frame: Frame, means: Mapping[str, Ratio], *, with_age: bool = False
 ) -> Iterator[Table]:
-    """Yield one table of ranked methods and one of rule-breaking methods for a group of scenarios.
+    """Yield two tables for a group of scenarios (`track`): the ranked methods, and those that broke a rule.
 
-    Methods that the whole track rejects appear only in the footnotes.
+    Except in suite v1, methods that all of these scenarios reject are left to the footnotes.
 
     Args:
         with_age: Add staleness and length bias columns, for scenarios in which methods choose their
@@ -174,7 +176,7 @@ def interval(low: float, high: float) -> str:
 
 
 def ending(own: Frame, mean: Ratio) -> str:
-    """Return the last clause of a sentence on a method's speedup: the verdict, or why there is none.
+    """Return the end of a sentence on a method's speedup: whether it won, or why it cannot be compared.
 
     `own` contains the method's result rows.
     """

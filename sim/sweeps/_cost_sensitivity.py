@@ -1,4 +1,4 @@
-"""A sensitivity analysis that reruns a sweep's simulations with each uncertain cost raised.
+"""Tests a sweep's sensitivity to cost model errors by raising each uncertain cost and rerunning.
 
 The resulting timings are cached in the sweep's directory.
 """
@@ -38,7 +38,7 @@ that its error counts only once.
 
 
 class Moved(NamedTuple):
-    """An uncertain cost, and the time and rate metrics of a simulation with that cost raised."""
+    """One uncertain part of the cost model, and a simulation's timing metrics with that cost raised."""
 
     cost: UncertainCost
     metrics: Mapping[str, float]
@@ -52,7 +52,7 @@ class _Task(NamedTuple):
 
 
 def key_of(run: Run) -> str:
-    """Return a cache key for a run that changes with its config, code or workload."""
+    """Return a run's cache key, which changes if the run's config, code or makespan changes."""
     manifest = run.manifest
     return hash_tree([manifest.get("config_sha256"), manifest.get("code_hash"), run.summary["makespan_s"]])[
         :16
@@ -84,9 +84,10 @@ def _parse_row(row: Mapping[str, Any]) -> Moved:
 
 
 def move_costs(output: Output, cells: Sequence[Cell], backend: Backend, *, only_if_cheap: bool) -> None:
-    """Rerun finished sweep simulations with each uncertain cost raised, and cache their timings.
+    """Rerun finished simulations with each uncertain modelled cost raised, and cache only the timings.
 
-    Cached results are reused. The records of the extra runs are discarded.
+    Cached reruns are skipped. With `only_if_cheap`, nothing runs if the rest would exceed about ten CPU
+    seconds.
     """
     stored = read_moved(output.directory)
     tasks = _tasks(output.directory, cells, stored)

@@ -18,9 +18,9 @@ from sim.sweeps.grid import Cell
 
 
 def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
-    """Write a runnable training config for each sweep cell (one variant and seed).
+    """Export each sweep simulation of a training job as a config file that the executor can run.
 
-    A finished cell's existing file is kept. Raises `UserError` if writing fails.
+    A finished simulation's existing file is kept. Raises `UserError` if writing fails.
     """
     try:
         for cell in cells:
@@ -43,7 +43,7 @@ def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
 
 
 def job_files(directory: Path) -> list[Path]:
-    """Return the exported training configs that `--fresh` replaces.
+    """Return the training configs exported by a sweep, which `--fresh` deletes.
 
     Saved policy files are excluded, because training runs need them to resume.
     """

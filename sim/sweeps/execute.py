@@ -90,7 +90,8 @@ class Output:
 
     Attributes:
         files: The SHA-256 of each input file when the sweep started, by path.
-        stamps: Each variant's fingerprint, stored with its runs if the sweep can be extended.
+        stamps: A hash of each grid point's config and policy code, stored with its runs so that an edited
+            sweep can reuse them. Empty if the sweep allows no edits.
         full_cells: The names of the simulations that keep all tables, regardless of `level`.
     """
 
@@ -159,11 +160,12 @@ def prepare(
     Raises `UserError` if the directory cannot be used.
 
     Args:
-        code_hash, trace_hash: Hashes of the code and input files, from `sim.sweeps.grid`.
+        trace_hash: A hash of all input files.
         level: How much detail to record.
         allow_code_change: Allow resuming a sweep that was started with different code.
         beside_others: Allow starting in a directory that contains other files.
-        identity, stamps: Fingerprints of the sweep and its variants, from `sim.sweeps._identity`.
+        identity: The hashes that identify the whole sweep (`sim.sweeps._identity`).
+        stamps: The hash that identifies each grid point.
 
     Returns:
         A warning if the code has changed, or an empty string.
@@ -221,7 +223,7 @@ def run_cells(
 
 
 def run_cell(output: Output, cell: Cell) -> CellResult:
-    """Run one sweep simulation in this process, and return config or policy errors in the result."""
+    """Run one sweep simulation in this process, reporting any error in the result instead of raising it."""
     try:
         _simulate_cell(output, cell)
     except BusyError:
@@ -316,14 +318,14 @@ def _write_failure(directory: Path, result: CellResult, cell: Cell) -> None:
 
 
 def _clear_stale_failures(directory: Path, cells: Iterable[Cell]) -> None:
-    """Delete the error files of simulations that have since finished, even in another or a killed process."""
+    """Delete the error files of simulations that have since finished, whichever process ran them."""
     for cell in cells:
         if is_finished(directory, cell.name):
             forget_failure(directory, cell)
 
 
 def _is_foreign(path: Path) -> bool:
-    """Return whether `path` is anything but an entry that a sweep creates before `sweep.json`."""
+    """Return whether `path`, in a directory that has no `sweep.json` yet, was not created by a sweep."""
     # NFS renames a deleted lock file to `.nfsXXXX` while another process has it open.
     return path.name != CELLS and not path.name.startswith((f".{SWEEP_FILE}.", ".nfs"))
 

@@ -74,8 +74,8 @@ class Grid:
     """An expanded sweep: its axes, seeds and baseline, and all of its simulations in grid order.
 
     Attributes:
-        notes: Messages about the settings that Libra filled in.
-        chosen: Those settings, by variant (see `Begun`).
+        notes: Messages for the user about unset settings that Libra filled in.
+        chosen: The values that Libra filled in, by grid point. A resumed sweep reuses them.
     """
 
     config: SweepConfig
@@ -89,12 +89,12 @@ class Grid:
 
 
 def expand(document: Document, begun: Begun | None = None) -> Grid:
-    """Expand a sweep config into its grid of simulations, filling in each variant's defaults separately.
+    """Expand a sweep config into its simulations, filling in unset settings for each grid point.
 
     Raises `UserError` for an empty axis, an unknown point or an invalid key.
 
     Args:
-        begun: The stored choices of the sweep being resumed, if any.
+        begun: When resuming, the defaults that the sweep started with.
     """
     begun = begun or Begun()
     block = document.tree.get("sweep")
@@ -194,7 +194,7 @@ def declared_files(resolved: Resolved) -> list[Path]:
 
 
 def sweep_name(document: Document) -> str:
-    """Return the name of the sweep's first variant, which also names the sweep's directory.
+    """Return the name for a sweep's directory: the experiment's name at the first grid point.
 
     Raises `UserError` for an invalid config.
     """
@@ -207,7 +207,10 @@ def sweep_name(document: Document) -> str:
 
 
 def _drop_stale_model_config(base: Document, arm: Document) -> None:
-    """Drop a `model_arch_config` derived from the base's model path if the variant trains another model."""
+    """Remove the inherited `model_arch_config` from a sweep variant (`arm`) that trains another model.
+
+    The setting is removed only if it was derived from the base config's `executor.model_path`.
+    """
     trained, priced = "executor.model_path", "model_arch_config"
     is_replaced = value_at(base, trained) and value_at(arm, trained) != value_at(base, trained)
     if is_replaced and origin_at(arm, priced) == origin_at(base, trained):
@@ -215,7 +218,7 @@ def _drop_stale_model_config(base: Document, arm: Document) -> None:
 
 
 def _overridden_axes(points: Mapping[str, dict[str, dict[str, Any]]], document: Document) -> Iterator[str]:
-    """Yield a warning for each axis that has no effect because a later axis overrides all of its keys."""
+    """Yield a warning for each sweep axis whose settings are all overridden by a later axis."""
     for (axis, own), (later, others) in itertools.combinations(points.items(), 2):
         keys = dict.fromkeys(key for overrides in own.values() for key in overrides)
         is_replaced = all(

@@ -17,7 +17,10 @@ from sim.sweeps.grid import Cell, file_digests
 
 @dataclass(frozen=True, slots=True)
 class Inputs:
-    """The SHA-256 hashes of Libra's code and a sweep's input files, keyed by their names in error messages."""
+    """The SHA-256 hashes of Libra's code and a sweep's input files, for detecting later changes.
+
+    Error messages use the keys of `digests` to identify the changed input.
+    """
 
     digests: Mapping[str, str]
 

@@ -32,8 +32,8 @@ from sim.sweeps.replacing import replacing_sweep
 def check_worlds(cells: Sequence[Resolved]) -> list[str]:
     """Build each distinct simulated cluster and workload once, to fail early on a missing trace.
 
-    Configs that differ only in seed or policies count as one. Returns the workloads' notes, without
-    duplicates.
+    Configs that differ only in seed or policies count as one. Returns the distinct notes for the user about
+    the workloads.
     """
     notes: list[str] = []
     seen: set[str] = set()
@@ -65,11 +65,13 @@ def opened_sweep(
 ) -> Iterator[Output]:
     """Start, resume or replace the sweep in `directory`, for the caller to run inside the block.
 
-    The grid's simulations keep the trace order and routing rules that the sweep started with. Raises
+    A sweep started by an earlier release keeps that release's trace order and routing rules. Raises
     `UserError` if the directory cannot be used.
 
     Args:
-        grows: Accept a directory created with a different grid, job or policy (`sim.sweeps._incremental`).
+        known: The version of the running code.
+        grows: Update a sweep whose grid, job or policy has changed, instead of rejecting it
+            (`sim.sweeps._incremental`).
     """
     if not fresh and began_in_file_order(directory):
         for cell in grid.cells:

@@ -1,8 +1,10 @@
 """Fits `cost.rollout.step_time_factors` by resimulating a recorded run until the turn latencies match.
 
-The regression from `validate` estimates the engine step's cost terms in both the record and the simulation,
-so effects that it omits (context length, drafts, experts) are omitted from both. It sets the factors'
-proportions. The time per output token sets their overall scale, because it includes queueing, which a real
+The factors' proportions come from a regression that splits the engine step time into cost terms. The
+regression runs on both the record and the simulation, so effects that it omits (context length, speculative
+decoding, MoE experts) are omitted from both.
+
+The factors' overall scale comes from the time per output token. That time includes queueing, which a real
 record cannot isolate.
 """
 
@@ -68,7 +70,9 @@ class _Speed(NamedTuple):
 def fit_engines(
     run: Run, resolved: Callable[[dict[str, Any]], Resolved]
 ) -> tuple[dict[int, _Factors], list[_Row]]:
-    """Fit the engine step time factors to a run, and return them by TP size along with report rows.
+    """Fit multipliers on the modelled inference step time, so that a simulation matches the recorded run.
+
+    Returns the multipliers by TP size, and rows for the report.
 
     Args:
         resolved: A function that returns the run's config with the given overrides.
@@ -114,9 +118,10 @@ def _simulated(resolved: Resolved) -> dict[int, _Speed]:
 
 
 def _pinned_draft_lengths(experiment: ExperimentConfig) -> dict[str, Any]:
-    """Return a config override that pins the run's speculative draft lengths.
+    """Return a config override that pins the run's draft lengths for speculative decoding.
 
-    Otherwise, the fitted costs would select different lengths.
+    Otherwise, the fitted costs would select different lengths. Returns {} for a trained draft model or
+    several TP sizes.
     """
     speculation, costs = experiment.heterogeneous_rollout.engine.speculation, experiment.rollout_costs()
     # One schedule covers all TP sizes, and a trained draft model's schedule also sets its number of passes.
@@ -172,9 +177,10 @@ def _correction(real: _Speed, simulated: _Speed, *, of_terms: bool) -> Floats:
 
 
 def _factors(config: RolloutCostConfig, tp: int) -> Floats:
-    """Return a TP size's step time factors: per step, sequence, prefilled token and resubmission.
+    """Return the four multipliers on the modelled engine step time at a TP size.
 
-    The resubmission factor defaults to the per-sequence factor.
+    They scale the time per step, per sequence, per prefilled token and per resubmitted (interrupted) request.
+    The last defaults to the per-sequence multiplier.
     """
     given = config.factors_at(tp)
     return np.array([*given, given[1]][: len(_TERMS)])

@@ -57,17 +57,19 @@ def replica_costs(experiment: ExperimentConfig, run: Run) -> dict[int, ReplicaCo
 
 
 def pauses_for_loads(run: Run) -> Any:
-    """Return `replica_id`, `started_s` and `finished_s` of each weight load's pause, indexed by action ID.
+    """Return when each replica was paused to load weights, as a table indexed by action ID.
 
-    A real engine is already stalled while it handles the pause request, so starts are moved earlier by the
-    shortest wait before any load. This is skipped for direct sync, in which every load may have waited for
-    the trainer.
+    The columns are `replica_id`, `started_s` and `finished_s`. A real engine stalls before its load starts,
+    while it handles the pause request, so `started_s` includes an estimate of that time (except with direct
+    weight sync).
     """
     events: Any = run.events
     actions: Any = run.actions
     loads = events[events["type"] == "WeightsLoaded"].set_index("closes")
     asked_s = actions[actions["type"] == "LoadWeights"].set_index("action_id")["t_s"]
     loads = loads.loc[loads.index.isin(asked_s.index), ["replica_id", "started_s", "finished_s"]]
+    # The shortest wait before any load estimates the time to pause. With direct sync, every load may have
+    # waited for the trainer instead.
     if len(loads) and value_at(run.config, "cost.sync.mode") != "direct":
         loads["started_s"] -= max(0.0, (loads["started_s"] - asked_s).min())
     return loads

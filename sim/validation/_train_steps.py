@@ -15,7 +15,7 @@ from sim.model.world.plan import TrainerPlan
 
 
 class _Part(NamedTuple):
-    """A whole train step, or one chunk of a streamed step.
+    """A whole train step, or one chunk of its batch if gradients are computed as samples arrive (streaming).
 
     `num_ranks` is the number of DP ranks that computed it, or 0 for all.
     """
@@ -36,9 +36,10 @@ class _Part(NamedTuple):
 
 
 class RecordedSteps:
-    """The measured durations of a run's train steps, streamed chunks and weight publications.
+    """The measured durations of a run's train steps and weight publications.
 
-    Only those before the first change of the trainer's layout are included.
+    With streaming training, each chunk of a batch is timed separately. Everything after the first trainer
+    resize is ignored.
     """
 
     def __init__(self, run: Run, experiment: ExperimentConfig) -> None:
@@ -58,9 +59,10 @@ class RecordedSteps:
 
 
 def _computed_groups(run: Run, experiment: ExperimentConfig) -> dict[int, Group]:
-    """Return the shared prefix length and sample lengths of each finished group that the trainer did not skip.
+    """Return (shared prefix tokens, sample lengths) for each finished prompt group, by group ID.
 
-    The shared prefix is based on the group's shortest first-turn prompt.
+    Groups that the trainer skips for having equal rewards are omitted. The shared prefix is based on the
+    group's shortest initial prompt.
     """
     turns: Any = run.turns
     finished: Any = run.trajectories

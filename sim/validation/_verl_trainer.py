@@ -52,7 +52,10 @@ class GapFit(NamedTuple):
 
 
 def require_fittable(record: Path) -> None:
-    """Raise `UserError` for a verl record whose rollouts overlap training, or whose engines had no cost model."""
+    """Raise `UserError` if a verl job's record cannot be used to fit costs.
+
+    This is the case if its rollouts overlapped training, or its inference engines had no cost model.
+    """
     hosted = stored_job(record)
     if not isinstance(hosted, HostedJob):
         return
@@ -66,7 +69,7 @@ def require_fittable(record: Path) -> None:
 
 
 def fit_gaps(record: Path, settings: dict[str, Any]) -> GapFit | None:
-    """Fit a verl job's trainer costs to the time gaps between its rollouts.
+    """Fit a verl job's trainer costs to the time between its rollout phases, when the trainer runs.
 
     Returns None unless the record is of a verl job with several steps. `settings` contains the costs fitted
     so far.
@@ -97,9 +100,10 @@ def fit_gaps(record: Path, settings: dict[str, Any]) -> GapFit | None:
 def _fit_trainer(
     experiment: ExperimentConfig, mean_tokens: Floats, trainer_s: Floats, slowdown: float
 ) -> tuple[dict[str, float], Floats]:
-    """Fit the trainer's cost settings, assuming that its compute is `slowdown` times slower.
+    """Fit the trainer's fixed overhead and time factor to the measured step times, `trainer_s`.
 
-    Returns the settings and the predicted time of each step.
+    The modelled compute efficiency is first divided by `slowdown`. Returns the settings and each step's
+    predicted time.
     """
     cost = experiment.cost.train
     compute = replace(cost.compute, trainer_efficiency=cost.compute.trainer_efficiency / slowdown)
@@ -117,7 +121,7 @@ def _train_s(experiment: ExperimentConfig, config: TrainCostConfig, mean_tokens:
 
 
 def _gap(record: Path, settings: dict[str, Any]) -> tuple[float, float]:
-    """Simulate two steps, and return the gap between their rollouts and the part of it not spent training."""
+    """Simulate two training steps, and return the seconds between their rollout phases: (total, not training)."""
     resolved = _resolved(record, settings)
     with TemporaryDirectory() as scratch:
         simulate(resolved, Path(scratch) / "run", on_problem=lambda problem: None)

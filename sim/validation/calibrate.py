@@ -1,16 +1,17 @@
 """Fits an inference engine's cost model to measurement files, for `python -m sim calibrate`.
 
-Each stage fits the coefficients that the earlier ones left undetermined:
+Each stage fits coefficients that the earlier ones left undetermined:
 
-    0. warm prefixes            front-end time per token              libra.cost.serving.fit
-    1. grids and mixed tables   step times of a fresh engine          libra.cost.serving.fit
-    2. mixed steps              host time per sequence                sim.validation.traces.fitting.fit_host
-    3. one development trace    KV fragmentation, front-end load      sim.validation.traces.fitting.fit_trace
-    or a request log            step times, from request latencies    sim.validation.traces.fitting.fit_requests
+0. Requests with a cached prefix give the API front end's time per token (`libra.cost.serving.fit`).
+1. Prefill and decode benchmarks give a fresh engine's step times (same module).
+2. Steps that mix prefill and decode give the CPU time per sequence
+   (`sim.validation.traces.fitting.fit_host`).
+3. A multi-turn trace gives the slowdown from KV cache fragmentation and front-end load (`fit_trace`).
 
-A model without its own mixed table or trace takes the engine-wide coefficients (host, front end, KV
-fragmentation) from another calibration of the same engine and GPU (`engine_from`). Extrapolating to another
-GPU must be requested (`transfer`), and scales every coefficient by its analytic ratio.
+Alternatively, the step times are fitted to the latencies in a request log (`fit_requests`).
+
+Without data for stages 2 and 3, `engine_from` can supply those coefficients from another model's calibration
+on the same engine and GPU. `transfer` extrapolates a calibration to another GPU, only on request.
 """
 
 from collections.abc import Callable, Sequence
@@ -79,8 +80,6 @@ class Target:
 
 @dataclass(slots=True)
 class _Files:
-    """The measurement files and their data, grouped by kind."""
-
     points: Points = field(default_factory=Points)
     traces: list[Path] = field(default_factory=list[Path])
     requests: list[Path] = field(default_factory=list[Path])
@@ -160,7 +159,10 @@ def calibrate(
 
 
 def transfer(calibration: Calibration, gpu: str, date: str) -> Calibration:
-    """Extrapolate a calibration to another GPU, scaling each coefficient by the analytic model's ratio."""
+    """Extrapolate a calibration to another GPU, without measurements.
+
+    Each coefficient is scaled by the ratio that the analytic cost model predicts between the two GPUs.
+    """
     source = calibration.stamp
     if gpu == source.gpu:
         raise UserError(f"{calibration.path}: is calibrated for {gpu} already; give another --gpu")
@@ -262,9 +264,10 @@ def _settings(target: Target, gpu: Gpu, measured_tokens: int) -> EngineSettings:
 
 
 def _copy_engine_coefficients(start: ReplicaCost, known: ReplicaCost, model: Model) -> ReplicaCost:
-    """Copy the model-independent engine coefficients from another model's cost model into `start`.
+    """Return `start` with the model-independent coefficients of `known`, another model's calibration.
 
-    Host launch times are scaled by the number of layers.
+    CPU launch times are scaled by the number of layers, and the CPU time per sequence is adjusted for the TP
+    size.
     """
     layers = model.num_layers / find_model(known.model).num_layers
     host_share_ratio = SHARES.process_share(start.tp) / SHARES.process_share(known.tp)

@@ -65,9 +65,10 @@ class RunCalibration:
         return resolve(document, {"sim": SimConfig})
 
     def fit(self, what: str, key: str, measured: Sequence[float], model: Model, least: float = 0.0) -> None:
-        """Fit the setting `key` so that `model`, which must be linear in it, matches the measured durations.
+        """Fit the cost setting `key` so that `model` predicts the measured durations, in seconds.
 
-        The setting is skipped if it does not affect these predictions.
+        `model` must be linear in the setting, and the fit is skipped unless every prediction grows with it.
+        `what` labels the report row, and `least` is the setting's minimum.
         """
         if not len(measured):
             return
@@ -91,7 +92,10 @@ class RunCalibration:
         self.rows += [Fitted(what, key, self.settings[key], len(measured), *times) for key in values]
 
     def _fit_train_steps(self, steps: RecordedSteps) -> None:
-        """Fit the train step's fixed overhead, which each streamed chunk also pays, and its compute time factor."""
+        """Fit the train step's fixed overhead and the multiplier on its compute time.
+
+        With streaming training, each chunk of a batch pays the overhead.
+        """
         if not steps.seconds:
             return
         once, twice = (

@@ -14,10 +14,10 @@ from libra.system.slurm._options import (
 
 
 def for_one_core(options: Sequence[str]) -> tuple[tuple[str, ...], list[str]]:
-    """Remove requests for GPUs, whole nodes or multiple tasks, and return the kept and removed options.
+    """Reduce `sbatch` options to suit a one-core job, and return the kept and the removed options.
 
-    If there is such a request, CPU core requests also belong to the training job and are removed. Other
-    entries are kept verbatim.
+    Requests for GPUs, whole nodes, all memory or multiple tasks are removed. If any is present, the options
+    were sized for training, so CPU core requests are removed too. Other entries are kept verbatim.
     """
     has_real_size = any(map(_is_for_training_job, parse_options(options)))
     kept: list[str] = []

@@ -79,7 +79,7 @@ class SlurmArray:
     Args:
         jobs: The maximum number of single-core array tasks, or 0 for the default.
         note: A callback for messages to the user.
-        follows: If False, `map` only submits the simulations and yields nothing.
+        follows: Whether `map` waits for the results. If False, it only submits the job.
     """
 
     def __init__(
@@ -294,11 +294,11 @@ def _queued_cells(directory: Path, cells: Sequence[Cell]) -> tuple[dict[str, Ele
 
 
 def _grace_period_s(element: Element, state: str) -> float:
-    """Return how long to wait for an ended array task's result files to appear.
+    """Return how long an ended array task's results may take to appear on the shared file system.
 
-    Slurm immediately forgets a task that is cancelled while pending, so a vanished task without a log gets no
-    wait.
+    The wait is 0 if the task failed, or left the queue without a log (it was cancelled while pending).
     """
+    # Slurm immediately forgets a task that is cancelled while pending.
     may_be_done = state == "COMPLETED" or (state == _GONE and element.log.exists())
     return _FILE_DELAY_S if may_be_done else 0.0
 
