@@ -18,14 +18,14 @@ from sim.sweeps.config import SWEEP_FILE
 
 
 class RunResult(ShownRun):
-    """A finished run loaded from its directory, with its cost sources, warnings and bottleneck."""
+    """A finished run loaded from its directory, with its metrics, warnings and bottleneck."""
 
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` with its figures, tables and traces, and return its path.
 
         Args:
-            out: The output directory. Defaults to the result's directory, or `runs/NAME-report` if it has
-                none of its own.
+            out: The output directory. Defaults to the run's directory, or `runs/NAME-report` if that is
+                temporary.
         """
         return report_of(self, self.directory, report_folder(out, self.directory, self.name))
 

@@ -60,16 +60,20 @@ class Interval:
 class PairedDifference:
     """A seed-by-seed comparison of one sweep variant with the baseline on one metric.
 
+    The `verdict` is one of:
+
+    - `better`, `worse`: The interval excludes 0. A sweep appends `other data` if the training data differ.
+    - `higher`, `lower`: The interval excludes 0, for a metric with no better direction.
+    - `equal`: Both values are equal on every seed.
+    - `undecided`: The interval includes 0 or is missing. A sweep removes it if all seeds gave the same run.
+    - `unequal work`: The variants did different amounts of work, so cannot be ranked.
+    - `too close to call`: The cost model's uncertainty could reverse the result.
+
     Attributes:
         others: The values of the other sweep axes, which both share.
         difference: The mean of (variant - baseline) in the metric's unit, with interval `low` to `high`.
         relative_percent: `difference` as a percentage of the baseline's mean, or NaN if that is 0.
         num_missing: The number of seeds that lack either value.
-        verdict: `better` or `worse` if the interval excludes 0 (`higher` or `lower` for a neutral metric),
-            and `equal` if every pair is equal. A sweep substitutes `unequal work` if the variants cannot be
-            ranked, or `too close to call` if the range under cost uncertainty includes 0. It appends `other
-            data` to `better` and `worse` if the training data differ. If every seed gave the same run, it
-            removes the interval, leaving `undecided` or `equal`.
         caveat: The reason for `unequal work` or `too close to call`.
         data_difference: How much the training data differ, whatever the verdict.
     """
@@ -107,7 +111,7 @@ class PairedDifference:
 
     @property
     def points(self) -> tuple[dict[str, str], dict[str, str]]:
-        """The axis-to-value mappings of the baseline and of the compared variant."""
+        """The grid points of the baseline and of the compared variant, each as {axis: value}."""
         return {**self.others, self.axis: self.baseline_point}, {**self.others, self.axis: self.point}
 
 

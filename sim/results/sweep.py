@@ -27,9 +27,10 @@ class SweepResult(ShownSweep[RunResult]):
         """Write `report.html` with its figures, tables and traces, and return its path.
 
         Args:
-            out: The output directory. Defaults to the result's directory, or `runs/NAME-report` if it has
-                none of its own.
-            point: The variant to explain, as in `details`.
+            out: The output directory. Defaults to the sweep's directory, or `runs/NAME-report` if that is
+                temporary or has been reused for another sweep.
+            point: The variant to explain. Defaults to the best one with a custom policy, or else the largest
+                win.
         """
         own = self.directory if read_sweep_file(self.directory) == self.file else None
         return report_of(self._about(point), self.directory, report_folder(out, own, self.name))

@@ -1,13 +1,13 @@
 """Counts the head-to-head wins, ties and losses of each pair of policies in a sweep.
 
-A case is one combination of values of the other axes. In each case, two policies are compared seed by seed on
-the sweep's metric (`sim.results.stats.difference_of_pairs`):
+Each pair is compared once per combination of the sweep's non-policy axes, seed by seed on the sweep's metric
+(`sim.results.stats.difference_of_pairs`):
 
 - won, lost: The mean difference is at least 1 %, and its 95 % interval excludes 0.
 - tied: The mean difference is below 1 %, and the interval extends at most 1 % to either side.
 - undecided: More seeds are needed, or the difference is within the cost model's error.
 
-A case is skipped if the two did unequal work (`sim.results.work`) or trained on different data.
+A comparison is skipped if the policies did unequal work (`sim.results.work`) or trained on different data.
 """
 
 from collections import Counter
@@ -31,7 +31,7 @@ class Duel:
     """A head-to-head comparison of two policies at fixed values of the other sweep axes.
 
     Attributes:
-        difference_percent: The metric's relative difference, `first` against `second`.
+        difference_percent: How much higher the metric is for policy `first` than for `second`.
         half_width_percent: The confidence interval's half-width, or NaN for one seed or identical runs.
     """
 
@@ -71,7 +71,7 @@ _REVERSED_OUTCOME: Final[dict[Outcome, Outcome]] = {"won": "lost", "lost": "won"
 
 
 def _compare_both_ways(sweep: Sweep, row: PairedDifference) -> list[Duel]:
-    """Return a comparison from both policies' sides, or [] if they share no seed or are incomparable."""
+    """Return A-versus-B and B-versus-A results, or [] if the two policies cannot be compared."""
     arms = row.points[1], row.points[0]
     if not row.num_pairs or sweep.unequal_work(*arms, row.metric) or sweep.trains_on_other_data(*arms):
         return []
@@ -125,7 +125,7 @@ def win_title(sweep: Sweep) -> str:
 
 
 def win_notes(found: list[Duel]) -> list[str]:
-    """Return footnotes on the confidence intervals' widths, which limit what the win matrix can show."""
+    """Return footnotes on the confidence intervals' widths, since wide ones leave wins undecided."""
     widths = [duel.half_width_percent for duel in found[::2] if isfinite(duel.half_width_percent)]
     if not widths:
         return [

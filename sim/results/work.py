@@ -1,8 +1,8 @@
-"""Detects work that a run skipped, and the comparisons that this makes unfair.
+"""Detects work that a run skipped, which can make a speed comparison unfair.
 
-A variant that rejects long prompts, drops trajectories or runs out of prompts can look faster than one that
-does all its work, so such a comparison gets no verdict. Variants that drop trajectories but train on equally
-many do get one, along with the difference in their data (`sim.results._verdicts`).
+A sweep variant can look faster because it rejects long prompts, drops trajectories or runs out of prompts. No
+winner is declared in that case. The exception is variants that drop trajectories but still train on equally
+many. They are ranked, with a note on how their data differ (`sim.results._verdicts`).
 """
 
 from collections.abc import Sequence

@@ -17,12 +17,12 @@ Points = Mapping[str, Mapping[str, Mapping[str, Any]]]
 
 
 def assignments(base: Document) -> dict[str, Any]:
-    """Return the config values that came from `--set` or `set=`, flattened to dotted keys."""
+    """Return the config values given by `--set` or `set=`, except the seed, by dotted key."""
     return _values_with_rank(base, Rank.ASSIGNMENT)
 
 
 def assign(document: Document, base: Document, values: Mapping[str, Any]) -> list[str]:
-    """Reapply the `--set` values that a sweep point has overridden, and return their keys."""
+    """Restore the `--set` values that a sweep axis overwrote in `document`, and return their keys."""
     replaced = [key for key, value in values.items() if value_at(document, key) != value]
     for key in replaced:
         apply_overrides(document, {key: values[key]}, origin_at(base, key))
@@ -30,10 +30,10 @@ def assign(document: Document, base: Document, values: Mapping[str, Any]) -> lis
 
 
 def limit_to_their_policies(arms: Sequence[Document], assigned: Iterable[str]) -> list[str]:
-    """Remove each `--set` policy setting from the variants whose policy lacks it, and return notes.
+    """Remove `--set` policy settings from the sweep variants whose policy does not accept them.
 
-    `arms` is modified in place. A setting that no variant's policy has is kept, so that validation rejects
-    it.
+    Modifies the variants' configs (`arms`) in place, and returns notes for the user. A setting that no
+    variant accepts is kept, so that validation rejects it.
     """
     notes: list[str] = []
     for role in SECTIONS:
@@ -49,7 +49,7 @@ def limit_to_their_policies(arms: Sequence[Document], assigned: Iterable[str]) -
 
 
 def assignment_warnings(base: Document, points: Points) -> Iterator[str]:
-    """Yield a warning for each config key that both a sweep axis and the caller set.
+    """Yield a warning for each key on which a sweep axis conflicts with `--set` or an environment variable.
 
     Raises UserError if a `--set` value would make two points of an axis identical.
     """

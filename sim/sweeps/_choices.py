@@ -50,12 +50,13 @@ class Begun:
     The field defaults describe a new sweep.
 
     Attributes:
-        is_earlier: Whether an earlier release started the sweep. Such releases filled in the config once,
-            before applying the axes.
-        chosen: The value and origin of each config key that Libra chose, by variant.
+        is_earlier: Whether release 0.5 or earlier started the sweep. Those filled in the config once, before
+            applying the axes.
+        chosen: The value and origin of each config key that Libra chose automatically, by variant.
         arms_inherit: Whether a variant's policy inherits the experiment's policy settings.
-        presets_follow_tasks: Whether `sweep.json` has the `PRESETS_FOLLOW_TASKS` flag.
-        obeys_names: Whether `sweep.json` has the `OBEYS_NAMES` flag.
+        presets_follow_tasks: Whether a training job's default workload preset is chosen by its task.
+        obeys_names: Whether a `load_balance` variant ignores the strategy implied by the experiment's router
+            name.
     """
 
     is_earlier: bool = False
@@ -68,7 +69,8 @@ class Begun:
     def read(cls, directory: Path, document: Document) -> "Begun":
         """Load the defaults that the sweep in `directory` was started with.
 
-        Stored config choices are ignored if they were made for an experiment other than `document`.
+        Automatically chosen values are reused only if the config (`document`) and its input files are
+        unchanged.
         """
         begun = cls()
         # An invalid file is reported when the sweep is opened.
@@ -91,9 +93,10 @@ class Begun:
         return begun
 
     def identified(self, document: Document, *, frees_trainer: bool = False) -> Document:
-        """Return the base config that identifies the sweep, and to which its axes apply.
+        """Return a copy of the config in the form that the sweep hashes and applies its axes to.
 
-        Raises UserError if it is invalid.
+        Unset values are filled in only for a sweep from an earlier release. `frees_trainer` means that a
+        search will size the trainer. Raises UserError if the config is invalid.
         """
         document = document.copy()
         if self.is_earlier:
@@ -101,7 +104,11 @@ class Begun:
         return document
 
     def complete_arm(self, arm: str, document: Document, *, frees_trainer: bool = False) -> list[str]:
-        """Fill in a variant's unset config values in place and return notes, or raise UserError."""
+        """Fill in the unset config values of variant `arm` in place, reusing the sweep's stored choices.
+
+        `frees_trainer` means that a search will size the trainer. Returns notes for the user, or raises
+        UserError.
+        """
         if self.is_earlier:
             released.price_trained_model(document)
             return []

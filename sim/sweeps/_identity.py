@@ -1,8 +1,8 @@
-"""Fingerprints a sweep and its variants (arms) by all the inputs of their simulations.
+"""Hashes the inputs of a sweep and its variants (arms), to detect changes when the sweep resumes.
 
-`sweep.json` records what is known at the start: each variant's settings, the files read to resolve it, in
-order, and the code. A simulation's `host.json` records files first read at run time, such as a policy's own
-table.
+`sweep.json` records the inputs known at the start: each variant's settings, the files read while loading its
+config, and the code. Each simulation's `host.json` records files first read at run time, such as a policy's
+own data file.
 """
 
 import json
@@ -43,8 +43,8 @@ _RESTART_HINT: Final = (ANOTHER_OUT, ", or ", FRESH, ", which deletes its finish
 class Identity:
     """Digests of a sweep's inputs, used to detect changes on resume.
 
-    `arms_hash` covers each variant's settings and file contents, but no paths, so a project can move. The
-    other fields map names to digests, so that errors can say what changed.
+    `arms_hash` covers each variant's settings and file contents, but not the files' locations, so a project
+    can move. The other fields map names to digests, so that errors can say what changed.
     """
 
     arms_hash: str = ""
@@ -57,7 +57,7 @@ class Identity:
 class Arm:
     """The inputs that all seeds of a sweep variant share.
 
-    `files` has the digest of each file read to resolve the config, in order.
+    `files` has the digest of each input file, in the order in which loading the config read them.
     """
 
     first: Cell
@@ -65,9 +65,11 @@ class Arm:
     files: Mapping[str, str]
 
     def stamp(self, level: str, policies: Mapping[str, str] | None = None) -> str:
-        """Return the variant's fingerprint `JOB-CODE`: digests of its inputs and of the user's policy code.
+        """Return the variant's fingerprint: a hash of its inputs, "-", and a hash of user policy code.
 
-        `policies`, if given, replaces the loaded code's hashes, by role.
+        Args:
+            level: The recording level, such as "summary" or "full".
+            policies: Code hashes by policy role, to use instead of the loaded code's.
         """
         settings = {key: value for key, value in without_site(self.first.document).items() if key != "seed"}
         hashes = policies or self.resolved.policy_hashes()
@@ -75,7 +77,7 @@ class Arm:
         return f"{job[:16]}-{hash_tree(self.of_own_policies(hashes))[:16]}"
 
     def of_own_policies(self, hashes: Mapping[str, str]) -> dict[str, str]:
-        """Filter a role-to-hash mapping to the roles filled by user-defined policies."""
+        """Return only the user-defined policies' entries of `hashes`, which is keyed by role (e.g. routing)."""
         chosen = self.resolved.policies
         return {role: hashes.get(role, "") for role in chosen if chosen[role].entry.is_own}
 
@@ -99,7 +101,7 @@ def arms_of(cells: Sequence[Cell]) -> dict[str, Arm]:
 
 
 def identity_of(grid: Grid, document: Document) -> Identity:
-    """Return digests of a sweep's current inputs, or raise UserError. Kept for compatibility."""
+    """Return digests of a sweep's current inputs, or raise UserError. Kept for earlier releases' callers."""
     return identity_of_arms(arms_of(grid.cells).values(), grid.baseline, document)
 
 
@@ -118,7 +120,7 @@ def identity_of_arms(arms: Collection[Arm], baseline: Mapping[str, str], documen
 def description(
     grid: Grid, document: Document, code_hash: str, trace_hash: str, level: str, identity: Identity
 ) -> dict[str, Any]:
-    """Return the content of `sweep.json`."""
+    """Return the content of `sweep.json`, which describes a sweep's grid and inputs."""
     return {
         VERSION_KEY: SWEEP_VERSION,
         "name": name_of(document),
@@ -141,12 +143,15 @@ def description(
 
 
 def began_in_file_order(directory: Path) -> bool:
-    """Return whether the directory has a legacy sweep that, by default, reads traces in file order."""
+    """Return whether the directory has an old sweep that replays traces in file order by default.
+
+    Newer sweeps sample the trace by seed.
+    """
     return _began_without(directory, SAMPLES_TRACES)
 
 
 def began_under_earlier_rules(directory: Path) -> bool:
-    """Return whether the directory has a legacy sweep that uses the earlier `cmlfq` defaults."""
+    """Return whether the directory has an old sweep that keeps the C-MLFQ router's earlier defaults."""
     return _began_without(directory, AUTHORS_RULES)
 
 
@@ -166,9 +171,10 @@ def own_settings(resolved: Resolved) -> Iterator[object]:
 
 
 def further_files(resolved: Resolved, reads: Reads, frozen: Mapping[str, str], sweep: Path) -> dict[str, str]:
-    """Return digests of the files that a simulation read besides the sweep's initial inputs, `frozen`.
+    """Return digests of the files that a simulation read beyond the sweep's initial inputs.
 
-    Raises UserError if a file has changed since the sweep started or since the simulation read it.
+    `frozen` has the initial inputs' digests, by path. Raises UserError if a file has changed since the sweep
+    started or since the simulation read it.
     """
     read = [path for path in reads.files() if not Path(path).is_relative_to(os.path.abspath(sweep))]
     known = (*(path for path in reads.opened if path in frozen), *_declared(resolved))
@@ -180,9 +186,10 @@ def further_files(resolved: Resolved, reads: Reads, frozen: Mapping[str, str], s
 
 
 def check_same(file: Path, described: Mapping[str, Any], grid: Grid, allow_code_change: bool) -> str:
-    """Check that the stored `sweep.json` matches the sweep to be run, or raise UserError.
+    """Raise UserError unless the stored `sweep.json` (`file`) matches the new one (`described`).
 
-    Returns a warning if the code version differs, or "".
+    A different code version only returns a warning, provided that `allow_code_change` is set or nothing is
+    left to run. Returns "" if everything matches.
     """
     found = read_description(file)
     check_same_inputs(file.parent, found, described)
@@ -215,7 +222,10 @@ def check_same_inputs(directory: Path, found: Mapping[str, Any], described: Mapp
 
 
 def first_difference(found: Mapping[str, Any], described: Mapping[str, Any]) -> str:
-    """Return a policy, file or setting that differs between two versions of `sweep.json`, or ""."""
+    """Return the name of a changed policy, file or setting, or "" if there is none.
+
+    `found` is the stored `sweep.json`, and `described` the new one.
+    """
     before, now = (Identity(**each.get("inputs", {})) for each in (found, described))
     # Ignore paths that only one side has, which may be the same file in a moved project.
     known, present = {**before.policies, **before.files}, {**now.policies, **now.files}
@@ -247,9 +257,9 @@ def other_code_warning(directory: Path, edited: str, is_allowed: bool) -> str:
 def _describe_changed_input(
     found: Mapping[str, Any], described: Mapping[str, Any], before: Identity, now: Identity
 ) -> Text:
-    """Describe which input differs between two sweeps, or return "".
+    """Describe which input differs between the stored sweep (`found`) and the new one, or return "".
 
-    Sweeps from earlier releases have only hashes, and no `Identity`.
+    The description is less specific for sweeps from earlier releases, which lack per-input digests.
     """
     if found.get("experiment_hash") != described["experiment_hash"]:
         key = _first_change(before.settings, now.settings)

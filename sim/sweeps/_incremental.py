@@ -1,9 +1,10 @@
 """Updates a sweep directory for a changed grid, settings or policies, without losing any result.
 
-Each cell (one simulation) has a fingerprint of its job and policy code in its manifest. `cells/` contains
-those that the current grid needs. The others move to `earlier/`, from which a later grid can restore them.
-Cells move out before `sweep.json` is replaced and back in afterwards, so a kill can leave cells missing but
-never stale.
+Each simulation's manifest has a fingerprint of its inputs and policy code. Results that the new grid needs
+stay in `cells/`. The others are archived in `earlier/`, and restored if a later grid needs them.
+
+Results are archived before `sweep.json` is replaced, and restored afterwards. An interrupted update can thus
+leave results missing, but never outdated.
 """
 
 import json
@@ -64,7 +65,10 @@ class _Stored:
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """A planned update of a sweep directory. `described` is the new `sweep.json`, or None if unchanged."""
+    """A planned update of a sweep directory.
+
+    `described` is the new content of `sweep.json`, or None if nothing needs to change.
+    """
 
     described: Mapping[str, Any] | None
     leaving: Sequence[Path]
@@ -98,10 +102,17 @@ def grow(
     *,
     allow_code_change: bool,
 ) -> str:
-    """Update a sweep directory to match `described`, archiving or restoring results as needed.
+    """Update a sweep directory for a new grid, archiving unneeded results and restoring reusable ones.
 
-    The caller must hold `only_opener`. Waits for any sweep running there with a different grid. Returns a
-    warning if kept results come from different code, or "". Raises UserError on failure.
+    The caller must hold the `only_opener` lock. If an update is needed, this waits for any sweep running in
+    the directory. Raises UserError on failure.
+
+    Args:
+        described: The new content of `sweep.json`.
+        libra_code: The hash of Libra's current code.
+
+    Returns:
+        A warning if kept results come from different code, or "".
     """
     file = directory / SWEEP_FILE
     change = _plan_change(directory, grid, document, described, libra_code, allow_code_change)
@@ -161,7 +172,10 @@ def _plan_change(
 
 
 def _stored_cells(directory: Path, adopted: Mapping[str, str]) -> list[_Stored]:
-    """Return all finished simulations on disk, the current grid's before the archived ones."""
+    """Return all finished simulations on disk, with archived ones last.
+
+    `adopted` supplies the fingerprints that old manifests lack, by simulation name.
+    """
     is_same = cache(partial(is_unchanged, folder=Path()))
     manifests = sorted((directory / CELLS).glob("[!.]*/manifest.json"))
     manifests += sorted((directory / EARLIER).glob("*/*/manifest.json"))

@@ -1,7 +1,7 @@
-"""Computes fingerprints for the simulations of a sweep written by release 0.5 or earlier.
+"""Computes input fingerprints for results from release 0.5 or earlier, so that they can be reused.
 
-Such a sweep identifies its experiment by a single hash. The current experiment is therefore reduced to the
-stored seeds and variants, and must then match that hash.
+Those releases stored only one hash of the whole sweep config. To verify it, the current config is first
+restricted to the stored seeds and variants.
 """
 
 from collections.abc import Iterator, Mapping
@@ -32,9 +32,10 @@ from sim.sweeps.grid import Cell, Grid, hash_files
 def adopted_stamps(
     directory: Path, found: Mapping[str, Any], grid: Grid, document: Document, level: str
 ) -> dict[str, str]:
-    """Return a fingerprint for each finished simulation of a legacy sweep, by name.
+    """Return input fingerprints for an old sweep's finished simulations, by simulation name.
 
-    Raises UserError if the sweep belongs to a different job.
+    `found` is the stored `sweep.json`, from release 0.5 or earlier. Raises UserError if it describes a
+    different job.
     """
     original, cells = document, grid.cells
     # On failure, the check below reports a different experiment.
@@ -63,10 +64,10 @@ def _stamp(arm: Arm, level: str, recorded: Mapping[str, str]) -> str:
 
 
 def _candidate_configs(document: Document, found: Mapping[str, Any]) -> Iterator[Document]:
-    """Yield candidates for the config with which a stored sweep was originally started.
+    """Yield guesses at a stored sweep's original config, to test against its hash.
 
-    The first is the current config. The rest are each way to write it with the stored seeds, axes, baseline
-    and metric.
+    The first is the current config. The others use the seeds, axes, baseline and metric of the stored
+    `sweep.json` (`found`), in every equivalent spelling.
     """
     yield document
     block: dict[str, Any] = document.tree.get("sweep") or {}
@@ -89,7 +90,7 @@ def _candidate_configs(document: Document, found: Mapping[str, Any]) -> Iterator
 
 
 def _restrict_axis(axis: Any, names: list[str]) -> Any:
-    """Return a sweep axis restricted to the named values, in their order."""
+    """Return a sweep axis restricted to the named values. A list axis also takes their order."""
     if isinstance(axis, list):
         values = {value_name(each): each for each in cast(list[Any], axis)}
         return [values[name] for name in names]

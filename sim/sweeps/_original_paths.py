@@ -1,7 +1,7 @@
-"""Keeps a sweep's identity stable when its project moves and absolute paths in its config change.
+"""Lets a sweep resume after its project directory moves, which changes absolute paths in its config.
 
-`sweep.json` stores input digests under their original paths. An input with the same name and content reveals
-the directory's new location, and settings are hashed as if it had not moved.
+A move is detected when an input file has the name and content stored in `sweep.json`, but another path. The
+config is then hashed with the original paths, so that it still matches.
 """
 
 import json
@@ -43,7 +43,7 @@ class FirstPaths:
         )
 
     def document(self, document: Document) -> Document:
-        """Return the config with its original paths restored, for hashing only. It cannot be resolved."""
+        """Return the config with its pre-move paths restored. Use the result only for hashing."""
         return replace(document, tree=self._restored(document.tree)) if self.folders else document
 
     def arm(self, arm: Arm) -> Arm:
@@ -52,7 +52,7 @@ class FirstPaths:
         return replace(arm, first=first, files=self._restored(dict(arm.files)))
 
     def identity(self, identity: Identity) -> Identity:
-        """Return the identity with the original paths restored in its policy names."""
+        """Return the sweep's input digests, with pre-move paths restored in the names of policy files."""
         return replace(identity, policies=self._restored(dict(identity.policies)))
 
     def _restored(self, value: T) -> T:

@@ -9,7 +9,10 @@ from sim.sweeps.grid import Cell
 
 
 def with_snapshots(cells: Sequence[Cell]) -> list[Cell]:
-    """Return the sweep cells with snapshots of user policy code attached, shared between equal policies."""
+    """Return a sweep's simulations (`cells`) with snapshots of user policy code attached.
+
+    Simulations with the same policies share a snapshot.
+    """
     captured: dict[object, CapturedPolicies] = {}
     carrying: list[Cell] = []
     for cell in cells:
@@ -23,13 +26,13 @@ def with_snapshots(cells: Sequence[Cell]) -> list[Cell]:
 
 
 def snapshots_of(cells: Sequence[Cell]) -> list[Snapshot]:
-    """Return the distinct policy code snapshots attached to the sweep cells."""
+    """Return the distinct snapshots of user policy code attached to a sweep's simulations."""
     carried = (cell.document.policies for cell in cells)
     return list(dict.fromkeys(each.snapshot for each in carried if isinstance(each, CapturedPolicies)))
 
 
 def with_policies(cells: Sequence[Cell]) -> list[Cell]:
-    """Return the sweep cells with their policy code attached, ready to run on another machine.
+    """Return a sweep's simulations with their policy code attached, ready to run on another machine.
 
     Raises UserError if a policy class cannot be pickled.
     """

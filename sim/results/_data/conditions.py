@@ -46,7 +46,7 @@ def setting(run: Run, path: str, default: Any = None) -> Any:
 
 
 def setup_line(runs: Sequence[Run]) -> str:
-    """Describe the runs' GPUs, model and workload in one line, joining differing values with "or"."""
+    """Describe the runs' GPUs, model, workload and length in one line, joining alternatives with "or"."""
     described = [setup_parts(run) for run in runs if "hardware_config" in run.config]
     if not described:
         return ""
@@ -106,7 +106,10 @@ def _join_with_or(values: Iterable[str]) -> str:
 
 
 def played_workload(workload: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the workload config to simulate: the `simulated` subsection if present, else the whole."""
+    """Return the part of a `workload` config that the simulator uses.
+
+    A training job keeps that part under `simulated`. Other configs are returned whole.
+    """
     return workload.get("simulated") or workload
 
 
@@ -122,7 +125,7 @@ def setup_parts(run: Run) -> tuple[str, ...]:
 
 
 def cost_methods(run: Run) -> dict[int, str]:
-    """Return how a run's engine costs were obtained (`ReplicaCost.method`), by TP size.
+    """Return the source of a run's inference timings, such as "measured" or "analytic", by TP size.
 
     Records from the first release store this only inside `calibration_id`.
     """
@@ -153,7 +156,7 @@ def costs_line(runs: Sequence[Run]) -> str:
 
 
 def largest_error(runs: Sequence[Run]) -> Mapping[str, Any] | None:
-    """Return the cost model error (`cost_error`) of the least certain run.
+    """Return the largest expected cost model error recorded among the runs.
 
     Returns None for real runs and for records from earlier releases.
     """
@@ -168,9 +171,11 @@ def describe_costs(
     error: Mapping[str, Any] | None = None,
     experiments: Sequence[ExperimentConfig] = (),
 ) -> str:
-    """Describe the cost model's source, error and scaling factors in one line, like `costs_line`.
+    """Describe the cost model's source, expected error and scaling factors in one line.
 
-    `methods` contains (TP size, method) pairs, and `error` is a `cost_error`.
+    Args:
+        methods: Pairs of a TP size and the source of its timings, such as "measured".
+        error: The expected error, as in a manifest's `cost_error`.
     """
     factors = [
         key
@@ -182,9 +187,9 @@ def describe_costs(
 
 
 def _profile(named: str | None, implementation: str) -> str:
-    """Return a label for the cost profile that modelled a job.
+    """Return a label for a job's `cost.profile`, which defaults to its trainer implementation.
 
-    The profile defaults to the trainer implementation, which can also be set separately.
+    The label also mentions the trainer if that was set separately and does not match.
     """
     if named is None or (named == "libra") == (implementation == "libra"):
         return f"{named} ({VERSIONS[named]})" if named in VERSIONS else named or implementation

@@ -25,8 +25,8 @@ _LABELS: Final = ("name", "description", "seed")
 _FIRST_PLAN: Final = "global_resource_planner.initial_allocation_strategy"
 """A config key that is ignored when comparing jobs.
 
-A planned job records its first plan as if it were configured, so this key's effect shows only in the GPU
-placement.
+A run records the planner's initial GPU placement as if the user had configured it, so this key's effect
+already shows in the placement.
 """
 _PLANNER_SWITCH: Final = "global_resource_planner.enabled"
 """A key that diffs omit as redundant if only one job has a planner."""
@@ -41,14 +41,13 @@ _MAX_SETTINGS_SHOWN: Final = 6
 
 @dataclass(frozen=True, slots=True)
 class JobDifference:
-    """The differences between a job's config and its baseline's.
+    """The differences between a sweep variant's config and the baseline's, as text.
 
     Attributes:
-        policies: The roles whose policy or policy settings differ.
-        settings: All other differing settings, each with both values.
-        placement: The job's GPU placement, or "" if it equals the baseline's. A differing placement is also
-            the first of `settings`.
-        base_placement: Likewise, the baseline's placement.
+        policies: A phrase for each policy that differs in type or settings, such as "the router".
+        settings: All other differing settings, each with both values. A differing GPU placement comes first.
+        placement: The variant's GPU placement, or "" if both are the same.
+        base_placement: The baseline's GPU placement, or "" if both are the same.
     """
 
     policies: tuple[str, ...]
@@ -57,7 +56,7 @@ class JobDifference:
     base_placement: str = ""
 
     def without_base_placement(self) -> "JobDifference":
-        """Return a copy that omits the baseline's GPU placement, for readers who already know it."""
+        """Return a copy whose text omits the baseline's GPU placement, to avoid repeating it."""
         return replace(self, settings=(f"the placement ({self.placement})", *self.settings[1:]))
 
     @property
@@ -104,13 +103,13 @@ def other_settings(config: Config) -> dict[str, Any]:
 
 
 def policy_section(role: Role, config: Config) -> Config:
-    """Return the config section of the policy for `role`, or {} if there is none."""
+    """Return the config section of the policy for `role` (such as routing), or {} if absent."""
     block, name = map(str, SECTIONS[role])
     return config.get(block, {}).get(name) or {}
 
 
 def policy_name(role: Role, config: Config) -> str:
-    """Return the short name that sweeps use for the policy of `role`."""
+    """Return the short display name of the policy configured for `role`, such as routing."""
     section = policy_section(role, config)
     kind = str(section.get(kind_key(role), "none"))
     return section.get("load_balance_strategy", kind) if kind == "load_balance" else kind.rpartition(":")[2]

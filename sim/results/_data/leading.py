@@ -7,7 +7,7 @@ from typing import Final
 from libra.record.reader import Run
 
 LEADING: Final = ("step_s", "trained_tokens_per_s", "output_tokens_per_s", "makespan_s", "gpu_time_s")
-"""The headline metrics, which a comparison lists first and are the only ones that it prints."""
+"""The headline metrics. A comparison of runs lists them first, and prints only these."""
 
 
 def leading_first(runs: Iterable[Run]) -> list[str]:

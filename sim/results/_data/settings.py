@@ -23,7 +23,7 @@ class Setting:
 
     Attributes:
         key: The dotted key, as passed to `set=`.
-        role: The role of the policy that owns the setting, if any.
+        role: The kind of policy that the setting belongs to (such as routing), if any.
     """
 
     key: str
@@ -39,7 +39,9 @@ class Setting:
 def setting_columns(
     axes: Mapping[str, Sequence[str]], configs: Mapping[CellKey, Config | None], taken: Collection[str]
 ) -> dict[str, Setting]:
-    """Return a sweep's numeric axes, user policy settings and other varying settings, by column name.
+    """Return the numeric settings to add to a sweep's DataFrame, by column name.
+
+    They are the numeric axes, the settings of user-defined policies, and any others that vary.
 
     Args:
         configs: Each variant's config, or None if it has no record yet.
@@ -76,7 +78,6 @@ def _is_section(path: tuple[Any, ...], value: object) -> bool:
 
 
 def _as_numbers(points: Sequence[str]) -> dict[str, float]:
-    """Parse an axis's values as floats, or return {} if it is not numeric."""
     try:
         return {point: nan if point in _NO_NUMBER else float(point) for point in points}
     except ValueError:

@@ -85,7 +85,10 @@ class SweepData(ABC, Generic[RunT]):
 
     @property
     def scheduling(self) -> list[tuple[Mapping[str, str], Any]]:
-        """Each finished run's grid point and `heterogeneous_rollout.scheduling` config (None if absent)."""
+        """Each recorded run's grid point, paired with its router config or None.
+
+        The router config is the `heterogeneous_rollout.scheduling` section.
+        """
         found: list[tuple[Mapping[str, str], Any]] = []
         for key, run in self._cells.items():
             rollout = run.manifest["config"].get("heterogeneous_rollout")
@@ -108,10 +111,11 @@ class SweepData(ABC, Generic[RunT]):
 
     @property
     def settings(self) -> list[str]:
-        """The columns of `frame` with numeric config settings: your policies' settings, and all that vary.
+        """The names of the columns in `frame` that contain numeric config settings.
 
-        A policy's setting uses its short name, and any other its dotted key. An axis column contains labels,
-        so a numeric axis gets a second column ending in `_value`.
+        They cover your own policies' settings and any setting that varies. A policy's setting is named
+        without its section prefix, and any other by its dotted key. A numeric axis gets a column
+        `AXIS_value`, because its own column contains strings.
         """
         return list(self._settings)
 
@@ -129,7 +133,7 @@ class SweepData(ABC, Generic[RunT]):
 
     @cached_property
     def _measured(self) -> Frame:
-        """The per-simulation results of `frame`, without the settings columns."""
+        """A DataFrame of each simulation's grid point, seed, status, error and metrics."""
         errors = {cell.key: cell.error for cell in self.failed}
         rows: list[dict[str, Any]] = []
         for point in self.file.points():
@@ -189,14 +193,14 @@ class SweepData(ABC, Generic[RunT]):
 
     @property
     def costs(self) -> str:
-        """A line that states whether the simulated timings are measured, tabulated or analytic."""
+        """A line that states whether the simulated timings come from measurements, a table or formulas."""
         return costs_line(self._records())
 
     @property
     def job_summary(self) -> str:
-        """A summary of the job's main settings, marking those that Libra chose.
+        """A text summary of the job's main settings, marking those that Libra chose automatically.
 
-        It covers batch size, group size, staleness bound, samples in flight and placement.
+        It covers batch size, group size, staleness bound, samples in flight and GPU placement.
         """
         return "\n".join(job_statement(self._records()))
 
@@ -207,7 +211,7 @@ class SweepData(ABC, Generic[RunT]):
         the first.
 
         Raises:
-            UserError: If the point is unknown or its run has not finished.
+            UserError: If the point is unknown, or its run failed or has not ended.
         """
         key = (*self.complete_point(point).values(), self._seed(seed))
         if key not in self._cells:
@@ -217,9 +221,10 @@ class SweepData(ABC, Generic[RunT]):
         return self._cells[key]
 
     def job_file(self, point: Arm | None = None, seed: int | None = None) -> Path:
-        """Return the experiment file for running one grid point and seed on the real executor.
+        """Return the path of a config file that runs one grid point and seed as real training.
 
-        Arguments default as in `run`. Raises UserError unless the sweep is of a training job.
+        The defaults are the baseline and the first seed. Raises UserError unless the sweep simulated a
+        training job, which sets `executor.model_path`.
         """
         name = cell_name(self.complete_point(point), self._seed(seed))
         run = self._cells.get((*self._arm_key(point), self._seed(seed)))
@@ -257,9 +262,10 @@ class SweepData(ABC, Generic[RunT]):
         return [dict(zip(self.other_axes, place, strict=True)) for place in product(*names)]
 
     def representative(self) -> RunT | None:
-        """Return the baseline's run for the first seed, or the closest run that has full tables.
+        """Return one run to show in detail, ideally the baseline's with the first seed.
 
-        Finished runs are preferred to cut-off runs.
+        Runs recorded only as summaries are skipped, so the result may be None. Finished runs are preferred,
+        then those that share the most axis values with the baseline.
         """
         baseline = self.complete_point().values()
         full = [(key, run) for key, run in self._cells.items() if run.is_full]

@@ -63,7 +63,10 @@ class FailedCell:
 
 
 def points_in_order(file: SweepFile, compared: str) -> list[dict[str, str]]:
-    """Return the grid points grouped by the axes other than `compared`, each group's baseline first."""
+    """Return the grid points in table order.
+
+    Points that differ only on the axis `compared` are adjacent, with the baseline first.
+    """
     first = file.baseline.get(compared)
     order = {axis: {name: i for i, name in enumerate(points)} for axis, points in file.axes.items()}
 
@@ -81,7 +84,10 @@ def is_sweep(directory: Path) -> bool:
 
 
 def result_folder(directory: Path | str) -> Path:
-    """Return the directory of a sweep, a run or a real run's last attempt, or raise UserError."""
+    """Return the directory that contains a sweep's or run's results, or raise UserError.
+
+    For a real run that was resumed, this is the latest attempt's directory.
+    """
     path = last_attempt(folder_of("directory", directory))
     if path.is_dir() and not is_sweep(path) and not (path / "manifest.json").is_file():
         raise UserError(
@@ -114,7 +120,7 @@ def read_sweep_file(directory: Path) -> SweepFile:
 
 
 def finished_cells(directory: Path, file: SweepFile, open_run: Callable[[Path], _Run]) -> dict[CellKey, _Run]:
-    """Return a sweep's finished runs by key, in grid order."""
+    """Return a sweep's recorded runs, even cut-off ones, keyed by axis values and seed in grid order."""
     found: dict[CellKey, _Run] = {}
     for path in sorted((directory / "cells").glob("[!.]*")):
         if not any((path / name).exists() for name in ("manifest.json", "summary.json")):
@@ -131,7 +137,7 @@ def finished_cells(directory: Path, file: SweepFile, open_run: Callable[[Path], 
 
 
 def _possible_locations(directory: Path, name: str) -> list[Path]:
-    """Return the paths to which a run's directory may move when its sweep is changed."""
+    """Return where a run may be after its sweep is edited, which archives runs that it no longer needs."""
     return [folder / name for folder in (directory / CELLS, *(directory / EARLIER).glob("*"))]
 
 

@@ -48,6 +48,6 @@ def stored_warnings(runs: Sequence[Run]) -> list[str]:
 def warnings_of_seeds(stored: Sequence[Sequence[str]]) -> list[str]:
     """Return the warnings of an experiment's first seed, given the warnings of each seed.
 
-    A warning that a policy never acted is kept only if every seed has it.
+    A warning that a policy had no effect ("never acted") is kept only if every seed has it.
     """
     return [line for line in stored[0] if NEVER_ACTED not in line or all(line in each for each in stored)]

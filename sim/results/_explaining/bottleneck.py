@@ -52,7 +52,7 @@ class Bottleneck:
         advice: A suggestion in words, used if no single value is obvious.
         alternatives: Settings to simulate if `settings` gains nothing.
         simulated: The outcome of simulating the suggestion, once known.
-        untried: The label for a suggestion that was not simulated.
+        untried: The text shown after a suggestion that was not simulated.
     """
 
     kind: str
@@ -99,7 +99,7 @@ def _percent(share: float) -> str:
 
 
 def _stage_bottlenecks(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
-    """Yield training or rollout as a bottleneck candidate, whichever delays the other."""
+    """Yield the slower stage, training or rollout, as a candidate for the run's bottleneck."""
     if not setting(run, "train_gpus"):
         lost = max(0.0, metrics["gpu_rollout_wait_share"], metrics["gpu_recompute_share"])
         yield lost, _rollout(metrics, run, "Rollout is slow")
@@ -179,8 +179,8 @@ def _overheads(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
 def _transitions(metrics: Mapping[str, float], run: Run, cause: str) -> Bottleneck:
     """Return a bottleneck for time lost to reallocating GPUs, and suggest a setting that reduces it.
 
-    The setting must be one that applied: a forced plan ignores the planner's minimum gain, and lending
-    rollout replicas to the trainer has its own threshold.
+    The suggestion depends on what triggered the reallocations. Raising the planner's minimum gain does not
+    affect a forced plan, nor the lending of replicas to the trainer, which has its own threshold.
     """
     if setting(run, f"{_PLANNER}.force_runtime_reconfigure"):
         advice = "more total_steps to spread the forced change over"
@@ -229,7 +229,10 @@ def _rollout(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
 
 
 def _engine_bottleneck(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
-    """Diagnose why rollout is slow, considering only the inference engines and admission control."""
+    """Diagnose slow rollout, considering only the inference engines and admission control.
+
+    `lead` is the start of the explanatory sentence.
+    """
     generation = metrics["gpu_generation_share"] or nan
     recompute, prefill = (metrics[f"gpu_{part}_share"] / generation for part in ("recompute", "prefill"))
     # Replicas also idle while the trainer works, which is not caused by rollout.
@@ -333,7 +336,10 @@ def _tail(metrics: Mapping[str, float], run: Run, lead: str, at_cap: bool) -> Bo
 
 
 def _has_tail(metrics: Mapping[str, float], run: Run) -> bool:
-    """Return whether a few trajectories finish late, and some are well above the median length."""
+    """Return whether the run has a long tail: a few unusually long trajectories that finish late.
+
+    Lengths are not checked if the run was recorded only as a summary.
+    """
     if not metrics["step_tail_share" if setting(run, "train_gpus") else "tail_share"] > _TAIL_SHARE:
         return False
     if run.manifest.get("level") != "full":

@@ -1,4 +1,4 @@
-"""Reports the time that a run gained or lost by plan transitions and by lending rollout replicas."""
+"""Reports the time that a run gained or lost by reallocating GPUs between rollout and training."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -9,9 +9,9 @@ from sim.results.labels import number
 
 
 def change_lines(run: Run) -> list[str]:
-    """Return lines on the net time gained by a run's GPU reallocations, or [] if it had none.
+    """Return text lines on the net time gained by a run's GPU reallocations, or [] if it had none.
 
-    Each reallocation also gets a line if twin runs (reruns without it) isolate its gain.
+    Individual reallocations are listed too if their gains were measured by re-simulating without them.
     """
     if twins := run.manifest.get("twins"):
         return _twin_run_lines(twins, run.summary["makespan_s"])

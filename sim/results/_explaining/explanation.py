@@ -90,8 +90,12 @@ def _means(summaries: Sequence[Mapping[str, float]]) -> dict[str, float]:
 def featured(sweep: Sweep) -> PairedDifference | None:
     """Return the comparison with the baseline that a sweep's report should highlight.
 
-    This is the user's best own variant, if any. Otherwise it is the largest win, else the largest significant
-    difference, else the largest difference.
+    The order of preference is:
+
+    1. The variant that the user asked about, or else the best with a user-defined policy.
+    2. The largest win.
+    3. The largest significant difference.
+    4. The largest difference.
     """
     known = [row for row in sweep.differences() if row.num_pairs]
     if own := [row for row in known if row.is_preferred]:
@@ -105,7 +109,11 @@ def featured(sweep: Sweep) -> PairedDifference | None:
 
 
 def _gain(row: PairedDifference) -> float:
-    """Return the difference signed so that positive is better, or its magnitude for a neutral metric."""
+    """Return the relative difference, signed so that positive is better.
+
+    A metric with no better direction gives the magnitude. If the baseline is 0, the difference is in the
+    metric's unit.
+    """
     size = row.relative_percent if isfinite(row.relative_percent) else row.difference
     return {"higher": size, "lower": -size, "neutral": abs(size)}[direction(row.metric)]
 

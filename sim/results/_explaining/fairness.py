@@ -64,7 +64,11 @@ def _subject(names: list[str]) -> str:
 
 
 def reservations(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> Iterator[str]:
-    """Yield caveats that a comparison is confounded by other settings, or depends on a poor GPU layout."""
+    """Yield caveats for a comparison of policies.
+
+    One applies if other settings differ too. Another applies if the variant won, but the baseline is much
+    faster on a different GPU layout.
+    """
     found = difference_of(sweep, row)
     if not (found and found.policies):
         return

@@ -22,8 +22,8 @@ _checked: dict[str, Bottleneck] = {}
 def checked(found: Bottleneck, run: Run) -> Bottleneck:
     """Simulate a bottleneck's suggested settings, and return the bottleneck with the outcome added.
 
-    It is returned unchanged for a real run, a run with fitted costs or user-defined policies, or if the
-    workload's files are missing.
+    Nothing is simulated for a real run, a run with user-defined policies, or one whose cost model was fitted
+    to a recorded run. The same applies if the workload's files are missing.
     """
     is_repeatable = run.manifest.get("cost_methods") and not any(own_kinds(Document(run.config)))
     if not (found.settings and is_repeatable):

@@ -42,8 +42,8 @@ _found: dict[str, BetterLayout | None] = {}
 def better_layout(run: Run) -> BetterLayout | None:
     """Return a GPU layout that is much faster than the run's, or None.
 
-    Always returns None if Libra chose the layout, the planner is enabled, the run has no trainer, the costs
-    were fitted, or the workload's files are missing.
+    Only fixed, user-chosen layouts with a trainer are checked. The check is skipped if the cost model was
+    fitted to a recorded run, or the workload's files are missing.
     """
     is_chosen = PLACEMENT in (run.manifest.get("job") or {}).get("chosen", ())
     is_fixed = setting(run, "train_gpus") and not setting(run, "global_resource_planner.enabled")

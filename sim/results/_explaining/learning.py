@@ -30,10 +30,10 @@ _PRINTED_STEPS: Final = 6
 
 @dataclass(frozen=True, slots=True)
 class Learning:
-    """The training and evaluation curves of a real run.
+    """The training and evaluation curves of a real run, which may have been resumed.
 
-    `steps` and `evaluations` are the rows of `steps.jsonl` and `eval.jsonl`, across all attempts. `run` is
-    the last attempt.
+    `steps` and `evaluations` are all rows of `steps.jsonl` and `eval.jsonl`. `run` is the record since the
+    last resume.
     """
 
     steps: list[Row]
@@ -52,7 +52,7 @@ class Learning:
         return found if found.steps or found.evaluations else None
 
     def statements(self) -> dict[str, str]:
-        """Return descriptions of the first and last rewards and of the run's progress, by label."""
+        """Return {heading: text} summaries of the run's first and last rewards and its progress."""
         curve = last_curve(self.evaluations)
         found = {
             "training reward": _first_and_last_reward(self.steps),
@@ -73,7 +73,11 @@ class Learning:
         return {name: text for name, text in found.items() if text}
 
     def notes(self) -> list[str]:
-        """Return notes on why episodes ended, what the rewards omit, agent calls, and changes on resume."""
+        """Return footnotes for the learning curves.
+
+        They cover why episodes ended, episodes excluded from the rewards, external agents' LLM calls, and
+        settings changed on resume.
+        """
         ended = [
             f"Episodes of {name} ended: {shares}"
             for name, rows in (("training", self.steps), ("the last evaluation", self.evaluations[-1:]))

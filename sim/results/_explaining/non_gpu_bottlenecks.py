@@ -29,7 +29,8 @@ _AHEAD: Final = "start_ahead.enabled"
 class Outside:
     """A cause of slow rollout that lies outside the GPUs, such as tool calls or rewards.
 
-    `reason` is a clause that follows "because". The other fields are as in `Bottleneck`.
+    `reason` is a clause that follows "because". The suggested fix is config values (`settings`) or text
+    (`advice`).
     """
 
     kind: str
@@ -73,9 +74,9 @@ def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
 
 
 def own_time_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
-    """Diagnose whether sandbox startup, tool calls or rewards delay the stragglers most.
+    """Return which of sandbox startup, tool calls and rewards most delays the slowest trajectories.
 
-    Returns None if together they take less than half of the stragglers' time.
+    Returns None if the three together take less than half of those trajectories' time.
     """
     shares = {part: metrics[f"straggler_{part}_share"] for part in ("start", "tool", "reward")}
     if not sum(shares.values()) >= _MAJORITY_SHARE:
@@ -137,9 +138,9 @@ def _max_in_flight(run: Run) -> int:
 
 
 def _unqueued_rate(metrics: Mapping[str, float], run: Run) -> int:
-    """Estimate the tool calls per second without queueing.
+    """Estimate the tool calls per second that the run would make without a rate limit.
 
-    By Little's law, the rate rises as trajectory durations fall.
+    Without queueing, trajectories finish sooner, and by Little's law the call rate rises in proportion.
     """
     rate: float = setting(run, f"{SLOTS}.calls_per_s")
     return ceil(rate / max(0.01, 1 - metrics["straggler_slot_wait_share"]))
@@ -157,9 +158,10 @@ def _slots_needed(run: Run, *, calls: bool, rewards: bool) -> int:
 
 
 def _peak_share(run: Run, *, calls: bool, rewards: bool) -> float:
-    """Return the peak fraction of trajectories in a tool or reward call at the same time.
+    """Return the peak fraction of trajectories that are in a tool or reward call at once.
 
-    Trajectories are aligned at their start, and queueing time is excluded.
+    This assumes that all trajectories start together and never queue. `calls` includes tool calls, and
+    `rewards` includes reward calls.
     """
     trajectory_table: Any = run.trajectories
     turns: Any = run.turns

@@ -1,6 +1,6 @@
 """Re-simulates a recorded run with different settings.
 
-The config comes from the run's record. Long runs are compared on their beginning only.
+The config comes from the run's record. For a long run, only the beginning is simulated.
 """
 
 import tempfile
@@ -29,7 +29,10 @@ _MIN_TRAJECTORIES: Final = 1000
 
 
 def shortened(run: Run) -> tuple[dict[str, Any], str]:
-    """Return config overrides that shorten a long run, and a phrase describing the remaining part."""
+    """Return config overrides that shorten a long run, and a label such as " for 8 steps".
+
+    Both are empty if the run is already short.
+    """
     if setting(run, "train_gpus"):
         steps = max(_MIN_STEPS, 3 * (ceil(stored_batches_ahead(run.config)) + 2))
         steps = max(steps, 2 * setting(run, f"{EVALUATION}.interval_steps", 0) + 1)
@@ -60,10 +63,10 @@ def variant(run: Run, settings: Mapping[str, Any]) -> Resolved:
 
 
 def baseline_metrics(run: Run, settings: Mapping[str, Any]) -> Mapping[str, float]:
-    """Return the reference metrics against which a modified rerun of `run` is compared.
+    """Return the metrics of `run` under `settings`, as the baseline for judging a suggested change.
 
-    The run is simulated again with `settings`. If there are none and the code is unchanged, its recorded
-    metrics are reused.
+    The recorded metrics are reused if `settings` is empty and the code is unchanged. Otherwise the run is
+    simulated again.
     """
     is_same = not settings and run.manifest.get("code_hash") == provenance().code_hash
     return run.summary if is_same else simulated(run, settings)[0]

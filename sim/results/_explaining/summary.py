@@ -56,7 +56,7 @@ def conclusion_lines(run: Run, *, hint: bool = True) -> list[str]:
 
 
 def _data_lines(run: Run) -> list[str]:
-    """Return a line comparing the trained data with the full workload, or [] without a trainer."""
+    """Return a line on how the trained samples differ from the whole workload, or [] without a trainer."""
     return [f"training data: {text}"] if (text := describe_data([run.summary])) else []
 
 
@@ -78,7 +78,10 @@ def metric_lines(run: Run) -> list[str]:
 
 
 def closing_lines(run: Run) -> list[str]:
-    """Return lines on the run's job, GPU reallocation gains, training data, cost model and bottleneck."""
+    """Return the text lines that end a run's printed summary.
+
+    They cover its settings, gains from reallocating GPUs, training data, cost model and bottleneck.
+    """
     bottleneck = mean_bottleneck([run])
     lines = (
         *job_statement([run]),
@@ -91,7 +94,7 @@ def closing_lines(run: Run) -> list[str]:
 
 
 def run_warnings(run: Run) -> list[str]:
-    """Return warnings about skipped work, settings without effect, and model limits that were ignored."""
+    """Return the run's recorded warnings, preceded by any on skipped work or settings without effect."""
     return [*work_warnings([Work.of(run)]), *unused_settings([run]), *run.manifest.get("warnings", [])]
 
 
@@ -102,6 +105,6 @@ def ending_of(run: Run) -> str:
 
 
 def wrapped(paragraphs: Iterable[str]) -> list[str]:
-    """Wrap paragraphs to the terminal width, keeping keys and paths whole and skipping empty ones."""
+    """Wrap non-empty paragraphs to `MAX_WIDTH`, never at hyphens, so that keys and paths stay whole."""
     wrapper = textwrap.TextWrapper(MAX_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
     return [line for paragraph in paragraphs for line in wrapper.wrap(paragraph)]

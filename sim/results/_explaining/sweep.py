@@ -55,7 +55,10 @@ class ExplainedSweep(JudgedSweep[RunT]):
         return [*mixed, *self._copies_warnings(), *self._arm_warnings(), *lines]
 
     def _copies_warnings(self) -> list[str]:
-        """Return a warning if all seeds gave identical runs, naming the variants unless all are affected."""
+        """Return a warning if different seeds gave identical runs.
+
+        The warning names the affected variants, unless all are affected.
+        """
         pairs = [row.points for row in self.differences()] or [(each, each) for each in self.file.points()]
         copied = [arm for baseline, arm in pairs if self.seeds_are_copies(baseline, arm)]
         if not copied:
@@ -65,7 +68,7 @@ class ExplainedSweep(JudgedSweep[RunT]):
         return [line if len(copied) == len(pairs) else f"{_abbreviate_names(names)}: {line}"]
 
     def _arm_warnings(self) -> Iterator[str]:
-        """Yield warnings for variants that train on different data from their baseline, or match it exactly."""
+        """Yield a warning for each variant with different training data or the baseline's exact results."""
         for row in self.differences():
             baseline, arm = (", ".join(map("=".join, point.items())) for point in row.points)
             pairs = self._pairs(*row.points)
@@ -77,12 +80,12 @@ class ExplainedSweep(JudgedSweep[RunT]):
     def training_data(self, point: Arm | None = None) -> str:
         """Describe a variant's training data in one line, or return "" without a trainer.
 
-        `point` defaults as in `run`.
+        `point` defaults to the baseline.
         """
         return describe_data([run.summary for run in self._records(self.complete_point(point))])
 
     def bottleneck(self, point: Arm | None = None) -> Bottleneck | None:
-        """Return a variant's bottleneck, from its mean metrics over seeds. `point` defaults as in `run`."""
+        """Return the bottleneck of a variant (by default the baseline), from its mean metrics over seeds."""
         return explanation.mean_bottleneck(self._records(self.complete_point(point)))
 
     def gpu_time(self, points: Sequence[Arm] | Arm | None = None) -> Frame:
@@ -98,7 +101,7 @@ class ExplainedSweep(JudgedSweep[RunT]):
 def _mixed_file_warnings(runs: Sequence[Run]) -> list[str]:
     """Return a warning for each input file that changed during the sweep.
 
-    Only files that a policy opens itself can do so.
+    Only files that a policy opens itself can differ between finished runs.
     """
     contents = {entry for run in runs for entry in run.host.get("files", {}).items()}
     counts = Counter(path for path, _ in sorted(contents))

@@ -14,7 +14,8 @@ from libra.record.results._plots.style import ink, label_rows, legend_below, mut
 def plot_choices(choices: Sequence[Mapping[str, Any]], ax: Axes | Sequence[Axes] | None) -> Figure:
     """Plot bars of throughput and GPU-hours for each configuration that a search found.
 
-    Whiskers show the gain's range under cost uncertainty, or else its interval over seeds.
+    Whiskers show the uncertainty of the gain over the first configuration: from the cost model if known, or
+    else from the seeds.
     """
     figure, (speed, cost) = panels(ax, [1.0 + 0.26 * len(choices)], 8.0, num_columns=2)
     places = range(len(choices))

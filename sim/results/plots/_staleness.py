@@ -45,7 +45,10 @@ def plot_staleness(frame: Frame, ax: Axes | Sequence[Axes] | None) -> Figure:
 
 
 def _label_staleness_bounds(ax: Axes, rows: Frame) -> None:
-    """Label points with their staleness bound. Bounds that never bind share a point, labelled once."""
+    """Label each point with its staleness bound.
+
+    Bounds too loose to affect the run give the same point, which gets only the first label.
+    """
     place = ["staleness_mean", "trained_tokens_per_s"]
     for age, rate, limit in rows.drop_duplicates(subset=place)[[*place, "max_head_offpolicyness"]].to_numpy():
         text, offset = ("none", (-4, 4)) if limit == inf else (f"{limit:g}", (4, -8))

@@ -19,8 +19,8 @@ def plot_measured_simulated(
 ) -> Figure:
     """Plot each turn's simulated against measured latency, in seconds on log axes.
 
-    The diagonal marks equality, with a 10 % band. Individual turns scatter because a closed loop amplifies
-    small differences, so only the overall distribution must match.
+    The diagonal marks equality, with a 10 % band. Individual turns scatter because each turn's timing affects
+    later ones, amplifying small differences. Only the overall distribution must match.
     """
     figure, ax = place(ax, 5.4, 5.0)
     both = np.isfinite(measured_s) & np.isfinite(simulated_s) & (measured_s > 0) & (simulated_s > 0)

@@ -29,7 +29,10 @@ _STRAGGLER_COLUMNS: Final = {
 
 
 def render(picture: Picture, files: dict[str, bytes]) -> str:
-    """Add a figure's PNG and SVG to `files` and return its HTML, which uses PNG only for dense timelines."""
+    """Add a figure's PNG and SVG to `files`, and return its HTML.
+
+    The HTML embeds the SVG, except for timelines, which are dense and use the PNG.
+    """
     png, svg = (f"figures/{picture.name}.{ending}" for ending in ("png", "svg"))
     fix_layout(picture.figure)
     files[png] = png_bytes(picture.figure)
@@ -51,7 +54,7 @@ def stragglers_table(title: str, run: Run) -> str:
 
 
 def traces(runs: Mapping[str, Run]) -> dict[str, bytes]:
-    """Return the runs' Perfetto traces, by file name."""
+    """Return the runs' Perfetto traces by file name, skipping summary-only and very large runs."""
     return {
         name: trace_json(run, run.events, run.actions).encode()
         for name, run in runs.items()
@@ -61,9 +64,9 @@ def traces(runs: Mapping[str, Run]) -> dict[str, bytes]:
 
 @house_style
 def explanation(runs: Mapping[str, Run], files: dict[str, bytes], suffix: str = "") -> list[str]:
-    """Add the runs' step timeline and Perfetto traces to `files`, and return their HTML.
+    """Return HTML with the runs' timeline figure, stragglers and links to Perfetto traces.
 
-    `suffix` is added to the file names.
+    The figure and traces are added to `files`, with `suffix` in their names.
     """
     if not runs or not all(map(_is_full, runs.values())):
         return [

@@ -92,7 +92,8 @@ def sweep_pictures(sweep: AnySweep) -> Iterator[Picture]:
 def shown_cells(sweep: AnySweep) -> list[tuple[str, str, ShownRun]]:
     """Return (file suffix, caption, run) for the runs that a sweep's report shows in detail.
 
-    If possible, these are the baseline and the highlighted variant on the same seed.
+    If possible, these are the baseline and the variant of most interest (usually the winner), on the same
+    seed.
     """
     if row := featured(sweep):
         base, arm = ({run.manifest["seed"]: run for run in sweep.runs(point)} for point in row.points)
@@ -116,7 +117,7 @@ def steps_picture(runs: Mapping[str, Run], suffix: str = "") -> Picture:
 
 
 def _timelines(cells: list[tuple[str, str, ShownRun]]) -> Iterator[Picture]:
-    """Yield the runs' step timeline and then their GPU allocation plots, on a common time axis."""
+    """Yield a timeline figure of the runs, then their GPU allocation plots, on a common time axis."""
     cells = [cell for cell in cells if len(cell[2].turns)]
     window_s = (0.0, max(run.record.end_s for _, _, run in cells)) if len(cells) > 1 else None
     if cells:

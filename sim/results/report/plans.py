@@ -1,4 +1,4 @@
-"""The report sections on plan transitions: their predicted gains, actual gains and costs."""
+"""The report sections on a run's GPU reallocations: their predicted gains, actual gains and costs."""
 
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -49,7 +49,8 @@ class _Resize(NamedTuple):
 def plan_sections(run: ShownRun) -> Iterator[str]:
     """Yield the HTML sections on a run's GPU reallocations, omitting empty sections.
 
-    They cover plan transitions, declined plans, the gain from simulating candidates, and replica loans.
+    They cover the planner's applied and declined GPU plans, the benefit of simulating candidate plans, and
+    rollout replicas lent to the trainer.
     """
     changes, plans = changes_of_plan(run.record), run.plans.set_index("plan_id")
     resizes = _resizes(run)
@@ -134,9 +135,9 @@ def _rows(changes: Frame, plans: Frame, resizes: list[_Resize]) -> list[list[str
 
 
 def _gain_of_simulating(plans: Frame) -> str:
-    """Describe how often, and by how much, simulating candidates improved on the planner's model.
+    """Describe how often simulation found a faster GPU plan than the planner's estimate, and by how much.
 
-    `plans` has only the rows whose candidates were simulated.
+    `plans` has one row per planning pass that simulated its candidates.
     """
     others = plans[plans["step_s"] < plans["modelled_plan_s"]]
     text = f"{len(plans)} searches simulated their best plans, and {len(others)} took another than the model's choice"

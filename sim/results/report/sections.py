@@ -30,7 +30,7 @@ _NO_FIGURES: Final[Mapping[str, str]] = MappingProxyType({})
 def sweep_sections(sweep: AnySweep, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
     """Yield the HTML sections of a sweep's report, from the conclusions down to individual runs.
 
-    `figures` maps each `Picture.place` to its HTML.
+    `figures` has the figures' HTML by page section, such as "timelines".
     """
     yield page.lead(sweep.setup)
     yield from map(page.lead, sweep.job_summary.splitlines())
@@ -50,7 +50,7 @@ def sweep_sections(sweep: AnySweep, figures: Mapping[str, str] = _NO_FIGURES) ->
 
 
 def _verdicts(sweep: AnySweep) -> Iterator[str]:
-    """Yield HTML for the baseline comparisons: the highlighted one, then significant ones in grid order."""
+    """Yield HTML that lists the comparisons with the baseline, the most important first."""
     first = featured(sweep)
     ordered = sorted(sweep.differences(), key=lambda row: (row is not first, row.verdict not in DECIDED))
     shown = ordered[:MAX_SENTENCES]
@@ -105,7 +105,7 @@ def _comparison(sweep: AnySweep) -> str:
 
 
 def _policies(sweep: AnySweep, figure: str) -> Iterator[str]:
-    """Yield the HTML sections with the policies' win matrix and regret."""
+    """Yield HTML sections on the policies' pairwise wins and regret (makespan above an ideal router's)."""
     rows, found = regret_rows(sweep), duels(sweep)
     wins = win_rows(sweep, found)
     if wins:
@@ -141,7 +141,7 @@ def _cells(sweep: AnySweep) -> str:
 
 
 def run_sections(run: ShownRun, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
-    """Yield the HTML sections of a run's report: outcome, learning curves if real, metrics and steps."""
+    """Yield the HTML sections of a run's report. A real training run also gets learning curves."""
     manifest, learning = run.manifest, figures.get("learning", "")
     yield page.lead(setup_line([run.record]))
     yield from map(page.lead, run.job_summary.splitlines())
