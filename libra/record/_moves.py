@@ -12,7 +12,8 @@ _COLUMNS: Final = ["t_s", "trajectory_id", "source", "target", "policy", "reason
 def moves(actions: Frame) -> Frame:
     """Return a row for each turn submitted to a different replica than its trajectory's previous turn.
 
-    The reason comes from the immediately preceding abort, eviction or migration, or else from the submission.
+    If an abort, eviction or migration action directly preceded the submission, the row has that action's
+    policy and reason. Otherwise it has the submission's.
     """
     steering = actions.loc[actions["type"].isin(["SubmitTurn", *_CAUSES]), ["type", "replica_id", *_COLUMNS]]
     steering = steering.astype({"type": object, "policy": object, "reason": object})

@@ -35,7 +35,10 @@ class Entries:
 
 
 def entries(phase: str, at_s: Any, args: Frame | None = None, *, rank: Any = None, **fields: Any) -> Entries:
-    """Build one trace event per time in `at_s`. Each field is either a shared value or a column."""
+    """Build one trace event of type `phase` (such as "X") for each time in `at_s`.
+
+    Each of `fields` is either one value for all events, or a column with a value per event.
+    """
     times_us = microseconds(at_s)
     if not len(times_us):
         return Entries(pa.array([], _TEXT), times_us, np.zeros(0, np.int64))
@@ -88,7 +91,7 @@ def as_json(parts: Iterable[Entries]) -> str:
 
 
 def _member_fragments(fields: Mapping[str, Any]) -> list[Any]:
-    """Return the JSON fragments of an object's members, as constant strings and string columns."""
+    """Return the pieces of JSON text for `fields`: strings shared by all events, and per-event columns."""
     pieces: list[Any] = []
     for name, value in fields.items():
         pieces.append(f"{',' if pieces else ''}{json.dumps(name)}:")
@@ -100,7 +103,6 @@ def _member_fragments(fields: Mapping[str, Any]) -> list[Any]:
 
 
 def _as_json(column: Any) -> pa.Array:
-    """Encode each value of a column as JSON."""
     values: Any = pa.array(column, from_pandas=True)
     if isinstance(values, pa.ChunkedArray):
         values = values.combine_chunks()

@@ -1,9 +1,10 @@
-"""Per-row checksums for the `events` and `actions` tables, which locate a modified row.
+"""Per-row checksums for a run's `events` and `actions` tables, used to find a modified row.
 
-They detect accidents (a hand-edited column, rows lost or swapped by a tool), not tampering. Each cell becomes
-a 64-bit word, and the digest is the sum, modulo 2^64, of each word times its column's odd weight. Changing
-one cell always changes the digest, because odd weights are invertible, and changing several almost certainly
-does. Computing it takes one pass over a batch.
+They detect accidents (a hand-edited column, rows lost or swapped by a tool), not tampering.
+
+Each cell is converted to a 64-bit integer and multiplied by its column's odd weight. The checksum is the sum
+of these products modulo 2^64, computed in one pass over a batch. Changing one cell always changes the
+checksum, because odd weights are invertible, and changing several almost certainly does.
 """
 
 import hashlib

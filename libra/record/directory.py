@@ -57,7 +57,7 @@ class RecordDraft:
     def _replace(self) -> None:
         """Replace the existing record's files with the new ones, keeping unrelated files.
 
-        The manifest is moved last, because a directory without one is not treated as a run.
+        The manifest is moved last, so that a half-replaced directory is not mistaken for a run.
         """
         directory = self._directory
         if (directory / "manifest.json").is_file():
@@ -88,7 +88,7 @@ def read_json(path: Path) -> dict[str, Any]:
 
 
 def first_change(directory: Path, manifest: Mapping[str, Any]) -> tuple[str, str] | None:
-    """Return the name of the first file that differs from the manifest and how it differs, or None."""
+    """Check a record against its manifest's hashes, and return the first (file name, problem), or None."""
     if config_sha256(manifest["config"]) != manifest["config_sha256"]:
         return "manifest.json", "the configuration was changed after the run"
     for name, digest in manifest["files"].items():

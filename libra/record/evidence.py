@@ -1,15 +1,15 @@
-"""Persists the completed trajectories that history-based routers learn from across runs.
+"""Stores completed trajectories on disk, so that routers can learn from earlier runs.
 
     <stem>.rank_<R>.jsonl    rank R's append-only log, with one line per completed trajectory
     <stem>.json              a snapshot of the last `MAX_TRAJECTORIES` of all logs, written by rank 0 on close
 
 A log's header gives its version and the sequence number of its first entry. The snapshot records how much of
-each log it covers, so nothing is counted twice. The files store trajectories rather than prefix trees, which
-each reader builds with its own settings. Ranks may write concurrently, but the caller must ensure one writer
-per rank.
+each log it covers, so nothing is counted twice. The files store raw trajectories, so that each router can
+build its prefix trees with its own settings. Ranks may write concurrently, but the caller must ensure one
+writer per rank.
 
-A killed process loses no lines, and a machine crash loses at most `SYNC_EVERY`. A file that is corrupt or has
-an unknown version is renamed and reported, and the run starts without it.
+A killed process loses no lines, and a machine crash loses at most `SYNC_EVERY` lines. A file that is corrupt
+or has an unknown version is renamed and reported, and the run starts without it.
 """
 
 import json
@@ -42,7 +42,7 @@ class DamagedError(ValueError):
 
 
 class Log(NamedTuple):
-    """A parsed trajectory history log.
+    """The parsed contents of an append-only log of completed trajectories.
 
     Attributes:
         first: The sequence number of the first entry.
@@ -55,7 +55,7 @@ class Log(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The trajectories merged from the history logs of all ranks.
+    """The completed trajectories merged from the logs of all writer processes (ranks).
 
     Attributes:
         folded: For each rank, the sequence number of the first log entry not yet merged.
@@ -220,7 +220,10 @@ def log_file(stem: Path, rank: int) -> Path:
 
 
 def evidence_files(path: Path) -> list[Path]:
-    """List the history files for `path`: a single log, or the snapshot followed by all ranks' logs."""
+    """List the trajectory history files to read for `path`, in order.
+
+    A `.jsonl` path is a single log. Any other path selects the merged snapshot and all logs with that prefix.
+    """
     if path.suffix == ".jsonl":
         return [path]
     stem = path.with_suffix("") if path.suffix == ".json" else path
@@ -230,13 +233,13 @@ def evidence_files(path: Path) -> list[Path]:
 
 
 def read_evidence(path: Path) -> tuple[CompletedTrajectory, ...]:
-    """Load the trajectory history, oldest first, without modifying any file.
+    """Load the completed trajectories that earlier runs stored, oldest first, without modifying any file.
 
     Args:
-        path: A log, a snapshot, or their common stem.
+        path: A `.jsonl` log, a `.json` snapshot of the merged logs, or the path prefix that they share.
 
     Raises:
-        UserError: If the history is missing, unreadable or corrupt.
+        UserError: If the files are missing, unreadable or corrupt.
     """
     files = evidence_files(path)
     try:
@@ -345,7 +348,10 @@ class EvidenceStore:
         return snapshot, logs
 
     def _open_log(self) -> int:
-        """Open this rank's log for appending, dropping already snapshotted entries and any partial line."""
+        """Open this rank's log for appending, and return the file descriptor.
+
+        Entries already merged into the snapshot file, and any partial last line, are removed first.
+        """
         path = log_file(self._stem, self._rank)
         own, num_folded = self._own, self._num_folded
         if own.first < num_folded or not own.num_bytes:
@@ -431,11 +437,14 @@ class RunEvidence:
         self.given: tuple[CompletedTrajectory, ...] = (*warm, *past)
 
     def content(self) -> bytes:
-        """Serialize the run's initial trajectory history, for storing as `GIVEN_FILE`."""
+        """Serialize the trajectory history that the run started with, so that a replay can load it."""
         return to_log(self.given)
 
     def observer(self, view: ClusterView) -> Callable[[Step], None] | None:
-        """Return a per-controller-step callback that logs finished trajectories, or None if logging is off."""
+        """Return a callback that logs finished trajectories, or None if logging is off.
+
+        Call it after each event that the controller handles.
+        """
         store = self._store
         if store is None:
             return None

@@ -58,10 +58,11 @@ def frame_columns(name: str, frame: Frame) -> Columns:
 
 
 def summary(tables: Tables) -> dict[str, float]:
-    """Recompute a run's summary metrics (`METRICS`) from its tables.
+    """Recompute a run's summary metrics from its tables.
 
-    The result equals the recorded summary, except for values that the tables cannot supply: evaluation times,
-    and a simulation's makespan bounds and gain over counterfactual runs.
+    The result equals the recorded summary, except for values that the tables cannot supply. These are
+    evaluation times and, for a simulation, the makespan lower bounds and the gain measured against separate
+    baseline runs.
     """
     builder = SummaryBuilder()
     builder.add_turns(frame_columns("turns", tables.turns))
@@ -75,8 +76,8 @@ def summary(tables: Tables) -> dict[str, float]:
 def usage_by_tp(tables: Tables) -> pd.DataFrame:
     """Return the GPU time and utilization of rollout replicas, indexed by TP size.
 
-    The columns are `num_replicas` over the whole run, `gpu_s` while up, its busy, paused and idle fractions,
-    and `down_gpu_s`.
+    `num_replicas` counts all replicas of the run. `gpu_s` and `down_gpu_s` are their GPU-seconds while up and
+    down. The busy, paused and idle shares are fractions of `gpu_s`.
     """
     frame = tables.replicas
     tp = frame["tp"]
@@ -98,9 +99,9 @@ def usage_by_tp(tables: Tables) -> pd.DataFrame:
 def turns_by_tp(tables: Tables) -> pd.DataFrame:
     """Return turn counts, output tokens and latency statistics, indexed by TP size.
 
-    Latency (p50, p95, p99), mean queueing time and mean TTFT are in seconds from `ready_s`, as in the
-    summary. A turn counts toward the TP size that finished it, but each chunk's tokens count toward the TP
-    size that generated them.
+    Latency (p50, p95, p99), mean queueing time and mean TTFT are in seconds since the turn became ready to
+    submit. A turn that moved between replicas counts toward the TP size that finished it, but its tokens
+    count toward the TP size that generated them.
     """
     is_done = tables.turns["status"] == "finished"
     done = tables.turns[is_done]
@@ -121,9 +122,15 @@ def turns_by_tp(tables: Tables) -> pd.DataFrame:
 def step_times(tables: Tables) -> pd.DataFrame:
     """Return a breakdown of each train step's duration, indexed by weight version.
 
-    `step_s` is the sum of `rollout_wait_s` (waiting for trajectories only), `publish_s` (of the previous
-    step's weights), `resize_s` (present only if the trainer changed layout) and `train_s`. `sync_s` is
-    separate. `tail_share` covers the step's own trajectories, and is nan if it had none.
+    `step_s` is the sum of:
+
+    - `rollout_wait_s`: Waiting for trajectories.
+    - `publish_s`: Publishing the previous step's weights.
+    - `resize_s`: Changing the trainer's parallel layout (absent if it never changed).
+    - `train_s`: Training.
+
+    `sync_s`, the weight sync time, is not part of the sum. `tail_share` is the fraction of the batch's
+    rollout time spent on its last 10 % of trajectories, or nan for an empty batch.
     """
     steps = tables.train_steps.set_index("version")
     publish_s = publication_s(frame_columns("train_steps", tables.train_steps))

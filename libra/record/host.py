@@ -1,7 +1,7 @@
 """Reads host state for run records: the wall clock, CPU count, git commit and source hash.
 
-Only a program's outermost layer may use it: the simulator's and executor's CLIs import it, but nothing inside
-`libra` does.
+Only the outer layers of the simulator and the executor, such as their CLIs, may import this module. Nothing
+inside `libra` does.
 """
 
 import hashlib
@@ -91,7 +91,7 @@ def _hash_of(root: str, files: tuple[tuple[str, tuple[int, ...]], ...]) -> str:
 def _source_files(package: str) -> Iterator[tuple[str, ...]]:
     """Yield the path components of each source file in a package, relative to the source root.
 
-    This avoids `Path.rglob`, which is several times slower, because every run calls it.
+    Every run calls this function, so it avoids `Path.rglob`, which is several times slower.
     """
     folders: list[tuple[str, ...]] = [(package,)]
     build = ("libra", _BUILD.name)

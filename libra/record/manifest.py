@@ -33,16 +33,17 @@ class RunInfo:
         commit, dirty: The git state of the working tree.
         calibration_id: The id of the cost model coefficients used.
         policies: The SHA-256 of each policy's source, by role.
-        packages: The result of `package_versions`.
+        packages: The installed package versions.
         code_hash: The hash of the sources that ran, directly or compiled.
         compiled: Whether compiled modules ran (`libra.system.compiled`), which does not affect results.
         notes: One line per deviation from the config.
         cell: The grid point and seed in a sweep, otherwise None.
-        cost_methods: The `ReplicaCost.method` of each TP size.
+        cost_methods: How each TP size's costs were estimated (`ReplicaCost.method`).
         warnings: One line per reason why the result may not hold on real hardware.
         cost_error: The expected error of a simulation's cost model.
-        job: Which of the job's main settings Libra chose, and why the job can only be simulated.
-        twins: The gain from plan changes and GPU loans over simulated runs without them, or None if none ran.
+        job: The main settings that Libra chose automatically, and any reasons why the job can only be
+            simulated.
+        twins: The gain from reallocating GPUs, measured against simulated baseline runs, or None if none ran.
     """
 
     world: World
@@ -128,7 +129,7 @@ def manifest(
 
     Args:
         horizon_s: The time of the last event, on the run's clock.
-        files: The SHA-256 of each table file, by name.
+        files: The SHA-256 of each table and extra file, by name.
     """
     return {
         "schema_version": SCHEMA_VERSION,

@@ -34,7 +34,10 @@ def record_files(directory: Path) -> list[Path]:
 
 
 def report_files(directory: Path) -> list[Path]:
-    """Return the report's files in `directory`, from its index or else the first release's fixed names."""
+    """Return the files of the HTML report in `directory`, as listed in its index file.
+
+    Libra's first release wrote no index, so its reports are matched by their fixed file names.
+    """
     try:
         names = [*map(str, json.loads((directory / REPORT_INDEX).read_bytes())["files"]), REPORT_INDEX]
     except (OSError, ValueError, KeyError, TypeError):

@@ -62,7 +62,7 @@ class Run:
 
     @property
     def directory(self) -> Path:
-        """The run's current directory, which is looked up again if the run has moved."""
+        """The run's current directory, which changes if editing a sweep moves the run."""
         if not self._is_in(self._directory):
             self._directory = next(filter(self._is_in, self._other_places()), self._directory)
         return self._directory
@@ -72,7 +72,7 @@ class Run:
         self._directory = directory
 
     def may_move_to(self, places: Callable[[], Iterable[Path]]) -> None:
-        """Register a callback that lists the directories to search if the run is moved."""
+        """Register a callback that lists where to look for the run if editing its sweep moves it."""
         self._other_places = places
 
     def _is_in(self, directory: Path) -> bool:
@@ -86,7 +86,7 @@ class Run:
             return False
 
     def _file(self, name: str) -> Path:
-        """Return the path of a file of this run, raising `UserError` if another run has replaced the run."""
+        """Return the path of one of this run's files, raising `UserError` if the run was overwritten."""
         directory = self.directory
         if not self._is_in(directory) and (directory / "manifest.json").exists():
             raise UserError(
@@ -95,7 +95,7 @@ class Run:
         return directory / name
 
     def _open_with_retry(self, name: str, opener: Callable[[Path], _T]) -> _T:
-        """Open a file of this run with `opener`, retrying because a sweep may move the run meanwhile."""
+        """Open one of this run's files, retrying in case the run's directory moves during the call."""
         for _ in range(_MAX_OPEN_RETRIES):
             with suppress(UserError, FileNotFoundError):
                 return opener(self._file(name))
@@ -134,7 +134,10 @@ class Run:
         return float(self.manifest["horizon_s"])
 
     def verify(self) -> str:
-        """Check the config and tables against their hashes, and describe the first mismatch or return ""."""
+        """Check the config and tables against their recorded hashes.
+
+        Return a description of the first mismatch, or "" if the record is intact.
+        """
         change = first_change(self.directory, self.manifest)
         if change is None:
             return ""
@@ -223,7 +226,7 @@ class Run:
 
     @cached_property
     def pools(self) -> pd.DataFrame:
-        """One row per change in the GPU split between training and rollout (`libra.record.schema.POOLS`)."""
+        """One row per change in how many GPUs train, generate or are unused (`libra.record.schema.POOLS`)."""
         return self._derived("pools")
 
     def event_batches(self) -> Iterator[list[tuple[EventSeq, float, Event]]]:

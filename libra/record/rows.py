@@ -108,7 +108,7 @@ def _from_codes(codes: Any, texts: list[str]) -> Any:
 
 
 class _Reader:
-    """The field getters of one event or action type: one for all numbers, and one per other field."""
+    """The getters that read the fields of one event or action type. Numbers share one getter, for speed."""
 
     def __init__(self, specs: tuple[FieldSpec, ...]) -> None:
         numbers = [spec for spec in specs if spec.arrow in _NUMBERS]
@@ -138,11 +138,12 @@ def _validity(num_rows: int, parts: list[Part]) -> Any:
 
 
 def _scatter(arrow: Any, num_rows: int, parts: list[Part], valid: Any, texts: list[str]) -> Any:
-    """Build an Arrow column from (row indices, values) parts, leaving all other rows null.
+    """Build an Arrow column from (row indices, values) pairs, leaving all other rows null.
 
     Args:
-        valid: The bitmap from `_validity`, shared by columns that belong to the same types.
-        texts: The dictionary of a string column, whose values are codes.
+        arrow: The column's Arrow type.
+        valid: The bitmap of the non-null rows, which several columns may share.
+        texts: For a string column, the strings that its integer values index.
     """
     if not parts:
         return pa.nulls(num_rows, arrow)
@@ -198,7 +199,7 @@ class RowBuffer:
         """Buffer the objects' fields, and return their numeric fields as a structured array per type.
 
         Args:
-            head: Numpy arrays for the columns that precede `type`.
+            head: The table's leading columns, such as sequence number and time, as numpy arrays.
         """
         found: dict[type, Any] = {}
         for cls, rows, items in grouped(objects):
@@ -290,7 +291,11 @@ def with_policies(batch: Any, names: Sequence[str | None]) -> Any:
 
 
 def stored_digests(batch: Any) -> digest.Words:
-    """Recompute each row's checksum from its stored cells, regardless of its class's current fields."""
+    """Recompute each row's checksum from its stored cells.
+
+    The current event and action classes are not consulted, because their fields may have changed since
+    recording.
+    """
     total = np.zeros(batch.num_rows, dtype=np.uint64)
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
         if name == "digest" or column.null_count == len(column):

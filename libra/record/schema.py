@@ -19,7 +19,7 @@ from libra.core.actions import Action
 from libra.core.events import LAYOUT, Event
 
 SCHEMA_VERSION: Final = 8
-"""The record format's version. Additions keep it; `libra.record.upgrades` says when to bump it."""
+"""The record format's version. Additions do not change it; `libra.record.upgrades` says what does."""
 
 EVENT_TYPES: Final[tuple[type, ...]] = get_args(Event)
 ACTION_TYPES: Final[tuple[type, ...]] = get_args(Action)
@@ -127,7 +127,7 @@ class Column:
     nullable: bool = False
 
     def arrow(self) -> Any:
-        """Return the column's Arrow field, with `origin` in its metadata."""
+        """Return the column's Arrow field, with metadata that says whether policies affect its values."""
         kind = _SCALARS[self.python]
         return pa.field(self.name, kind, nullable=self.nullable, metadata={"origin": self.origin})
 
@@ -159,12 +159,12 @@ Columns:
         tokens.
     seq: The sequence number of the event that ended the attempt.
     ready_s: The earliest possible submission time, which is when the tool returned. For a first turn, it is
-        the trajectory's start, or its arrival if requests are pushed. The delay until `submitted_s` is due to
-        the router (and, for a pushed first turn, to admission and startup).
+        the trajectory's start, or its arrival if requests arrive on their own schedule. The delay until
+        `submitted_s` is due to the router (and, if counted from arrival, to admission and startup).
     prefix_tokens: The previous turn's prompt plus output tokens, if this prompt exceeds them by exactly the
         tool's payload. Also set for every later turn of an external agent, whose prompt may share less.
         Otherwise null.
-    status: `finished`, `aborted` (for example at the end of a chunk) or the failure kind.
+    status: `finished`, `aborted` (for example at the end of a generation chunk) or the failure kind.
     tool_latency_s: For the last turn, which has no `tool_status`, the time until the episode ended.
     slot_wait_s: The tool call's wait for a concurrency slot. Old records lack it, and include it in
         `tool_latency_s`.
@@ -242,7 +242,8 @@ REPLICAS: Final = (
 )
 """The columns of the `replicas` table, which has one row per rollout replica.
 
-A row spans the replica's first start to its last stop, so busy + paused + idle + down = end - ready.
+A row lasts from when the replica was first ready to its last stop, so busy + paused + idle + down = end -
+ready.
 
 Columns:
     down_s: The time between restarts, or from a permanent failure to the run's end, which is then `end_s`. A

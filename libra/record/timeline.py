@@ -121,7 +121,10 @@ def _turns(tables: Tables, actions: Frame | None) -> list[Entries]:
 
 
 def _reasons(turns: Frame, actions: Frame) -> Any:
-    """Return the router's reason for each turn, matching the n-th attempt to the n-th `SubmitTurn`."""
+    """Return the router's reason for placing each row of `turns`.
+
+    A trajectory's n-th row corresponds to its n-th `SubmitTurn` action.
+    """
     asked = actions.loc[actions["type"] == "SubmitTurn", ["trajectory_id", "reason"]]
     asked = asked.assign(number=asked.groupby("trajectory_id").cumcount())
     numbers = turns.sort_values("seq").groupby("trajectory_id").cumcount()
@@ -152,7 +155,7 @@ def _groups(trajectories: Frame) -> list[Entries]:
 
 
 def _decisions(actions: Frame) -> Iterator[Entries]:
-    """Yield a trace track of each policy's actions, except `SubmitTurn`, which is shown on its turn."""
+    """Yield one trace track per policy with its actions. Turn submissions are shown on the turns instead."""
     others = actions[actions["type"] != "SubmitTurn"]
     policies = others["policy"].astype(object).fillna("policies")
     for tid, (policy, own) in enumerate(others.groupby(policies), 1):

@@ -67,7 +67,8 @@ def upgrade_batch(table: str, batch: Any, version: int, schema: Any) -> Any:
 def _fill_defaults(columns: dict[str, Any]) -> None:
     """Fill in default values for event or action fields that an older record did not store.
 
-    Types share columns by field name, so a new field's column may exist but be null for its type.
+    Classes share a column for fields of the same name, so a missing field may have a column that is null in
+    its class's rows.
     """
     types = columns["type"]
     codes = types.indices.to_numpy(zero_copy_only=False)

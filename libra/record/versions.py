@@ -15,7 +15,8 @@ def stored_version(content: Mapping[str, Any], place: Path | str, *, newest: int
     """Return the format version in a file's parsed content, defaulting to 1.
 
     Raises:
-        UserError: If the version is not between `oldest` and `newest`.
+        UserError: If the version is not between `oldest` and `newest`. The message cites `place`, the file's
+            path.
     """
     given = content.get(VERSION_KEY)
     version = 1 if given is None else given

@@ -1,11 +1,11 @@
 # pyarrow has no type stubs, so the checks for unknown types are disabled in this file.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
-"""Writes a run directory incrementally during the run.
+"""Writes a run's record directory incrementally during the run.
 
 Everything is written to a sibling directory and then renamed, so a directory under its final name is
-complete. The same controller steps give the same bytes. Memory use is one chunk of steps plus the work in
-flight. `append` only buffers, at about 0.1 microseconds per call, and steps are processed in chunks.
+complete. The same events and actions give the same bytes. They are buffered and converted in batches, so
+`append` costs about 0.1 microseconds. Memory use is one batch plus the trajectories in flight.
 """
 
 from collections.abc import Iterable, Mapping
@@ -57,10 +57,11 @@ _ENCODINGS: Final = {pa.int64(): "DELTA_BINARY_PACKED", pa.float64(): "BYTE_STRE
 
 
 class _Table:
-    """A writer for one Parquet file. Only strings are dictionary-encoded, as numbers rarely repeat.
+    """A writer for one Parquet file, with encodings chosen for size and speed.
 
-    On a scripted run's events, a row took 27 bytes and 0.48 us, versus 34 bytes and 0.58 us with plain number
-    encoding.
+    Only strings are dictionary-encoded, because numbers rarely repeat. Numbers use delta or byte-stream-split
+    encoding. On a scripted run's events, a row then took 27 bytes and 0.48 us, versus 34 bytes and 0.58 us
+    with plain encoding.
     """
 
     def __init__(self, path: Path, schema: Any, statistics: list[str]) -> None:
@@ -75,7 +76,6 @@ class _Table:
         self.num_rows = 0
 
     def write(self, batch: Any) -> None:
-        """Append a row group."""
         self._writer.write_batch(batch)
         self.num_rows += batch.num_rows
 
@@ -90,7 +90,7 @@ class _Table:
 
 
 class RunWriter:
-    """A context manager that records a run's controller steps into `directory`.
+    """A context manager that records a run's events and actions into `directory`.
 
     Exiting the block without calling `close` deletes everything written.
 
@@ -154,12 +154,12 @@ class RunWriter:
         self._added.append(name)
 
     def add_source_ids(self, source_ids: Iterable[tuple[int, str]]) -> None:
-        """Register the workload's own ids of upcoming trajectories, for the `source_id` column."""
+        """Supply (trajectory id, id in the original workload) pairs before those trajectories arrive."""
         if self._level == "full":
             self._source_ids.update(source_ids)
 
     def add_offered_tokens(self, offered: Iterable[tuple[int, int]]) -> None:
-        """Register the full output lengths of upcoming trajectories, for the `offered_tokens` column."""
+        """Supply (trajectory id, output tokens if run to completion) pairs before those trajectories arrive."""
         if self._deriver.training:
             self._offered.update(offered)
 
@@ -173,8 +173,8 @@ class RunWriter:
     def consumed(self) -> npt.NDArray[np.int64]:
         """Return the trajectories that have been trained on so far or, without a trainer, have finished.
 
-        The array's three rows are their ids, their `train_step`, and their total of turn failures, aborts and
-        preemptions.
+        The array has a column per trajectory and three rows: the id, the train step, and the number of turn
+        failures, aborts and preemptions.
         """
         self._process_steps()
         return np.concatenate(self._consumed, axis=1)
@@ -264,7 +264,7 @@ class RunWriter:
 
         Args:
             usage: The time breakdown reported by each engine, by replica id.
-            bounds: Metrics that only the backend knows, such as makespan bounds
+            bounds: Extra metrics that the events cannot supply, such as lower bounds on the makespan
                 (`libra.record._summary.metrics.BOUNDS`).
         """
         self._process_steps()

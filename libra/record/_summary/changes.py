@@ -1,8 +1,8 @@
-"""Estimates the time saved by a run's GPU allocation plan changes, using only its own train steps.
+"""Estimates the time that a run saved by changing its GPU allocation, from step times before and after.
 
-A step is *comparable* if all its samples were generated under one plan, after the first step. Other steps
-train on a pipeline that is still filling, or on batches that piled up during a change. Only up to
-`NEAR_STEPS` comparable steps on each side are used, because output lengths drift.
+Only steps whose samples were all generated under one allocation, after the first train step, are compared.
+Other steps would mislead, because the pipeline is still filling or batches queued up during the change. At
+most `NEAR_STEPS` steps on each side of a change are used, because output lengths drift over a run.
 """
 
 from collections.abc import Mapping
@@ -29,15 +29,16 @@ NO_CHANGES: Final = {"num_plan_changes": 0.0, "plan_gain_predicted": nan, "plan_
 
 
 def plan_changes(plans: Mapping[str, Any], steps: Mapping[str, Any], pools: Mapping[str, Any]) -> Columns:
-    """Return the predicted and measured effect of each GPU allocation plan change, in order.
+    """Return the predicted and measured effect of each change of the GPU allocation plan, in order.
 
     Returns:
-        plan_id, ready_s, applied_s: The plan, when it was found and when it took effect.
-        predicted_before_s, predicted_after_s: The step times predicted at the decision.
-        before_s, after_s: The mean measured times of comparable steps, or nan if there are too few.
-        lost_s: The GPU time in transition, divided by the cluster's GPU count.
-        saved_s: The time saved until the next change relative to the earlier pace, including the pause, or
-            nan if the steps are not comparable.
+        plan_id, ready_s, applied_s: The new plan, when it was found and when it took effect.
+        predicted_before_s, predicted_after_s: The step times that the planner predicted.
+        before_s, after_s: The mean measured times of nearby steps that ran entirely under the old and the new
+            plan, or nan if there are too few.
+        lost_s: The GPU-seconds spent switching plans, divided by the cluster's GPU count.
+        saved_s: The time saved until the next change, compared with steps of `before_s`, net of the pause. It
+            is nan if there are too few steps, batch sizes differ too much, or the trainer ever borrowed GPUs.
         saved_share: `saved_s` as a fraction of the run's estimated duration without any changes.
     """
     applied = np.flatnonzero((plans["status"] == "applied") & (plans["plan_id"] > 0))
@@ -70,9 +71,9 @@ def plan_changes(plans: Mapping[str, Any], steps: Mapping[str, Any], pools: Mapp
 
 
 def change_figures(changes: Columns) -> dict[str, float]:
-    """Return the number of plan changes and their predicted and realized gains, as summary metrics.
+    """Return summary metrics of GPU allocation changes: their count, and the fraction of time saved.
 
-    The realized gain is nan unless it is known for every change.
+    The saving is given as predicted and as measured. The latter is nan unless it is known for every change.
     """
     if not len(changes["plan_id"]):
         return dict(NO_CHANGES)
@@ -82,9 +83,10 @@ def change_figures(changes: Columns) -> dict[str, float]:
 
 
 def describe_changes(figures: Mapping[str, float]) -> str:
-    """Describe the time saved by a run's plan changes, or return "" if it had no changes or GPU loans.
+    """Describe the time that a run saved by changing its GPU allocation, or return "" if it never did.
 
-    This is for runs that have no counterfactual simulation to compare with.
+    This is for runs without a simulated baseline. If the trainer borrowed rollout GPUs, the text says that
+    the gain is unknown.
     """
     if figures.get("gpu_lent_share", 0) > 0:
         return "the run cannot tell what its loans gained; simulate it, or repeat it without them"
@@ -116,7 +118,7 @@ def saved_or_cost(saved: float) -> str:
 
 
 def predicted_loss(current_step_s: float, step_s: float) -> str:
-    """Return a warning if a forced plan change is predicted to slow steps down, or "" otherwise."""
+    """Return a warning if a forced GPU reallocation is predicted to slow train steps, or "" otherwise."""
     if not step_s > current_step_s > 0:
         return ""
     return (
@@ -126,7 +128,7 @@ def predicted_loss(current_step_s: float, step_s: float) -> str:
 
 
 def _comparable(steps: Mapping[str, Any], since_s: float, until_s: float) -> npt.NDArray[np.intp]:
-    """Return the indices of the train steps whose samples were generated and trained on in this interval."""
+    """Return the indices of the train steps whose rollout and training both lie within this interval."""
     finished_s = steps["finished_s"]
     # The index of the step that produced each batch's oldest weights. No token of the batch predates it.
     made_by = np.arange(len(finished_s)) - 1 - np.nan_to_num(steps["staleness_max"], nan=len(finished_s))
@@ -136,7 +138,7 @@ def _comparable(steps: Mapping[str, Any], since_s: float, until_s: float) -> npt
 
 
 def _in_transition_s(pools: Mapping[str, Any], begin_s: float, end_s: float) -> float:
-    """Return the GPU-seconds spent in transition in this interval, divided by the total GPU count."""
+    """Return the GPU-seconds spent switching roles in this interval, divided by the total GPU count."""
     if not len(pools["t_s"]):
         return nan
     bounds = np.clip(np.append(pools["t_s"], np.inf), begin_s, end_s)

@@ -352,7 +352,7 @@ BOUNDS: Final = ("schedule_bound_s", "makespan_bound_s", "bound_longest_s", "bou
 """The makespan lower-bound metrics, which only a backend that knows the whole workload can supply."""
 
 OF_EVALUATIONS: Final = ("evaluation_s", "evaluation_hold_s", "evaluation_outside_s")
-"""The evaluation time metrics, which the driver supplies because evaluations bypass the controller."""
+"""The evaluation time metrics. The caller supplies them, because evaluations produce no controller events."""
 
 OF_MIGRATIONS: Final = (
     "num_kv_migrations",

@@ -1,8 +1,7 @@
-"""Computes a run's summary metrics from its derived tables.
+"""Computes a run's summary metrics from its tables of turns, trajectories, train steps and replicas.
 
-Full and summary-only records feed the same columns to `SummaryBuilder`, so their metrics are equal. It keeps
-sums and, for percentiles, seven numbers per turn and eight per trajectory. A metric that does not apply is
-nan.
+The metrics are the same whether or not the tables are written to disk. Only sums are kept in memory, plus
+seven numbers per turn and eight per trajectory for percentiles. A metric that does not apply is nan.
 """
 
 from array import array
@@ -58,11 +57,10 @@ def tail_share(finished_s: Floats, begin_s: float) -> float:
 
 
 def publication_s(steps: Mapping[str, Any]) -> Floats:
-    """Return the seconds spent publishing weights in the gap before each train step.
+    """Return the seconds that the trainer spent publishing new weights before each train step.
 
-    `steps` has the columns of `train_steps`, in order. The trainer publishes between steps, so
-    `rollout_wait_s` includes this time. It counts as publication even if the trainer would have been waiting
-    for trajectories anyway.
+    `steps` has the columns of the `train_steps` table, whose `rollout_wait_s` includes this time. The time
+    counts even if the trainer would otherwise have waited for trajectories.
     """
     out = np.zeros(len(steps["version"]))
     begin = np.fmax(steps["publish_started_s"], steps["finished_s"])[:-1]
@@ -118,9 +116,8 @@ class SummaryBuilder:
 
         Args:
             turns: Arrays indexed by the names in `libra.record.derived.columns.SUMMARY_FIELDS`.
-            ready_s: When each turn could first have been submitted. Queueing time, TTFT and latency count
-                from then, because the trajectory also waits for the router. The `engine_*` metrics count from
-                submission.
+            ready_s: When each turn became ready to submit. Queueing time, TTFT and latency count from then,
+                to include the wait at the router. The `engine_*` metrics count from submission.
         """
         waits, engine = self._attempts.times(turns, ready_s)
         self._queue.frombytes(waits.queue_s.tobytes())
@@ -142,9 +139,10 @@ class SummaryBuilder:
         self._count_tokens(turns, self._attempts.add_failed(turns))
 
     def _count_tokens(self, turns: Any, firsts: npt.NDArray[np.bool_] | list[int]) -> None:
-        """Sum the token and preemption counts of turn attempts.
+        """Add the token and preemption counts of turn attempts to the totals.
 
-        Prompt tokens count only for `firsts`, the attempts that produced their turn's first token.
+        To count a retried turn's prompt once, prompt tokens are added only for the rows in `firsts`: the
+        attempts that produced their turn's first token.
         """
         sums = self._sums
         sums["prompt"] += int(turns["prompt_tokens"][firsts].sum())
@@ -214,7 +212,7 @@ class SummaryBuilder:
 
         Args:
             end_s: The run's end time.
-            bounds: Metrics that only the backend knows, such as the makespan bounds (`BOUNDS`).
+            bounds: Extra metrics that the tables cannot supply, such as lower bounds on the makespan.
         """
         self._end_s = end_s
         figures = self._train() | self._rollout() | self._turns() | self._waits() | self._moves
@@ -292,7 +290,7 @@ class SummaryBuilder:
         return out
 
     def _load_metrics(self) -> dict[str, float]:
-        """Return the mean in-flight trajectories, mean decode batch size and lost prefix cache tokens."""
+        """Return the mean in-flight trajectories, mean decode batch size and tokens lost from prefix caches."""
         unfinished_s = self._end_s - np.asarray(self._unfinished_started, dtype=np.float64)
         finished_s = np.asarray(self._finished, dtype=np.float64) - np.asarray(self._started)
         in_flight_s = float(np.nansum(np.sort(np.concatenate([finished_s, unfinished_s]))))

@@ -22,9 +22,10 @@ _Times = npt.NDArray[np.float64]
 
 
 class OutsideTimes:
-    """An accumulator of stragglers' time in environment startup, tools, rewards and slot waits.
+    """An accumulator of the time that stragglers spend outside the inference engines.
 
-    It keeps one straggler per train step: the last trajectory of the batch to finish.
+    A straggler is the last trajectory of a train step's batch to finish. The time is split into environment
+    startup, tool calls, rewards and waits at their concurrency limits.
     """
 
     def __init__(self) -> None:
@@ -51,7 +52,11 @@ class OutsideTimes:
                 self._stragglers[step] = ended, times[row].copy()
 
     def figures(self) -> dict[str, float]:
-        """Return the stragglers' time fractions and the mean slot wait, or {} if no trajectory has timings."""
+        """Return the fractions of straggler trajectories' time spent on startup, tools, rewards and waiting.
+
+        Without a train step, all trajectories count. The result also has the mean wait at concurrency limits,
+        and is empty if no trajectory has timings.
+        """
         straggler_times = [times for _, times in self._stragglers.values()]
         total_time, *parts = (np.sum(straggler_times, axis=0) if straggler_times else self._all).tolist()
         if not total_time:

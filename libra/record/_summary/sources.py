@@ -32,7 +32,10 @@ class SourceFigures:
         self._sums: dict[str, _Sums] = {}
 
     def add(self, trajectories: Mapping[str, Any]) -> None:
-        """Accumulate trajectory rows by data source, ignoring requeued ones and those pending at the run's end."""
+        """Add trained, dropped and skipped trajectories to their data source's totals.
+
+        Trajectories dropped only to resample their prompt do not count.
+        """
         if "data_source" not in trajectories:
             return
         place, reward = trajectories["place"], trajectories["reward"]
@@ -71,9 +74,9 @@ class SourceFigures:
         return found
 
     def _largest(self) -> dict[str, _Sums]:
-        """Return the sums of the largest data sources, merging the rest into `OTHERS`.
+        """Return the totals of the largest data sources, merging the rest into one "(others)" entry.
 
-        Otherwise, a source column with a different value for each prompt would flood the summary.
+        Otherwise, a dataset with a different source name for each prompt would flood the summary.
         """
         names = sorted(self._sums, key=lambda name: (-float(self._sums[name][:2].sum()), name))
         kept = {name: self._sums[name] for name in sorted(names[:_MAX_SOURCES])}

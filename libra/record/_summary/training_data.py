@@ -1,8 +1,9 @@
-"""Measures how the samples that a run trained on differ from those that its workload offered.
+"""Measures whether the samples that a run trained on are biased, compared with its workload.
 
-The offered samples are the first draws of all prompts up to the last one that the run touched, including
-prompts that a policy skipped or passed over. A simulation knows their full lengths. A real run knows only how
-far an unfinished sample got, so its offered lengths are lower bounds.
+The baseline, called the offered samples, covers all prompts up to the last one that the run started or
+skipped. It includes prompts that a policy passed over, but not resampled ones a second time. A simulation
+knows the samples' full lengths. A real run knows only how far an unfinished sample got, so its offered
+lengths are lower bounds.
 
 Samples in flight at the end are mostly long ones, which a longer run would have trained on. They are excluded
 from the length bias, so that it does not depend on the number of steps.
@@ -34,13 +35,13 @@ _ROW: Final = np.dtype(
 
 
 class TrainingData:
-    """An accumulator that compares the samples trained on with those that the workload offered."""
+    """An accumulator that compares the trained samples with all of the workload's, to reveal length bias."""
 
     def __init__(self) -> None:
         self._parts: list[npt.NDArray[np.void]] = [np.empty(0, _ROW)]
 
     def add(self, trajectories: Mapping[str, Any]) -> None:
-        """Accumulate `trajectories` rows. Rows without a `group_id` column are ignored."""
+        """Accumulate `trajectories` rows. Without a `group_id` column, the metrics stay unknown."""
         if "group_id" not in trajectories:
             return
         place = trajectories["place"]

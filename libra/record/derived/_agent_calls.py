@@ -6,7 +6,10 @@ from typing import Any
 
 
 def describe_agent_calls(steps: Iterable[Mapping[str, Any]]) -> str:
-    """Summarize the agent LLM call counts in `steps.jsonl` rows, or return "" if no agent was trained."""
+    """Describe how many LLM calls of external agents extended a training sequence or began a new one.
+
+    `steps` are rows of `steps.jsonl`. The result is "" if no external agent was trained.
+    """
     counts: Counter[str] = Counter()
     for row in steps:
         counts.update(row.get("agent_calls", {}))

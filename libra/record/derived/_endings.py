@@ -1,4 +1,4 @@
-"""Describes why a real run's episodes ended, from the `endings` in `steps.jsonl` and `eval.jsonl`."""
+"""Describes why a real run's episodes ended, such as with an answer or at a token limit."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -44,7 +44,7 @@ def unusual_endings(counts: Mapping[str, int]) -> str:
 
 
 def limits_warning(counts: Mapping[str, int]) -> str:
-    """Return a warning if many episodes hit a turn, token, context or time limit, or "" otherwise."""
+    """Return a warning if at least 25 % of the episodes hit a turn, token, context or time limit, else ""."""
     at_limits = Counter({ending: counts[ending] for ending in AT_A_LIMIT if counts.get(ending)})
     total = sum(counts.values())
     if not at_limits or at_limits.total() < _LIMIT_WARNING_FRACTION * total:

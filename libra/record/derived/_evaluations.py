@@ -11,7 +11,10 @@ OTHER_CURVES: Final = "; earlier evaluations had other tasks or settings"
 
 
 def curve_of(evaluation: Mapping[str, Any]) -> int:
-    """Return an evaluation's curve index, which changes if a resume uses different tasks or settings."""
+    """Return the index of the learning curve that an evaluation belongs to.
+
+    Resuming a run with different evaluation tasks or settings starts a new curve.
+    """
     return evaluation.get("curve", 0)
 
 
@@ -21,7 +24,7 @@ def last_curve(evaluations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, An
 
 
 def counts_failures(evaluation: Mapping[str, Any]) -> bool:
-    """Return whether an evaluation's mean reward includes failed episodes, as it does after version 0.7."""
+    """Return whether an evaluation's mean reward includes failed episodes. Libra up to 0.7 left them out."""
     return "unsolved_reward" in evaluation
 
 

@@ -86,7 +86,8 @@ weight.
 def metrics_of(rows: Sequence[Row], *, has_reference: bool = False) -> list[Metric]:
     """Return the learning metrics that are present in any row, with the reward first.
 
-    KL is omitted if there is no reference model and it is always 0.
+    KL is omitted if there is no reference model and it is always 0. Metrics that are often 0, such as
+    clipping and staleness, are omitted if they always are.
     """
     parts, logged = (_custom_metrics(rows, source) for source in ("reward_parts", "logged"))
     return [
@@ -116,7 +117,7 @@ def describe_step(row: Row, *after: str, has_reference: bool = False) -> str:
     """Format a train step's learning metrics as one line.
 
     Args:
-        after: Extra fields, placed before the learning rate and the values logged by reward functions.
+        after: Extra text to show after the main metrics, before the learning rate.
     """
     metrics = metrics_of([row], has_reference=has_reference)
     texts = {metric: f"{metric.name} {metric.text(row)}" for metric in metrics}
@@ -135,7 +136,10 @@ def is_cut_off(row: Row) -> bool:
 
 
 def has_fixed_lengths(config: Row) -> bool:
-    """Return whether turns end at their token limit by design, as in the cipher task and replayed workloads."""
+    """Return whether turns are meant to run to their token limit, so that truncation is expected.
+
+    This holds for replayed workloads and for the toy `cipher` task.
+    """
     workload = _section(config, "workload")
     return workload.get("kind") != "environment" or _section(workload, "environment").get("kind") == "cipher"
 

@@ -10,7 +10,12 @@ from libra.workloads.table import Floats
 
 
 class Waits(NamedTuple):
-    """The seconds that each finished turn waited for a replica, for an engine step, and for its first token."""
+    """The seconds that each finished turn waited after it became ready to submit.
+
+    Attributes:
+        replica_s: The time at the router, before submission to a replica.
+        queue_s: The time not generating, at the router or in the engine's queue.
+    """
 
     replica_s: Floats
     queue_s: Floats
@@ -35,7 +40,7 @@ class _EarlierAttempts(NamedTuple):
 
     Attributes:
         first_submitted_s, first_token_s: When the first attempt was submitted, and produced a token.
-        submitted_s, running_s: The attempts' total time on replicas, and in engine steps.
+        submitted_s, running_s: The attempts' total time on replicas, with and without queueing.
     """
 
     first_submitted_s: float
@@ -45,9 +50,10 @@ class _EarlierAttempts(NamedTuple):
 
 
 class Attempts:
-    """A tracker that folds the timing of a turn's failed attempts into its waits once it finishes.
+    """A tracker of failed or aborted attempts at turns, so that a turn's wait times cover all attempts.
 
-    Attempts at the same turn are matched by their shared `ready_s`.
+    Attempts belong to the same turn if they share the trajectory id and the time at which the turn became
+    ready.
     """
 
     def __init__(self) -> None:
@@ -56,8 +62,8 @@ class Attempts:
     def add_failed(self, turns: Mapping[str, Any]) -> list[int]:
         """Record failed attempts, and return the row indices of those that produced their turn's first token.
 
-        An attempt without tokens counts as waiting. An attempt without timestamps is assumed to have started
-        on submission.
+        An attempt that generated nothing counts as waiting time. If an attempt has no start time, its
+        submission time is used.
         """
         names = ("trajectory_id", "ready_s", "submitted_s", "started_s", "first_token_s", "finished_s")
         with_tokens = np.flatnonzero(turns["output_tokens"] > 0)
@@ -82,7 +88,10 @@ class Attempts:
         return self.times(turns, ready_s)[0]
 
     def times(self, turns: Any, ready_s: Floats) -> tuple[Waits, EngineTimes]:
-        """Return the wait times and engine-side times of finished turns, including their earlier attempts."""
+        """Return the timings of finished turns, with and without the wait at the router.
+
+        Both cover each turn's earlier failed attempts too.
+        """
         found = Waits(*(turns[name] - ready_s for name in ("submitted_s", "started_s", "first_token_s")))
         queue_s, first_token_s, latency_s = (
             turns[name] - turns["submitted_s"] for name in ("started_s", "first_token_s", "finished_s")

@@ -1,8 +1,12 @@
-"""Tracks replicas, plans and GPU ownership for the `replicas`, `plans` and `pools` tables.
+"""Builds the `replicas`, `plans` and `pools` tables, which track how a run's GPUs are used.
 
-A plan takes effect when the trainer and replicas match it. A GPU's role is training, rollout (a ready
-replica), lent to the trainer, in transition (starting, drained, stopping, or waiting for a resize) or idle
-(no owner, or a lost replica). In a colocated run, a sleeping replica's GPUs count as training.
+A GPU allocation plan takes effect when the trainer and replicas match it. Each GPU has one role:
+
+- train: Owned by the trainer or, in a colocated run, by a sleeping replica.
+- rollout: Owned by a ready replica.
+- lent: Borrowed from a replica by the trainer.
+- transition: Starting, drained, stopping, or waiting for a trainer resize.
+- idle: Without an owner, or of a lost replica.
 """
 
 from collections.abc import Collection
@@ -41,13 +45,13 @@ class PlanRows:
         self._open: tuple[dict[str, Any], Plan] | None = None  # A plan that is found but not yet in effect.
 
     def begin(self, event: RunStarted) -> None:
-        """Record the trainer layout of the initial plan."""
+        """Add the row of the initial GPU allocation, unless the cluster size is unknown."""
         if event.num_nodes:
             self._first = event.train_layout, []
             self._add("start", 0.0)
 
     def add_first(self, tp: int) -> None:
-        """Add a replica of TP size `tp` to the initial plan."""
+        """Record a rollout replica, of TP size `tp`, that existed when the run began."""
         if self._first is not None:
             self._first[1].append(tp)
 
@@ -69,7 +73,7 @@ class PlanRows:
             asked[0].update({"ready_s": now_s, "status": event.kind.value, "declined": event.message})
 
     def found(self, event: PlanReady, now_s: float) -> None:
-        """Record the result of a plan search, dropping any older plan that has not taken effect."""
+        """Record the GPU allocation that a search found, which supersedes any plan not yet in effect."""
         row, running = self._asked.pop(event.closes)
         plan = event.train_layout, event.rollout_tp
         row |= _columns(plan) | {"ready_s": now_s} | {name: getattr(event, name) for name in _PREDICTED}
@@ -100,12 +104,12 @@ class PlanRows:
         return self._open is not None
 
     def changed(self, current: Plan | None, now_s: float, *, just_found: bool) -> None:
-        """Mark the pending plan as in effect if the cluster matches it.
+        """Mark the pending GPU allocation plan as in effect if the cluster matches it.
 
         Args:
-            current: The cluster's actual allocation, or None during a transition.
-            just_found: Whether no action was taken for the plan yet, so that it counts as `kept`, not
-                `applied`.
+            current: The cluster's actual allocation, or None while replicas start or stop.
+            just_found: Whether the plan has only just been found. A match then means that nothing had to
+                change, so the status is `kept` instead of `applied`.
         """
         if self._open is not None and self._open[1] == current:
             row, _ = self._open
@@ -144,7 +148,7 @@ ROLES: Final[tuple[Role, ...]] = ("train", "lent", "rollout", "transition", "idl
 class PoolRows:
     """A builder for the `pools` table, which tracks the GPU count in each role (train, rollout, etc.).
 
-    It stores a few numbers per role change.
+    Memory use is a few numbers for each change of role.
     """
 
     def __init__(self) -> None:
@@ -163,7 +167,10 @@ class PoolRows:
         self._move(0.0, "idle", "train", self._trains)
 
     def replica(self, replica_id: int, role: Role, tp: int, now_s: float) -> None:
-        """Assign a replica's GPUs to `role` from `now_s` on. `tp` is used only for a new replica."""
+        """Record that a replica's GPUs have `role`, such as "rollout" or "idle", from `now_s` on.
+
+        `tp`, the GPU count, is ignored if the replica is already known.
+        """
         had, tp = self._replicas.get(replica_id, ("idle", tp))
         self._replicas[replica_id] = role, tp
         self._move(now_s, had, role, tp)
@@ -173,7 +180,10 @@ class PoolRows:
         return self._replicas.get(replica_id, ("idle", 0))[0] != "idle"
 
     def serving(self) -> tuple[int, ...] | None:
-        """Return the TP sizes of all replicas, lent ones included, largest first, or None during a transition."""
+        """Return the replicas' TP sizes, largest first, or None while any replica is starting or stopping.
+
+        Replicas whose GPUs the trainer has borrowed are included.
+        """
         found = [(role, tp) for role, tp in self._replicas.values() if role != "idle"]
         if any(role == "transition" for role, _ in found):
             return None
@@ -182,11 +192,11 @@ class PoolRows:
     def begin_resize(
         self, had: tuple[int, ...], gets: tuple[int, ...], lent: tuple[int, ...], now_s: float
     ) -> None:
-        """Mark the GPUs that a requested trainer resize will add as in transition.
+        """Mark the GPUs that the trainer will gain in a requested resize as switching roles.
 
         Args:
             had, gets: The trainer's GPU count on each node, before and after.
-            lent: The replicas lent to the trainer afterwards.
+            lent: The ids of the rollout replicas whose GPUs the trainer borrows after the resize.
         """
         self._borrows = lent
         borrows = self._set_role([each for each in lent if each not in self._lent], "transition", now_s)
@@ -270,7 +280,10 @@ class ClusterRows:
         return taken
 
     def _plan(self) -> Plan | None:
-        """Return the current GPU allocation, ignoring temporary loans, or None during a transition."""
+        """Return the current GPU allocation, or None while replicas are starting or stopping.
+
+        Replicas that the trainer has temporarily borrowed still count as rollout.
+        """
         serving = self.pools.serving()
         return None if serving is None else (self._layout, serving)
 

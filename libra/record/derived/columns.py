@@ -51,19 +51,19 @@ def _texts(values: Sequence[str | None]) -> Any:
 
 
 def summary_turns(events: Sequence[Event]) -> Any:
-    """Return the `SUMMARY_FIELDS` of the `TurnFinished` events in `events`, as a structured array."""
+    """Return the token counts and timestamps of the finished turns in `events`, as a structured array."""
     return _SUMMARY.read([event for event in events if type(event) is TurnFinished])
 
 
 class TurnBuffer:
-    """A buffer for the numeric fields of finished turns, until their tool calls complete their rows."""
+    """A buffer that keeps finished turns until their tool results arrive, since a row needs both."""
 
     def __init__(self) -> None:
         self._kept: list[Any] = []
         self._ready_s: list[Any] = []
 
     def add(self, numbers: Any, ready_s: Any) -> None:
-        """Buffer the numeric fields (from `RowBuffer.add`) and ready times of `TurnFinished` events, in order."""
+        """Buffer finished turns in order: their numeric fields, and when each became ready to submit."""
         self._kept.append(numbers)
         self._ready_s.append(ready_s)
 
@@ -227,7 +227,10 @@ def take_trajectories(deriver: Deriver) -> Columns:
 
 
 def consumed(trajectories: Columns) -> Any:
-    """Return the ids, train steps and interruption counts of finished trajectories, as a 3-row array."""
+    """Return a 3-row array of the finished trajectories' ids, train steps and interruption counts.
+
+    An interruption is a failed, aborted or preempted turn.
+    """
     num_stops = sum(trajectories[f"num_{name}"] for name in ("failed_turns", "aborted_turns", "preemptions"))
     rows = np.stack([trajectories["trajectory_id"], trajectories["train_step"], num_stops])
     return rows[:, np.isin(trajectories["place"], list(FINISHED_PLACES))]

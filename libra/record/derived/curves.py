@@ -12,7 +12,8 @@ EVAL_FILE: Final = "eval.jsonl"
 def read_curve(path: Path) -> list[dict[str, Any]]:
     """Read the rows of a learning curve's JSONL file, or return [] if it is missing.
 
-    Invalid lines are skipped, such as the partial line that a killed run may leave.
+    Lines without a valid `version` and `reward_mean` are skipped, such as the partial line that a killed run
+    may leave.
     """
     rows: list[dict[str, Any]] = []
     for line in path.read_bytes().splitlines() if path.is_file() else ():

@@ -36,12 +36,11 @@ _ABORTED = FailureKind.ABORTED
 class Deriver:
     """A builder of turn, trajectory, train step and replica rows from controller events and actions.
 
-    It takes controller steps in order, in chunks, and keeps completed rows until the writer takes them.
+    Pass the events and actions to `feed` in order. Completed rows stay in memory until the caller takes them.
 
     Args:
         training: Whether to keep finished trajectories in memory until they are trained on or dropped.
-        keep_turns: Whether to build rows for finished turns (`take_turns`). Failed attempts are always kept
-            (`failed`).
+        keep_turns: Whether to build rows for finished turns. Failed attempts always get rows.
     """
 
     def __init__(self, training: bool, *, keep_turns: bool = True) -> None:
@@ -207,20 +206,20 @@ class Deriver:
         life.place = _READY
 
     def _close_turn(self, life: Life, latency_s: float, waited_s: float = 0.0) -> None:
-        """Complete the row of a trajectory's last turn, for which no tool result will arrive."""
+        """Complete the row of a trajectory's last turn without a tool result, because the episode is over."""
         if life.open_turn is not None:
             self.turns.add(life.open_turn, None, -1, latency_s - waited_s, waited_s)
             life.open_turn = None
 
     def take_ready_s(self) -> "array[float]":
-        """Return when each turn finished since the last call became ready to submit, in order, in seconds."""
+        """Return the ready-to-submit times of the turns that have finished since the last call, in order."""
         taken, self._ready_s = self._ready_s, array("d")
         return taken
 
     def take_turns(self) -> tuple[DoneTurns, list[int]]:
-        """Return the turns with complete rows, and the indices of those still awaiting a tool result.
+        """Remove and return the completed turn rows, and list the indices of turns still awaiting a tool result.
 
-        The open turns are then renumbered, so that the i-th in the returned list gets index i.
+        The waiting turns are then renumbered from 0, in the order of that list.
         """
         done, self.turns = self.turns, DoneTurns()
         staying: list[int] = []

@@ -28,7 +28,10 @@ _PARTS: Final = (
 
 
 def streamed_s(steps: Mapping[str, Any]) -> Any:
-    """Return the seconds of early gradient accumulation before each train step, or 0 for older records."""
+    """Return the seconds spent on each step's gradients before the step began (streaming training).
+
+    Older records lack this time and give 0.
+    """
     return np.nan_to_num(np.asarray(steps.get("streamed_s", 0.0), np.float64))
 
 
@@ -67,7 +70,8 @@ def gpu_time(
 def _engines(replicas: Mapping[str, Any]) -> dict[str, float]:
     """Return the replicas' GPU-seconds in generation, and its split into decode, prefill and recompute.
 
-    Prefill time is divided between new and recomputed tokens in proportion to their counts.
+    Recompute is the prefill of tokens whose KV cache was lost. Its share of the prefill time is its share of
+    the prefilled tokens.
     """
     busy_s = replicas["tp"] * replicas["busy_s"]
     prefill_s = np.minimum(replicas["tp"] * replicas["prefill_s"], busy_s)
@@ -83,7 +87,10 @@ def _engines(replicas: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _trainer_gpu_s(pools: Mapping[str, Any], end_s: float, since_s: Any, until_s: Any) -> float:
-    """Return the trainer's GPU-seconds, borrowed GPUs included, within the intervals that have no nan bound."""
+    """Return the trainer's GPU-seconds within the intervals from `since_s` to `until_s`.
+
+    Borrowed GPUs count too. Intervals with a nan bound are skipped.
+    """
     times_s = np.append(pools["t_s"], end_s)
     held_s = np.append(0.0, np.cumsum((pools["train_gpus"] + pools["lent_gpus"]) * np.diff(times_s)))
     known = until_s > since_s
