@@ -83,7 +83,7 @@ def _name(mode: Mode) -> str:
 
 
 def _age_notes(modes: list[Mode]) -> list[str]:
-    """Return notes on the sample age limit of modes whose staleness only counts batches started early."""
+    """Return notes for the user on what limits a sample's age, for modes whose staleness setting does not."""
     rules: dict[str, None] = {}
     for mode in modes:
         if mode.max_age == NO_AGE_LIMIT:
@@ -169,9 +169,10 @@ class _Adviser:
         )
 
     def _advised(self, options: list[Option], setups: dict[int, tuple[Any, Any]]) -> int:
-        """Return the index of the option to recommend, and attach its per-change speedup breakdown.
+        """Return the index of the option to recommend, and store in that option how much each change saves.
 
-        A setup that needs more memory must gain more to be recommended.
+        For an external framework, a setup must reach a minimum speedup, which is higher if it needs more GPU
+        memory.
         """
         study, bound, given_s = self._prepared.study, self._job["staleness"], options[0].step_s
         if not isinstance(study, FrameworkStudy) or given_s is None:
@@ -205,7 +206,10 @@ class _Adviser:
         return advised
 
     def _warn_of_excluded_setup(self, study: FrameworkStudy, advised: Option) -> None:
-        """Warn if a setup is faster but was excluded because its extra engine memory cannot be checked."""
+        """Warn if giving the engines more memory would beat the recommended setup.
+
+        The search skips such setups when it cannot estimate all of the job's memory use.
+        """
         with suppress(UserError):
             space = study.space(study.pricing.job.deployment.mode, advised.gpus, any_memory=True)
             if space.takes_more_memory(setup := space.first(1)[0]):
@@ -222,7 +226,10 @@ class _Adviser:
         return self._timer.times(_document(space, setup)).step_s
 
     def _reweighting(self, advised: Option, found: tuple[Any, Any] | None) -> str:
-        """Describe a trainer config that would be faster, or would fit, but changes the loss; else ""."""
+        """Return a note on a better trainer config that is not recommended because it reweights the loss.
+
+        Better means faster, or fitting in memory when `advised` does not. Return "" if there is none.
+        """
         study = self._prepared.study
         if not (isinstance(study, FrameworkStudy) and advised.step_s and any(study.pricing.job.reweighting)):
             return ""
@@ -263,7 +270,10 @@ class _Adviser:
         return replace(self._option("as given", job["framework"], given), verdict="", fits=fits)
 
     def _fastest(self, options: list[Option], staleness: float) -> int:
-        """Return the index of the fastest option within a staleness bound. The user's setup wins ties."""
+        """Return the index of the fastest option within a staleness bound, in the job's own framework.
+
+        The user's setup wins near ties. If no option within the bound can run, the bound is ignored.
+        """
         times = {
             i: (each.step_s - self._timer.unexplained_s) * (_TIE if i else 1.0)
             for i, each in enumerate(options)
@@ -323,7 +333,7 @@ class _Adviser:
         return self._revert_memory_changes(space, best)
 
     def _revert_memory_changes(self, space: FrameworkSpace, best: Deployment) -> Deployment:
-        """Revert engine changes that use more memory for a speedup within the simulation error."""
+        """Undo engine changes that cost GPU memory, if their speedup is within the simulation's error."""
         best_s = self._step_s(space, best)
         for fields in (("memory_share",), ("eager", "graph_limit")):
             with suppress(UserError):
@@ -362,11 +372,11 @@ class _Adviser:
         return [replace(option, changes=[f"libra executor run {option.file}"])]
 
     def _scaling_curve(self, option: Option, mode: Mode, found: tuple[Any, Any] | None) -> list[Option]:
-        """Return a scaling curve: the option, plus the best predicted setup at other cluster sizes.
+        """Return `option` (if it fits) and the best predicted setups at other GPU counts, for a scaling plot.
 
         Args:
-            found: The option's search space and setup. If given for an external framework, the other step
-                times are scaled analytically from it.
+            found: The option's search space and setup. With these, an external framework's other step times
+                are extrapolated instead of simulated.
         """
         study, name = self._prepared.study, f"{_name(mode)}, staleness {mode.staleness}"
         points = [replace(option, name=name, changes=[], file="")] * option.fits
@@ -429,7 +439,8 @@ class _Adviser:
     def _range_s(self, evidence: Evidence, simulated_s: float, step_s: float) -> tuple[float, float]:
         """Return the 80 % prediction interval of a step time, in seconds.
 
-        With a log, it covers only the change from the logged run and that run's step-to-step spread.
+        If costs were calibrated to a log, the interval reflects the logged step-to-step variation and the
+        error of predicting a change from the logged setup.
         """
         if (fit := self._fit) is None:
             return evidence.step_range(step_s)

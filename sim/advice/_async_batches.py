@@ -1,7 +1,7 @@
 """Builds realistically varying batches for timing asynchronous training steps.
 
-Asynchronous step time depends on how long groups are spread over batches, so a few identical batches are not
-representative.
+Asynchronous step time depends on which batches get the groups with long responses, so a few identical batches
+are not representative.
 """
 
 import numpy as np
@@ -15,9 +15,10 @@ from libra.workloads.table import Ints
 def steady_groups(
     sizes: TrajectorySizes, experiment: ExperimentConfig, num_batches: int, batch_size: int
 ) -> Ints:
-    """Return a [groups, samples] array of indices into `sizes`, with a representative mix of lengths.
+    """Choose the prompt groups for `num_batches` simulated batches, with a representative mix of lengths.
 
-    `batch_size` is the simulated batch size, which may be smaller than the experiment's.
+    The result is a [groups, samples] array of indices into `sizes`. `batch_size` is the simulated batch size,
+    which may be smaller than the experiment's.
     """
     n_samples = experiment.n_samples
     siblings = np.argsort(sizes.prompt_tokens, kind="stable")
@@ -35,9 +36,10 @@ def steady_groups(
 
 
 def _subsample(batches: Ints, count: int, *, keeps_longest: bool) -> Ints:
-    """Subsample each batch to `count` evenly spaced length ranks.
+    """Shrink each batch to `count` groups, spread evenly from shortest to longest.
 
-    `keeps_longest` retains the longest, which sets the step time if the trainer waits for whole batches.
+    `keeps_longest` always retains the longest group, which sets the step time if the trainer waits for whole
+    batches.
     """
     num_batches, whole = batches.shape
     offsets = (0.5 + GOLDEN * np.arange(num_batches)) % 1.0

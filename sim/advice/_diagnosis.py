@@ -104,7 +104,7 @@ def _model(source: Source | None) -> str:
 
 
 def _as_logged(inputs: Inputs, log: Log) -> Inputs:
-    """Return the inputs that describe the logged run, without the request's overrides."""
+    """Return `inputs` with the setup and lengths of the logged run, in place of those the user asks about."""
     request, source = inputs.request, copy(inputs.logged)
     if log.response_tokens:
         request = replace(
@@ -132,7 +132,7 @@ def _as_logged(inputs: Inputs, log: Log) -> Inputs:
 
 
 def _by_generation(log: Log, count: int) -> Log:
-    """Convert a log's per-update step times to totals per generation batch of `count` updates.
+    """Convert a log's times per optimizer update to times per rollout batch, which spans `count` updates.
 
     Each log line reports the mean since the previous line.
     """
@@ -142,7 +142,7 @@ def _by_generation(log: Log, count: int) -> Log:
 
 
 def _log_mismatch_warnings(log: Log, logged: dict[str, Any], job: dict[str, Any]) -> list[str]:
-    """Return a warning for each difference in lengths, GPUs or model between the job and the logged run."""
+    """Return warnings if the job and the logged run differ in model, or by over 5 % in lengths or GPUs."""
     sizes = {
         "response tokens": "mean_response_tokens",
         "prompt tokens": "mean_prompt_tokens",

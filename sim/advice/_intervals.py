@@ -1,7 +1,7 @@
 """The 80 % prediction intervals for step times and their ratios (docs/how-to/advice.md).
 
-`python -m benchmarks.frameworks.advice_runs` prints `STEP`, `RATIO` and `PAIRS`, leaving out each data source
-in turn.
+The constants `STEP`, `RATIO` and `PAIRS` come from published runs. `python -m
+benchmarks.frameworks.advice_runs` recomputes them by cross-validation, holding out one data source at a time.
 """
 
 import math
@@ -66,11 +66,11 @@ class Evidence:
     """The error estimates from which the prediction intervals of a job's step times are derived.
 
     Attributes:
-        percent: The step-time error without a log.
+        percent: The percent error of a step time that is not calibrated to a log.
         basis: The source of the estimates.
-        margin: The error of a ratio of two step times, in percent.
-        measured: The empirical intervals for a step time and a ratio, if any.
-        doubts: Unmodelled features that could dominate.
+        margin: The percent error of a ratio of two step times.
+        measured: The empirical (low, high) multipliers for a step time and for a ratio, if any.
+        doubts: The job's features that are not modelled and could dominate the step time.
     """
 
     percent: float
@@ -85,7 +85,10 @@ class Evidence:
         return max(1.0, self.margin)
 
     def widened(self, topics: Sequence[str]) -> "Evidence":
-        """Return a copy with wider intervals for the unmodelled features in `topics`, except minor ones."""
+        """Return a copy with wider intervals, for a job that uses the unmodelled features named in `topics`.
+
+        Minor features are ignored.
+        """
         return replace(self, doubts=(*self.doubts, *(each for each in topics if not _MINOR.match(each))))
 
     def step_range(self, step_s: float) -> Range:
@@ -98,7 +101,8 @@ class Evidence:
     def ratio_range(self, ratio: float) -> Range:
         """Return the prediction interval around a simulated ratio of two step times.
 
-        Unmodelled features may add or remove half of the change.
+        If the job has unmodelled features, the interval also allows for 0.5 to 1.5 times the simulated
+        change.
         """
         low, high = self.measured[1] if self.measured else _error_factors(self.margin_percent)
         if self.measured and ratio > 1:
@@ -109,9 +113,9 @@ class Evidence:
 
 
 def scale_of(ratio: float) -> float:
-    """Return the exponent that widens the error bounds `RATIO` for a predicted step-time ratio.
+    """Return the power to which error factors are raised for a predicted step-time ratio.
 
-    The exponent is 1 for a ratio of 1, and grows because larger changes are predicted less accurately.
+    It is 1 + |ln ratio|, because larger changes are predicted less accurately.
     """
     return 1 + abs(math.log(ratio))
 
@@ -137,9 +141,10 @@ def pairs_of(name: str) -> tuple[int, float, float]:
 
 
 def ranges_of(shares: Mapping[str, float]) -> dict[str, tuple[int, float, float]]:
-    """Return the published run-pair count and the 80 % interval of each change's effect on step time.
+    """Add 80 % intervals to `shares`, the percent effect of each config change on step time.
 
-    Changes without published pairs are omitted.
+    Each result is (number of published before/after measurements, low, high). Changes without such
+    measurements are omitted.
     """
     after, found = 100.0, dict[str, tuple[int, float, float]]()
     for name, percent in shares.items():

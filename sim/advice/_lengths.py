@@ -49,7 +49,7 @@ class Lengths:
 
 @dataclass(frozen=True, slots=True)
 class Means:
-    """The known means of generated tokens, prompt tokens and model turns per trajectory, and any log."""
+    """The mean response tokens, prompt tokens and turns per trajectory, with a log to supply missing ones."""
 
     response: float | None
     prompt: float | None
@@ -153,7 +153,8 @@ def _rows(
 def _spread(log: Log | None, mean: float, cap: int, batch_size: int) -> tuple[float, float]:
     """Return the log-normal sigma of response lengths, and the fraction of responses that hit `cap`.
 
-    `batch_size` is that of the logged run, or 0 to skip fitting sigma.
+    Sigma is fitted to the longest logged response in a batch of `batch_size`. A `batch_size` of 0 selects the
+    default sigma.
     """
     share = _TRUNCATED_FRACTION if log is None or log.truncated_share is None else log.truncated_share
     if not (log and log.longest_tokens and batch_size > 1):
@@ -170,7 +171,10 @@ def _spread(log: Log | None, mean: float, cap: int, batch_size: int) -> tuple[fl
 def _sample_lengths(
     num_groups: int, n_samples: int, mean: float, cap: int, runaway_share: float, sigma: float
 ) -> Ints:
-    """Return log-normal lengths at evenly spaced quantiles, with half of the variance shared per group."""
+    """Return log-normal response lengths at evenly spaced quantiles, correlated 0.5 within each group.
+
+    `runaway_share` is the fraction of responses forced to `cap`.
+    """
     rng, count = stream(0, "advice.lengths"), num_groups * n_samples
     ranks = np.argsort(np.argsort(np.repeat(rng.normal(size=num_groups), n_samples) + rng.normal(size=count)))
     raw = np.exp(sigma * np.vectorize(NormalDist().inv_cdf)((ranks + 0.5) / count))
@@ -205,7 +209,8 @@ def from_workload(name: str, limits: tuple[int, int]) -> Lengths:
 def representative(sizes: TrajectorySizes, count: int, stands_for: int) -> TrajectorySizes:
     """Select `count` trajectories at evenly spaced quantiles of output length.
 
-    The longest is chosen to match the expected maximum of `stands_for` trajectories.
+    To preserve the long tail, the last one matches the expected maximum in a full batch of `stands_for`
+    trajectories.
     """
     rising = np.argsort(sizes.output_tokens, kind="stable")
     rows = rising[((np.arange(count) + 0.5) * len(sizes) / count).astype(np.int64)]

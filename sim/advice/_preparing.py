@@ -76,10 +76,11 @@ class Prepared:
     """A training job with everything needed to search for a faster setup.
 
     Attributes:
-        job: The data for `Advice.job`.
+        job: Facts such as the model, GPUs and batch size, reported as `Advice.job`.
         executor: The same job translated for Libra's executor.
-        fit: The data for `Advice.calibration`.
-        if_edited: The step-time multiplier if the job's file was edited after the log was written.
+        fit: The result of calibrating to the user's log, reported as `Advice.calibration`.
+        if_edited: The multiplier on the calibrated step time if the log turns out to be from an older version
+            of the job.
     """
 
     study: Study
@@ -237,7 +238,7 @@ def _gpus(inputs: Inputs) -> Sequence[str | dict[str, Any]]:
 
 
 def _evidence(prepared: Prepared, source: Source, pricing: Pricing, log: Log | None) -> Evidence:
-    """Return the job's prediction error estimates, and warn of unmodelled features that widen them."""
+    """Return the job's prediction error estimates, and warn if unmodelled features increase the error."""
     job, evidence = pricing.job, evidence_for(source.framework.NAME, pricing.gpu, pricing.model)
     has_waits = (log and log.steps_s) or prepared.timer.sizes.waits_s.any()
     unpriced = {
@@ -259,7 +260,7 @@ def _evidence(prepared: Prepared, source: Source, pricing: Pricing, log: Log | N
 def _with_turns_as_samples(job: Job, request: Request) -> Job:
     """Resize the batches of a job that trains on each turn as a separate sample.
 
-    Each turn takes one generation batch, and one train step covers all of them.
+    Rollout is modelled as one round of generation per turn, followed by one train step on all turns.
     """
     if request.workload is not None:
         raise UserError(
@@ -289,7 +290,7 @@ def _with_turns_as_samples(job: Job, request: Request) -> Job:
 
 
 def _job_warnings(pricing: Pricing, study: FrameworkStudy, log: Log | None) -> list[str]:
-    """Return warnings if the job may run out of memory, or its log shows extra generation batches."""
+    """Return warnings if the job may run out of memory, or unexpectedly logs several rollout batches per step."""
     warnings, job, gpu_gib = list[str](), pricing.job, pricing.gpu.memory_gib
     if study.trainers.given_gib and not study.trainers.fits:
         training_gib, rollout_gib = study.trainers.need_gibs(job.deployment)
@@ -393,8 +394,8 @@ def _choose_gpu(
 ) -> tuple[Pricing, FrameworkStudy]:
     """Choose the job's GPU type, and return the cost model and the setup search for it.
 
-    The type is the user's, or else the first default on which the job fits. If none fits, prefer a type whose
-    engines can hold the longest sequence.
+    If neither the user nor a run record specifies a type, take the first of `_DEFAULT_GPUS` on which the job
+    fits. Failing that, prefer one that can hold the longest sequence.
     """
     mean_tokens = float(timer.sizes.context_tokens.mean())
     policy = models[0].config
@@ -491,7 +492,7 @@ def _prepare_experiment(
 
 
 def _completed(job: Document, request: Request) -> list[str]:
-    """Fill in a minimal config as `libra run` does, on the requested GPUs, and return notes on it."""
+    """Fill in the settings that a minimal config omits, as `libra run` does. Return notes on the choices."""
     has_replicas = value_at(job, "heterogeneous_rollout.instances")
     if request.gpus is not None and value_at(job, "workload.kind") == "environment" and not has_replicas:
         job.replace("cluster", on_gpus(job, request.gpus).tree["cluster"], "--gpus")
@@ -502,7 +503,10 @@ def _completed(job: Document, request: Request) -> list[str]:
 
 
 def _fill_in(experiment: Document, inputs: Inputs) -> list[str]:
-    """Apply the requested GPU and model, plus default sizes if there is no file. Return the assumptions."""
+    """Set the requested GPU and model in `experiment`, and return notes on any assumed defaults.
+
+    If the user gave no job file, defaults such as the batch size are set too.
+    """
     request, settings = inputs.request, dict[str, Any]()
     assumed: list[str] = []
     if request.file is None:
@@ -532,7 +536,7 @@ def _fill_in(experiment: Document, inputs: Inputs) -> list[str]:
 
 
 def _apply_requested_lengths(experiment: Document, inputs: Inputs, scratch: Path) -> Lengths | None:
-    """Replace the experiment's workload with the requested lengths, if any, within its token limits."""
+    """Replace the experiment's workload with the requested lengths, if any, keeping its token limits."""
     key = "workload.simulated" if value_at(experiment, "workload.kind") == "environment" else "workload"
 
     def size(usual: int, *keys: str) -> int:

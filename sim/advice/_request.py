@@ -50,7 +50,7 @@ _SIZES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """The validated arguments of `sim.advise`. `sets` holds the `set` overrides as strings."""
+    """The validated arguments of `sim.advise`. `sets` holds the user's config overrides as strings."""
 
     file: Path | None = None
     gpu: str | None = None
@@ -229,9 +229,9 @@ def _check_turns(source: Source, request: Request, log: Log | None) -> None:
 
 
 def _speculation(path: Path | None) -> dict[str, Any]:
-    """Read speculative decoding settings from a `libra acceptance` file, without the on/off switches.
+    """Read the speculative decoding settings that `libra acceptance` measured and wrote to `path`.
 
-    The search sets those.
+    Flags that enable speculation are dropped, because the search decides whether to use it.
     """
     if path is None:
         return {}

@@ -35,10 +35,11 @@ _PROMISING: Final = 1.1
 class FrameworkSpace:
     """The candidate deployments of a framework's job for one placement, staleness and GPU count.
 
-    Candidates are ranked by analytical step time. Raises UserError if none fits.
+    Candidates are ranked by an analytical estimate of step time. Raises UserError if none fits.
 
     Args:
-        any_memory: Let engines use more memory even if part of the job's memory use is not estimated.
+        any_memory: Allow giving the engines more GPU memory even if the job's total memory use cannot be
+            estimated.
     """
 
     def __init__(
@@ -137,7 +138,10 @@ class FrameworkSpace:
         return found
 
     def neighbours(self, setup: Deployment) -> Iterator[tuple[str, Deployment]]:
-        """Yield promising labelled setups that differ in one setting, then those that revert a change."""
+        """Yield (label, setup) for the promising one-setting changes to `setup` that a local search should try.
+
+        Changes that restore the user's settings come last.
+        """
         engines, given = setup.engines, self._job.deployment
         times = self._timer.times(Document(self.settings(setup), source="the job"))
         # The analytical model is far too optimistic if the KV cache is scarce, so the simulated time counts
@@ -157,9 +161,9 @@ class FrameworkSpace:
             yield "the given trainer", undone
 
     def with_given(self, setup: Deployment, fields: tuple[str, ...]) -> Deployment | None:
-        """Revert the engine `fields` to the user's values, to save memory, and return the setup.
+        """Return `setup` with the engine settings in `fields` reset to the user's values, to save memory.
 
-        Return None if that changes nothing, needs more memory, does not fit or is much slower.
+        Return None if the result is unchanged, needs more memory, does not fit or is much slower.
         """
         given = self._job.deployment.engines
         engines = replace(setup.engines, **{name: getattr(given, name) for name in fields})
@@ -172,7 +176,10 @@ class FrameworkSpace:
         return self._pricing.holds_longest(engines)
 
     def with_given_tp(self, setup: Deployment) -> Deployment | None:
-        """Return the best setup with the user's rollout TP size, or None if `setup` has it or is much faster."""
+        """Return the best alternative to `setup` that keeps the user's rollout TP size.
+
+        Return None if `setup` already keeps it, or all alternatives are much slower.
+        """
         tp = self._job.deployment.engines.tp
         others = [each for each in self._placements if each.engines.tp == tp != setup.engines.tp]
         near = (each for each in others if self.predicted_s(each) <= _PROMISING**2 * self.predicted_s(setup))
@@ -227,7 +234,7 @@ class FrameworkSpace:
                 yield Deployment(mode, train_gpus, rollout_gpus, trainer, given.engines)
 
     def _engine_variants(self, setup: Deployment) -> Iterator[Deployment]:
-        """Yield the setup at each rollout TP size that fits, raising memory and sequence limits that bind."""
+        """Yield `setup` at each rollout TP size that fits, raising engine memory and `max_num_seqs` if too low."""
         job, given, ceiling = self._job, self._job.deployment.engines, self.ceiling(setup)
         found = False
         for tp in sorted({given.tp, *(() if "rollout_tp" in job.fixed else DEGREES)}):
@@ -284,13 +291,16 @@ class FrameworkSpace:
         return share
 
     def _demand(self, setup: Deployment, tp: int) -> float:
-        """Return the number of concurrent trajectories per set of ranks that share a `max_num_seqs` limit."""
+        """Return the number of concurrent trajectories that count against one engine's `max_num_seqs`."""
         engines = setup.engines
         of_replica = trajectories_in_flight(self._job, setup) * tp / setup.rollout_gpus
         return of_replica * engines.ranks_in_limit / engines.dp
 
     def _kv_capacity_seqs(self, engines: Engines) -> float:
-        """Return the KV cache capacity, in average sequences, of the ranks that share a `max_num_seqs` limit."""
+        """Return how many average-length sequences fit in the KV cache, comparable to `max_num_seqs`.
+
+        It covers the data-parallel ranks that share that limit.
+        """
         pricing = self._pricing
         held_tokens = self._context_tokens + pricing.served.state_tokens(engines.tp)
         ranks = pricing.served.dp_of(pricing.priced_tp(engines.tp))

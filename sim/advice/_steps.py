@@ -1,8 +1,10 @@
 """Measures a setup's steady-state step time with a short in-memory simulation.
 
-All setups get the same representative trajectories, so a few steps rank them without noise. Reported
-asynchronous times use many different batches. A large batch is simulated on a subset of the replicas, each
-with its real load, while training time is modelled for the whole batch.
+All setups get the same representative trajectories, so a few steps rank them without noise. An asynchronous
+setup that is shown to the user is timed over many different batches.
+
+To save time, a large batch is simulated on only some replicas, each under its real load. Training time still
+covers the whole batch.
 """
 
 import math
@@ -90,9 +92,9 @@ class _WindowClosed(Exception):
 
 
 class _Window:
-    """A simulation observer that accumulates stage times from train step `first` to `last`.
+    """A simulation observer that sums the time spent in each stage from train step `first` to `last`.
 
-    If `first` is 0, steps are synchronous, and each begins when its first turn is submitted.
+    `first=0` signals synchronous training, whose steps are timed from their first submitted turn.
     """
 
     def __init__(self, first: int, last: int, batch_size: int) -> None:
@@ -145,13 +147,14 @@ class StepTimer:
     """Measures and caches the simulated step times of one job's candidate setups.
 
     Args:
-        on_work: Called with the number of turns of each simulation.
+        on_work: A progress callback, given the number of turns after each simulation.
         computed_share: The fraction of tokens trained on, if equal-reward groups are skipped.
         starts_s: Each trajectory's environment start latency.
 
     Attributes:
         work: The total turns simulated.
-        unexplained_s: The logged minus the simulated step time. No simulation includes it.
+        unexplained_s: The part of the user's logged step time that the simulation does not explain. Simulated
+            times exclude it.
     """
 
     def __init__(
@@ -183,7 +186,10 @@ class StepTimer:
         return other
 
     def brief(self) -> "StepTimer":
-        """Return a cheaper timer that simulates few asynchronous steps, sharing cached synchronous times."""
+        """Return a cheaper timer for ranking setups, which simulates only a few steps of asynchronous jobs.
+
+        Both timers share the cached times of synchronous jobs.
+        """
         other = copy(self)
         other._most_steps = _BRIEF_STEPS
         return other
@@ -248,7 +254,8 @@ class StepTimer:
     def _window(self, experiment: ExperimentConfig) -> tuple[int, int]:
         """Return the number of warm-up steps and the last step to measure.
 
-        The range covers whole staleness cycles and every distinct batch.
+        The measured range covers every distinct batch. It spans whole cycles of staleness + 1 steps, rounded
+        up to the weight sync interval.
         """
         bound, interval = math.ceil(experiment.batches_ahead), experiment.sync_interval
         cycle = math.ceil((bound + 1) / interval) * interval
@@ -342,7 +349,10 @@ def _scaled_config(document: Document, whole: Resolved, share: float) -> Documen
 
 
 def _scaled_backend(world: World, num_replicas: int, share: float, calibration: Calibration) -> World:
-    """Keep only `num_replicas` simulated replicas, with calibrated training times for the full batch."""
+    """Return the simulated cluster cut to `num_replicas`, which generate the fraction `share` of a batch.
+
+    Training times are calibrated, and scaled back up to the full batch.
+    """
     step_s, part_s, shared_s = world.train_step_s, world.train_part_s, world.train_shared_s
 
     def whole_step_s(num_tokens: int, num_trajectories: int) -> float:
@@ -370,9 +380,10 @@ def _scaled_backend(world: World, num_replicas: int, share: float, calibration: 
 
 
 class BudgetedTrials:
-    """Evaluates a search's candidate setups until `budget` simulated turns are spent.
+    """Simulates a search's candidate setups, skipping any that would exceed a `budget` of simulated turns.
 
-    The first setup that can be simulated on a subset of its replicas always runs.
+    Until one setup has been simulated, the budget is waived for setups with uniform replicas, which can be
+    scaled down.
     """
 
     def __init__(self, timer: StepTimer, document: Document, budget: float) -> None:
@@ -382,7 +393,10 @@ class BudgetedTrials:
         self.num_skipped = 0
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]:
-        """Measure each trial's step time, reported as the makespan of one trained token."""
+        """Simulate each trial, and report its step time as `makespan_s`.
+
+        The trained token count is fixed at 1, so the search ranks trials by step time.
+        """
         return [self._measure(with_settings(self._document, trial.settings)) for trial in trials]
 
     def _measure(self, document: Document) -> Measurement:

@@ -61,7 +61,7 @@ class Study(Protocol):
     def space(self, mode: Mode, num_gpus: int) -> Any:
         """Return the search space for a mode and GPU count.
 
-        Its `document` is the base config that its settings apply to.
+        The result's `document` attribute is the base config that candidate setups modify.
 
         Raises:
             UserError: If no setup fits.
@@ -100,7 +100,10 @@ class FrameworkStudy:
         return Document(self.pricing.experiment(self.pricing.job), source="the job")
 
     def modes(self, staleness: float) -> list[Mode]:
-        """Return the framework's modes at this staleness. The job's own mode replaces the matching default."""
+        """Return the colocated and disaggregated modes that the framework offers at this staleness.
+
+        At the job's own staleness, the job's mode replaces the default with the same placement.
+        """
         source, own = self._source, self.pricing.job.deployment.mode
         offered = source.framework.modes(source.settings.changed({}), self.pricing.job, staleness)
         if own.staleness != staleness:
@@ -143,7 +146,7 @@ class LibraStudy:
     Attributes:
         original: The config that output files are based on.
         document: The config that is simulated.
-        keep: The parts that the search must not change (see `Space`).
+        keep: The mechanisms that the search must not change, such as "router" (see `Space`).
     """
 
     original: Document
@@ -195,7 +198,7 @@ class LibraStudy:
 def _limits(experiment: ExperimentConfig, ahead: float) -> dict[str, Any]:
     """Return the staleness settings that let rollout run `ahead` batches ahead of training.
 
-    A separately configured sample age limit is never lowered.
+    If the experiment limits batches ahead and sample age separately, the age limit is never lowered.
     """
     if experiment.max_batches_ahead is None:
         return {AGE: int(ahead)}
@@ -204,7 +207,7 @@ def _limits(experiment: ExperimentConfig, ahead: float) -> dict[str, Any]:
 
 
 def _with_chosen_sizes(resolved: Resolved) -> Document:
-    """Return an experiment's full config, with automatic trainer sizes replaced by their chosen values."""
+    """Return the full config, with trainer parallelism sizes of 0 (automatic) replaced by the chosen ones."""
     tree = resolved.tree()
     tree["executor"] = {"weight_sync": {"mode": resolved.experiment.cost.sync.mode}}
     with suppress(UserError):
@@ -248,7 +251,7 @@ def on_gpus(document: Document, num_gpus: int) -> Document:
 def with_start(document: Document, *, replace_own: bool = False) -> Document:
     """Return a completed config, in which the planner fills in a missing trainer or rollout layout.
 
-    `replace_own` discards the config's own layouts first.
+    With `replace_own`, the planner also replaces the layouts that the config specifies.
 
     Raises:
         UserError: If the config cannot be completed.
@@ -272,7 +275,7 @@ def with_start(document: Document, *, replace_own: bool = False) -> Document:
 def executor_job(
     job: Job, pricing: Pricing, name: str, workload: dict[str, Any]
 ) -> tuple[Document, list[str]]:
-    """Translate a framework's job into a config for Libra's executor, with caveats.
+    """Translate an external framework's job into a config for Libra's executor, and list the differences.
 
     Raises:
         UserError: If the job cannot be run or modelled on the executor.

@@ -34,7 +34,7 @@ def summary_of(advice: "Advice") -> str:
 
 
 def _money(option: "Option", given: "Option") -> str:
-    """Format the cost of `option` if it is `given`, and otherwise its savings over `given`."""
+    """Format what `option` saves over the baseline `given`, or the full cost if both are the same."""
     name, unit = ("gpu_hours", "GPU-hours") if given.cost is None else ("cost", "in cost")
     whole = getattr(given, name)
     return (

@@ -22,20 +22,21 @@ _LABEL: Final = 14
 class Option:
     """One candidate setup of a training job, with its simulated time and cost.
 
-    The baseline is the user's setup or, for Libra's executor, the recommended one. Intervals cover 80 %.
+    Setups are compared with a baseline, which is the user's setup. Only Libra's executor is compared with the
+    recommended setup instead.
 
     Attributes:
         rollout_tp: The GPU count of each rollout replica.
-        error_percent: The longer side of `step_range_s`, relative to `step_s`.
-        verdict: Whether it is faster or slower than the baseline, or too close to call.
+        error_percent: The largest deviation of `step_range_s` from `step_s`, in percent.
+        verdict: Whether the setup is faster or slower than the baseline, or too close to call.
         changes: The edits to the user's file, in the framework's syntax.
-        file: The name under which `Advice.write` saves it.
-        problem: Why it cannot run. Its times are then None.
+        file: The name under which `Advice.write` saves the edited file.
+        problem: Why the setup cannot run. Its times are then None.
         shares: For the recommended option, each change's effect in percent of the original step time.
-        ranges: For changes with published before/after runs, their count and the effect's interval.
-        fits: False if it is estimated to run out of memory.
-        step_range_s: The interval of the step time.
-        ratio_range: The interval of the step time divided by the baseline's.
+        ranges: For each change with published measurements, their count and the 80 % interval of its effect.
+        fits: False if the setup is estimated to run out of memory.
+        step_range_s: The 80 % interval of the step time.
+        ratio_range: The 80 % interval of the step time divided by the baseline's.
         attention_dp: The replica sizes that use data-parallel attention, each with its rank count.
     """
 
@@ -71,14 +72,14 @@ class Advice:
 
     Attributes:
         options: The setups, with the user's first and any for Libra's executor last.
-        advised: The index of the fastest option within the job's staleness bound, ignoring small gains. If it
-            does not fit, none does.
+        advised: The index of the recommended option: the fastest within the job's framework and staleness
+            bound, ignoring small gains. It exceeds GPU memory only if all alternatives do.
         scaling: Setups at other GPU counts.
         settings: The framework settings that were read.
         calibration: The fit to the user's log.
         folder: Where the files were written.
         not_understood: Unrecognized keys that may affect speed.
-        reweighting: A note on a faster trainer that is excluded because it changes the loss.
+        reweighting: A note on a faster trainer config that is excluded because it changes the loss.
     """
 
     job: dict[str, Any]
@@ -160,7 +161,10 @@ class Advice:
         return rows
 
     def understood(self) -> dict[str, str]:
-        """Return paragraphs, by heading, on the parsed job, omissions, assumptions and calibration."""
+        """Return the text that explains how the job was interpreted, as {heading: paragraph}.
+
+        It covers the job, unmodelled features, assumptions and calibration.
+        """
         job, placement = self.job, "colocated" if self.job["colocate"] else "split"
         limit = f" (limit {job['max_new_tokens']:,})" if job["max_new_tokens"] else ""
         texts = {

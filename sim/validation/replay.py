@@ -80,7 +80,7 @@ def _replay_any(directory: Path, trust_code: bool) -> ReplayResult:
 
 
 def _needs_trust(kind: str, run: Run) -> bool:
-    """Return whether a policy's code is a pickle or a file inside the run directory."""
+    """Return whether the policy `kind` loads untrusted code: a pickle, or a file in the run directory."""
     source = kind.rpartition(":")[0]
     return is_saved(kind) or (
         is_file(source) and Path(source).resolve().is_relative_to(run.directory.resolve())
@@ -173,7 +173,7 @@ def _build_controller(run: Run, resolved: Resolved, given: dict[str, object]) ->
 
 
 def _rebuild_foresight(run: Run, resolved: Resolved) -> EpisodeReplay:
-    """Rebuild the future workload data that oracle policies saw. Raises UserError if it is missing."""
+    """Rebuild the future workload data that oracle policies saw, or raise UserError if it is gone."""
     experiment, config = resolved.experiment, resolved.private["sim"]
     try:
         workload = workload_of(experiment, Path(run.host.get("workload_folder") or run.directory))
@@ -225,9 +225,10 @@ def _one_line(error: Exception) -> str:
 
 
 def runs_below(directory: Path) -> list[Path]:
-    """Return the run records in a directory: one run, a real run's attempts, or a sweep's runs.
+    """Return the run records in a directory.
 
-    For a sweep or comparison, only finished runs count. Raises UserError if there are no records.
+    The directory may hold one run, a training job (one record per restart), or a sweep or comparison (only
+    finished runs count). Raises UserError if there are no records.
     """
     if (directory / "manifest.json").is_file():
         return [directory]
@@ -245,7 +246,10 @@ def runs_below(directory: Path) -> list[Path]:
 
 
 class _CallableModule(ModuleType):
-    """A module type that makes `sim.replay`, which was released as a module, callable like `sim.run`."""
+    """A module type that lets users call the module `sim.replay` like a function.
+
+    It stays a module for compatibility with earlier releases.
+    """
 
     __call__ = staticmethod(replay)
 

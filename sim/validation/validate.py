@@ -1,11 +1,11 @@
 """Validates the simulator by simulating a recorded run and comparing the metrics of both.
 
-Only the config and external inputs come from the record: prompts, lengths, tool and start latencies, rewards
-(`RecordedSource`) and replica settings (`ReplicaReady`). Everything else is simulated, with costs that
+The record supplies only the config, the replica settings (`ReplicaReady`) and the workload (`RecordedSource`:
+prompts, lengths, tool and start latencies, and rewards). Everything else is simulated, with costs that
 `libra.cost.run_costs` fits to a record. The same code computes both sets of metrics.
 
-The initial replicas run throughout; losses, restarts and plan changes only produce a note. Publishing and
-loading weights take their mean time, and driver overhead is zero.
+The simulation keeps the initial replicas throughout, so replica failures, restarts and plan changes only
+produce a caveat. Weight syncs take their mean time, and driver overhead is zero.
 """
 
 import json
@@ -88,7 +88,7 @@ def validate(
 ) -> Validation:
     """Simulate a recorded run with fitted costs, and compare the result with the record.
 
-    For a real run, the last attempt is used.
+    If a training job was restarted, its last record is used.
 
     Args:
         fit: The run to fit the costs to, by default the same run.
@@ -127,7 +127,7 @@ def validate(
 
 
 def open_verified(directory: Path) -> Run:
-    """Open a run record, or a real run's last attempt. Raises UserError if its files were modified."""
+    """Open a run's record (the latest, if it restarted). Raises UserError if its files were modified."""
     run = Run.open(last_attempt(directory))
     changed = run.verify()
     if changed:
@@ -136,7 +136,7 @@ def open_verified(directory: Path) -> Run:
 
 
 def fitted(run: Run) -> RunCosts:
-    """Fit rollout, weight sync and training costs to a run's record. Raises UserError naming the run."""
+    """Fit rollout, weight sync and training costs to a run's record. Raises UserError on failure."""
     experiment, trainer = experiment_of(run).experiment, None
     if experiment.training:
         gpu, per_node = find_gpu(experiment.hardware_config), experiment.cluster.gpus_per_node
@@ -154,7 +154,7 @@ def calibration_id(costs: RunCosts) -> str:
 
 
 def experiment_of(run: Run) -> Resolved:
-    """Return a config that re-simulates a run for as many steps, with its record as the workload."""
+    """Return a config that simulates a recorded run again, with the same workload and step count."""
     tree = as_recorded(run.config, run.policies)
     own: Mapping[str, Any] = tree.pop("executor", None) or tree.get("sim") or {}
     tree["workload"] = {"kind": "run", "path": str(run.directory.resolve()), "regroup": False}
@@ -173,10 +173,10 @@ def recorded_world(
 ) -> World:
     """Build a simulated cluster with the recorded run's replicas and workload, and the fitted costs.
 
-    `source` is the run that the costs were fitted to.
+    `source` is the directory of the run that `costs` were fitted to, for use in messages.
 
     Raises:
-        UserError: If no replica became ready, or the costs lack the trainer or a TP size.
+        UserError: If no replica became ready, or `costs` has no fit for the trainer or for a TP size in use.
     """
     train = costs.train
     if resolved.experiment.training and train is None:

@@ -1,6 +1,7 @@
 """Calibrates the cost model by comparing a training log's stage times with simulated ones.
 
-Each cost is fitted to the most specific logged timer. Unexplained time is assumed to be equal in every setup.
+If logged timers are nested, each cost is fitted to the innermost one. Time that no cost explains is assumed
+to be equal in every setup.
 """
 
 from collections.abc import Callable
@@ -39,9 +40,11 @@ class _Row:
 
 
 def calibrate(timer: StepTimer, given: Document, log: Log, study: Study | None = None) -> dict[str, Any]:
-    """Calibrate `timer` and `study` in place to a log's timings, and return the fit and its diagnosis.
+    """Calibrate the costs in `timer` and `study` to a training log, and return a summary of the fit.
 
-    If `study` is the framework job behind `given`, training stages are fitted separately.
+    Args:
+        given: The config of the logged run.
+        study: The job's setup search. For an external framework, each training stage is fitted separately.
 
     Raises:
         UserError: If the setup cannot run, or the logged times are implausibly short for this job.
@@ -96,11 +99,14 @@ def _training_rows(stages: dict[str, float], log: Log, *, by_stage: bool) -> lis
 def _rollout_rows(
     log: Log, expected_s: float, others_s: tuple[float, float], tools_s: float, sync_in_generation: bool
 ) -> tuple[list[_Row], float | None]:
-    """Return the diagnosis rows of a synchronous rollout, and the target decode time for the fit.
+    """Compare the logged and predicted time of each stage of a synchronous rollout.
 
     Args:
         expected_s: The predicted decode time.
-        others_s: The predicted times of the rest of generation and of the weight sync.
+        others_s: The predicted generation overhead and weight sync time.
+
+    Returns:
+        One row per stage, and the decode time to calibrate to (None if not logged).
     """
     (rest_s, sync_s), logged_sync_s = others_s, _total(log.sync_s, log.reshard_s)
     if sync_in_generation and logged_sync_s is None:
@@ -129,7 +135,10 @@ def _rollout_rows(
 def _within_step(
     log: Log, training: list[_Row], rollout: list[_Row], decoding_s: float | None, expected_s: float
 ) -> tuple[list[_Row], float]:
-    """Scale down decode and training times that the log lacks, so that they fit in the logged step time."""
+    """Scale down predicted decode and training times, if not logged, to fit within the logged step time.
+
+    Returns the training rows and the decode time.
+    """
     untimed_s = expected_s * (decoding_s is None) + training[0].expected_s * (not log.training_s)
     others_s = sum(each.logged_s or each.fitted_s for each in (*training, *rollout)) - untimed_s
     factor = 1.0
@@ -143,7 +152,10 @@ def _within_step(
 def _fit_training(
     study: Study, timer: StepTimer, stages: dict[str, float], rows: list[_Row], log: Log
 ) -> None:
-    """Set the timer's overall training-time multiplier, and per-stage multipliers relative to it."""
+    """Calibrate the simulated training time with one overall multiplier, plus one per stage for frameworks.
+
+    The per-stage multipliers are relative to the overall one.
+    """
     factors = dict.fromkeys(stages, 1.0)
     for row in (each for each in rows if each.expected_s):
         names = _TRAINING.get(row.stage) or [name for each in _TRAINING.values() for name in each]
@@ -155,7 +167,10 @@ def _fit_training(
 
 
 def _fit_engines(study: Study, timer: StepTimer, log: Log, ratio_of: Callable[[StepTimes], float]) -> None:
-    """Adjust the rollout time multiplier until `ratio_of`, logged over simulated time, approaches 1."""
+    """Calibrate the simulated rollout time to the log by iteratively adjusting its multiplier.
+
+    `ratio_of` returns the logged time divided by the simulated time, which should reach 1.
+    """
     for _ in range(_NUM_ROUNDS):
         if abs((ratio := ratio_of(timer.times(study.given()))) - 1) > 0.002:
             factor = _checked(min(ratio * timer.calibration.rollout, MOST_FACTOR), "rollout", log)
@@ -163,7 +178,7 @@ def _fit_engines(study: Study, timer: StepTimer, log: Log, ratio_of: Callable[[S
 
 
 def _fit_overlapped(study: Study, timer: StepTimer, log: Log, before: StepTimes) -> list[_Row]:
-    """Calibrate rollout for an asynchronous job, whose log often shows only the trainer's wait time."""
+    """Calibrate an asynchronous job's rollout time, often known only from how long the trainer waited."""
     experiment, sync = timer.resolved(study.given()).experiment, _Row("weight sync", log.sync_s, 0.0, 0.0)
     if log.rollout_s and not experiment.partial_rollout:
         fitted_s = _explained(log.rollout_s, before.generation_s)
@@ -196,7 +211,6 @@ def _checked(factor: float, name: str, log: Log) -> float:
 def _calibration_summary(
     log: Log, timer: StepTimer, rows: list[_Row], before: StepTimes, after: StepTimes
 ) -> dict[str, Any]:
-    """Build the calibration summary that is stored in `Advice.calibration`."""
     step_s = after.step_s + timer.unexplained_s
     parts = {"generation_s": _ROLLOUT, "training_s": (*_TRAINING, "training")}
     totals = {

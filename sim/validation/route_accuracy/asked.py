@@ -25,8 +25,8 @@ class Asked:
     """The trajectories on which remaining-length predictors are evaluated.
 
     Attributes:
-        chunk: The index of each trajectory's workload chunk.
-        num_cut: How many were truncated at the context limit (presets only).
+        chunk: For each trajectory, the index of the block in which it was generated or read.
+        num_cut: The number of trajectories truncated at the context limit (synthetic workloads only).
     """
 
     trajectories: tuple[CompletedTrajectory, ...]

@@ -1,22 +1,14 @@
 """The Bayes-optimal predictor of a trajectory's remaining length on a synthetic workload.
 
-At a tool return, it knows the trajectory's prefix and the complete trajectories of the prompt's other
-samples. The generator (`libra.workloads.synthetic`) derives the turn count N and the output tokens T from two
-latents, which samples of a prompt partly share. The posterior is computed in two stages.
+At a tool return, the predictor knows the trajectory's turns so far and the prompt's other samples in full.
+The generator (`libra.workloads.synthetic`) derives the turn count N and the output tokens T from two latent
+variables, which samples of a prompt partly share. The posterior is computed in two stages.
 
-1. *The other samples.* Their N and T are sufficient statistics for the shared latents (outcomes and splits
-   depend only on N, T and independent draws). Given the shared latents, their own latents are normal,
-   truncated to the interval that rounds to the observed N and T. Gibbs sampling alternates between the two
-   (`_shared_latents`). Each draw of the shared latents yields particles: draws of this trajectory's (N, T).
-2. *The prefix* weights the particles. The generator splits T by log-normal weights whose medians and sigmas
-   depend on the tool. Let o_j be the tokens of the k turns so far, r = T - sum o_j the remainder, and l the
-   log weight per token. The density of the prefix given (N, T) is (T / r) E[h_(N-k)(l + log r)], where h_n is
-   the density of the log of the summed weights of the n remaining turns. Here l is normal, with precision sum
-   1 / sigma_j^2 and the precision-weighted mean of log median_j - log o_j. (The Jacobian from weights to
-   tokens is (S / T)^k, with S the sum of all weights, and cancels against the log-normal densities.) Each
-   tool outcome so far contributes its likelihood given the remaining tokens, from the generator's log odds.
+1. Draw candidate values of (N, T), called particles, given the other samples. Gibbs sampling
+   (`_shared_latents`) alternates between the shared latents and each sample's own.
+2. Weight each particle by the likelihood of the turn lengths and tool outcomes so far (`Posterior.after`).
 
-Approximations: h_n is estimated from `_NUM_SUMS` draws. Rounding (at most one token per turn) and truncation
+One density is estimated from `_NUM_SUMS` draws (`Sums`). Rounding (at most one token per turn) and truncation
 at the context limit (counted by `Asked.num_cut`) are ignored.
 """
 
@@ -49,8 +41,8 @@ _SMALLEST_SPREAD: Final = 0.02
 class Generator:
     """The parameters of the synthetic workload generator that the Bayes-optimal predictor needs.
 
-    `mean_log_rest` and `var_log_rest` describe the log remaining tokens over a chunk's turns. Tool failure
-    odds depend on them.
+    `mean_log_rest` and `var_log_rest` are the mean and variance of log(remaining tokens) over a block of
+    trajectories generated together. Tool failure odds depend on both.
     """
 
     preset: Preset
@@ -90,7 +82,7 @@ class Sums:
             self.density[n] = np.bincount(index, minlength=size) / (_NUM_SUMS * _STEP)
 
     def smoothed(self, spread: float) -> Floats:
-        """Return `density` convolved with a Gaussian of standard deviation `spread`, on a padded grid."""
+        """Return the tabulated densities, padded and convolved with a Gaussian whose sigma is `spread`."""
         half = self.pad(spread)
         offsets = _STEP * np.arange(-half, half + 1)
         kernel = np.exp(-0.5 * (offsets / max(spread, _SMALLEST_SPREAD)) ** 2)
@@ -103,12 +95,12 @@ class Sums:
         return np.maximum(folded[:, :size], 0.0)
 
     def pad(self, spread: float) -> int:
-        """Return the number of grid points that `smoothed` adds on each side."""
+        """Return the grid points of padding needed on each side for Gaussian smoothing with sigma `spread`."""
         return math.ceil(5 * max(spread, _SMALLEST_SPREAD) / _STEP)
 
 
 def _z_score(distribution: Distribution, value: Floats) -> Floats:
-    """Return the z-score of each value's quantile in `distribution`, or +/-`FAR` if it is clipped."""
+    """Map values of `distribution` to standard normal z-scores. Its minimum and maximum map to +/-`FAR`."""
     points = np.array(distribution.points)
     z = np.interp(np.log(np.maximum(value, 1e-9)), points[:, 1], points[:, 0])
     return np.where(value <= distribution.minimum, -FAR, np.where(value >= distribution.maximum, FAR, z))
@@ -124,10 +116,11 @@ def _interval(distribution: Distribution, value: Ints) -> tuple[Floats, Floats]:
 def particles(
     generator: Generator, others: Sequence[tuple[Ints, Ints]], rng: np.random.Generator
 ) -> tuple[Ints, Ints]:
-    """Sample each trajectory's turn count and output tokens, given the other samples of its prompt.
+    """Draw posterior samples (particles) of each trajectory's turn count and total output tokens.
 
     Args:
-        others: Per trajectory, the other samples' turn counts and output tokens, all of equal length.
+        others: For each trajectory, the turn counts and output tokens of the rest of its prompt's group. All
+            groups have the same size.
 
     Returns:
         Two arrays of shape [trajectories, particles].
@@ -151,7 +144,13 @@ def particles(
 def _shared_latents(
     generator: Generator, others: Sequence[tuple[Ints, Ints]], rng: np.random.Generator
 ) -> tuple[Floats, Floats]:
-    """Gibbs-sample a prompt's shared turn-count and length latents, as [trajectories, _NUM_SHARED]."""
+    """Gibbs-sample the two latent variables, for turn count and length, that a prompt's samples share.
+
+    Each result has the shape [trajectories, _NUM_SHARED].
+    """
+    # The other samples' turn counts N and output tokens T are sufficient statistics for the shared latents,
+    # because tool outcomes and turn lengths depend only on N, T and independent draws. Given the shared
+    # latents, a sample's own latents are normal, truncated to the interval that rounds to its N and T.
     preset, rho = generator.preset, generator.group_correlation
     c = preset.turns_output_correlation
     independent = math.sqrt(1 - c * c)
@@ -184,7 +183,7 @@ def _shared_latents(
 
 
 class Posterior:
-    """A particle posterior over one trajectory's remaining length, reweighted at each tool return."""
+    """The posterior of one trajectory's remaining length, as weighted Monte Carlo samples (particles)."""
 
     def __init__(self, generator: Generator, sums: Sums, turns: Ints, output: Ints) -> None:
         self._generator = generator
@@ -197,14 +196,26 @@ class Posterior:
         self._tools = {tool.name: tool for tool in generator.preset.tools}
 
     def after(self, tool: str, status: ToolStatus, tokens: int, so_far: int, k: int) -> tuple[Floats, Floats]:
-        """Condition on the k-th tool return, and return the particles' remaining tokens and weights.
-
-        The weights sum to 1.
+        """Update the posterior with the trajectory's k-th tool return.
 
         Args:
             tokens: The output tokens of the turn that called `tool`.
             so_far: The output tokens of all turns so far.
+
+        Returns:
+            Monte Carlo samples of the remaining tokens, and their weights, which sum to 1.
         """
+        # The generator splits the T output tokens among the N turns by log-normal weights, whose medians and
+        # sigmas depend on the tool. Let o_j be the tokens of the k turns so far, r = T - sum o_j the
+        # remainder, and l the log weight per token. The density of these turns given (N, T) is
+        #
+        #     (T / r) E[h_(N-k)(l + log r)],
+        #
+        # where h_n is the density of the log of the summed weights of the n remaining turns (`Sums`). Here l
+        # is normal, with precision sum 1 / sigma_j^2 and the precision-weighted mean of
+        # log median_j - log o_j. The Jacobian from weights to tokens is (S / T)^k, with S the sum of all
+        # weights, and cancels against the log-normal densities. Each tool outcome so far contributes its
+        # likelihood given the remaining tokens, from the generator's log odds.
         spec = self._tools[tool]
         precision = 1 / spec.output_sigma**2
         self._precision += precision
@@ -231,7 +242,10 @@ class Posterior:
         return np.ones(2), np.full(2, 0.5)
 
     def _outcome(self, bad: float, status: ToolStatus, log_rest: Floats) -> Floats | float:
-        """Return the log likelihood of a tool call's status, following `synthetic_turns._statuses`."""
+        """Return the log likelihood of a tool call's status. `bad` is the tool's failure plus timeout rate.
+
+        The formula follows `synthetic_turns._statuses`.
+        """
         generator = self._generator
         if not generator.failure_lengthens or not generator.var_log_rest or bad in (0.0, 1.0):
             return 0.0

@@ -34,9 +34,10 @@ def majority(rows: Rows, edges: tuple[float, ...]) -> Answers:
 
 
 def keyed(rows: Rows, edges: tuple[float, ...], columns: Sequence[str]) -> Answers:
-    """Predict each row's length bucket from the mean of other trajectories' rows with equal `columns`.
+    """Predict the remaining-length bucket at each tool return with a lookup table keyed by `columns`.
 
-    If there is no such row, use all other trajectories.
+    The prediction is the bucket of the mean remaining length over other trajectories' rows with the same key.
+    If no other trajectory has the key, all their rows are used.
     """
     key = np.column_stack([getattr(rows, column) for column in columns])
     _, group = np.unique(key, axis=0, return_inverse=True)
@@ -61,6 +62,5 @@ def _mean_and_upper(rest: Floats) -> tuple[float, float]:
 
 
 def _by_value(values: Ints) -> list[Ints]:
-    """Return the indices of `values`, grouped by value."""
     order = np.argsort(values, kind="stable")
     return np.split(order, np.flatnonzero(np.diff(values[order])) + 1)

@@ -1,8 +1,8 @@
 """Leave-one-trajectory-out evaluation of `RestPredictor`, the learned remaining-length predictor.
 
-For each trajectory, a predictor is fully fitted to all other prompts in file order, and then learns the
-prompt's other samples one by one, as in a run. This is exact: nothing is unlearned or approximated. The first
-stage runs once per prompt, and its state is copied for each sample.
+For each tested trajectory, a predictor first trains on all other prompts, in file order. It then learns the
+same prompt's other samples one by one, as in a run. Nothing is unlearned or approximated. To save time, the
+samples of a prompt share the first stage.
 """
 
 import pickle

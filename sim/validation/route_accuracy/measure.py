@@ -52,12 +52,13 @@ class Table:
 
 @dataclass(frozen=True)
 class Curve:
-    """The accuracy (0 to 1) of length predictors at one value of within-group correlation (`coupling`).
+    """The accuracy (0 to 1) of remaining-length predictors on one synthetic workload.
 
     Attributes:
-        bayes_expects: The accuracy that the Bayes-optimal predictor expects of itself.
-        bayes_unsure: The fraction of cases on which two halves of its particles disagree.
-        gap: `ours` minus `bayes`, on the same cases.
+        coupling: The length correlation among a prompt's samples.
+        bayes_expects: The Bayes-optimal predictor's mean confidence.
+        bayes_unsure: The fraction of cases on which two halves of its Monte Carlo samples disagree.
+        gap: The accuracy of Libra's predictor minus the Bayes-optimal accuracy, on the same cases.
         gap_error: The gap's standard error, clustered by prompt.
         num_cut: The number of trajectories truncated at the context limit.
     """

@@ -21,9 +21,9 @@ class BayesAnswers:
 
     Attributes:
         guess: The most probable bucket.
-        certainty: Its probability. If the method is correct, the mean matches the accuracy, up to noise.
-        split: Whether two halves of the particles disagree. Only then could more particles change the guess,
-            so this bounds the Monte Carlo error.
+        certainty: That bucket's probability. On average, it should match the accuracy.
+        split: Whether two halves of the Monte Carlo samples pick different buckets. Only then could more
+            samples change the guess, so this bounds the sampling error.
     """
 
     guess: Ints
@@ -77,9 +77,9 @@ def optimal(
 
 
 def _generators(asked: Asked, workload: PresetWorkload) -> list[Generator]:
-    """Return the synthetic workload generator's parameters for each chunk of trajectories.
+    """Return the synthetic workload's parameters for each block of trajectories generated together.
 
-    They differ because tool failure odds depend on the chunk's distribution of log remaining lengths.
+    The parameters differ because tool failure odds depend on the remaining lengths within a block.
     """
     preset = load_preset(workload.preset)
     rho, lengthens = workload.group_correlation, workload.failure_lengthens

@@ -45,7 +45,10 @@ def bucket_of(tokens: Floats, edges: tuple[float, ...]) -> Ints:
 
 
 def score(answers: Answers, truth: Ints, prompt: Ints) -> Score:
-    """Score one or more bucket predictions against `truth`. `prompt` holds the prompt ID of each."""
+    """Score predicted length buckets against `truth`, which must not be empty.
+
+    `prompt` holds each prediction's prompt ID.
+    """
     right = answers.guess == truth
     agree = hit_agreed = math.nan
     if answers.mean is not None and answers.p90 is not None:

@@ -1,9 +1,9 @@
 """A simulated client that submits a recorded trace to one engine and measures token latencies.
 
-A closed loop runs `concurrency` trajectories at once, in order. The first ones start at their recorded times,
-because submitting many prompts takes time. Each later one starts after an earlier one's last turn and wait.
-Only turns of the same trajectory share a cached prefix. An open loop submits every request at its recorded
-time.
+An open-loop trace submits every request at its recorded time. A closed-loop trace runs `concurrency`
+trajectories at once, and starts the next when one ends. Its first trajectories keep their recorded start
+times, because a real client needs time to submit many prompts. Only turns of the same trajectory share a
+cached prefix.
 """
 
 from collections import deque
@@ -23,7 +23,7 @@ from sim.validation.traces.records import Trace
 class Played:
     """The simulated timings of each turn of a trace, with NaN for turns that were rejected or never ran.
 
-    `counters` holds the engine's final counters.
+    `counters` holds the engine's totals, such as steps and busy time.
     """
 
     submit_s: Floats

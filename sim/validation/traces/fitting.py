@@ -1,10 +1,11 @@
 """Fits, by simulation, the engine cost coefficients that depend on how requests interact.
 
 `libra.cost.serving.fit` fits step times to isolated measurements. This module tunes the remaining
-coefficients until the engine model matches measured mixed steps, a development trace or a request log.
+coefficients until the simulated engine matches a recorded trace, a request log, or measured steps that mix
+prefill and decode.
 
-It compares aggregate metrics, because after a few seconds the individual turns of a closed loop are
-chaotically sensitive to timing.
+Multi-turn traces are compared by aggregate metrics, because tiny timing differences soon reorder individual
+turns.
 """
 
 from collections.abc import Callable, Sequence
@@ -134,9 +135,10 @@ class TraceFit:
 
 
 def fit_trace(trace: Trace, cost: ReplicaCost, settings: EngineSettings, concurrency: int) -> TraceFit:
-    """Fit `dispersed_kv_factor` and `admission_per_seq_s` by simulating a recorded trace.
+    """Fit two engine costs that appear only under sustained load, by simulating a recorded trace.
 
-    Isolated measurements on a fresh engine reveal neither.
+    They are the slowdown from a fragmented KV cache (`dispersed_kv_factor`) and the admission delay per
+    running sequence (`admission_per_seq_s`).
     """
     names = ("dispersed_kv_factor", "admission_per_seq_s")
 
@@ -167,8 +169,12 @@ def fit_requests(
 ) -> TraceFit:
     """Fit engine step-time coefficients to the latencies in a request log that has no step timings.
 
-    All requests are simulated, since all load the engine, but only the indices that `use` selects are fitted.
-    Raises UserError for fewer than `MIN_REQUESTS`.
+    Args:
+        use: Selects, by index, the requests to fit. The others are still simulated, since they load the
+            engine.
+
+    Raises:
+        UserError: If fewer than `MIN_REQUESTS` are selected.
     """
     chosen = np.array([use(index) for index in range(len(trace.submit_s))])
     if chosen.sum() < MIN_REQUESTS:

@@ -144,7 +144,7 @@ def read_request_log(path: Path, gpu: str, model: str, tp: int) -> Trace:
 
 
 def _order(table: Table, names: Sequence[str], turn: Ints, submit_s: Floats) -> tuple[Ints, Ints]:
-    """Return the row order by trajectory start time and turn, and each trajectory's first offset."""
+    """Return the row indices sorted by trajectory start and turn, and the offset of each trajectory."""
     starts: dict[str, float] = {}
     for name, at in zip(names, submit_s.tolist(), strict=True):
         starts[name] = min(at, starts.get(name, at))

@@ -1,7 +1,7 @@
 """Compares the measured latency and throughput of an engine trace with the simulated ones.
 
-For a truncated trace, the turns and tokens finished by a deadline are counted too. These counts saturate if
-the simulated engine is faster, so the makespan and throughput, which do not, are also reported.
+For a trace that was cut at a deadline, the turns and tokens finished by then are compared too. Those counts
+cannot exceed the recorded ones, so only makespan and throughput reveal a simulation that is too fast.
 """
 
 from collections.abc import Mapping
