@@ -23,7 +23,7 @@ def __getattr__(name: str) -> Any:
 
 
 def open_result(directory: Path | str) -> "RunResult | SweepResult":
-    """Open the run or sweep in a directory. For a training job, open its latest attempt.
+    """Open the run or sweep in a directory. For a resumed training job, open the latest resume.
 
     Raises:
         UserError: If the directory contains neither a run nor a sweep.

@@ -1,4 +1,4 @@
-"""Compares a sweep's variants with their baseline. Each comparison reports its missing seeds."""
+"""Compares a sweep's variants with their baseline, and reports how many seeds lack a result."""
 
 from copy import copy
 from dataclasses import replace
@@ -40,7 +40,9 @@ class JudgedSweep(SweepData[RunT]):
         self._asked_about: dict[str, str] = {}
 
     def differences(self, metric: str | None = None) -> list[PairedDifference]:
-        """Return each variant's seed-paired difference from the baseline, for each baseline axis in turn.
+        """Return each variant's difference from the baseline in `metric`, comparing runs with equal seeds.
+
+        If several sweep axes have a baseline value, the comparisons along each axis are concatenated.
 
         Raises:
             UserError: If the metric is unknown.
@@ -77,7 +79,7 @@ class JudgedSweep(SweepData[RunT]):
         return any(policy_section(role, base) != policy_section(role, arm) for role in own_roles(arm))
 
     def _about(self, point: Arm | None) -> Self:
-        """Return a copy of the sweep whose explanations focus on the variant `point`, or `self` for None."""
+        """Return a copy of the sweep whose text summaries highlight the variant `point`, or `self` for None."""
         if point is None:
             return self
         about = copy(self)
@@ -93,7 +95,7 @@ class JudgedSweep(SweepData[RunT]):
         return [(mine.metrics, theirs.metrics) for mine, theirs in self._pairs(first, second)]
 
     def _pairs(self, first: Arm, second: Arm) -> list[tuple[Work, Work]]:
-        """Return the work done by two variants, paired for each seed that both have finished."""
+        """Return two variants' trajectory counts and metrics, for each seed that both have finished."""
         mine, theirs = (self._work.get(self._arm_key(point), {}) for point in (first, second))
         return [(work, theirs[seed]) for seed, work in mine.items() if seed in theirs]
 
@@ -102,11 +104,17 @@ class JudgedSweep(SweepData[RunT]):
         return {arm: {seed: Work.of(run) for seed, run in runs.items()} for arm, runs in self._arms.items()}
 
     def seeds_are_copies(self, first: Arm, second: Arm) -> bool:
-        """Return whether both variants gave identical results on every seed, as with a trace in file order."""
+        """Return whether there are several seeds, but the seed had no effect on either variant's results.
+
+        This happens, for example, if the workload replays a trace without shuffling.
+        """
         return seeds_are_copies(self._paired_metrics(first, second))
 
     def trains_on_other_data(self, first: Arm, second: Arm) -> bool:
-        """Return whether two variants differ in trained sample length, discard rate or data source mix."""
+        """Return whether two variants' training data differs by more than the tolerances.
+
+        The mean sample length, the prompt discard rate and the data source mix are compared.
+        """
         return bool(self._data_difference(first, second))
 
     def cost_margin_percent(self, first: Arm, second: Arm, metric: str) -> float:
@@ -127,18 +135,24 @@ class JudgedSweep(SweepData[RunT]):
         return read_moved(self.directory)
 
     def unequal_work(self, first: Arm, second: Arm, metric: str) -> str:
-        """Return why two variants did too different work to be ranked by `metric`, or "" if they can be."""
+        """Return why ranking two variants by `metric` would be unfair, or "" if it is fair.
+
+        For example, one variant may have dropped more trajectories.
+        """
         return unequal_work(self._pairs(first, second), self._metric(metric))
 
     def comparison(self, metric: str | None = None) -> Frame:
         """Return a table that compares each variant with the baseline on `metric`, paired by seed.
 
         The default is the sweep's main metric. See `sim.results.stats.paired_difference` for the statistics.
+        The columns are:
 
-        Each row has the axes, the baseline (`against`), the paired means with their unit in the column name,
-        the difference with its 95 % interval in percent, the verdict, the numbers of pairs and omitted seeds,
-        and the interval method. With a trainer, two more columns show differences in the training data. If
-        the sweep estimated the range from cost model error, the last two columns give it.
+        - The variant's axis values, and the baseline (`against`).
+        - Both means, with the unit in the column name.
+        - The difference, its 95 % interval in percent, and the verdict.
+        - The numbers of paired and omitted seeds, and the interval method.
+        - Two differences in the training data, if the runs trained.
+        - The range implied by cost model error, if the sweep estimated it.
         """
         chosen = self._metric(metric)
         shown = label(chosen)

@@ -44,7 +44,7 @@ _MORE: Final = "more: details() or .loc[metric] in Python, --details in a comman
 class Comparison(pd.DataFrame):
     """A data frame that compares all metrics across runs.
 
-    Printing it shows only the main metrics, its `warnings`, and the throughput difference with its cause.
+    The printed form is a summary: the main metrics, warnings, and why the runs' throughput differs.
     """
 
     _metadata: ClassVar[list[str]] = ["warnings", "_conclusions", "_runs", "_jobs"]  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -122,7 +122,11 @@ def comparison_of(runs: Mapping[str, Run], base: str) -> Comparison:
 
 
 def _conclusion(runs: Mapping[str, Run], base: str, name: str, unlike: Mapping[str, str]) -> list[str]:
-    """Return sentences on the throughput difference and, if both runs did the same work, its cause."""
+    """Describe in sentences how the throughput of run `name` differs from that of run `base`, and why.
+
+    Args:
+        unlike: The runs' other differences, by category. No cause is given if their length or data differ.
+    """
     first, second = run_metrics(runs[base]), run_metrics(runs[name])
     trains = all(each.get("trained_tokens_per_s", nan) > 0 for each in (first, second))
     metric = "trained_tokens_per_s" if trains else "output_tokens_per_s"
@@ -137,7 +141,7 @@ def _conclusion(runs: Mapping[str, Run], base: str, name: str, unlike: Mapping[s
 
 
 def _differences(base: Run, run: Run) -> Iterator[tuple[str, str]]:
-    """Yield (category, description) for each of setup, length and data in which `run` differs from `base`."""
+    """Yield (category, description) pairs for how `run` differs from `base` in setup, length or data."""
     found = {
         "setup": _describe_differences(_setup(base), _setup(run)),
         "length": _describe_differences(_length(base), _length(run)),
@@ -202,6 +206,6 @@ def _has_toy_tasks(run: Run) -> bool:
 
 
 def _response_tokens(run: Run, length: str) -> float:
-    """Return the mean response length of the trained samples, or of all samples if none were trained."""
+    """Return the trained samples' mean length (the metric `length`), or that of all if none were trained."""
     trained = Work.of(run).metrics.get(length, nan)
     return trained if trained > 0 else run.summary["output_tokens"] / (run.summary["num_trajectories"] or nan)

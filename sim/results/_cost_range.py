@@ -1,16 +1,17 @@
-"""Propagates cost model uncertainty into a range for the simulated gain of a variant over its baseline.
+"""Computes an uncertainty range for a variant's simulated gain over its baseline.
 
-The sweep reruns each variant on the same few seeds, with one cost at a time raised by its error bar. That
-gives the cost's effect on the log of the gain. Errors of different costs are treated as independent, so their
-effects add in quadrature:
+The simulator's costs (time estimates, such as for decoding or training) have error bars. A sweep reruns each
+variant on the same few seeds, raising one cost at a time by its error bar. The change in the log of the gain
+is that cost's *effect*. Errors of different costs are treated as independent:
 
     spread = sqrt(sum of effect^2)
     range = [ratio / e^spread, ratio * e^spread]
 
-A cost that both variants share contributes one effect, the difference between its effects on each. Other
-costs contribute one per variant. Engines of different TP sizes share most of their error. A gain from a
-scheduling policy has an extra error term, which sets its minimum spread, because the simulator also has
-errors that no cost describes.
+- A cost that both variants share has one effect, the difference between its effects on each. Other costs have
+  one per variant.
+- Engines of different TP sizes share most of their error.
+- A change of scheduling policy adds an error term that sets a minimum spread, because the simulator also has
+  errors that no cost describes.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -59,10 +60,10 @@ _NEGLIGIBLE: Final = 0.005
 
 
 class Effect(NamedTuple):
-    """The sensitivity of a metric to one uncertain cost in the simulator.
+    """The sensitivity of a metric to one of the simulator's uncertain time estimates (`cost`).
 
     Attributes:
-        logs: For each seed, log(metric with the cost raised / original metric).
+        logs: For each seed, log(metric with the estimate raised by its error bar / original metric).
     """
 
     cost: UncertainCost
@@ -70,15 +71,18 @@ class Effect(NamedTuple):
 
     @property
     def square(self) -> float:
-        """The squared mean effect, corrected for the bias from variance between seeds, and at least 0."""
+        """The squared mean of `logs`, minus the bias from noise between seeds, and at least 0."""
         scatter = variance(self.logs) / len(self.logs) if len(self.logs) > 1 else 0.0
         return max(0.0, fmean(self.logs) ** 2 - scatter)
 
 
 def effect_of(cost: UncertainCost, before: Sequence[float], after: Sequence[float]) -> Effect | None:
-    """Return a metric's per-seed log ratios after and before raising a cost, as an `Effect`.
+    """Return a metric's sensitivity to one simulator time estimate, as log(after / before) per seed.
 
     Return None unless all values are finite and positive.
+
+    Args:
+        after: The metric with the estimate raised by its error bar.
     """
     if not all(isfinite(each) and each > 0 for each in (*before, *after)):
         return None
@@ -92,8 +96,8 @@ class CostRange:
     Attributes:
         log_gain: The logarithm of the ratio of variant to baseline.
         spread: The distance from `log_gain` to each end of the range.
-        largest: The effect that contributes most to the spread.
-        policy_spread: The part of the spread that comes from simulating a policy change, not from a cost.
+        largest: The sensitivity to the time estimate that contributes most to the spread.
+        policy_spread: The part of the spread that allows for error in simulating a scheduling policy.
     """
 
     log_gain: float
@@ -105,11 +109,13 @@ class CostRange:
     def of(
         cls, ratio: float, baseline: Sequence[Effect], arm: Sequence[Effect], *, of_policy: bool = False
     ) -> "CostRange":
-        """Compute the gain's range from the cost sensitivities of the baseline and the variant (`arm`).
+        """Compute the uncertainty range of a variant's gain over its baseline.
 
         Args:
             ratio: The variant's mean divided by the baseline's.
-            of_policy: Whether the two differ in their scheduling. See `differ_in_policy`.
+            baseline: The baseline's sensitivity to each uncertain time estimate.
+            arm: The same for the variant.
+            of_policy: Whether the two differ in scheduling (`differ_in_policy`), which widens the range.
         """
         effects = _effects_on_gain(baseline, arm)
         own = min(log(_POLICY_FACTOR), _SMALL_GAIN_ERROR * abs(log(ratio))) if of_policy else 0.0
@@ -128,11 +134,14 @@ class CostRange:
 
     @property
     def margin_percent(self) -> float:
-        """The magnitude in percent that a gain of this sign must exceed for its range to exclude 0."""
+        """The largest gain or loss, in percent, that cost model error alone could explain.
+
+        The margin is asymmetric, so this is the one in the direction of the simulated difference.
+        """
         return 100 * abs(expm1(self.spread if self.log_gain > 0 else -self.spread))
 
     def content(self) -> dict[str, float | str]:
-        """Return the range, its most influential cost and how to measure that cost, as a serializable dict."""
+        """Return the range as a dict, with the time estimate that matters most and how to measure it."""
         ends = {"low_percent": self.low_percent, "high_percent": self.high_percent}
         return {**ends, "cost": self.largest.cost.name, "measure": self.largest.cost.measure}
 
@@ -155,7 +164,10 @@ class CostRange:
 
 
 def differ_in_policy(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
-    """Return whether two resolved configs differ in a scheduling policy, feature or limit on in-flight work."""
+    """Return whether two resolved configs differ in how they schedule work.
+
+    This covers policies, optimizations such as partial rollout, and limits on in-flight work.
+    """
     return any(
         value_at(Document(dict(first)), key) != value_at(Document(dict(second)), key) for key in _POLICIES
     )
@@ -175,7 +187,11 @@ def _effects_on_gain(baseline: Sequence[Effect], arm: Sequence[Effect]) -> list[
 
 
 def _with_shared_error(family: Sequence[Effect]) -> Sequence[Effect]:
-    """Split the effects of one cost at several TP sizes into a shared part and a part for each size."""
+    """Split the sensitivity to an engine's timing error into shared and per-TP-size parts.
+
+    Args:
+        family: The sensitivities to one time estimate, such as decoding, at each TP size.
+    """
     if len(family) == 1:
         return family
     cost = max(family, key=lambda each: each.cost.factor).cost
@@ -186,7 +202,7 @@ def _with_shared_error(family: Sequence[Effect]) -> Sequence[Effect]:
 
 
 def _fraction_of(effect: Effect, fraction: float) -> Effect:
-    """Scale an effect as if its cost were raised by only a fraction of its error bar."""
+    """Scale a sensitivity as if the time estimate had been raised by only `fraction` of its error bar."""
     return _scaled(Effect(replace(effect.cost, factor=effect.cost.factor**fraction), effect.logs), fraction)
 
 
@@ -195,7 +211,7 @@ def _scaled(effect: Effect, factor: float) -> Effect:
 
 
 def _layout_effects(effects: Sequence[Effect]) -> Iterator[Effect]:
-    """Yield each parallel layout's own part of the training time error, if the variants' layouts differ."""
+    """Yield an extra training time error term for each trainer parallel layout, if there are several."""
     by_layout: Mapping[str, Effect] = {each.cost.layout: each for each in effects if each.cost.layout}
     if len(by_layout) < 2:
         return

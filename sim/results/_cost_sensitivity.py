@@ -1,4 +1,7 @@
-"""Derives the uncertainty range of a comparison from a sweep's reruns with raised cost estimates."""
+"""Estimates how far cost model error could change a comparison of two sweep variants.
+
+The input is reruns in which one time estimate was raised by its error bar.
+"""
 
 from collections.abc import Mapping, Sequence
 from math import nan
@@ -16,7 +19,8 @@ def range_of_pairs(
 
     Args:
         pairs: The (baseline, variant) runs for each seed.
-        moved: The results of reruns with one cost raised, by run key. Both sides need them.
+        moved: For each run's key, the results of reruns that each raised one time estimate by its error bar.
+            Both baseline and variant need reruns.
     """
     known = [pair for pair in pairs if all(key_of(run) in moved for run in pair)] if moved else []
     if not known:
@@ -32,7 +36,7 @@ def range_of_pairs(
 
 
 def _effects(runs: Sequence[Run], moved: Mapping[str, Sequence[Moved]], metric: str) -> list[Effect]:
-    """Return the sensitivity of one variant's metric to each uncertain cost, or [] if any is unknown."""
+    """Return how sensitive a variant's metric is to each uncertain time estimate, or [] if any is unknown."""
     by_seed = [{each.cost: each.metrics.get(metric, nan) for each in moved[key_of(run)]} for run in runs]
     before = [run.summary.get(metric, nan) for run in runs]
     effects: list[Effect] = []

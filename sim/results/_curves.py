@@ -19,7 +19,7 @@ from sim.results.stats import Interval, interval_over_seeds
 
 
 def setting_named(given: str, columns: Mapping[str, Setting]) -> Setting:
-    """Look up a swept setting by its column, name or config key, raising `UserError` if none matches."""
+    """Look up a swept setting by column name, short name or config key, or raise `UserError`."""
     for column, setting in columns.items():
         if isinstance(cast(object, given), str) and given in (column, setting.name, setting.key):
             return setting
@@ -38,7 +38,10 @@ def means(sweep: JudgedSweep[RecordedRun], metric: str) -> dict[CellKey, Interva
 
 
 def changes(sweep: JudgedSweep[RecordedRun], metric: str) -> dict[CellKey, Interval]:
-    """Return each variant's paired difference from its baseline in percent, with 0 for the baselines."""
+    """Return each variant's per-seed difference from its baseline, as a mean and interval in percent.
+
+    Baselines get 0.
+    """
     found: dict[CellKey, Interval] = {}
     for row in sweep.differences(metric):
         if row.axis == sweep.axis and isfinite(row.relative_percent):
@@ -54,9 +57,14 @@ def curves_of(
     others: Mapping[str, Setting],
     values: Mapping[CellKey, Interval],
 ) -> Curves:
-    """Group the variants that differ only along the setting's sweep axis into curves.
+    """Group a sweep's variants into curves of a metric against `setting`.
 
-    A variant without the setting becomes a horizontal line.
+    Variants that differ only in the axis that varies `setting` share a curve. A variant without the setting
+    becomes a horizontal line.
+
+    Args:
+        others: All swept settings, for labelling the curves.
+        values: Each variant's metric.
     """
     places = {arm: place for arm, place in setting.values.items() if isfinite(place) and arm in values}
     along = _axis_of(places, len(sweep.axes))
@@ -77,7 +85,11 @@ def curves_of(
 
 
 def _axis_of(places: Mapping[CellKey, float], num_axes: int) -> int:
-    """Return the index of the sweep axis along which the setting takes the most distinct values."""
+    """Return the index of the sweep axis along which the plotted setting takes the most values.
+
+    Args:
+        places: The setting's value in each variant.
+    """
 
     def most_values(position: int) -> int:
         found: dict[CellKey, set[float]] = {}
@@ -91,9 +103,9 @@ def _axis_of(places: Mapping[CellKey, float], num_axes: int) -> int:
 def _policy_label(
     sweep: JudgedSweep[RecordedRun], arm: CellKey, setting: Setting, others: Mapping[str, Setting]
 ) -> list[str]:
-    """Return a curve label that names the setting's policy and that policy's other swept settings.
+    """Return `[label]` for the curve of variant `arm`, or [] if `setting` is not a policy's setting.
 
-    The label is a one-item list, which is empty if the setting does not belong to a policy.
+    The label is the policy's name, followed by the values of its other swept settings.
     """
     if setting.role is None or not (runs := sweep.runs(dict(zip(sweep.axes, arm, strict=True)))):
         return []

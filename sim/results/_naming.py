@@ -33,10 +33,13 @@ def name_of(point: Any) -> str | None:
 
 
 def points_of(arm: Any, axes: Mapping[str, Sequence[str]]) -> dict[str, str]:
-    """Resolve a variant selector (`Arm`) to a mapping from sweep axes to value names. None gives {}.
+    """Convert a user's choice of sweep variant to `{axis: value name}`, or None to {}.
+
+    Args:
+        arm: A value on one axis, a policy class, or a mapping from axes to values.
 
     Raises:
-        UserError: If the selector matches no value, or several.
+        UserError: If `arm` matches no value, or several.
     """
     if arm is None:
         return {}
@@ -66,7 +69,10 @@ def _point_on(axis: str, point: Any, axes: Mapping[str, Sequence[str]]) -> str:
 
 
 def _matches(point: Any, names: Sequence[str]) -> list[str]:
-    """Return the name that matches `point` exactly, or else all names of that policy with any settings."""
+    """Return the sweep axis values in `names` that `point` refers to.
+
+    An exact match wins. Otherwise a policy name matches every value of the form `policy key=value`.
+    """
     name = name_of(point)
     if name is None:
         return []

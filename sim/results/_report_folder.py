@@ -8,7 +8,11 @@ from libra.record.results._snapshots import temporary_folders as temporary_folde
 
 
 def report_folder(out: str | Path | None, own: Path | None, name: str) -> Path:
-    """Return the report's folder: `out`, or else `own` unless it is temporary, or else `runs/NAME-report`."""
+    """Return the folder to write a report to, which is `out` if given.
+
+    The default is the result's own directory (`own`). If that is missing or temporary, it is
+    `runs/NAME-report`.
+    """
     if out is not None:
         if (folder := folder_of("out", out)).suffix in (".html", ".pdf", ".png", ".svg"):
             refuse("out", out, "give a folder, which gets report.html and its figures")

@@ -36,8 +36,9 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
     def details(self, point: Arm | None = None) -> str:
         """Return the full comparison of the sweep's variants as text.
 
-        It includes more metrics, regret, pairwise wins, GPU time, bottlenecks and training data. A `*` marks
-        a mean whose paired difference from the baseline has an interval that excludes 0.
+        It includes more metrics, the gap to ideal routing (regret), pairwise wins, GPU time, bottlenecks and
+        training data. A `*` marks a significant difference from the baseline: its confidence interval
+        excludes 0.
 
         Args:
             point: The variant to explain. The default is the best one with a custom policy, or else the
@@ -103,9 +104,13 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         window_s: tuple[float, float] | None = None,
         ax: Axes | Sequence[Axes] | None = None,
     ) -> Figure:
-        """Plot replica load, trainer activity, stragglers and their migrations for two variants on one seed.
+        """Plot timelines of two variants on one seed, to show why one is faster.
 
-        The default is the variant featured in the sweep's conclusion, and its baseline.
+        Each shows replica load, trainer activity, migrations and each step's last trajectory to finish.
+
+        Args:
+            point: The variant. The default is the one that the sweep's summary highlights.
+            against: The variant to compare with. The default is the baseline.
         """
         row = explanation.featured(self)
         arm = self.complete_point(row.points[1] if row and point is None else point)
@@ -141,7 +146,10 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         )
 
     def plot_regret(self, *, ax: Axes | None = None) -> Figure:
-        """Plot a bar chart of makespan for the lower bound, the oracle router and each routing policy.
+        """Plot each routing policy's makespan beside two references, as a bar chart.
+
+        The references are a theoretical lower bound, and an oracle router that knows trajectory lengths in
+        advance.
 
         Raises:
             UserError: If no sweep axis changes the router.
@@ -163,13 +171,13 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         )
 
     def plot_latency_cdf(self, *, ax: Axes | None = None, **others: str) -> Figure:
-        """Plot the CDF of turn latency for each value of the compared sweep axis, pooling all seeds.
+        """Plot the CDF of turn latency for each value of the sweep's main axis, pooling all seeds.
 
-        Runs that were cut off or recorded only as summaries are excluded, as are values with no other runs.
+        Only finished runs with full tables are used. A value without such runs gets no curve.
 
         Args:
-            **others: The values of the other axes, as `axis=point`. Each defaults to its baseline, or else
-                its first value.
+            **others: The values at which to fix the other axes, as `axis=value`. Each defaults to its
+                baseline, or else its first value.
         """
         chosen = self.complete_point(others)
         at = {axis: chosen[axis] for axis in self.other_axes}

@@ -52,7 +52,9 @@ class Limits(NamedTuple):
 
 
 class StalenessResult:
-    """The throughput and staleness of one job under several pairs of run-ahead and staleness limits.
+    """The throughput and staleness of one job under several limits on asynchrony.
+
+    Each variant limits how many batches rollout may run ahead of training, and how stale samples may be.
 
     Attributes:
         sweep: The underlying sweep, with the individual runs, confidence intervals and report.
@@ -64,12 +66,14 @@ class StalenessResult:
 
     @cached_property
     def frame(self) -> Frame:
-        """A table of throughput and staleness, with one row for each pair of limits.
+        """A table of throughput and staleness, with one row per tested setting of the asynchrony limits.
 
-        Values are means over seeds, except that `staleness_max` is the maximum. An unlimited staleness bound
-        appears as inf. `untrained` is the fraction of the workload's first N prompts that were dropped or
-        skipped, with N the number of prompts trained on. `is_efficient` means that no other row has both
-        higher throughput and lower mean staleness.
+        Values are means over seeds, except that `staleness_max` is the maximum. The less obvious columns are:
+
+        - `max_head_offpolicyness`: The staleness bound, or inf if unlimited.
+        - `untrained`: The fraction of the workload's first N prompts that were dropped or skipped. N is the
+          number of prompts trained on.
+        - `is_efficient`: Whether no other row has both higher throughput and lower mean staleness.
         """
         cells = self.sweep.frame
         frame = pd.DataFrame([self._row(name, cells[cells[AXIS] == name]) for name in self._limits])
@@ -97,7 +101,7 @@ class StalenessResult:
 
     @cached_property
     def warnings(self) -> list[str]:
-        """Warnings about failed simulations, limits that held back work, and prompts that ran out."""
+        """Warnings about failed simulations, limits that throttled rollout, and running out of prompts."""
         runs = self.sweep.runs({})
         lines = [f"{self.sweep.cell_name(cell.key)}: {cell.error}" for cell in self.sweep.failed]
         lines += [line for run in runs for line in run.manifest.get("warnings", [])]

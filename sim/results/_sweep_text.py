@@ -17,10 +17,10 @@ _MAIN_COLUMNS = 5
 
 
 def answer(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
-    """Return a sweep's short text summary: the main table, caveats, and the conclusion with its cause.
+    """Return a sweep's short text summary: the main table, caveats, and which variant wins and why.
 
     Args:
-        basis: A line that describes the simulated setup and its cost models.
+        basis: A line to include that describes the simulated setup and its cost models.
     """
     rows = _main_rows(sweep)
     table = fit_columns(rows, left=len(sweep.axes), keep=len(rows[0])) if rows else ["no cell has finished"]
@@ -28,7 +28,7 @@ def answer(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
 
 
 def answer_html(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
-    """Return a sweep's short summary as HTML for a notebook."""
+    """Return a sweep's short summary as HTML, with `basis` as the line that describes the setup."""
     head, *rows = _main_rows(sweep) or [["status"], ["no cell has finished"]]
     table = markup(head, rows, caption=_title(sweep), left=len(sweep.axes))
     return table + paragraphs([*_notes(sweep, basis), " ".join(filter(None, _conclusion(sweep)))])
@@ -80,7 +80,10 @@ def _notes(sweep: ExplainedSweep[RecordedRun], basis: str) -> list[str]:
 
 
 def _conclusion(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
-    """Return the verdict, cause and caveats of the most notable comparison, or else of the first."""
+    """Return the closing sentences of a sweep's summary: one comparison's verdict, cause and caveats.
+
+    The comparison is the one that `explanation.featured` picks, or else the first.
+    """
     row = explanation.featured(sweep) or next(iter(sweep.differences()), None)
     if row is None:
         return []
@@ -91,14 +94,14 @@ def _conclusion(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
 def cause_of(sweep: ExplainedSweep[RecordedRun], row: PairedDifference) -> str:
     """Explain what causes a variant's difference from its baseline.
 
-    Return "" if the two are equal, did unequal work, or differ by no more than the noise between seeds.
+    Return "" if there is no difference beyond seed noise, or if the two did different amounts of work.
     """
     is_chance = row.verdict == "undecided" and row.method != "none"
     return "" if is_chance or row.verdict in ("equal", "unequal work") else sweep.cause(*row.points)
 
 
 def _explanation_lines(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
-    """Return lines on the most notable comparison, with the GPU time and bottlenecks of both variants."""
+    """Explain the sweep's headline comparison by both variants' GPU time, bottlenecks and training data."""
     row = explanation.featured(sweep)
     points = row.points if row else (sweep.complete_point(),)
     moved = explanation.movers(sweep, row) if row else ""
@@ -112,7 +115,7 @@ def _explanation_lines(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
 
 
 def _regret_and_win_lines(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
-    """Return the lines of the tables of routing regret and of pairwise wins between policies."""
+    """Format two tables: each routing policy's gap to the ideal makespan, and which policy beats which."""
     regret, found = regret_rows(sweep), duels(sweep)
     lines: list[str] = []
     if regret:

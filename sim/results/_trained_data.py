@@ -1,4 +1,4 @@
-"""Estimates the training data metrics that are missing from records of early releases."""
+"""Estimates metrics of the trained samples, such as mean length, that early releases did not record."""
 
 from libra.record._summary.data_text import Metrics
 from sim.results._verdicts import DataDifference, discarded_share, distortion
@@ -8,7 +8,10 @@ __all__ = ["DataDifference", "discarded_share", "distortion", "with_estimates"]
 
 
 def with_estimates(metrics: Metrics, num_trained: float, n_samples: int) -> Metrics:
-    """Add estimated training data metrics to an old record's summary that lacks them, assuming full batches."""
+    """Add estimates of the trained samples' mean length and prompt counts to a summary that lacks them.
+
+    The estimates assume full batches, with `n_samples` samples per prompt.
+    """
     if "num_trained" in metrics or not num_trained:
         return metrics
     return {

@@ -66,7 +66,10 @@ class DataDifference:
 
     @classmethod
     def of(cls, pairs: Sequence[tuple[Metrics, Metrics]]) -> "DataDifference":
-        """Compute the difference from per-seed (baseline, variant) metrics, skipping runs that trained nothing."""
+        """Compute the difference in training data from each seed's (baseline, variant) metrics.
+
+        A seed is skipped if either run trained on nothing.
+        """
         known = [pair for pair in pairs if all(each.get("trained_length_mean", nan) > 0 for each in pair)]
         if not known:
             return cls(nan, nan, nan)
@@ -88,7 +91,7 @@ class DataDifference:
         return abs(self.length) > LENGTH_TOLERANCE or self._discards_differ or self._shares_differ
 
     def qualified(self, verdict: Verdict) -> Verdict:
-        """Append ", other data" to a "better" or "worse" verdict if the training data differs."""
+        """Append ", other data" to a "better" or "worse" verdict if the variants trained on different data."""
         return cast(Verdict, f"{verdict}, other data") if self and verdict in ("better", "worse") else verdict
 
     def brief(self) -> str:
@@ -112,7 +115,7 @@ class DataDifference:
 
 
 def _most_shifted(arms: Sequence[Metrics], bases: Sequence[Metrics]) -> tuple[str, float, float]:
-    """Return the data source whose fraction of trained samples differs most, and its two fractions."""
+    """Return the data source whose share of trained samples changes most, and its share in both variants."""
     ours, theirs = trained_shares(arms), trained_shares(bases)
     if not (ours and theirs):  # A run with a single source does not record its name.
         return "", 0.0, 0.0
@@ -122,7 +125,7 @@ def _most_shifted(arms: Sequence[Metrics], bases: Sequence[Metrics]) -> tuple[st
 
 
 def seeds_are_copies(pairs: Sequence[tuple[Metrics, Metrics]]) -> bool:
-    """Return whether there are several seeds and each of two variants gave identical results on all.
+    """Return whether there are several seeds, but the seed had no effect on either variant's results.
 
     Args:
         pairs: The two variants' metrics for each seed.
@@ -162,14 +165,15 @@ def final_verdict(
     data: DataDifference | None = None,
     unequal_work: str = "",
 ) -> tuple[Verdict, str]:
-    """Adjust a statistical verdict for unequal work, cost model error and different training data.
+    """Downgrade a statistical verdict, such as "better", if the comparison is unfair or uncertain.
 
     Args:
         margin_percent: The difference that cost model error could explain.
-        unequal_work: The return value of `sim.results.work.unequal_work`.
+        data: How the two variants' training data differs.
+        unequal_work: How their amounts of work differ, or "" (see `sim.results.work.unequal_work`).
 
     Returns:
-        The verdict, and the reason why the variants cannot be ranked or "".
+        The new verdict, and the reason if the variants cannot be ranked (otherwise "").
     """
     if unequal_work:
         return "unequal work", unequal_work
@@ -179,12 +183,12 @@ def final_verdict(
 
 
 def is_negligible(verdict: Verdict, change_percent: float) -> bool:
-    """Return whether a difference is consistent across seeds but too small for a search to report as a gain."""
+    """Return whether a difference is consistent across seeds but too small to report as a gain."""
     return verdict != "undecided" and abs(change_percent) < NEGLIGIBLE_PERCENT
 
 
 def outcome_of(verdict: Verdict, change_percent: float, half_width_percent: float) -> Outcome:
-    """Classify a comparison as won, tied, lost or undecided for the win matrix (`sim.results.wins`)."""
+    """Classify a comparison of two policies as won, tied, lost or undecided (see `sim.results.wins`)."""
     if verdict == "equal" or (abs(change_percent) < MARGIN_PERCENT and half_width_percent <= MARGIN_PERCENT):
         return "tied"
     if abs(change_percent) >= MARGIN_PERCENT and verdict in ("better", "worse"):
@@ -199,10 +203,10 @@ def discarded_share(runs: Sequence[Metrics]) -> float:
 
 
 def distortion(metrics: Metrics) -> float:
-    """Return how biased a run's training data is, as a multiple of the tolerance.
+    """Return a score for how biased a run's training data is. Values up to 1 are acceptable.
 
-    This is the largest of the length bias, the discard rate and the shift in data source mix, each divided by
-    its tolerance.
+    Three measures are each divided by their tolerance: sample length bias, prompt discard rate and shift in
+    data source mix. The score is the largest, or NaN if nothing was trained.
     """
     if not metrics.get("num_trained", nan) > 0:
         return nan
@@ -216,9 +220,10 @@ def distortion(metrics: Metrics) -> float:
 
 
 def distorts_more(given: Metrics, found: Metrics) -> bool:
-    """Return whether run `found` trains on different data than run `given`, and on more biased data.
+    """Return whether the training data of run `found` is noticeably more biased than that of `given`.
 
-    Bias is measured against the samples that the workload offered.
+    The two runs' data must differ beyond the tolerances. Bias is measured against the samples that the
+    workload offered.
     """
     return bool(DataDifference.of([(given, found)])) and not distortion(found) <= distortion(given)
 
@@ -227,7 +232,8 @@ def benchmark_distortion(length_bias: float, untrained: float) -> tuple[float, b
     """Return the benchmark's score for training data bias, and whether the data counts as unbiased.
 
     Args:
-        untrained: The fraction of samples that no step trained on. It has no tolerance, because every method
-            gets the same samples and steps.
+        length_bias: The relative deviation of the trained samples' mean length from the workload's.
+        untrained: The fraction of samples never trained on. Any such sample counts as bias, because every
+            method gets the same samples and steps.
     """
     return abs(length_bias) + untrained, bool(abs(length_bias) <= LENGTH_TOLERANCE and untrained <= 0)

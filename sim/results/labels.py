@@ -190,7 +190,7 @@ def _unit(row: PairedDifference) -> str:
 
 
 def named(axis: str, point: str) -> str:
-    """Return the label of a sweep axis value, prefixed with `axis=` if it is a number, boolean or null."""
+    """Return the label of a sweep axis value: `axis=point` for a number, boolean or null, else `point`."""
     return f"{axis}={point}" if re.fullmatch(r"[-+.\de]*\d|true|false|null", point, re.IGNORECASE) else point
 
 

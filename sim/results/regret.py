@@ -1,10 +1,10 @@
-"""Computes regret: how far each routing policy's makespan exceeds the oracle router's and a lower bound.
+"""Computes regret: by how many percent a routing policy's makespan exceeds an ideal reference.
 
-Regret is paired by seed. It is 100 * (makespan / reference - 1), with the reference taken from the same seed
-and the same values of the other sweep axes. The reference is the oracle's makespan, or the smallest of the
-policies' lower bounds, which holds for all of them.
+There are two references. One is the oracle router, which knows trajectory lengths in advance. The other is
+the smallest of the policies' theoretical lower bounds, which holds for all of them.
 
-The reported value is the mean over seeds, with the interval of `sim.results.stats.mean_interval`. Rows that
+Regret is 100 * (makespan / reference - 1), for the same seed and the same values of the other sweep axes. It
+is reported as the mean over seeds, with the interval of `sim.results.stats.mean_interval`. Rows that
 aggregate the other axes first average over them within each seed. Seeds that lack either makespan are
 omitted, and `n` counts the remaining ones. There is no interval if all seeds give the same value.
 """
@@ -39,7 +39,7 @@ LOWER_BOUND: Final = "lower bound"
 
 
 class Sweep(Protocol):
-    """The subset of `sim.results.sweep.SweepResult` that policy comparisons need, documented there."""
+    """The members of `sim.results.sweep.SweepResult` that comparisons of routing policies use."""
 
     @property
     def file(self) -> SweepFile: ...
@@ -59,13 +59,14 @@ class Sweep(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Regret:
-    """One routing policy's excess makespan over the oracle router and over the lower bound.
+    """How far one routing policy's makespan exceeds an ideal router's and a theoretical lower bound.
 
     Attributes:
         others: The values of the other sweep axes, or `(all)` for the mean over them.
         point: The policy's name.
         makespan_s: The mean over seeds.
-        to_oracle: The excess in percent with its interval, and the number of seeds. None without an oracle.
+        to_oracle: The excess in percent over the oracle router, which knows trajectory lengths in advance, as
+            (interval, number of seeds). None without an oracle.
         to_bound: The same for the lower bound. None without bounds.
     """
 
@@ -79,7 +80,7 @@ class Regret:
 def policy_axis(sweep: Sweep) -> str:
     """Return the sweep axis that varies the routing policy, or "" if there is none.
 
-    The axis is detected from the runs' configs. If the records have none, an axis named `policy` is used.
+    The axis is detected from the runs' configs. If no config was recorded, an axis named `policy` is used.
     """
     chosen: tuple[int, str] | None = None
     for axis in sweep.axes:
@@ -99,7 +100,7 @@ def policy_axis(sweep: Sweep) -> str:
 
 
 def oracle_point(sweep: Sweep, axis: str) -> str:
-    """Return the value of the policy axis that uses the oracle router, or "" if there is none."""
+    """Return the value of `axis` whose router knows trajectory lengths in advance, or "" if none does."""
     for point, scheduling in sweep.scheduling:
         if isinstance(scheduling, dict) and cast(dict[str, Any], scheduling).get("scheduler_type") == ORACLE:
             return point[axis]
@@ -107,10 +108,10 @@ def oracle_point(sweep: Sweep, axis: str) -> str:
 
 
 def regrets(sweep: Sweep) -> list[Regret]:
-    """Return each routing policy's excess makespan over the oracle and over the lower bound.
+    """Return how far each routing policy's makespan exceeds an ideal router's and a lower bound.
 
-    There is a row per policy and combination of the other sweep axes, in grid order, followed by the means
-    over all combinations.
+    There is a row per policy and combination of the other sweep axes, in grid order. The means over all
+    combinations follow.
     """
     axis = policy_axis(sweep)
     if not axis or MAKESPAN not in sweep.frame:
@@ -142,7 +143,10 @@ def regrets(sweep: Sweep) -> list[Regret]:
 
 
 def regret_rows(sweep: Sweep) -> list[list[str]]:
-    """Return the regret table as rows of strings, header first, or [] without an oracle or a lower bound."""
+    """Return the table of each routing policy's excess makespan as rows of strings, header first.
+
+    Return [] if there is no reference to compare with (an oracle router or a lower bound).
+    """
     found = regrets(sweep)
     axis = policy_axis(sweep)
     kinds = [
@@ -169,7 +173,7 @@ def regret_rows(sweep: Sweep) -> list[list[str]]:
 
 
 def regret_notes(sweep: Sweep) -> list[str]:
-    """Return the footnotes of the regret table, or lines that explain why there is no table."""
+    """Return footnotes for the table of routing policies' excess makespan, or why there is no table."""
     axis = policy_axis(sweep)
     if not axis:
         return ["no regret: no axis of this sweep changes the router"]
@@ -197,7 +201,11 @@ def regret_notes(sweep: Sweep) -> list[str]:
 
 
 def makespan_frame(sweep: Sweep) -> Frame:
-    """Return per-seed makespans for plotting: the lower bound as a pseudo-policy, the oracle, then the others."""
+    """Return each routing policy's makespan per seed, for a bar chart.
+
+    The theoretical lower bound comes first, as if it were a policy. The oracle router follows, and then the
+    rest.
+    """
     axis = policy_axis(sweep)
     frame = _with_bounds(sweep.frame[sweep.frame[MAKESPAN].notna()])
     keys = [*(name for name in sweep.axes if name != axis), "seed"]
@@ -243,12 +251,12 @@ def _percent(values: Floats, reference: Floats) -> Floats:
 
 
 def _by_seed(cells: Frame, seeds: list[int]) -> tuple[Floats, Floats]:
-    """Return the makespans and their lower bounds in the order of `seeds`, with NaN for missing values."""
+    """Return the runs' makespans and theoretical minimum makespans, ordered by `seeds`, NaN if missing."""
     ordered = cells.set_index("seed").reindex(seeds)
     return ordered[MAKESPAN].to_numpy(dtype=np.float64), ordered[BOUND].to_numpy(dtype=np.float64)
 
 
 def _with_bounds(frame: Frame) -> Frame:
-    """Return the frame with missing values of the `BOUND` column filled from `LOOSE_BOUND`."""
+    """Fill in missing makespan lower bounds with the looser bound that earlier releases recorded."""
     bounds = frame.reindex(columns=[BOUND, LOOSE_BOUND])
     return frame.assign(**{BOUND: bounds[BOUND].fillna(bounds[LOOSE_BOUND])})

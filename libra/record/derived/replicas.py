@@ -28,9 +28,9 @@ class ReplicaUsage:
 class ReplicaLife:
     """Time and token counters for one rollout replica, across all of its restarts.
 
-    Tracking of a stopped replica ends at the stop, which frees its GPUs. A lost replica that never returns is
-    tracked until a stop is requested or the run ends, as if its GPUs were reserved for it. Time between
-    restarts or after a loss counts as `down_s`.
+    `down_s` is the time between restarts or after a failure. A failed replica's GPUs count as reserved, so
+    its downtime grows until it returns, a stop is requested or the run ends. A final clean stop frees the
+    GPUs and adds no downtime.
     """
 
     __slots__ = (
@@ -85,7 +85,7 @@ class ReplicaLife:
         self.num_running += 1
 
     def turn_ended(self, now_s: float) -> None:
-        """Record the end of a turn, unless the replica's loss or removal has already ended it."""
+        """Record the end of a generation turn, unless the replica has already failed or stopped."""
         if not self.num_running:
             return
         self.num_running -= 1
@@ -93,7 +93,7 @@ class ReplicaLife:
             self.busy_s += now_s - self.busy_since_s
 
     def prefilled(self, event: TurnFinished | TurnFailed, known_tokens: int) -> None:
-        """Count a turn's prefilled tokens, and how many of them were lost from the prefix cache.
+        """Count a turn's prefilled tokens, including those recomputed after a prefix cache miss.
 
         Args:
             known_tokens: The length of the prompt prefix that the trajectory had already computed.
@@ -121,7 +121,7 @@ class ReplicaLife:
         self.lost = lost
 
     def given_up(self, now_s: float) -> None:
-        """Stop counting downtime for a lost replica that will not return and no longer owns GPUs."""
+        """Stop counting downtime for a failed replica that will not return and owns no GPUs."""
         if self.lost:
             self.down_s += now_s - self.end_s
             self.end_s = now_s
@@ -163,7 +163,7 @@ class ReplicaLives(dict[int, ReplicaLife]):
             self[event.replica_id].end(now_s, lost=isinstance(event, ReplicaLost))
 
     def given_up(self, replica_id: int, now_s: float) -> None:
-        """Stop counting downtime for a lost replica, because a stop was requested for it."""
+        """Stop counting downtime for a failed replica that will not be restarted."""
         if replica_id in self:
             self[replica_id].given_up(now_s)
 

@@ -1,8 +1,10 @@
-"""Tracks trajectories, their migrations and train steps until their table rows are written.
+"""Tracks trajectories, their migrations and train steps for the tables of the run record.
 
-A migration is either a *copy* of the KV cache (a `MigrateTrajectory` action) or a *recompute*, in which a
-turn runs on another replica that has less of its context cached. A recompute is recorded in tokens, not
-seconds, and may follow a copy that moved nothing.
+A trajectory migrates to another replica in one of two ways:
+
+- A *copy* transfers its KV cache (a `MigrateTrajectory` action).
+- A *recompute* prefills its uncached context on the new replica. The cost is recorded in tokens, not seconds.
+  A recompute may follow a copy that moved nothing.
 """
 
 from collections.abc import Iterable
@@ -30,7 +32,7 @@ unknown, time at which the turn became ready).
 
 
 class DoneTurns:
-    """A buffer of completed turn rows, stored as bytes and strings that the garbage collector skips."""
+    """A buffer of rows for the `turns` table, packed as bytes and strings to reduce GC overhead."""
 
     __slots__ = ("numbers", "tool_names", "tool_statuses")
 
@@ -53,7 +55,7 @@ class DoneTurns:
         Args:
             payload_tokens: The length of the tool result, or -1 if unknown.
             latency_s: The tool's own latency, or NaN if unknown.
-            waited_s: The time that the call waited for a free slot.
+            waited_s: The time that the call was queued by a concurrency limit.
         """
         number, seq, attempt, tp, prefix, name, _ = turn
         self.numbers.append(self.PACK(number, seq, attempt, tp, prefix, payload_tokens, latency_s, waited_s))
@@ -156,7 +158,12 @@ class Life:
         self.open_turn: OpenTurn | None = None
 
     def hold(self, number: int, seq: int, tp: int, event: TurnFinished) -> None:
-        """Store a finished turn in `open_turn` until its tool result arrives."""
+        """Keep a finished turn until its tool result arrives to complete the turn's table row.
+
+        Args:
+            number: The turn's index among all recorded turns.
+            seq: The event's sequence number.
+        """
         known = self.prefix_tokens
         self.open_turn = (number, seq, self.attempt, tp, known, event.tool_name, event.finished_s)
 
@@ -164,7 +171,7 @@ class Life:
         """Record the time taken to compute the reward of the trajectory or its group.
 
         Args:
-            waited_s: The part of `latency_s` spent waiting for a free slot.
+            waited_s: The part of `latency_s` spent queued by a concurrency limit.
         """
         if self.num_turns:  # A trajectory that failed before its first turn has no reward.
             self.in_reward_s += latency_s - waited_s
@@ -172,7 +179,13 @@ class Life:
         self.life_s = now_s - self.asked_s
 
     def generated(self, first: int, last: int, token_sum: int, output_tokens: int) -> None:
-        """Count a turn's output tokens and track the weight versions that generated them."""
+        """Count a turn's output tokens and track the weight versions that generated them.
+
+        Args:
+            first: The weight version of the first token.
+            last: The weight version of the last token.
+            token_sum: The sum of all tokens' versions.
+        """
         if output_tokens == 0:
             return
         if self.output_tokens == 0:
@@ -191,9 +204,11 @@ class Life:
         return self.version_token_sum / self.output_tokens if self.output_tokens else nan
 
     def set_trained(self, version: int) -> None:
-        """Mark the trajectory as trained by the step that produced weight version `version`.
+        """Mark the trajectory as trained on, and compute its staleness.
 
-        Staleness is measured from `version - 1`, the trainer's version during that step.
+        Args:
+            version: The weight version that the train step produced. Staleness is measured from `version -
+                1`, which the trainer had during that step.
         """
         self.place = Place.TRAINED
         self.train_step = version
@@ -238,11 +253,12 @@ class StepLife:
         previous_end_s: float,
         resize_s: float,
     ) -> "StepLife":
-        """Build the entry for a finished train step.
+        """Build the timing record of a finished train step.
 
         Args:
             previous_end_s: When the previous step ended.
-            resize_s: How long the trainer paused to change its layout. See `TRAIN_STEPS`.
+            resize_s: How long the trainer paused to change its parallel layout (see the `TRAIN_STEPS`
+                schema).
         """
         return cls(
             version=event.version,
@@ -310,10 +326,10 @@ class MigrationRows:
             self.rows.append(_copy_row(action, "copy", life, event.kind.value, asked_s, now_s))
 
     def served(self, life: Life, event: ev.TurnFinished | ev.TurnFailed) -> None:
-        """Track which replica caches a trajectory after a turn, adding a recompute row if it changed.
+        """Record a migration if a turn ran on a replica other than the one with the trajectory's KV cache.
 
-        Turns without output are ignored, because only output shows that the replica has the whole prompt
-        cached.
+        Turns without output are ignored, because only output proves that the replica has cached the whole
+        prompt.
         """
         if not event.output_tokens:
             return
@@ -344,10 +360,10 @@ class MigrationRows:
 def _copy_row(
     action: ac.MigrateTrajectory, kind: str, life: Life, status: str, asked_s: float, now_s: float
 ) -> _Row:
-    """Build the table row for a KV cache copy.
+    """Build the migration table's row for a KV cache copy between replicas.
 
-    `visible_s` is the time for which the trajectory was ready but waited for the copy. `hidden_s` is the
-    remainder.
+    The copy's duration is split into `visible_s`, which delayed the trajectory's next turn, and `hidden_s`,
+    which did not.
     """
     visible_s = now_s - max(asked_s, life.ready_s) if life.place is Place.READY else 0.0
     return {

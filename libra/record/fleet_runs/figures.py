@@ -22,13 +22,13 @@ class PipelineFigures:
     """Summary metrics of one RL pipeline in a run on a shared GPU pool.
 
     Attributes:
-        step_s: The time from the first rollout request to the last step's end, divided by the steps.
+        step_s: The mean time per step, counted from the first rollout request.
         rollout_s: The mean rollout time per step.
         train_s: The mean training time per step, excluding `wait_s`.
         wait_s: The mean wait for trainer GPUs per step.
         unserved_s: The time per step with pending rollout work but no serving replica.
         gpu_h: The total GPU hours allocated.
-        share: The ratio of rollout GPU time received to the fair share.
+        share: The rollout GPU time received, divided by the pipeline's weighted fair share of the pool.
         worst_share: The lowest such ratio in any time window.
     """
 
@@ -117,10 +117,10 @@ def _pipeline_metrics(run: FleetRun, seat: PipelineRun) -> PipelineFigures:
 
 
 def worst_share(shares: Iterable[Share]) -> float:
-    """Return the lowest ratio of received to fair-share GPU time over the time windows.
+    """Return a pipeline's lowest ratio of received to fair-share GPU time in any time window.
 
-    Only windows in which the pipeline needed rollout GPUs for long enough (`LEAST_OPEN`) count. Without any,
-    return NaN.
+    A window counts only if the pipeline needed rollout GPUs for at least half of it (`LEAST_OPEN`). Return
+    NaN if no window counts.
     """
     ratios = [
         share.ratio for share in shares if share.due_gpu_s and share.open_s >= LEAST_OPEN * share.window_s
@@ -131,7 +131,8 @@ def worst_share(shares: Iterable[Share]) -> float:
 def _overlap_period(seats: Iterable[PipelineRun]) -> tuple[float, float]:
     """Return the start and end of the period in which all pipelines were running.
 
-    The period ends with the first pipeline's last step. Both times are equal if there was no overlap.
+    The period ends as soon as any pipeline finishes its last step. Both times are equal if there was no
+    overlap.
     """
     ends = [_step_boundaries(seat) for seat in seats]
     if not all(ends):

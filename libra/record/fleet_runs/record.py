@@ -196,7 +196,6 @@ def _with_nan(value: Any) -> Any:
 
 
 def _without_nan(value: Any) -> Any:
-    """Replace NaN with None recursively."""
     match value:
         case dict():
             return {key: _without_nan(item) for key, item in value.items()}

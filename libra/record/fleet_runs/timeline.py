@@ -1,7 +1,7 @@
-"""Tracks which pipeline owns each GPU of a shared pool over time, and compares that with fair shares.
+"""Tracks which RL pipeline owns each GPU of a shared pool over time, and how fair that is.
 
-A GPU's ownership intervals (slices) never overlap, and together with its free time they add up to the elapsed
-time. They are derived only from the controller's steps, so a record gives the same slices as the live run.
+A GPU's ownership intervals never overlap, and together with its free time they add up to the elapsed time.
+They depend only on the pool controller's events and commands, so replaying a record reproduces them.
 """
 
 from dataclasses import dataclass
@@ -43,7 +43,8 @@ class Slice:
     """A time interval in which one owner used a set of GPUs for one activity.
 
     Attributes:
-        holder: The owner within the pipeline, either a role or a rollout replica such as `actor_infer 3`.
+        holder: The owner within the pipeline: a worker role such as the trainer, or a rollout replica such as
+            `actor_infer 3`.
     """
 
     pipeline_id: str
@@ -73,7 +74,7 @@ class Timeline:
         self._free_since_s = 0.0
 
     def observe(self, step: FleetStep) -> None:
-        """Update the timeline with a step that the fleet controller has already applied to its state."""
+        """Update GPU ownership from an event that the pool controller has handled, and its commands."""
         if not step.refused:
             self._apply_event(step.now_s, step.event)
         for command in step.commands:
@@ -167,7 +168,6 @@ class Timeline:
     def _change_use(
         self, own: dict[str, Slice], known: Slice, use: Use, now_s: float, epoch: int = 0
     ) -> None:
-        """End the interval `known`, and start one with the same owner and a new activity."""
         self._end(own, known.holder, now_s)
         own[known.holder] = Slice(
             known.pipeline_id, known.holder, use, known.gpus, now_s, epoch=epoch or known.epoch
@@ -193,14 +193,14 @@ HOUR_S = 3600.0
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """One pipeline's rollout GPU time and fair share within one time window.
+    """The rollout GPU time that one pipeline received and was entitled to in one time window.
 
     Attributes:
         window_s: The nominal window length. The last window may be shorter.
         open_s: How long the pipeline needed rollout GPUs.
         unserved_s: The part of `open_s` without a serving replica.
         had_gpu_s: The GPU seconds received.
-        due_gpu_s: The fair share in GPU seconds.
+        due_gpu_s: The pipeline's weighted fair share of the GPU pool, in GPU seconds.
     """
 
     begin_s: float
@@ -213,19 +213,22 @@ class Share:
 
     @property
     def ratio(self) -> float:
-        """The GPU time received divided by the fair share, or infinity if the fair share is zero."""
+        """The GPU time received divided by the pipeline's fair share of the pool, or infinity if that is 0."""
         return self.had_gpu_s / self.due_gpu_s if self.due_gpu_s else float("inf")
 
 
 class _Account:
-    """One pipeline's fair-share totals in the current window up to `since_s`, and its rates since then."""
+    """One pipeline's received and fair-share GPU time in the current time window.
+
+    The totals run up to `since_s`, and `rates` has the GPU counts that have applied since.
+    """
 
     def __init__(self) -> None:
         self.rates = CLOSED
         self.since_s = self.open_s = self.unserved_s = self.had_gpu_s = self.due_gpu_s = 0.0
 
     def add_until(self, now_s: float) -> None:
-        """Accumulate the current rates from `since_s` to `now_s`."""
+        """Add the GPU time accrued since the last update to the totals."""
         seconds, self.since_s, rates = now_s - self.since_s, now_s, self.rates
         self.open_s += seconds * rates.is_open
         self.unserved_s += seconds * rates.is_unserved
@@ -234,7 +237,10 @@ class _Account:
 
 
 class Shares:
-    """Tracks each pipeline's rollout GPU time and fair share in windows of `window_s`, from time 0."""
+    """Tracks each pipeline's rollout GPU time against its fair share of a GPU pool.
+
+    Totals are kept per time window of `window_s` seconds, starting at time 0.
+    """
 
     def __init__(
         self, controller: FleetController, specs: list[PipelineSpec], window_s: float = HOUR_S
@@ -246,7 +252,7 @@ class Shares:
         self._begin_s = 0.0
 
     def observe(self, step: FleetStep) -> None:
-        """Update the totals with the controller's most recent step."""
+        """Update each pipeline's received and fair-share GPU time after a GPU pool event."""
         self._close_elapsed_windows(step.now_s)
         for name, rates in self._controller.changed_rates.items():
             account = self._accounts[name]

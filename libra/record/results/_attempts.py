@@ -1,4 +1,7 @@
-"""Finds the records of a training job's attempts, including killed and running attempts."""
+"""Finds the records of a training job's attempts (its first start and each resume).
+
+Killed and running attempts are included.
+"""
 
 import json
 import platform
@@ -21,11 +24,11 @@ _HEARTBEAT_TIMEOUT_S: Final = 90.0
 
 
 def attempts_of(directory: Path) -> list[Path]:
-    """Return the record directories of a training job's attempts, oldest first.
+    """Return a training job's record directories, one per start or resume, oldest first.
 
-    A killed attempt's record is rebuilt from its journal into a hidden folder. The journal is kept, so a
-    driver that is still alive or resumes meanwhile is not disturbed. Return [] if `directory` is not a
-    training job's.
+    Return [] if `directory` contains no training job. If the job was killed, the missing record is rebuilt
+    from its event journal into a hidden folder. The journal is kept, in case the job is still alive or
+    resumes meanwhile.
 
     Raises:
         UserError: If the job has no record.
@@ -39,9 +42,10 @@ def attempts_of(directory: Path) -> list[Path]:
 
 
 def _has_driver(directory: Path) -> bool:
-    """Return whether the job's driver process is still running.
+    """Return whether the training job's driver process is still running.
 
-    Many file systems show the lock only on the driver's own host, so other hosts check the heartbeat.
+    The driver holds a file lock, which many file systems hide from other hosts. Those hosts check the
+    driver's heartbeat instead.
     """
     with suppress(OSError):
         if is_in_use(directory / attempts.LOCK_FILE):
@@ -77,9 +81,10 @@ def _recover(name: str, journal: Path) -> None:
 
 
 def last_attempt(directory: Path) -> Path:
-    """Return the record of a training job's latest attempt, or `directory` if it is not such a job.
+    """Return the record directory of a training job's latest start or resume.
 
-    A running attempt is readable once it has completed a train step.
+    A running job's record is readable after its first train step. If `directory` contains no training job,
+    return it unchanged.
 
     Raises:
         UserError: If the job has no readable record.

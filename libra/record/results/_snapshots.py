@@ -1,4 +1,4 @@
-"""Builds a temporary run record for an attempt that so far has only a write-ahead journal.
+"""Builds a temporary record of a running or killed training job from its event journal.
 
 The record goes into a temporary folder, so reading never writes to the run's directory, and resuming the run
 cannot delete files that a reader is using.
@@ -19,14 +19,14 @@ _snapshot_cache: Final[dict[tuple[Path, bytes, int | None], Path]] = {}
 
 
 def snapshot(name: str, journal: Path, *, is_running: bool) -> Path | None:
-    """Rebuild a run record from a journal, in a folder that lasts until this process exits.
+    """Build a temporary run record from a training job's event journal, and return its folder.
 
-    For a running attempt, the record ends at the last complete train step. Return None if there is no such
-    step yet.
+    The folder lasts until this process exits. A running job's record ends at its last complete train step.
+    Return None if there is no such step yet.
 
     Raises:
         UserError: If the record cannot be built.
-        FileNotFoundError: If the attempt's final record has just replaced the journal.
+        FileNotFoundError: If the job's final record has just replaced the journal.
     """
     seq, line = last_train_step(journal)
     if is_running and not line:

@@ -11,8 +11,8 @@ _STRAGGLER = ["trajectory_id", "prompt_id", "output_tokens", "num_turns", "start
 def stragglers(trajectories: Frame, train_steps: Frame) -> Frame:
     """Return a row for each train step, describing the last trajectory of its batch to finish.
 
-    The columns `batch_started_s` and `batch_p90_s` give when the batch's first trajectory started and when 90
-    % had finished. In a run without train steps, all finished trajectories form the batch of step 0.
+    `batch_started_s` is when the batch's first trajectory started, and `batch_p90_s` is when 90 % had
+    finished. In a run without train steps, all finished trajectories form the batch of step 0.
     """
     finished = trajectories[trajectories["finished_s"].notna()]
     batches = finished[finished["place"] == "trained"] if len(train_steps) else finished.assign(train_step=0)
@@ -26,7 +26,10 @@ def stragglers(trajectories: Frame, train_steps: Frame) -> Frame:
 
 
 def decisions(actions: Frame) -> Frame:
-    """Count a run's actions by policy, type and reason, merging reasons that differ only in numbers."""
+    """Count a run's scheduling actions by policy, type and logged reason.
+
+    Reasons that differ only in their numbers are merged.
+    """
     columns = {
         "policy": actions.get("policy", pd.Series(index=actions.index, dtype=object)),
         "action": actions["type"],
@@ -40,5 +43,5 @@ def decisions(actions: Frame) -> Frame:
 
 
 def without_numbers(reasons: Frame) -> Frame:
-    """Replace each number in the reason strings with `N`."""
+    """Replace each number with `N` in the logged reasons for actions, so that similar reasons match."""
     return reasons.str.replace(r"(?<![A-Za-z_])\d+([.,]\d+)*", "N", regex=True)

@@ -80,7 +80,7 @@ class RecordedRun:
 
     @property
     def plans(self) -> Frame:
-        """A table with one row per search for a GPU allocation plan."""
+        """A table with one row for each time the planner searched for a new GPU allocation."""
         return self.record.plans
 
     @property
@@ -157,7 +157,10 @@ class RecordedRun:
         )
 
     def plot_steps(self, *, window_s: tuple[float, float] | None = None, ax: Axes | None = None) -> Figure:
-        """Plot replica load, trainer activity, and each step's straggler and its migrations over time."""
+        """Plot a timeline of replica load, trainer activity and each step's last trajectory to finish.
+
+        Migrations of trajectories between replicas are marked.
+        """
         return plot_steps({self.name: self.record}, window_s=window_s, ax=ax)
 
     def plot_utilisation(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:

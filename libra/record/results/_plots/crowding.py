@@ -18,7 +18,7 @@ class Labels(Artist):
 
     Attributes:
         optional: Texts to hide if they would overlap another, each with the x range that it must fit in.
-        beside: Texts to the right of the rows.
+        beside: Annotations in the right margin, one per plot row.
         headings: Texts that span the axes.
         legend: The legend's handles and labels.
     """

@@ -1,11 +1,11 @@
 # pyright: standard
 """A Gantt chart of the turns on each rollout replica.
 
-A trajectory keeps one lane on a replica from its first turn there to its last. A gap inside a lane is
-therefore a tool call, and blank space at the end means that the replica ran out of work.
+A trajectory keeps one lane (a sub-row of its replica) from its first turn there to its last. A gap inside a
+lane is therefore a tool call, and blank space at the end means that the replica ran out of work.
 
 Large runs are reduced to every n-th trajectory, some replicas of each TP size, and a time window, as noted on
-the figure. Sampling always keeps each train step's straggler.
+the figure. Each train step's last trajectory to finish is always kept.
 """
 
 from collections.abc import Collection
@@ -72,7 +72,7 @@ class GanttSample:
 def sample_turns(
     turns: Frame, replicas: Frame, window_s: tuple[float, float] | None = None, always: Collection[int] = ()
 ) -> GanttSample:
-    """Select the turns that fit in the chart, and give each trajectory a lane on each of its replicas.
+    """Select as many turns as fit in a Gantt chart, and assign each to a sub-row of its replica.
 
     Args:
         always: The IDs of trajectories that sampling must keep.
@@ -130,7 +130,10 @@ def _window(turns: Frame, end_s: float) -> tuple[float, float]:
 
 
 def _lanes(turns: Frame) -> npt.NDArray[np.int64]:
-    """Return each turn's lane, the lowest that is free for its trajectory's whole stay on the replica."""
+    """Assign each turn a lane (a sub-row of its replica in the chart) so that no bars overlap.
+
+    A trajectory gets the lowest lane that is free for its whole stay on the replica.
+    """
     spans = turns.groupby(["replica_id", "trajectory_id"], sort=False).agg(
         begin=("submitted_s", "min"), end=("finished_s", "max")
     )
@@ -208,7 +211,7 @@ def plot_gantt(
 
 
 def _lane_offsets(sample: GanttSample) -> tuple[dict[int, tuple[float, int]], float]:
-    """Return each replica's starting y and number of lanes, and the total height in lanes."""
+    """Return each replica's y offset and number of sub-rows, and the chart's height in sub-rows."""
     most = sample.turns.groupby("replica_id")["lane"].max() if len(sample.turns) else {}
     at, bases = 0.0, {}
     for replica_id in sample.replicas["replica_id"]:

@@ -110,7 +110,7 @@ def plot_latency_cdf(
 
 
 def _ranks(count: int) -> npt.NDArray[np.int64]:
-    """Return the indices of the sorted values to plot: every one in the tail, and an even sample before it."""
+    """Return which of `count` sorted latencies to plot: all of the slowest, and a sample of the rest."""
     if count <= MAX_POINTS:
         return np.arange(count)
     last = np.arange(count - MAX_POINTS // 2, count)

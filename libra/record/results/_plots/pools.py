@@ -32,9 +32,10 @@ _ROLES = (
 def plot_pools(
     pools: Frame, plans: Frame, end_s: float, *, title: str = "", ax: Axes | None = None
 ) -> Figure:
-    """Plot the exact number of GPUs in each role up to `end_s`, with a line at each plan change.
+    """Plot how many GPUs are training, in rollout, in transition or idle over time.
 
-    `pools` and `plans` are the run's tables of those names.
+    A vertical line marks each new GPU allocation plan. `pools` and `plans` are the run's tables of those
+    names.
     """
     width = 9.5
     figure, ax = place(ax, width, 3.0)

@@ -43,7 +43,7 @@ class Room:
     right: float
 
     def for_text(self, align: str) -> float:
-        """Return the maximum width in points of a text with the given alignment to the axes."""
+        """Return the width in points available to a title or label aligned left, right or centre."""
         centre = (self.left + self.width - self.right) / 2
         spans = {"left": self.width - self.left, "right": self.width - self.right}
         return spans.get(align, 2 * min(centre, self.width - centre)) - _PAD
@@ -99,7 +99,7 @@ def wrapped(text: str, font: FontProperties, most: float) -> str:
 
 
 def _split_line(line: str, font: FontProperties, most: float, breaks: Sequence[str]) -> list[str]:
-    """Split a line at the first pattern in `breaks`, using later patterns for pieces that are still too wide."""
+    """Wrap a line to a width of `most` points, trying the regexes in `breaks` in order."""
     if not breaks or width_of(line, font) <= most:
         return [line]
     lines = [""]
@@ -128,7 +128,7 @@ def row_names(ax: Axes, names: Sequence[str]) -> list[str]:
 
 
 def fit_labels(ax: Axes, beside: Sequence[Text], has_colour_bar: bool) -> Room:
-    """Wrap the x and y axis labels and the texts beside the plot, and return the resulting margins."""
+    """Wrap the axis labels and the right-margin texts (`beside`), and return the resulting margins."""
     width, height = size_of(ax)
     em = float(mpl.rcParams["font.size"])
     for text in beside:
@@ -142,7 +142,10 @@ def fit_labels(ax: Axes, beside: Sequence[Text], has_colour_bar: bool) -> Room:
 
 
 def fit_titles(ax: Axes, room: Room) -> float:
-    """Move the right-hand note below the title unless both fit on one line, and return the added height."""
+    """Stack the plot's title above its right-hand subtitle if they do not fit on one line.
+
+    Return the added height in points.
+    """
     # `Axes` exposes the strings of its titles, but not their artists.
     note: Text = cast(Any, ax)._right_title
     title: Text = ax.title if ax.title.get_text() else cast(Any, ax)._left_title

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Computes the time series for `plot_steps`: requests per replica, and trajectories waiting elsewhere."""
+"""Computes the time series for `plot_steps`: requests per replica, and waiting trajectories."""
 
 from dataclasses import dataclass, field
 from typing import Final, Literal
@@ -56,7 +56,11 @@ def replica_rows(run: Run, edges: Floats) -> list[Row]:
 
 
 def waiting_rows(run: Run, edges: Floats) -> list[Row]:
-    """Return trajectory counts over time: waiting for a replica, waiting for a slot, and in an environment."""
+    """Return three time series that count the trajectories which are not on a replica.
+
+    They count those waiting for a replica, those queued by a concurrency limit, and those in a tool call or
+    environment startup.
+    """
     turns: Frame = run.turns
     started: Frame = run.trajectories.dropna(subset="started_s")
     called_s = turns["finished_s"].to_numpy(np.float64)
@@ -83,7 +87,7 @@ def waiting_rows(run: Run, edges: Floats) -> list[Row]:
 
 
 def _other_slot_waits(run: Run, edges: Floats) -> Floats:
-    """Return the mean number of trajectories per time bin that wait for a slot to start or for a group reward."""
+    """Return the mean number of trajectories per time bin queued for startup or a group reward."""
     trajectories: Frame = run.trajectories.dropna(subset="life_s")
     turns: Frame = run.turns
     of_turns = turns.groupby([turns["tool_status"].notna(), "trajectory_id"])["slot_wait_s"].sum()

@@ -84,7 +84,10 @@ def plot_steps(
 
 
 def _rows_of(runs: Sequence[Run], edges: Floats) -> list[list[Row]]:
-    """Return each run's plot rows, showing each kind of waiting row for all runs or for none."""
+    """Return the time series to plot for each run: replica loads, then counts of waiting trajectories.
+
+    A waiting series that is shown for one run is shown for all.
+    """
     waiting = [waiting_rows(run, edges) for run in runs]
     shown = {row.kind for each in waiting for row in each if is_visible(row)}
     return [
@@ -171,7 +174,10 @@ def _draw_stragglers(ax: Axes, run: Run, rows: Sequence[Row], edges: Floats, leg
 def _draw_moves(
     ax: Axes, run: Run, rows: Sequence[Row], moved: Frame, colours: Mapping[str, str], legend: _Legend
 ) -> None:
-    """Mark the destination of every migration, and draw the stragglers' migrations as lines between rows."""
+    """Mark the destination of every migration between replicas.
+
+    For each step's last trajectory to finish, also draw a line from source to destination.
+    """
     is_straggler = moved["trajectory_id"].isin(stragglers(run.trajectories, run.train_steps)["trajectory_id"])
     named = moved["reason"].where(moved["reason"].isin(list(colours)), "other reasons")
     for reason, own in moved.groupby(named):

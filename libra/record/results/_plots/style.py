@@ -98,7 +98,7 @@ class Chart(Figure):
 
 
 def styled(draw: Callable[P, R]) -> Callable[P, R]:
-    """Decorate a plot function to run with Libra's rcParams, and then wrap its figure's texts to fit."""
+    """Decorate a plot function to apply Libra's style and wrap long texts to fit the figure."""
 
     @wraps(draw)
     def drawn(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -348,7 +348,11 @@ def beside(ax: Axes, position: float, text: str, **look: Any) -> None:
 
 
 def optional(text: Text, span: tuple[float, float] | None = None) -> None:
-    """Mark a text to be hidden if it overlaps another, or does not fit in its axes or the x range `span`."""
+    """Mark a label as optional, so that it is hidden if there is no space for it.
+
+    Args:
+        span: The x range that the label must fit in. The default is the whole axes.
+    """
     assert isinstance(text.axes, Axes)
     text.set_in_layout(False)
     labels_of(text.axes).optional.append((text, span))

@@ -45,7 +45,7 @@ def weight_loads(events: Frame) -> Frame:
 def outages(events: Frame) -> Frame:
     """Extract replica downtime from the event table, as `replica_id`, `started_s` and `finished_s`.
 
-    An outage lasts from a loss or stop until the replica is ready again or the run ends.
+    An outage begins when a replica fails or stops, and lasts until it is ready again or the run ends.
     """
     known = events[events["type"].isin(["ReplicaReady", "ReplicaLost", "ReplicaStopped"])]
     rows: list[tuple[float, float, float]] = []
