@@ -1,7 +1,8 @@
-"""Streaming of tensors of any size as bytes through a fixed-size buffer, one bucket at a time.
+"""Streaming of tensors of any size as bytes, through a fixed-size buffer.
 
-Each tensor starts at a multiple of 16 bytes and may span buckets. vLLM's packed transfer uses this wire
-format from 0.35 on, as does the colocated weight sync. The buffer size must be a multiple of 16.
+Each tensor starts at a multiple of 16 bytes and may span several fills of the buffer (buckets). The buffer
+size must be a multiple of 16. vLLM's packed transfer uses this wire format from 0.35 on, as does the
+colocated weight sync.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -41,7 +42,7 @@ def pack(tensors: Iterable[Tensor], buffer: Tensor) -> Iterator[Tensor]:
 
 
 class ByteReader:
-    """A sequential reader of tensors from a byte stream. `refill` loads the next bucket into `buffer`."""
+    """A reader of tensors from a byte stream. `refill` loads the stream's next bytes into `buffer`."""
 
     def __init__(self, buffer: Tensor, refill: Callable[[], None]) -> None:
         self.device = buffer.device
@@ -73,7 +74,7 @@ def unpack(
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield named tensors copied from a byte stream, given each one's name, dtype and shape.
 
-    `refill` loads the next bucket into `buffer`.
+    `refill` loads the stream's next bytes into `buffer`.
     """
     reader = ByteReader(buffer, refill)
     for name, dtype, shape in weights:

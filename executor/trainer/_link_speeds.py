@@ -68,7 +68,10 @@ def _rounds(num_nodes: int) -> Iterator[list[tuple[int, ...]]]:
 
 
 class _Link:
-    """A transfer benchmark in which all ranks use one rank's timings, so that they agree on sizes."""
+    """A bandwidth benchmark of one link between ranks.
+
+    The rank with `is_timer` shares its timings, so that all ranks choose the same transfer sizes.
+    """
 
     def __init__(
         self,

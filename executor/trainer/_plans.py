@@ -53,9 +53,9 @@ def _rows(plan: StepPlan, rows: NDArray[np.intp]) -> StepPlan:
 
 
 def _as_in_trl(batch: TrainBatch, config: GrpoConfig, mean_reward: float) -> StepPlan:
-    """Compute advantages and token weights as TRL does, counting every trajectory in the loss's mean.
+    """Compute advantages and token loss weights as TRL does.
 
-    Samples without a gradient are still skipped.
+    Samples that would give no gradient are dropped, but still count in the loss's denominator.
     """
     firsts = begins_trajectory(batch.samples)
     owners = np.cumsum(firsts) - 1

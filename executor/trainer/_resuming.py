@@ -15,7 +15,7 @@ from libra.core.errors import UserError
 
 
 def fsdp_facts(config: TrainerConfig, model_path: str | Path) -> dict[str, Any]:
-    """Return the JSON metadata that must match to resume an FSDP checkpoint, such as LoRA settings."""
+    """Return the metadata stored with an FSDP checkpoint: LoRA settings, dtype and weight digests."""
     lora = config.lora and dataclasses.asdict(config.lora) | {
         "target_modules": list(config.lora.target_modules)
     }
@@ -27,11 +27,11 @@ def fsdp_facts(config: TrainerConfig, model_path: str | Path) -> dict[str, Any]:
 
 
 def check_resumable(folder: Path, config: TrainerConfig, model_path: str | Path, trains: bool = True) -> None:
-    """Raise UserError if the checkpoint has a different backend, LoRA adapter or base model.
+    """Raise UserError if the checkpoint has a different backend, LoRA config or base model.
 
     Args:
-        trains: Whether training will continue. If so, the initial adapter must also match, because it is the
-            reference policy.
+        trains: Whether training will continue. If so, the LoRA adapter that the run started from must also
+            match, because it is the reference policy.
     """
     stored, fix = read_facts(folder).get("fsdp"), ("or ", ANOTHER_OUT)
     if bool(stored) != config.fsdp:

@@ -4,7 +4,10 @@ from typing import NamedTuple
 
 
 class Run(NamedTuple):
-    """The token span `first:end`, which attends to itself and to an optional earlier shared prompt."""
+    """A span of tokens, `first:end`, in a packed micro-batch.
+
+    Its tokens attend to each other and, optionally, to a shared prompt packed earlier.
+    """
 
     first: int
     end: int
@@ -17,5 +20,5 @@ class Run(NamedTuple):
 
     @property
     def num_keys(self) -> int:
-        """The number of keys that the span's last token attends to."""
+        """The number of tokens that the span's last token attends to, including any shared prompt."""
         return self.prompt_tokens + self.end - self.first

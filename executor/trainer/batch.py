@@ -1,8 +1,10 @@
 """The inputs and results of a train step: samples, advantages, padded arrays and metrics.
 
-The token weights from `plan_step` sum to 1 however the batch is split, so losses and gradients add up over
-ranks and micro-batches. The trainer packs its micro-batches (`executor.trainer.packing`), but also accepts
-padded ones from `split`. Does not import torch.
+A step's per-token loss weights sum to 1, so losses and gradients can simply be added over ranks and
+micro-batches.
+
+The trainer normally uses packed micro-batches (`executor.trainer.packing`), but also accepts padded ones from
+`split`. Does not import torch.
 """
 
 import io
@@ -81,7 +83,8 @@ class Softmax:
     def of_engines(cls, temperature: float, allowed_token_ids: tuple[int, ...] | None) -> Self:
         """Return the softmax settings that match the log-probs reported by rollout engines.
 
-        Engines report raw log-probs at temperature 1, and fully processed ones otherwise.
+        At temperature 1, engines report log-probs over the whole vocabulary. Otherwise they apply both the
+        temperature and `allowed_token_ids`.
         """
         return cls() if temperature == 1 else cls(temperature, allowed_token_ids or ())
 
@@ -150,7 +153,7 @@ class TrainBatch:
 
 
 def _narrowed(experts: NDArray[Any]) -> NDArray[Any]:
-    """Cast expert ids to the smallest signed type, since they make up most of a batch's size.
+    """Cast MoE expert ids to the smallest signed dtype, since the ids dominate a batch's size.
 
     One byte suffices for up to 128 experts.
     """
@@ -210,9 +213,10 @@ class StepPlan:
 
 
 def begins_trajectory(samples: Sequence[Sample]) -> NDArray[np.bool_]:
-    """Return a mask of the samples that begin a trajectory.
+    """Return a mask that marks the first sample of each trajectory in `samples`.
 
-    A sample with `is_fork` counts if its trajectory's earlier samples were dropped.
+    A trajectory may have several consecutive samples. If its original first sample was dropped, the next is
+    marked.
     """
     return np.array(
         [
@@ -233,13 +237,14 @@ def plan_step(
 ) -> StepPlan:
     """Compute the advantages and token loss weights for a batch.
 
-    Samples that the estimator skips, or that have no generated tokens, are dropped.
+    Samples are dropped if they have no generated tokens, or if the advantage estimator skips their group for
+    having equal rewards.
 
     Args:
         aggregation: `sequence_mean` to weight trajectories equally, or `token_mean` to weight tokens equally.
 
     Raises:
-        UserError: If a sample is longer than `max_length_tokens`.
+        UserError: If a sample is longer than `max_length_tokens`, or a custom estimator fails.
     """
     for sample in batch.samples:
         if len(sample.tokens) > max_length_tokens:
@@ -290,10 +295,10 @@ def mini_batches(plan: StepPlan, count: int) -> list[StepPlan]:
 
 
 class Streamed:
-    """A record of the groups whose gradients streaming training has accumulated for the next step.
+    """A record of the groups whose gradients were accumulated early, before their batch was complete.
 
-    Their token weights are not yet divided by the whole batch's trajectory or token count. Advantages depend
-    only on the group, so dividing the gradients later gives exactly the full-batch gradient.
+    Those gradients are later divided by the whole batch's trajectory or token count. Advantages depend only
+    on the group, so the result equals the full-batch gradient.
     """
 
     def __init__(self) -> None:
@@ -318,7 +323,11 @@ class Streamed:
         return True
 
     def is_part_of(self, batch: TrainBatch) -> bool:
-        """Return whether `batch` contains every accumulated group, with the same members and rewards."""
+        """Return whether `batch` contains all the groups whose gradients were accumulated early.
+
+        Their members, rewards and softmax settings must be unchanged. Return False if no group was
+        accumulated.
+        """
         groups = _members(batch)
         same = all(groups.get(group_id) == members for group_id, members in self._groups.items())
         return bool(self) and same and batch.softmax == self._softmax
@@ -415,7 +424,7 @@ class StepResult:
         grad_norm: The gradient norm before clipping.
         kl: The KL divergence from the reference model, or 0 without one.
         mean_reward: The mean over all submitted trajectories.
-        num_trajectories: The trajectories trained on, excluding groups with all-equal rewards.
+        num_trajectories: The trajectories trained on, excluding groups skipped for equal rewards.
         num_tokens: The generated tokens of those trajectories.
         clip_fraction: The fraction of tokens whose ratio was clipped.
         logprob_diff_mean: The mean absolute difference between trainer and engine log-probs of sampled

@@ -41,10 +41,11 @@ def damaged(folder: Path) -> UserError:
 
 
 def stored_name(name: str, in_layer: bool, is_copy: bool) -> str:
-    """Return the name under which a parameter is stored in a checkpoint.
+    """Return the name under which a parameter is stored in a Megatron checkpoint.
 
-    `name` is relative to its decoder layer if `in_layer`. `is_copy` marks the output layer's copy of a tied
-    embedding. See `executor.trainer._megatron.shards.Shard`.
+    Args:
+        in_layer: Whether the parameter is in a decoder layer. `name` is then relative to that layer.
+        is_copy: Whether the parameter is the output layer's copy of a tied embedding.
     """
     if not in_layer:
         return mapping.EMBEDDING if is_copy else name

@@ -146,9 +146,10 @@ class TrainerClient:
         """Export the current weights, which must have the given version.
 
         Args:
-            mode: `disk` writes a Hugging Face model to `weights_folder(folder, version)`. `direct` keeps the
-                weights for `push`. `final` is like `disk`, but with LoRA writes the merged model, and the
-                adapter in `adapter/`. `final_float32` is like `final`, but merges in float32.
+            mode: "disk" writes a Hugging Face model to `weights_folder(folder, version)`. "direct" keeps the
+                weights in memory for `push` to broadcast. "final" is like "disk", but merges a LoRA adapter
+                into the model and also saves the adapter in `adapter/`. "final_float32" does that merge in
+                float32.
         """
         path = str(weights_folder(folder, version)) if folder is not None else ""
         if mode != "direct" and not path:
@@ -156,26 +157,33 @@ class TrainerClient:
         await self._call("publish", {"version": version, "mode": mode, "folder": path})
 
     async def share(self, version: int, engine_bytes: int) -> dict[str, Any]:
-        """Put the current weights, which must be `version`, in shared memory. See `Snapshot.share`."""
+        """Copy the current weights, which must be `version`, to memory shared with colocated engines.
+
+        Args:
+            engine_bytes: The size of an engine's weights on one GPU, which must fit beside the copy.
+
+        Returns:
+            A dict with tensor `entries` and per-rank buffer `handles`, or with `error`.
+        """
         return json.loads(await self._call("share", {"version": version, "engine_bytes": engine_bytes}))
 
     async def unshare(self, ranks: Sequence[int]) -> None:
-        """Make the given ranks free their shared-memory weights, and wait until they have."""
+        """Make the given ranks free the weight copy that they share with colocated engines, and wait."""
         await self._call("unshare", {"ranks": list(ranks)})
 
     async def open_handover(self, version: int, ranks: Sequence[int], bucket_bytes: int) -> dict[str, Any]:
-        """Make the given ranks expose a buffer for syncing weights to colocated engines.
+        """Begin a weight sync to colocated engines, by making each given rank allocate a shared buffer.
 
-        `version` must be the current weight version, and `hand_over` must be called next.
+        `version` must be the current weight version. Call `hand_over` next to send the weights.
 
         Returns:
-            A dict with `weights`, as from `weight_info`, and buffer `handles` by rank.
+            A dict with `weights` (each tensor's name, dtype and shape) and buffer `handles` by rank.
         """
         arguments = {"version": int(version), "ranks": list(ranks), "bucket_bytes": bucket_bytes}
         return json.loads(await self._call("open_handover", arguments))
 
     async def hand_over(self, ranks: Sequence[int], timeout_s: float) -> list[str]:
-        """Stream the weights to these ranks' colocated engines, and free the buffers.
+        """Send the weights to colocated engines through the buffers from `open_handover`, then free those.
 
         Returns:
             Each rank's error message, or "" on success.
@@ -243,17 +251,18 @@ class TrainerClient:
         """Return each sample's token log-probs under the current weights, with 0 for its first token.
 
         Args:
-            trial_adapter: If set, score with a random LoRA adapter instead, and write it to this folder.
+            trial_adapter: A folder. If given, write a random test LoRA adapter there, and score with that
+                adapter.
         """
         body = TrainBatch(tuple(samples)).to_bytes()
         return unpack_arrays(await self._call("logprobs", {"trial_adapter": trial_adapter}, body))
 
     async def score_written(self, folder: Path, samples: Sequence[Sample]) -> dict[str, Any]:
-        """Compute the samples' log-probs with both the model exported to `folder` and the live trainer.
+        """Score the samples' generated tokens with the model exported to `folder`, to verify the export.
 
         Returns:
-            The result of `executor.trainer._common.reload.score_written`, plus the trainer's log-probs under
-                `trainer`.
+            Log-probs under `final` (the export), `start` (the initial model), `trainer` (the live weights)
+                and, with LoRA, `adapter`. If scoring fails, `skipped` or `error` gives the reason.
         """
         body = TrainBatch(tuple(samples)).to_bytes()
         return json.loads(await self._call("score_written", {"folder": str(folder)}, body))
@@ -263,7 +272,10 @@ class TrainerClient:
         return json.loads(await self._call(name, arguments))
 
     async def empty_cache(self) -> None:
-        """Make colocated ranks empty torch's cache after any running step, so that an engine can start."""
+        """Make colocated ranks release torch's cached GPU memory, so that a rollout engine can start.
+
+        Any running train step finishes first.
+        """
         await self._call("empty_cache", {})
 
     async def stop(self) -> None:

@@ -124,7 +124,10 @@ class Packer:
     def _shared_runs(
         self, samples: Sequence[Sample], starts: NDArray[Any], dp_rank: int
     ) -> list[list["_Span"]]:
-        """Return the token spans of a rank's micro-batches: each shared prompt, then its continuations."""
+        """Return the token spans of each of a rank's micro-batches, with shared prompts packed once.
+
+        Each prompt's span is followed by the remaining tokens of the samples that share it.
+        """
         families = _cluster_by_prompt(samples)
         rows = [row for _, members in families for row in members]
         groups = [
@@ -229,19 +232,22 @@ def packer_of(config: TrainerConfig, shape: ModelShape) -> Packer:
 class Packed:
     """One rank's part of a packed micro-batch.
 
-    `targets`, `rollout_logprobs`, `advantages` and `weights` have one entry per scored token.
+    A scored token is one whose log-prob is computed. `targets`, `rollout_logprobs`, `advantages` and
+    `weights` have one entry per scored token. CP is context parallelism.
 
     Attributes:
-        query_lengths: The length of each span of input tokens that attend together.
-        key_lengths: The number of keys that each span attends to, with its own last.
-        key_index: The indices of those keys among all CP ranks' keys, or None without CP and shared prompts.
-        rows: The indices of the inputs whose next token is scored.
+        query_lengths: The length of each span of attention queries on this rank.
+        key_lengths: The number of keys that each span attends to. The span's own keys come last.
+        key_index: The indices of those keys among all CP ranks' keys. None if neither CP nor shared prompts
+            are used.
+        rows: The indices of the input tokens that predict a scored token.
         places: The index of each scored token in the concatenation of all samples.
-        routed_experts: The experts to replay, if any, shaped [inputs, layers, top-k], with -1 for unknown.
+        routed_experts: The MoE experts to replay, if any, shaped [inputs, layers, top-k], with -1 for
+            unknown.
         sequences: Each scored token's sequence index, below `num_sequences` and consistent across CP ranks.
         runs: The token spans of the whole micro-batch, before the CP split.
-        order: Shaped [2, micro-batch tokens]: each token's index in all CP ranks' concatenated inputs, and
-            the inverse permutation. None without CP.
+        order: Two permutations, or None without CP. Row 0 maps each micro-batch token to its index in all CP
+            ranks' concatenated inputs, and row 1 is the inverse.
     """
 
     tokens: NDArray[np.int64]
@@ -274,7 +280,7 @@ class _Columns:
 
 
 class _Span(NamedTuple):
-    """A token span in the concatenated samples. `prompt` indexes the span that it continues, if any."""
+    """A token span in the concatenated samples. `prompt` is the index of its shared prompt's span."""
 
     start: int
     length: int
@@ -284,8 +290,8 @@ class _Span(NamedTuple):
 def _cluster_by_prompt(samples: Sequence[Sample]) -> list[tuple[int, list[int]]]:
     """Cluster each group's samples by common prompt, and return (prompt length, sample indices) pairs.
 
-    A prompt ends before the first input whose next token is trained on. A sample with a different prompt
-    joins a cluster only if that saves more tokens than shortening the common prefix costs.
+    The shared part excludes the prompt's last token, whose output is trained on. A sample whose prompt
+    matches only partly shortens the shared part, so it joins only if that saves tokens overall.
     """
     prompts = [sample.tokens[: max(0, int(sample.loss_mask.argmax()) - 1)] for sample in samples]
     families: list[tuple[int, list[int]]] = []
@@ -305,7 +311,7 @@ def _cluster_by_prompt(samples: Sequence[Sample]) -> list[tuple[int, list[int]]]
 def _joined_routes(
     routes: Sequence[NDArray[Any] | None], lengths: Sequence[int], sizes: Sequence[int]
 ) -> NDArray[np.int16] | None:
-    """Concatenate the sequences' routed experts, or return None if there are none.
+    """Concatenate the MoE expert ids recorded for each sequence's tokens, or return None if none has any.
 
     Padding and each sequence's last token get -1, since their outputs are unused.
     """
@@ -348,7 +354,7 @@ def _first_fit(order: Sequence[int], sizes: Sequence[int], capacity: int) -> lis
 def _bin_with_padding(order: Sequence[int], sizes: Sequence[int], capacity: int) -> list[list[int]]:
     """Group items, given longest first, into bins that fit `capacity` when padded to their longest item.
 
-    No item is shorter than half its padded length.
+    To limit padding, an item under half as long as a bin's longest starts a new bin.
     """
     bins: list[list[int]] = []
     for item in order:
@@ -376,18 +382,21 @@ def _whole_runs(sizes: Sequence[int], prompts: Sequence[int | None]) -> tuple[Ru
 def _zigzag(
     sizes: Sequence[int], prompts: Sequence[int | None], cp_size: int, cp_rank: int
 ) -> tuple[NDArray[np.int64], list[int], list[int], NDArray[np.int64], NDArray[np.int64]]:
-    """Split token spans among CP ranks in zigzag order. Without CP, each span is one chunk.
+    """Split token spans for context parallelism, giving each rank an early and a late part of each.
+
+    With one rank, the spans stay whole.
 
     Args:
         prompts: For each span, the index of the shared prompt that it also attends to, or None.
 
     Returns:
-        This rank's token indices, and `query_lengths`, `key_lengths`, `key_index` and `order` for `Packed`.
+        This rank's token indices, then the `Packed` fields `query_lengths`, `key_lengths`, `key_index` and
+            `order`.
     """
     starts, parts = np.cumsum([0, *sizes[:-1]]).tolist(), 2 * cp_size if cp_size > 1 else 1
 
     def chunks(rank: int) -> list[tuple[int, int, int]]:
-        """Return (span index, start, end) for each of a rank's chunks."""
+        """Return (span index, start, end) for each token range assigned to a context-parallel rank."""
         return [
             (run, start + number * size // parts, start + (number + 1) * size // parts)
             for run, (start, size) in enumerate(zip(starts, sizes, strict=True))

@@ -61,7 +61,7 @@ class TrainerProcesses:
     ) -> Self:
         """Launch the trainer's ranks, without waiting for them to be ready.
 
-        See `TrainerSpec` for `writable`, `joiner`, `keeps_memory` and `engine_gib`.
+        `writable`, `joiner`, `keeps_memory` and `engine_gib` set the `TrainerSpec` fields of those names.
 
         Args:
             config: Must have `train_dp_size` set.

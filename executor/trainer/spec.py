@@ -37,8 +37,8 @@ class TrainerSpec:
         timeout_s: The timeout of each collective operation.
         colocated: Whether rollout engines use the same GPUs between steps.
         writable: The folders under which the trainer may write, or empty for anywhere.
-        joiner: Whether these ranks are an extra model replica for another trainer
-            (`executor.sharing.hybrid`).
+        joiner: Whether these ranks run on borrowed rollout GPUs, as an extra model replica for another
+            trainer (`executor.sharing.hybrid`).
         on_gpus: Whether each rank requires a working GPU to start.
         keeps_memory: Whether colocated engines only pause, so that the trainer frees no memory for them.
         engine_gib: The memory that a colocated engine occupies on each GPU during a train step.
@@ -60,7 +60,10 @@ class TrainerSpec:
     engine_gib: float = 0.0
 
     def check_writable(self, folder: str) -> None:
-        """Raise UserError if `writable` is set and `folder`, about to be replaced, is not below any entry."""
+        """Raise UserError unless the trainer may overwrite `folder`.
+
+        The folder must lie below a directory in `writable`. An empty `writable` allows any folder.
+        """
         path, roots = Path(folder).resolve(), set(map(Path, self.writable))
         if roots and (path in roots or roots.isdisjoint(path.parents)):
             raise UserError(
@@ -227,7 +230,7 @@ def estimate_memory(
 
 @dataclass(frozen=True, slots=True)
 class Switches:
-    """The optimizer's memory-saving options in effect. `notes` has a line for each that cannot apply."""
+    """The optimizer's memory-saving options in effect. `notes` would explain any that cannot apply."""
 
     distributed: bool
     precision_aware: bool
@@ -236,7 +239,7 @@ class Switches:
 
 
 def decide(config: OptimizerConfig, *, has_transformer_engine: bool = False) -> Switches:
-    """Return the optimizer's memory-saving options exactly as configured, regardless of TransformerEngine."""
+    """Return the optimizer's configured memory-saving options. `has_transformer_engine` is ignored."""
     return Switches(
         config.use_distributed_optimizer,
         config.use_precision_aware_optimizer,
@@ -246,7 +249,7 @@ def decide(config: OptimizerConfig, *, has_transformer_engine: bool = False) -> 
 
 
 def acting_here(config: OptimizerConfig, *, on_gpu: bool = False) -> Switches:
-    """Return the optimizer's memory-saving options, which are the same on GPUs and CPUs."""
+    """Return the optimizer's configured memory-saving options. `on_gpu` is ignored."""
     return decide(config)
 
 

@@ -50,8 +50,8 @@ class Release:
 
     Attributes:
         evidence: A sentence for the user on how the version was determined.
-        base: The defaults from the job's own checkout or log. If empty, built-in defaults apply.
-        roles: A fork's config keys for its limits on `turns` and tool `calls`.
+        base: The default settings from the job's own checkout or log. If empty, built-in defaults apply.
+        roles: Maps "turns" and "calls" to the config keys with which a fork limits turns and tool calls.
     """
 
     version: tuple[int, int] = (99, 0)
@@ -106,7 +106,7 @@ class Settings:
         return changes
 
     def words(self, key: str) -> tuple[tuple[Word, ...], ...]:
-        """Return the command-line arguments of each occurrence of a key, or () if it is absent."""
+        """Return the command-line arguments that set a key, one tuple for each time it was given."""
         return self.entries[key].words if key in self else ()
 
     def place(self, key: str) -> str:
@@ -118,12 +118,12 @@ class Settings:
         return UserError(problem, place=self.place(key), key=key)
 
     def peek(self, key: str) -> str:
-        """Return a key's value, or "" if absent or null, tolerating unresolved references."""
+        """Return a key's value, or "" if absent or null. An unresolvable value is returned as written."""
         self.asked.add(key)
         return self._lenient_value(key) if key in self else ""
 
     def setting(self, key: str) -> str:
-        """Return a key's value like `peek`, falling back to the framework release's default if known."""
+        """Return a key's value, else the default from the job's checkout or log, else "". Never raises."""
         self.asked.add(key)
         return self._lenient_value(key) if key in self or key in self.release.base else ""
 
@@ -140,7 +140,9 @@ class Settings:
         return "" if text.lower() in ("null", "none") else text
 
     def text(self, key: str, default: object = "") -> str:
-        """Return a key's resolved value, or the default if it is absent or null.
+        """Return a key's value with `${...}` references resolved, or `default` if absent or null.
+
+        For an absent key, a default from the job's checkout or log takes precedence.
 
         Raises:
             UserError: If the value cannot be resolved.
@@ -203,10 +205,10 @@ class Settings:
         return self.count(key, 0, MAX_GPUS) or 1
 
     def own(self, role: str) -> int:
-        """Return a limit that a fork of the framework sets through a custom config key, or 0 if none.
+        """Return the turn or tool call limit from a framework fork's custom config key, or 0 if none.
 
         Args:
-            role: Which limit to read: "turns", or "calls" for tool calls.
+            role: "turns" for the turn limit, or "calls" for the tool call limit.
 
         Raises:
             UserError: If the value is invalid.

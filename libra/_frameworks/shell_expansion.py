@@ -72,9 +72,9 @@ class Word:
 
     Attributes:
         place: The file and line.
-        span: The byte range in the user's script, if the argument is a separate word there.
-        missing: Why part of the value is unknown.
-        variable: The name under which `--set` can supply the unknown part.
+        span: The byte range in the user's script, or None if the argument is not written there on its own.
+        missing: Why part of the value cannot be determined without running the script, or "".
+        variable: The variable that the user can pass to `--set` to supply that part.
     """
 
     text: str
@@ -199,7 +199,7 @@ class Expander:
         self._num_steps = 0
 
     def count_step(self, node: Node, count: int = 1) -> None:
-        """Count evaluation steps, and raise UserError once they exceed what a launch script needs."""
+        """Add `count` evaluation steps, raising UserError past the limit that stops runaway loops."""
         self._num_steps += count
         if self._num_steps > _MAX_STEPS:
             raise UserError(
@@ -230,7 +230,11 @@ class Expander:
         return self.variables.get("@" if name == "*" else name, self.variables.get(ANY))
 
     def unknown(self, node: Node, name: str = "", reason: str = "needs execution") -> str:
-        """Return a placeholder for the unset variable `name`, or else for the node's unknown value."""
+        """Return a placeholder for a value that cannot be determined without running the script.
+
+        Args:
+            name: The variable's name, if the cause is an unset variable.
+        """
         source = f"${{{name}}}" if name else self.code.text(node).strip()
         what = f"{name} is not set" if name else f"{' '.join(source.split())[:60]} {reason}"
         self._unknowns.append(_Unknown(source, f"{self.code.place(node)}: {what}", name, bool(name)))
@@ -241,11 +245,14 @@ class Expander:
         return [self._unknowns[number] for number in numbers if number < len(self._unknowns)]
 
     def known(self, text: str) -> str | None:
-        """Return the text with unset variables expanded to "", or None if any other part is unknown."""
+        """Return the text with unset variables as "", or None if a part requires running the script."""
         return _MARKER.sub("", text) if all(each.is_unset for each in self._unknowns_in(text)) else None
 
     def finished(self, word: Word) -> Word:
-        """Replace a word's placeholders with their source text, and record why the first is unknown."""
+        """Return a word with the original shell text in place of each value that could not be expanded.
+
+        The result's `missing` says why the first such value is unknown.
+        """
         if not (unknowns := self._unknowns_in(word.text)):
             return word
         text = _MARKER.sub(
@@ -300,7 +307,7 @@ class Expander:
         return [Word(text, code.place(first), span) for text in texts]
 
     def _custom_ifs_chars(self) -> set[str]:
-        """Return the characters of the current and default IFS, or an empty set if IFS is unchanged."""
+        """Return the custom and default word separators if the script changed IFS, else an empty set."""
         own = words[0].text if (words := self.variables.get("IFS")) else _BLANKS
         return set() if own == _BLANKS else set(own + _BLANKS)
 

@@ -67,8 +67,8 @@ def estimate(
         lengths: The number of trained tokens per trajectory.
 
     Returns:
-        The advantages, a mask of skipped trajectories, and the number of equal-reward groups with no learning
-            signal.
+        The advantages, a mask of the trajectories not to train on, and the number of groups whose equal
+            rewards give no learning signal.
 
     Raises:
         UserError: If a custom estimator fails.
@@ -87,7 +87,9 @@ def estimate(
 
 @functools.cache
 def load_estimator(name: str) -> tuple[Callable[..., Floats], Traits]:
-    """Load an advantage estimator other than `grpo` and `dr_grpo`, and return it with its declared traits.
+    """Return an advantage estimator's function and its traits, such as needing the whole batch.
+
+    `name` must not be `grpo` or `dr_grpo`, which `estimate` computes directly.
 
     Raises:
         UserError: If a custom estimator is invalid.

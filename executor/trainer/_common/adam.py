@@ -18,11 +18,12 @@ _GOLDEN: Final = 2654435761
 
 
 def dither(master: Tensor, first_row: int) -> Tensor:
-    """Add in-place noise to float32 master weights without changing their bfloat16 rounding.
+    """Add noise to float32 master weights in place, so that small updates show up in bfloat16.
 
-    Only weights that are exact in bfloat16 move. Without noise, they start in the middle of their rounding
-    intervals, and none changes in bfloat16 until its updates reach half a spacing. This is stochastic
-    rounding with one pseudo-random draw per weight, so the rounded weights track the updates without bias.
+    Weights loaded from bfloat16 start in the middle of their rounding intervals, so none would change in
+    bfloat16 until its updates reached half an interval. The noise moves only such weights, within their
+    intervals. It acts as stochastic rounding with one draw per weight, so the rounded weights track the
+    updates without bias.
 
     Args:
         first_row: The row offset of `master` in the full tensor, so that ranks sharing a weight draw the same

@@ -42,7 +42,7 @@ class Place:
 
     @property
     def speaks_for_stage(self) -> bool:
-        """Whether this rank is the single representative of its pipeline stage."""
+        """Whether this rank reports for its pipeline stage, because its TP, CP and DP ranks are all 0."""
         return self.tp_rank == self.cp_rank == self.dp_rank == 0
 
 
@@ -50,7 +50,7 @@ class Stream(Protocol):
     """A source of the weights that rollout engines load, named as in the model's files.
 
     Attributes:
-        described: A meta tensor for each weight, in the order of `read`.
+        described: Each weight's shape and dtype as a meta-device tensor, in the order of `read`.
         shards: This rank's parameter shards, each with a `weight`.
     """
 
@@ -60,7 +60,7 @@ class Stream(Protocol):
     def shards(self) -> Sequence[Any]: ...
 
     def held(self) -> Iterator[tuple[Any, Tensor]]:
-        """Yield each shard that this rank contributes to rank 0's full weights, with its current value."""
+        """Yield (shard, current value) for each parameter shard that this rank adds to the full weights."""
         ...
 
     def read(self, copies: Mapping[Any, Tensor] | None = None) -> Iterator[tuple[str, Tensor]]:
@@ -72,7 +72,10 @@ class Stream(Protocol):
         ...
 
     def pieces(self, most_bytes: int) -> Iterator[Tensor]:
-        """Yield the weights from `read` as bytes, splitting large ones at multiples of 16 bytes."""
+        """Yield the weights' data in order, splitting large weights into tensors of about `most_bytes`.
+
+        Splits fall at multiples of 16 bytes.
+        """
         ...
 
 
@@ -88,15 +91,19 @@ class Optimizer(Protocol):
     is_offloaded: bool
 
     def step(self) -> tuple[bool, float, None]:
-        """Update the weights if the gradient is finite, and return (applied, norm before clipping, None)."""
+        """Update the weights, unless the gradient is not finite.
+
+        Returns:
+            Whether the update was applied, the gradient norm before clipping, and an unused None.
+        """
         ...
 
 
 class Offloading(Protocol):
-    """Frees a colocated rank's GPU memory between train steps.
+    """An offloader that frees a colocated rank's GPU memory between train steps, and restores it.
 
     Attributes:
-        elapsed_s: The duration of the last restore and offload.
+        elapsed_s: The combined seconds of the last `restore` and `offload` calls.
     """
 
     elapsed_s: float
@@ -153,9 +160,11 @@ class Backend(ABC):
         before: list[Tensor] | None,
         dp_size: int,
     ) -> dict[str, Tensor]:
-        """Accumulate the gradients of `micro_batch_loss`, and return its summed metrics.
+        """Run forward and backward passes to accumulate gradients, and return the summed loss metrics.
 
         Args:
+            references: Each micro-batch's log-probs under the reference model.
+            before: Each micro-batch's log-probs from before the batch's first optimizer step.
             dp_size: The number of ranks that reduce the gradients.
         """
 
@@ -172,6 +181,7 @@ class Backend(ABC):
         """Write the weights to a folder for rollout engines to load.
 
         Args:
+            copies: An earlier snapshot of the shards, to write instead of the current weights.
             final: Write a full model even when training a LoRA adapter.
         """
 
@@ -199,7 +209,10 @@ class Backend(ABC):
         return {name: float(value) for name, value in sums.items()}
 
     def warm_up(self, work: Work) -> None:
-        """Run a warm-up pass and gradient reduction with the default loss, as a custom one may be stateful."""
+        """Run a warm-up training pass and gradient reduction.
+
+        The pass uses the default loss, so that a user-defined loss's state is untouched.
+        """
         settings, self._settings = self._settings, GrpoConfig(kl_coef=self._settings.kl_coef)
         try:
             self.accumulate(work, Split(self.place.dp_size, 0, self.place.dp_size))
@@ -210,18 +223,18 @@ class Backend(ABC):
     def logprobs(self, work: Work, split: Split) -> Tensor:
         """Return the log-probs of this rank's trained tokens in a batch-wide vector, with 0 elsewhere.
 
-        Summing over all ranks gives `Work.before`.
+        Summing over all ranks gives the whole batch's log-probs.
         """
         return self.scatter(self._pack(work, split), work.num_tokens, work.softmax)
 
     def probe(self, batches: list[Packed], num_tokens: int) -> Tensor:
-        """Compute a flat vector of token log-probs like `scatter`, but outside a train step."""
+        """Compute this rank's token log-probs outside a train step, in a vector of `num_tokens`."""
         return self.scatter(batches, num_tokens)
 
     def scatter(self, batches: list[Packed], num_tokens: int, softmax: Softmax = RAW) -> Tensor:
-        """Compute the micro-batches' log-probs, placed by token index in a vector of `num_tokens`.
+        """Compute the micro-batches' log-probs, and return them in a vector with one slot per batch token.
 
-        Only TP rank 0 of the last pipeline stage contributes. Other ranks return zeros.
+        Only TP rank 0 of the last pipeline stage fills its slots. Other ranks return zeros.
         """
         rows = self.score(batches, softmax)
         flat = torch.zeros(num_tokens, device="cpu")

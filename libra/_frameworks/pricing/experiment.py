@@ -75,14 +75,14 @@ class Pricing:
     """A time and memory model for the possible deployments of one job on one GPU type.
 
     Args:
-        model_config: The value of `model_arch_config`.
+        model_config: The policy's architecture, in the form of the config key `model_arch_config`.
         mean_tokens: The mean sample length.
         scorers: The critic and the reward model.
         fused: Whether the job's kernels avoid materializing all logits.
 
     Attributes:
-        unexplained_gib: The amount by which the logged peak memory exceeds the estimate.
-        factors: Multipliers on each training stage's time, fitted to a log.
+        unexplained_gib: How far the peak memory in the job's log exceeds the estimate.
+        factors: Multipliers on each training stage's time, fitted to the job's log.
     """
 
     def __init__(
@@ -134,7 +134,7 @@ class Pricing:
         return []
 
     def layout_assumptions(self) -> list[str]:
-        """Describe how data-parallel engines are modelled differently from their configuration."""
+        """Return notes for the user on how the cost model approximates data-parallel engines."""
         dp, redundant = self.job.deployment.engines.dp, self.served.redundant_experts
         if dp == 1:
             return []
@@ -170,10 +170,10 @@ class Pricing:
         return document
 
     def switched(self, read: Job, *, fused: bool) -> "Pricing":
-        """Return a copy of this cost model with optional optimizations, such as offloading, applied.
+        """Return a copy of this cost model for the job with extra optimizations, such as offloading.
 
         Args:
-            read: The job as parsed from the config that enables them.
+            read: The same job, parsed again after enabling those optimizations in its config.
         """
         other = copy(self)
         job = other.job = replace(self.job, **{name: getattr(read, name) for name in _SWITCHABLE_FIELDS})
@@ -230,10 +230,11 @@ class Pricing:
         return sum(self.stages.seconds(layout).values())
 
     def priced_tp(self, tp: int) -> int:
-        """Return the number of GPUs per replica with which an engine of `tp` GPUs is modelled.
+        """Return the replica size, in GPUs, that the cost model uses for an engine of `tp` GPUs.
 
-        An engine counts as several replicas if pipeline parallelism gives it a size that does not divide the
-        attention heads, or if it has data-parallel ranks of a dense model.
+        This is normally `tp`. The engine is modelled as several smaller replicas in two cases: it runs a
+        dense model with data parallelism, or it uses pipeline parallelism and `tp` does not divide the
+        attention heads.
         """
         if "rollout_tp" not in self.job.fixed:
             return tp
@@ -243,7 +244,7 @@ class Pricing:
         return rank_tp * dp if self.model.num_experts else rank_tp
 
     def holds_longest(self, engines: Engines) -> bool:
-        """Return whether the longest sample fits in each attention rank's KV cache."""
+        """Return whether the longest sample fits in the KV cache of one data-parallel engine rank."""
         ranks = self.served.dp_of(self.priced_tp(engines.tp))
         return self.kv_tokens(engines.tp, engines.memory_share) // ranks >= self.job.max_model_len
 
@@ -263,9 +264,9 @@ class Pricing:
         return engines.graph_limit or (usual[engines.tp >= 4] if engines.is_sglang else 0)
 
     def engine_costs(self, engines: Engines) -> dict[str, Any]:
-        """Return the `cost.rollout` settings that depend on the engine configuration.
+        """Return the simulator's `cost.rollout` settings for these engines, such as the CUDA graph limit.
 
-        SGLang's CUDA graphs also cover a batch's draft tokens.
+        With speculative decoding on SGLang, that limit includes the draft tokens.
         """
         is_moe = self.model.num_experts > 0
         tokens = self.graph_limit(engines) * (self.draft_tokens + 1 if engines.is_sglang else 1)
@@ -368,12 +369,13 @@ class Pricing:
         return document
 
     def _memory_settings(self, deployment: Deployment, layout: TrainLayout) -> dict[str, Any]:
-        """Return memory settings that reproduce the framework's KV cache size and let the trainer fit.
+        """Return simulator settings that keep the real KV cache size and let the trainer fit.
 
-        A framework's memory fraction refers to the whole GPU, whereas Libra's refers to what an idle
-        colocated trainer leaves free. Libra also rejects a trainer that it estimates will not fit. The
-        frameworks offload an idle trainer, and the deployment search checks the fit itself, so the modelled
-        GPU is enlarged if necessary.
+        The engines' memory fraction is converted: a framework's is of the whole GPU, but Libra's is of what
+        an idle colocated trainer leaves free.
+
+        The simulated GPU is enlarged if Libra would otherwise reject the trainer as too large. This is safe
+        because the frameworks offload an idle trainer, and the deployment search checks the fit separately.
         """
         memory = train_memory(self.model, layout, longest_sequence_tokens=self.job.max_model_len)
         real_gib = self.gpu.memory_gib
@@ -392,10 +394,11 @@ class Pricing:
 
 
 def _efficiencies(gpu: Gpu, settings: dict[str, Any]) -> dict[str, float]:
-    """Return the trainer's compute efficiencies, adjusted for this GPU.
+    """Return the trainer's efficiency settings (fractions of peak FLOPs), adjusted for this GPU.
 
-    The time lost to inefficiency scales with the GPU's ratio of FLOPs to memory bandwidth.
+    A GPU with fewer FLOPs per byte of memory bandwidth than an A100 gets closer to its peak.
     """
+    # The time lost to inefficiency scales with the GPU's ratio of FLOPs to memory bandwidth.
     share = min(1.0, gpu.peak_bf16_flops / gpu.memory_bytes_per_s / _BALANCED_FLOPS_PER_BYTE)
     names = ("gemm_efficiency", "attention_efficiency", "trainer_efficiency", "moe_factor")
     own = {_COMPUTE + name: settings.get(_COMPUTE + name, getattr(ComputeConfig(), name)) for name in names}

@@ -1,7 +1,7 @@
 """Framework-specific corrections to the generic estimate of a trainer's GPU memory.
 
-The terms are derived from the frameworks' code, and `benchmarks.frameworks.advice_runs` checks them against logged
-peaks.
+The terms are derived from the frameworks' code, and `benchmarks.frameworks.advice_runs` checks them against
+logged peaks.
 """
 
 from collections.abc import Collection
@@ -20,11 +20,10 @@ class Buffers:
     """The framework-specific parameters of the trainer's memory estimate.
 
     Attributes:
-        logits_bytes: Bytes per logit if a micro-batch's logits are all materialized, or 0 if they are
-            chunked.
+        logits_bytes: Bytes per logit if a micro-batch's logits exist all at once, or 0 if computed in chunks.
         frozen_bytes: Bytes per FSDP-sharded weight that LoRA leaves frozen.
-        state_share: The size of FSDP's weights, gradients and moments relative to float32.
-        is_fused: Whether the logits are known to be chunked.
+        state_share: 1 if FSDP stores weights, gradients and Adam moments in float32, or 0.5 for bf16.
+        is_fused: Whether a fused loss kernel is known to compute the logits in chunks.
     """
 
     logits_bytes: int = 0
@@ -33,22 +32,22 @@ class Buffers:
     is_fused: bool = False
 
     def cautious(self) -> "Buffers":
-        """Return parameters that assume all logits are materialized, unless the loss is known to be fused."""
+        """Return a worst-case copy that stores all logits at once, unless a fused loss avoids that."""
         return self if self.is_fused else replace(self, logits_bytes=LOGITS_BYTES)
 
 
 def buffers_of(profile: str, *, fsdp: bool, fused: bool, bf16: bool = False) -> Buffers:
-    """Return the memory parameters for a framework's cost profile.
-
-    verl loads the policy in float32 unless `bf16` is set. With FSDP it stores bf16 logits and the gradients
-    of the loss and entropy. With Megatron it stores float32 logits, a copy for the entropy, and their
-    softmax.
+    """Return the parameters of the trainer memory estimate for the framework `profile`, such as "verl".
 
     Args:
         fused: Whether the job's kernels avoid materializing all logits.
+        bf16: Whether verl loads the policy in bfloat16 instead of float32.
     """
     if profile != "verl":
         return Buffers()
+    # verl keeps three tensors the size of the logits. With FSDP, they are the bf16 logits and the gradients
+    # of the loss and entropy. With Megatron, they are the float32 logits, a copy for the entropy, and their
+    # softmax.
     logits_bytes = 0 if fused else 3 * (BF16_BYTES if fsdp else _FLOAT32_BYTES)
     return Buffers(logits_bytes, *((BF16_BYTES, 0.5) if bf16 else (_FLOAT32_BYTES, 1.0)), fused)
 
@@ -103,9 +102,10 @@ def _root_params(model: Model, layout: TrainLayout) -> float:
 
 
 def _after_backward_gib(model: Model, layout: TrainLayout) -> float:
-    """Return the peak temporary memory after FSDP's backward pass.
+    """Return the peak temporary memory between FSDP's backward pass and the weight update.
 
-    FSDP reduces the root unit's gradient in float32, and then PyTorch's Adam copies one moment.
+    This is the larger of two float32 buffers: the embedding and output layers' gradient while FSDP reduces
+    it, and PyTorch's copy of one Adam moment.
     """
     trained = trained_params(model, stage_params(model, layout, first=True, last=True))
     params = max(0.0 if model.lora else _root_params(model, layout), owned_params(layout, trained))
@@ -115,7 +115,7 @@ def _after_backward_gib(model: Model, layout: TrainLayout) -> float:
 def waiting_gib(model: Model, layout: TrainLayout, memory: TrainMemory) -> float:
     """Return the most GPU memory that an idle model occupies while another model runs.
 
-    FSDP frees its gathered weights.
+    With FSDP, only this rank's shards count, since all-gathered weights are freed.
     """
     if not layout.fsdp:
         return memory.weights_gib + memory.gradients_gib + memory.optimizer_gib
@@ -126,12 +126,11 @@ def waiting_gib(model: Model, layout: TrainLayout, memory: TrainMemory) -> float
 def kept_gib(model: Model, layout: TrainLayout, memory: TrainMemory, swapped: Collection[str]) -> float:
     """Return the GPU memory that a model occupies between train steps.
 
-    FSDP frees its gradients, and its weights are a third of the optimizer state unless frozen.
-
     Args:
         swapped: The parts that are offloaded to the host ("weights", "optimizer").
     """
     weights, optimizer = memory.weights_gib + memory.gradients_gib, memory.optimizer_gib
+    # FSDP frees its gradients. Unless frozen, its weights are a third of the estimated optimizer state.
     if layout.fsdp and model.lora:
         weights, optimizer = optimizer + BF16_BYTES * model.num_params / layout.num_gpus / GIB, 0.0
     elif layout.fsdp:

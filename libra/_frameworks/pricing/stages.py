@@ -46,13 +46,12 @@ class Stages:
         return max(self.job.max_model_len, self.mean_tokens) if padded else self.mean_tokens
 
     def micro_batch_tokens(self, batch: MicroBatch, cp: int, padded: bool, dp: int = 0) -> int:
-        """Return the tokens in one data-parallel replica's micro-batch, including padding.
+        """Return the tokens in one data-parallel rank's micro-batch, including padding.
 
-        A token budget does not count padding.
+        The result can exceed the token budget in `batch`, which does not count padding.
 
         Args:
-            dp: The DP size of an update pass, which caps a micro-batch at one replica's part of the
-                mini-batch.
+            dp: If nonzero, the DP size, used to cap the micro-batch at one rank's part of the mini-batch.
         """
         samples = batch.tokens * cp / self.mean_tokens if batch.tokens else batch.samples
         if dp and batch.tokens:
@@ -61,14 +60,14 @@ class Stages:
         return max(1, round(samples * self.sample_tokens(padded)))
 
     def plain_s(self, layout: TrainLayout, batch_size: int) -> float:
-        """Return the seconds that the simulator's default trainer takes for `batch_size` samples."""
+        """Return the simulator's own train step time for `batch_size` samples, without framework extras."""
         cost = self._cost(self.model, layout, self.config)
         return cost.step_s(batch_size * self.mean_tokens, self.mean_tokens)
 
     def seconds(self, layout: TrainLayout) -> dict[str, float]:
-        """Return the seconds of each stage of a train step, by stage name.
+        """Return the seconds of each stage of a train step, such as "update" or "critic".
 
-        `fixed` is the overhead that the driver and offloading add to rollout.
+        The entry "fixed" is the time that the driver and offloading add outside the model passes.
         """
         job, model = self.job, self.model
         update = replace(layout, reference_model=False)
@@ -103,7 +102,10 @@ class Stages:
         }
 
     def long_weight(self, layout: TrainLayout, long_tokens: float) -> float:
-        """Return the per-token loss weight of a sample of `long_tokens`, relative to an exact token mean."""
+        """Return the factor by which micro-batching skews the loss weight of a long sample's tokens.
+
+        The sample has `long_tokens` tokens. A factor of 1 means that all tokens are weighted equally.
+        """
         job, mean = self.job, self.mean_tokens
         is_dynamic = job.deployment.trainer.tokens_per_gpu > 0
         samples = layout.micro_batch_tokens / self.sample_tokens(job.padded)
@@ -111,7 +113,7 @@ class Stages:
         return ((1 + others) * mean / (long_tokens + others * mean)) ** job.reweighting[is_dynamic]
 
     def _host_s(self, stage: str, layout: TrainLayout) -> float:
-        """Return the seconds that a stage spends receiving its padded batch and moving offloaded state."""
+        """Return the seconds that a stage waits for its input from the driver and for CPU offloading."""
         job = self.job
         num_calls = {"fixed": 2, "critic": 2}.get(stage, 1)
         sending_s = num_calls * job.host.padded_token_s * job.batch_size * job.max_model_len
@@ -131,9 +133,9 @@ class Stages:
         return self.gpu.pcie_bytes_per_s * self.config.pinned_copy_efficiency
 
     def _round_trips_s(self, model: Model, layout: TrainLayout) -> tuple[float, float]:
-        """Return the seconds to offload and reload one GPU's weights, and its optimizer state.
+        """Return the seconds to offload and reload one GPU's (weights, optimizer state).
 
-        FSDP's weights are the float32 masters, which move in a few pinned buffers at PCIe speed.
+        With FSDP, the weights are float32 and move through a few pinned buffers at PCIe speed.
         """
         trip_s = 2 * self.job.host.offloaded_byte_s
         state = model.trained_params / layout.num_gpus * (1 - layout.optimizer_offload_fraction)
@@ -145,7 +147,9 @@ class Stages:
         return weights * trip_s, OPTIMIZER_BYTES * state * trip_s
 
     def memory(self, layout: TrainLayout, *, cautious: bool = False) -> TrainMemory:
-        """Estimate the peak GPU memory over all stages, counting other models under `buffers_gib`.
+        """Estimate the peak GPU memory over all stages of a train step.
+
+        The memory of the critic and reward model is added to the result's `buffers_gib`.
 
         Args:
             cautious: Assume that the loss materializes all logits, unless it is known to be fused.
@@ -188,7 +192,7 @@ class Stages:
         return memory
 
     def _logprob_gib(self, layout: TrainLayout) -> float:
-        """Return the logits memory of the log-prob pass, whose micro-batches may exceed the update's."""
+        """Return the GPU memory for logits in the log-prob pass, which has its own micro-batch size."""
         job, batch = self.job, self.job.logprob_batch
         if batch is None or batch.tokens < 0 or not self.config.recompute_logprobs:
             return 0.0
@@ -203,7 +207,8 @@ class Stages:
     def _with_largest_micro_batch(self, layout: TrainLayout, batch: MicroBatch, padded: bool) -> TrainLayout:
         """Return the layout with `micro_batch_tokens` set to the largest micro-batch expected in a run.
 
-        A micro-batch with a fixed sample count may contain the longest sample.
+        This changes only unpadded micro-batches with a fixed sample count, by assuming one sample of maximum
+        length.
         """
         if batch.tokens or padded:
             return layout
@@ -218,7 +223,7 @@ class Stages:
         return replace(model_memory(headless, layout, self.job.max_model_len, Buffers()), logits_gib=0.0)
 
     def _scorer_layout(self, scorer: Scorer, shape: Model, actor: TrainLayout) -> TrainLayout:
-        """Return a critic's or reward model's layout: its own with FSDP, or the actor's with Megatron."""
+        """Return the parallel layout of a critic or reward model. With Megatron, it follows the actor's."""
         if actor.fsdp:
             cp = scorer.cp if actor.num_gpus % scorer.cp == 0 else 1
             actor = replace(actor, tp=1, pp=1, ep=1, etp=1, cp=cp, dp=actor.num_gpus // cp)
@@ -252,9 +257,9 @@ class Stages:
         return layout.mini_batches * count
 
     def _update_s(self, model: Model, layout: TrainLayout, padded: bool) -> float:
-        """Return the seconds of the forward and backward passes over one batch.
+        """Return the seconds of the forward and backward passes over one batch, including GPU idle time.
 
-        The GPU idles three times as long as in a forward pass alone.
+        The idle time is taken as three times that of a forward-only pass.
         """
         waits_s = self._num_micro_batches(layout, padded) * 3 * self._pass_wait_s(model, layout)
         return self._step_s(model, layout, padded) + waits_s

@@ -51,9 +51,10 @@ def refusals(settings: Settings, job: Job) -> list[str]:
 
 
 def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
-    """Return the scheduling modes that verl offers with rollout `staleness` batches ahead.
+    """Return the rollout/training schedules that verl offers this job at the given staleness.
 
-    The modes respect the job's limit on sample age.
+    `staleness` is how many batches rollout runs ahead of training. Schedules that would exceed the job's
+    limit on sample age are omitted.
     """
     if not staleness:  # The keys needed to leave an older version's experimental trainer are unknown.
         return [Mode(True)] * (job.deployment.colocated or versions.minor_of(settings) == versions.NEWEST)

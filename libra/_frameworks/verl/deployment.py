@@ -1,4 +1,4 @@
-"""Parsing of a verl job's GPU deployment, and of which settings must not be changed."""
+"""Parsing of a verl job's GPU deployment, including which settings Libra's advice may not change."""
 
 import math
 import re

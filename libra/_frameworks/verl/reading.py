@@ -118,7 +118,7 @@ def read(settings: Settings) -> Job:
 
 
 def _has_own_pool(settings: Settings, program: str) -> bool:
-    """Return whether an experimental verl trainer keeps rollout engines off its GPUs, as by default."""
+    """Return whether the job uses an experimental verl trainer that never runs rollout on its GPUs."""
     if program != "fully_async":
         return program == "one_step_off"
     names = ("use_trainer_do_validate", "use_dynamic_resource_scheduling")
@@ -144,7 +144,7 @@ def _model(settings: Settings) -> str:
 
 
 def _has_environments(settings: Settings) -> bool:
-    """Return whether the job uses verl-agent or a fork, which steps a batch of environments together."""
+    """Return whether the job uses verl-agent or a fork of it, whose environments run in lockstep."""
     return bool(settings.setting("env.env_name")) and any(
         key in settings or key in settings.release.base for key in ("env.rollout.n", "env.max_steps")
     )
@@ -215,7 +215,7 @@ def _micro_batch_size(settings: Settings, prefix: str, ranks: int) -> int:
 
 
 def _explicit_count(settings: Settings, key: str) -> int:
-    """Return an integer setting whose default follows another key, or 0 if it is not set explicitly."""
+    """Return an integer setting if the job sets it, or 0 if it is left to inherit from another key."""
     return settings.count(key, 0, 10 * jobs.MAX_TOKENS) if settings.peek(key) else 0
 
 

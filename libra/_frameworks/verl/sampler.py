@@ -1,4 +1,4 @@
-"""Parsing of verl's two staleness limits: batches started ahead, and maximum sample age."""
+"""Parsing of verl's staleness limits: how far rollout runs ahead, and how old a sample may be."""
 
 from dataclasses import replace
 from math import ceil
@@ -20,9 +20,10 @@ def batches_of(settings: Settings, key: str, default: float) -> float:
 
 
 def sampled_mode(settings: Settings, ahead: float, *, colocate: bool) -> Mode:
-    """Return the scheduling mode of verl's V1 trainer when rollout starts `ahead` batches early.
+    """Return the rollout/training schedule under verl's `trainer.v1`, with the job's sample age limit.
 
-    The job's sampler settings supply the limit on sample age.
+    Args:
+        ahead: How many batches rollout may start ahead of training.
     """
     drops = settings.text(STRATEGY, "drop") != "wait"
     if THRESHOLD in settings and not settings.peek(THRESHOLD):
@@ -39,15 +40,15 @@ def sampled_mode(settings: Settings, ahead: float, *, colocate: bool) -> Mode:
 
 
 def exceeds_age_limit(mode: Mode) -> bool:
-    """Return whether rollout starts more batches ahead than the limit on sample age allows."""
+    """Return whether rollout runs so far ahead of training that samples exceed `mode.max_age` steps."""
     return mode.max_age is not None and mode.staleness > mode.max_age
 
 
 def as_verl_runs(mode: Mode, notes: list[str]) -> Mode:
-    """Return the mode with the maximum sample age that verl really reaches, adding a note if it differs.
+    """Return the schedule with `max_age` raised to the sample staleness that verl really reaches.
 
-    A sampler with the "wait" strategy never drops a finished group, however old, so samples can exceed its
-    configured limit.
+    verl's "wait" sampler never drops a finished group, so samples can be older than the configured limit. Any
+    change is reported in `notes`.
     """
     if mode.drops or not exceeds_age_limit(mode):
         return mode

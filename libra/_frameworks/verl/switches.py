@@ -1,4 +1,4 @@
-"""Parsing of a verl job's batching and offloading settings, and of its unused optimizations."""
+"""Detection of optimizations, such as dynamic batching, that a verl job could still enable."""
 
 from dataclasses import replace
 
@@ -10,9 +10,9 @@ from libra._frameworks.verl.versions import has_engine_workers, minor_of
 
 
 def with_switches(job: Job, settings: Settings, strategy: str) -> Job:
-    """Return the job with the optimizations that it could still enable, such as dynamic batching.
+    """Return the job with `switches` listing optimizations it could enable, such as dynamic batching.
 
-    Also record the settings that determine their effect.
+    Also fill in the job fields needed to predict their effect.
     """
     is_flash = settings.setting(f"{MODEL}override_config.attn_implementation") not in ("sdpa", "eager")
     offloads = settings.peek(f"{REFERENCE}megatron.param_offload").lower() == "true"
@@ -33,7 +33,9 @@ def with_switches(job: Job, settings: Settings, strategy: str) -> Job:
 
 
 def _reweighting(job: Job, settings: Settings) -> tuple[int, int]:
-    """Return `Job.reweighting`, the exponents for how micro-batching skews token loss weights.
+    """Return how micro-batching skews token loss weights, for (fixed-size, token-budget) micro-batches.
+
+    A token's weight is its micro-batch's samples per token raised to the returned power, so 0 means no skew.
 
     Before verl 0.8, the loss is averaged per micro-batch. FSDP weights these averages by sample count, and
     Megatron weights them equally.
