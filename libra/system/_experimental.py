@@ -37,7 +37,7 @@ EXPERIMENTAL: Final = (
         "reference/trainer.md#kernels",
         "a model learns with the kernels on a GPU",
     ),
-    Feature("Pace", "mechanisms.md#pace", "Pace beats `built_in` in the benchmark", ("pace",)),
+    Feature("Pace", "reference/mechanisms.md#pace", "Pace beats `built_in` in the benchmark", ("pace",)),
     Feature(
         "Overlap",
         "reference/asynchrony.md#overlap",
