@@ -1,9 +1,10 @@
 """Detection of changed inputs when a run resumes, so that no metric silently changes its meaning.
 
 `executor.runtime.store.run_folder` rejects most changed config keys. This module rejects a different initial
-model or prompts, and stores a warning for permitted changes that affect rewards, loss or learning rate. An
-evaluation with different tasks or settings starts a new curve. `run.json` stores the last attempt's `inputs`
-and the definitions of its `curves`.
+model or prompts. It stores a warning for permitted changes that affect rewards, loss or learning rate.
+
+If the evaluation's tasks or settings change, later results form a new curve (a series of comparable scores).
+`run.json` stores the last attempt's `inputs`, and the settings of the `curves`.
 """
 
 import json
@@ -67,7 +68,10 @@ _Values = Mapping[str, Any]
 
 
 class _Inputs(NamedTuple):
-    """An attempt's config values and digests, by display name. Earlier releases recorded only some."""
+    """The config values and content hashes that are compared when a run resumes.
+
+    Keys are the names shown in warnings. Runs from earlier releases lack some keys.
+    """
 
     model: _Values
     training: _Values
@@ -126,7 +130,10 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
 
 
 def with_tasks_of(plan: RunPlan, is_version_1: bool) -> RunPlan:
-    """Return the plan, with the legacy held-out task split if the run folder has format version 1."""
+    """Return the plan, with the evaluation tasks of run folder format 1 if `is_version_1`.
+
+    That format takes the first `max_tasks` held-out tasks, and a resumed run must keep them.
+    """
     return replace(plan, splits=plan.splits.in_version_1()) if is_version_1 else plan
 
 
@@ -139,9 +146,10 @@ def with_held_out_of(plan: RunPlan, root: Path) -> RunPlan:
 
 
 def check_resume(plan: RunPlan, root: Path) -> None:
-    """Raise UserError if the initial model or the prompts changed in a way that forbids resuming.
+    """Raise UserError if a run would resume with a different initial model or different prompts.
 
-    Unlike `check_changes`, this runs before the run folder is modified or a job is queued.
+    `allow_changed_data` permits different prompts. Unlike `check_changes`, this runs before the run folder is
+    modified or a job is queued.
     """
     if not version_reached(root / CHECKPOINTS):
         return
@@ -183,7 +191,7 @@ def _entry(plan: RunPlan) -> EnvironmentEntry | None:
 
 @contextmanager
 def _start_model(plan: RunPlan) -> Iterator[Path]:
-    """Yield the model folder that an attempt would load, which may have a LoRA adapter's tokenizer."""
+    """Yield the initial model's folder, with the LoRA adapter's tokenizer if the adapter has one."""
     with tempfile.TemporaryDirectory(prefix="libra-adapter-") as scratch:
         yield start_folder(plan.model_path, plan.trainer.lora, Path(scratch) / "model")
 
@@ -211,7 +219,7 @@ def _inputs(plan: RunPlan, entry: EnvironmentEntry | None, model: Path) -> _Inpu
 
 
 def _evaluation(plan: RunPlan, entry: EnvironmentEntry | None, model: _Values) -> dict[str, Any]:
-    """Return the settings and digests that must match for two evaluations to be comparable."""
+    """Return the settings and content hashes that two evaluations must share to be comparable."""
     held_out = plan.splits.held_out
     assert held_out is not None
     environment, rewards = held_out.environment, rewards_of(held_out.environment)
@@ -231,7 +239,7 @@ def _evaluation(plan: RunPlan, entry: EnvironmentEntry | None, model: _Values) -
 def _settings(config: _Values, entry: EnvironmentEntry | None, keys: tuple[str, ...]) -> dict[str, Any]:
     """Return the values of dotted config keys, filling in defaults for omitted environment keys.
 
-    Environment keys are stored as written, without defaults.
+    Unlike other sections, the environment's section of `config` contains only what the user wrote.
     """
     defaults = {_ENVIRONMENT + each.name: each.default for each in fields(entry.config)} if entry else {}
     found: dict[str, Any] = {}
@@ -287,7 +295,10 @@ def _describe_value_change(name: str, before: _Values, now: _Values) -> str:
 
 
 def _without_outputs(now: _Values, before: _Values) -> dict[str, Any]:
-    """Clear the digests of environment files that did not exist at first, since those are outputs."""
+    """Return the file hashes `now`, with None for each environment file that was missing `before`.
+
+    Such a file is an output of the environment, so its changes must not count as changed input.
+    """
     missing = {
         name: None for name, value in before.items() if value is None and name.startswith("the content")
     }
@@ -328,7 +339,10 @@ def _check_model(before: _Values, now: _Values, plan: RunPlan, root: Path) -> No
 
 
 def _fingerprints(plan: RunPlan) -> tuple[_Values, _Values | None]:
-    """Return the training tasks' fingerprint, and the one from earlier releases if that may differ."""
+    """Return a hash of the training tasks, and their hash as earlier releases computed it.
+
+    The second value is None if the two cannot differ.
+    """
     unsorted = getattr(plan.environment, "tasks_in_key_order", None)
     return fingerprint(plan.environment.tasks), fingerprint(unsorted) if unsorted else None
 
@@ -353,7 +367,10 @@ def _first_job_difference(plan: RunPlan, known: _Values) -> str:
 
 
 def _schedule_changes(plan: RunPlan, before: _Values, step: int) -> list[str]:
-    """Return warnings for changes tied to `total_steps`: the LR schedule and rewards' `trainer_state`."""
+    """Return warnings if a resume changes the learning rate schedule or `total_steps`.
+
+    `total_steps` is reported only if reward functions can read it, as `trainer_state.max_steps`.
+    """
     trainer, total_steps, found = plan.trainer, plan.resolved.experiment.total_steps, list[str]()
     was, now = (
         trainer.decay_steps(before[_DECAY] or 0, before["total_steps"]),
@@ -382,8 +399,9 @@ def _evaluation_changes(curve: _Values, now: _Values) -> list[str]:
 
 
 def _choose_curve(now: _Values, curves: list[dict[str, Any]], folder: RunFolder) -> list[str]:
-    """Continue the newest evaluation curve with matching settings, or start a new one.
+    """Choose the curve (a series of comparable scores) to which this attempt's evaluations belong.
 
+    Prefer the last evaluation's curve, then the newest one whose settings match `now`, or else add one.
     Return a warning if the settings differ from the last evaluation's.
     """
     step = folder.progress.version

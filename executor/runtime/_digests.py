@@ -30,7 +30,7 @@ _SCRIPT: Final = re.compile(r"[\w./-]+\.(?:py|sh|[cm]?js|ts)\b")
 
 @runtime_checkable
 class _TaskFiles(Protocol):
-    """The initial files of a task."""
+    """An object that contains the files with which a task starts, as inline texts and a folder."""
 
     texts: Mapping[str, str]
     folder: Path | None
@@ -52,7 +52,10 @@ def _digest(parts: Iterable[bytes]) -> str:
 
 
 def model_files(folder: Path) -> Digests:
-    """Hash the model's config, tokenizer and chat template files that checkpoints also store."""
+    """Hash a model's config, tokenizer and chat template files, to detect changes on resume.
+
+    Only files that checkpoints also store are included.
+    """
     found: Digests = {}
     for path in sorted((*folder.glob("*"), *folder.glob("additional_chat_templates/*"))):
         name = str(path.relative_to(folder))
@@ -119,9 +122,10 @@ def _to_jsonable(value: Any) -> Any:
 
 
 def environment_files(environment: Environment, config: Any) -> Digests:
-    """Hash the files that an environment's config refers to.
+    """Hash the files that an environment's config refers to in its `*_path` keys.
 
-    A built-in environment's data file is skipped, because its tasks are hashed instead.
+    For a built-in environment, skip the working directory, the interpreter and the data file, whose tasks are
+    hashed instead.
     """
     is_built_in = _is_built_in(environment)
     return {
@@ -133,7 +137,10 @@ def environment_files(environment: Environment, config: Any) -> Digests:
 
 
 def _content_digest(path: Path) -> str | None:
-    """Hash a file or a folder's first top-level files, sampling large files at evenly spaced blocks."""
+    """Hash a file, or up to `_MAX_FILES` files directly in a folder. Return None if unreadable.
+
+    Of a large file, only evenly spaced blocks are read.
+    """
     try:
         files = sorted(filter(Path.is_file, path.glob("[!.]*"))) if path.is_dir() else [path]
         if not all(map(Path.is_file, files)):

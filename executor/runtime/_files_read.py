@@ -12,13 +12,19 @@ _KEY: Final = "files_read"
 
 
 def changed_files(root: Path) -> list[str]:
-    """Describe each tracked input file of the run in `root` whose content has changed."""
+    """List the files that the run's policies or rewards read and that have since changed.
+
+    Each entry is a phrase for a warning: "the content of PATH".
+    """
     known = json.loads((root / RUN_FILE).read_bytes()).get(_KEY) or {}
     return [f"the content of {path}" for path, digest in known.items() if digest_of(path) != digest]
 
 
 def remember_files(root: Path, paths: Iterable[str], *, afresh: bool) -> None:
-    """Store a digest of each input file that has none, discarding earlier digests first if `afresh`."""
+    """Store the content hashes of `paths` in the run folder, so that a resume can detect edits.
+
+    A file keeps its earlier hash unless `afresh` is set. Files inside the run folder are skipped.
+    """
     stored = json.loads((root / RUN_FILE).read_bytes())
     known = {} if afresh else stored.get(_KEY) or {}
     inputs = [path for path in paths if not Path(path).is_relative_to(root.absolute())]

@@ -54,9 +54,10 @@ class Retries:
             self._warn(f"warning: {what} ({self._counts[what]} so far): {why}")
 
     def _late_batch(self, step: Step, config: RecoveryConfig) -> None:
-        """Warn that batch collection timed out, counting retries as the recovery policy does.
+        """Warn that collecting a training batch timed out, and report which retry this is.
 
-        Actions cannot be counted instead: a retry emits none if all late trajectories are waiting for tools.
+        Retries are counted by timeouts, as in the recovery policy. Counting actions would miss a retry in
+        which all late trajectories are waiting for tools.
         """
         if not any(isinstance(each, SetTimer) and each.key.startswith(_BATCH_TIMER) for each in step.actions):
             return  # This timer belongs to an earlier step.

@@ -158,7 +158,7 @@ def _sampling(request: GenerateRequest) -> dict[str, Any]:
 def inexact_settings_of(request: GenerateRequest) -> list[str]:
     """Return the sampling settings that prevent splitting this turn across several requests.
 
-    The seed is excluded, because each request of a turn draws its own.
+    The seed is never listed, because each request of a split turn gets its own seed.
     """
     return inexact_settings(_sampling(request) | {"seed": None})
 
@@ -247,9 +247,9 @@ def _is_malformed(messages: Sequence[bytes]) -> bool:
 
 
 def _read_parsed(messages: Sequence[Any], base_url: str) -> dict[str, Any]:
-    """Collect `GenerateResult` fields from decoded messages, or raise one of `_MALFORMED`.
+    """Collect `GenerateResult` fields from decoded messages.
 
-    The typed arrays validate every token id and log-prob.
+    A malformed message, such as one with a non-integer token id, raises an exception listed in `_MALFORMED`.
     """
     token_ids, logprobs = array("I"), array("d")
     found: dict[str, Any] = {}

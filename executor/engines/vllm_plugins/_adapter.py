@@ -82,7 +82,7 @@ class AdapterLoader:
     def libra_serve_adapter(self: Any) -> None:
         """Load an all-zero LoRA adapter, and treat all later weight updates as adapter weights.
 
-        vLLM looks methods up by name, so the replacements take effect.
+        This overrides the worker's weight-loading methods on the instance, where vLLM looks them up by name.
         """
         loader, sleep = _Loader(self), self.sleep
         loader.load_zeros()
@@ -104,9 +104,9 @@ class _Loader:
         self._before_trial: Any = None
 
     def _adapt_values_with_keys(self) -> None:
-        """Apply the `k_proj` adapter to the values too, in layers that share that projection.
+        """Apply the `k_proj` adapter to attention values too, if `k_proj` computes keys and values.
 
-        vLLM stores the matrix twice, and would adapt only the keys' copy.
+        In such layers vLLM stores the matrix twice, and would adapt only the keys' copy.
         """
         text = self._worker.model_config.hf_text_config
         if getattr(text, "attention_k_eq_v", False) is True:
@@ -120,7 +120,10 @@ class _Loader:
         return self._worker.model_runner.lora_manager._adapter_manager
 
     def load_weights(self, weights: Iterable[tuple[str, Any]]) -> None:
-        """Buffer tensors for `load_taken`. vLLM's transfer engine treats this object as the model."""
+        """Collect received adapter tensors in host memory until the weight update is complete.
+
+        vLLM's transfer engine calls this in place of the model's `load_weights`.
+        """
         for name, tensor in weights:
             self.tensors[name] = tensor.to("cpu", copy=True)
 
@@ -143,9 +146,9 @@ class _Loader:
             self.load_taken()
 
     def try_folder(self, folder: str) -> dict[str, str]:
-        """Load the start-up check's test adapter, or restore the previous one if `folder` is empty.
+        """Temporarily load a test adapter, to check at start-up that vLLM applies LoRA correctly.
 
-        Return `{"error": why}` or `{}`.
+        If `folder` is "", restore the previous adapter instead. Return `{"error": why}`, or `{}` on success.
         """
         if not folder:
             self._manager.remove_adapter(_ID)

@@ -29,7 +29,11 @@ class AllRanks:
 
 
 def answer_for_all(core: Any) -> None:
-    """Patch `call_utility_async` on vLLM's client to combine the results of all engine cores."""
+    """Patch vLLM's engine client to return results from all data-parallel ranks.
+
+    This affects only `collective_rpc` and `reset_prefix_cache`. Other commands return the first rank's
+    result.
+    """
     call_one = core._call_utility_async
 
     async def call_all(method: str, *arguments: Any) -> Any:

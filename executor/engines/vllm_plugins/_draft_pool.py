@@ -23,9 +23,10 @@ _INDEX_BITS: Final = 25
 
 
 class DraftPool:
-    """A ring buffer of recent token chunks, indexed by n-gram hash, that supplies speculative drafts.
+    """A ring buffer of recently generated tokens that supplies drafts for speculative decoding.
 
-    Each indexed position points to the window of tokens before a draft.
+    A hash table maps each n-gram to a place where it occurred. The tokens that followed it there are the
+    draft.
     """
 
     def __init__(
@@ -61,9 +62,11 @@ class DraftPool:
         )
 
     def add(self, chunks: NDArray[np.int32]) -> None:
-        """Store and index concatenated token chunks.
+        """Store newly generated tokens, and index them by the n-grams that precede them.
 
-        Each chunk consists of its negated prompt number, a window of context, and the sampled tokens.
+        Args:
+            chunks: Concatenated pieces of sequences. Each piece is its prompt's id, negated to mark the
+                start, then `WINDOW_TOKENS` tokens of context, then the new tokens.
         """
         heads = np.flatnonzero(chunks < 0)
         head_of = np.repeat(heads, np.diff(heads, append=len(chunks)))
@@ -82,16 +85,16 @@ class DraftPool:
     def lookup(
         self, tokens: Tensor, rows: Tensor, lengths: Tensor, sources: Tensor, prompts: Tensor
     ) -> tuple[Tensor, Tensor]:
-        """Look up a speculative draft for each sequence.
+        """Find stored tokens that could continue each sequence, as a speculative draft.
 
         Args:
-            tokens: All contexts, one per row.
-            rows: Each sequence's row in `tokens`.
-            sources: The position that each sequence's own n-gram draft is copied from, or 0.
+            tokens: The token ids of all sequences, one per row.
+            rows: The rows of `tokens` to draft for.
+            sources: For each sequence, the position in its own context from which vLLM copied a draft, or 0.
 
         Returns:
-            Whether the pool's match is longer than the sequence's own, and the pool's drafts. A negative
-                token marks the end of a draft.
+            A mask of the sequences that match a longer n-gram in the pool than in their own context, and the
+                pool's drafts. A negative token ends a draft.
         """
         ends = torch.stack((lengths, sources), 1)
         windows = tokens[rows[:, None, None], (ends[:, :, None] + self._offsets).clamp_(min=0)]
@@ -109,9 +112,10 @@ class DraftPool:
         return best < own, drafts.gather(1, choice[:, None, None].expand(-1, 1, drafts.shape[2]))[:, 0]
 
     def _slots(self, windows: Tensor, prompts: Tensor) -> Tensor:
-        """Return the hash table slots of the n-grams that end each token window.
+        """Return the hash table slots of the n-grams that end each window of tokens.
 
-        Each n-gram is hashed by multiply-shift, first with its prompt number and then without.
+        Each n-gram gets two multiply-shift hashes: one includes the id of its sequence's prompt, and one does
+        not.
         """
         sums = (windows.flip(1) * self._factors).cumsum(1)[:, self._last_terms]
         hashes = sums + prompts[:, None] * self._prompt_factors

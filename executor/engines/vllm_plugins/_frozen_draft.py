@@ -20,9 +20,10 @@ class FrozenDraft:
     """A vLLM worker mixin that restores the speculative draft model's weights after sleep."""
 
     def libra_keep_draft(self: Any) -> dict[str, str]:
-        """Copy the draft model to host memory once, and restore it whenever the weights wake up.
+        """Back up the speculative draft model to host memory, so that it survives the engine's sleep.
 
-        This replaces `wake_up`, which vLLM looks up by name.
+        Call this once. It overrides the worker's `wake_up`, which vLLM looks up by name, to restore the
+        backup.
         """
         if (draft := self.get_draft_model()) is None:
             return {}

@@ -31,7 +31,10 @@ class _Proposer:
         self._prompts = pool.on_device(np.zeros(0, np.int64))
 
     def _prompts_of(self, names: list[str]) -> Tensor:
-        """Return each request's prompt number, or 0. Cached, since the batch rarely changes between steps."""
+        """Return the prompt id embedded in each request id of `names`, or 0 if there is none.
+
+        The result is cached, since the batch rarely changes between steps.
+        """
         if names != self._names:
             known = self._numbers
             self._numbers = {name: known[name] if name in known else _prompt_of(name) for name in names}
@@ -46,7 +49,7 @@ def _prompt_of(name: str) -> int:
 
 
 class _DeviceProposer(_Proposer):
-    """Extends vLLM's `ngram_gpu` proposer with drafts from other sequences."""
+    """A wrapper that lets vLLM's `ngram_gpu` speculation also draft from other requests' tokens."""
 
     @torch.inference_mode()
     def __call__(self, input_batch: Any, *args: Any, **kwargs: Any) -> Tensor:
@@ -68,7 +71,7 @@ class _DeviceProposer(_Proposer):
 
 
 class _HostProposer(_Proposer):
-    """Extends vLLM's CPU `ngram` proposer with drafts from other sequences."""
+    """A wrapper that lets vLLM's CPU `ngram` speculation also draft from other requests' tokens."""
 
     def __init__(self, runner: Any, pool: DraftPool) -> None:
         super().__init__(runner.drafter, pool)
@@ -133,9 +136,10 @@ class GroupDrafts:
 
     @torch.inference_mode()
     def libra_add_drafts(self: Any, chunks: str) -> dict[str, str]:
-        """Add token chunks, given as base64 of int32, to the speculative draft pool.
+        """Store tokens that other requests generated, as a source of speculative drafts.
 
-        The first call allocates the pool, and `chunks` may be empty.
+        `chunks` is a base64-encoded int32 array for `DraftPool.add`. It may be empty on the first call, which
+        allocates the storage.
         """
         try:
             self._libra_proposer = self._libra_proposer or _install_proposer(self.model_runner)

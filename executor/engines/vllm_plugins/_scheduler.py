@@ -1,7 +1,7 @@
 """A patch to vLLM's scheduler that sends sampled log-probs as one list per step.
 
 It runs in the engine core, where vLLM would otherwise slice and serialise three arrays per sampled token.
-Only requests from Libra's token route are affected, and scheduling is unchanged.
+Only requests to Libra's own generation endpoint are affected, and scheduling is unchanged.
 """
 
 # pyright: reportMissingImports=false
@@ -40,7 +40,7 @@ def make_scheduler(*args: Any, vllm_config: Any, **kwargs: Any) -> Any:
 
 
 class _FilteredLogprobs:
-    """A proxy for a step's log-probs that slices them only for requests outside Libra's token route."""
+    """A proxy for a step's log-probs that skips per-request slicing for Libra's own endpoint."""
 
     def __init__(self, table: Any, others: set[int]) -> None:
         self._table, self._others = table, others
@@ -50,9 +50,10 @@ class _FilteredLogprobs:
 
 
 class _BatchedUpdate:
-    """A wrapper for `update_from_output` that sends a step's log-probs as one list.
+    """A wrapper for vLLM's `update_from_output` that sends a decode step's log-probs as one list.
 
-    Request ids are resent only if they or their order change, which is rare.
+    The list goes to the API server. Its request ids are resent only if they or their order change, which is
+    rare.
     """
 
     def __init__(self, update: Callable[[Any, Any], Any], rank: int = 0) -> None:

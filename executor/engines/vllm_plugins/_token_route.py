@@ -1,8 +1,8 @@
-"""A generation endpoint inside vLLM's API server that avoids creating objects per token.
+"""A faster generation endpoint inside vLLM's API server, which creates no objects per token.
 
 It accepts the body of `/inference/v1/generate`, and streams the same events with plain lists of ids and
-log-probs. vLLM still admits, aborts and finishes each request, and sees its first and last output. Outputs in
-between go directly to the response, unless vLLM must search them for stop strings.
+log-probs. vLLM still admits, aborts and finishes each request, and processes its first and last output. The
+other outputs bypass vLLM's processing, unless the request has stop strings.
 """
 
 # pyright: reportMissingImports=false
@@ -146,7 +146,7 @@ class _Turn:
 
 
 class _PackedLogprobs:
-    """A reader for the per-step log-prob table of vLLM 0.36 and later, indexed by output position."""
+    """A reader for the table in which vLLM 0.36 and later packs all log-probs of one engine step."""
 
     def __init__(self, packed_logprobs: Any, first_output_idx: int = 0, **_: Any) -> None:
         self._table, self._first = packed_logprobs, first_output_idx
@@ -154,17 +154,20 @@ class _PackedLogprobs:
         self._others: list[tuple[int, int, int]] = []
 
     def sampled(self, index: int, count: int) -> list[float]:
-        """Return the log-probs of an output's tokens."""
+        """Return the log-probs of the `count` tokens in the engine step's output number `index`."""
         row = self._table.cu_num_generated_tokens[self._first + index]
         return self._sampled[row : row + count]
 
     def pass_on(self, index: int, new_index: int) -> None:
-        """Keep the rows of an output from another route, which vLLM will process at `new_index`."""
+        """Keep the log-probs of output `index` for vLLM, because its request came to another endpoint.
+
+        `new_index` is the output's position among those forwarded to vLLM.
+        """
         count = len(self._table.slice_request(self._first + index).logprobs)
         self._others.append((new_index, self._first + index, count))
 
     def for_others(self, num_outputs: int) -> dict[str, Any]:
-        """Return the log-prob arguments for the outputs that vLLM still processes."""
+        """Return keyword arguments that give vLLM's `process_outputs` the log-probs of its own requests."""
         table = self._table.gather_requests(self._others, num_outputs) if self._others else None
         return {"packed_logprobs": table, "first_output_idx": 0}
 
@@ -238,9 +241,9 @@ class _Server:
     def _process_outputs(
         self, outputs: list[Any], timestamp: float, stats: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        """Buffer tokens for streaming, replacing vLLM's `OutputProcessor.process_outputs`.
+        """Buffer the new tokens of Libra's requests, and forward to vLLM only the outputs that it needs.
 
-        For most tokens, this loop is the server's only work.
+        This replaces vLLM's `OutputProcessor.process_outputs`, and is the server's only work for most tokens.
         """
         version = kwargs.get("weight_version")
         states, turns, passed_on = self._states, self._turns, []

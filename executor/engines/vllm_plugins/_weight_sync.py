@@ -1,8 +1,10 @@
 """The worker side of weight sync on any device, a vLLM mixin for `--worker-extension-cls`.
 
-vLLM's transfer engine receives the broadcast. This module lets a worker survive a broadcast that is aborted
-because another engine died. Methods return `{"error": why}` or `{}` through /collective_rpc instead of
-raising, because vLLM would leave the other workers' results unread and mistake them for those of later calls.
+vLLM receives the weight broadcast itself. This module lets a worker survive a broadcast that is aborted
+because another engine died.
+
+Methods are called through /collective_rpc, and return `{"error": why}` or `{}` instead of raising. After an
+exception, vLLM would leave the other workers' results unread and mistake them for those of later calls.
 """
 
 # pyright: reportMissingImports=false
@@ -29,13 +31,13 @@ _DISTRIBUTED: Any = torch.distributed
 
 
 class _AbortableGroup:
-    """A wrapper that makes the communicator of vLLM's weight transfer engine abortable.
+    """A wrapper around vLLM's weight sync communicator that lets a broadcast be aborted.
 
-    After a failure, broadcasts do nothing, so vLLM completes the update with arbitrary bytes. The engine is
-    paused meanwhile, and the driver resends the whole model.
+    After a failure, broadcasts do nothing, so vLLM finishes the update with garbage weights. This is safe
+    because the engine is paused, and the driver resends the whole model.
 
     Args:
-        store: A connection to the group's rendezvous store.
+        store: A connection to the group's rendezvous store, where the trainer signals an abort.
     """
 
     def __init__(self, communicator: Any, store: Any) -> None:
@@ -116,6 +118,6 @@ class WeightSyncExtension(BucketLoader, SnapshotLoader, GroupDrafts, AdapterLoad
         return {}
 
     def libra_end_transfer(self: Any) -> dict[str, str]:
-        """Finish a weight transfer, returning `{}` if every bucket arrived or else `{"error": why}`."""
+        """Finish a weight transfer, returning `{}` if all weights arrived or else `{"error": why}`."""
         error = self._libra_membership.end_transfer()
         return {"error": error} if error else {}

@@ -109,9 +109,9 @@ class LibraKvConnector(KVConnectorBase_V1):
         return jobs
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
-        """Queue a `libra_park` request's cached prefix for saving to disk.
+        """Queue a finished request's cached prefix for saving to disk, if the request asked for that.
 
-        Its blocks are freed once all workers have written their shards.
+        The request's KV blocks are freed only once all workers have written their shards.
         """
         params = request.kv_transfer_params or {}
         found = self._found.pop(request.request_id, 0) // self._block_size
@@ -140,7 +140,7 @@ class LibraKvConnector(KVConnectorBase_V1):
         return list(cache.shape).index(self._num_blocks)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        """Load saved KV from disk into the blocks of this step's `libra_fetch` requests."""
+        """Load saved KV cache from disk into the blocks of the requests that need it in this step."""
         for job in self._jobs().loads:
             try:
                 self._load(job)

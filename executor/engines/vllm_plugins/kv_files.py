@@ -53,7 +53,7 @@ def note_path(folder: Path, name: str, rank: int) -> Path:
 
 
 def taken_path(folder: Path, name: str) -> Path:
-    """Return the file that records how many tokens the target engine loaded."""
+    """Return the file in which an engine records how many tokens of the saved KV cache it loaded."""
     return folder / f"{name}.taken"
 
 

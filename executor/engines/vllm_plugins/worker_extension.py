@@ -85,7 +85,7 @@ class GlooTransfer(WeightTransferEngine):
         initialize_layerwise_reload(self.model)
 
     def update_weights(self, update_info: dict[str, Any]) -> None:
-        """Receive a weight update, skipping the base class's accelerator synchronization."""
+        """Receive a weight update without the base class's device synchronization, as there is no GPU."""
         self.receive_weights(self.parse_update_info(update_info))
 
     def receive_weights(self, update_info: GlooUpdate) -> None:

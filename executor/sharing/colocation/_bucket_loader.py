@@ -66,14 +66,17 @@ class BucketLoader:
         return self.libra_empty_cache()
 
     def libra_close_handover(self: Any) -> dict[str, str]:
-        """Release the connection and buffer of a weight transfer that will not be loaded."""
+        """Cancel a weight transfer that was opened but not started, releasing its socket and buffer."""
         opened, self._libra_handover = self._libra_handover, None
         if opened is not None:
             opened[0].close()
         return {}
 
     def libra_empty_cache(self: Any) -> dict[str, str]:
-        """Empty torch's CUDA cache after a load, because the KV cache is mapped outside that allocator."""
+        """Free torch's cached GPU memory after a weight load, to make room for the KV cache.
+
+        The KV cache is mapped outside torch's allocator, so it cannot reuse that memory.
+        """
         if self.device.type == "cuda":
             torch.cuda.empty_cache()
         return {}

@@ -1,8 +1,8 @@
 """Streaming of weights directly into a vLLM model's parameters, without materializing large tensors.
 
-vLLM's reload rebuilds each module in order to quantize or repack it. Modules that use unprocessed weights are
-hidden from that step. Their loaders still decide the destinations: they get a placeholder for each large
-tensor, and their copies are deferred until its bytes arrive.
+vLLM's weight reload rebuilds each module in order to quantize or repack it. Modules that need neither skip
+the rebuild. vLLM's weight loaders get a placeholder for each large tensor, and still decide where it goes.
+The copies that they request run when the tensor's bytes arrive.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -21,9 +21,9 @@ _PLAIN_EXPERT_KERNELS: Final = ("TRITON", "BATCHED_TRITON")
 
 @contextmanager
 def loading_in_place(model: Any) -> Iterator[set[int]]:
-    """Hide the modules whose weights need no post-processing from vLLM's reload.
+    """Make vLLM's weight reload skip rebuilding the modules that need no quantizing or repacking.
 
-    Yield the storage addresses of their parameters, which can be loaded in place.
+    Yield the storage addresses of those modules' parameters, which can be overwritten in place.
     """
     modules = list(model.modules())
     plain = set(filter(_can_load_in_place, modules))
@@ -57,10 +57,13 @@ def arriving_weights(
     refill: Callable[[], None],
     targets: set[int],
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield the named weights streamed through `buffer`, with lazy placeholders for large ones.
+    """Yield (name, tensor) for each weight that the trainer streams through `buffer`.
+
+    Large weights are lazy placeholders, so that their bytes can go straight into the model's parameters.
 
     Args:
-        targets: The parameter addresses from `loading_in_place`. If empty, this is just `unpack`.
+        targets: The addresses of the parameters that can be overwritten in place. If empty, no placeholders
+            are used.
     """
     if not targets:
         yield from unpack(weights, buffer, refill)
@@ -77,10 +80,10 @@ def arriving_weights(
 
 
 class _IncomingWeight:
-    """A weight whose bytes are next in the stream.
+    """A large weight tensor that is about to be received from the trainer.
 
     Attributes:
-        copies: The deferred copies, as (destination, view of the weight) pairs.
+        copies: The copies to perform when its bytes arrive, as (destination, view of the weight) pairs.
     """
 
     def __init__(self, name: str, like: Tensor, reader: ByteReader, targets: set[int]) -> None:
@@ -98,14 +101,14 @@ class _IncomingWeight:
         return whole
 
     def is_deferred(self, target: Tensor, view: Tensor) -> bool:
-        """Return whether a copy of `view` into `target` can wait for `finish`."""
+        """Return whether copying this weight's `view` into `target` can wait until the bytes arrive."""
         is_waiting = self._whole is None and not self._has_passed and not isinstance(target, _Placeholder)
         return is_waiting and target.shape == view.shape and _address(target) in self.targets
 
     def finish(self) -> None:
-        """Consume the weight's bytes from the stream, and perform the deferred copies.
+        """Receive the weight's bytes, and copy them to the parameters that are waiting for them.
 
-        An unused weight is materialized, because a loader may still use it later.
+        If none is waiting, keep the full tensor, because a vLLM weight loader may still use it later.
         """
         if self.copies:
             self._copy(part.view(self.like.dtype) for part in self.reader.parts(self.like.nbytes))
@@ -123,9 +126,11 @@ class _IncomingWeight:
 
 
 def _copy_overlap(target: Tensor, view: Tensor, part: Tensor, start: int) -> None:
-    """Copy into `target` those elements of a weight's `view` that lie in the received chunk `part`.
+    """Fill the elements of `target` whose values lie in one received piece of a weight.
 
-    `part` contains the flattened weight from element `start` onward.
+    Args:
+        view: The slice of the weight that belongs in `target`.
+        part: The received piece, which begins at element `start` of the flattened weight.
     """
     first = int(view.storage_offset()) - start
     last = first + sum((size - 1) * stride for size, stride in zip(view.shape, view.stride(), strict=True))
@@ -140,9 +145,9 @@ def _copy_overlap(target: Tensor, view: Tensor, part: Tensor, start: int) -> Non
 
 
 class _Placeholder(Tensor):
-    """A lazy view of a weight that has not yet been read from the stream.
+    """A lazy view of a weight tensor whose bytes have not yet been received from the trainer.
 
-    Any operation except another view or a copy into a target parameter materializes the weight.
+    Further views, and copies into model parameters, stay lazy. Any other operation reads the full tensor.
     """
 
     weight: _IncomingWeight

@@ -34,7 +34,10 @@ class Snapshots:
         self._enabled = True
 
     async def publish(self, version: int) -> bool:
-        """Share the trainer's weights with every replica, or return False if the disk must be used."""
+        """Share the trainer's weights in memory with every replica, and return whether that succeeded.
+
+        After one failure, this always returns False, and the caller must send weights through the disk.
+        """
         self._held = {}
         if not self._enabled:
             return False
@@ -48,7 +51,7 @@ class Snapshots:
         return True
 
     def held_for(self, replica_id: ReplicaId) -> str | None:
-        """Return a replica's snapshot JSON for `SnapshotLoader.libra_load_snapshot`, or None if freed."""
+        """Return the JSON with which a replica loads its shared weights, or None if they were freed."""
         return self._held.get(replica_id)
 
     async def release(self, replica_id: ReplicaId) -> None:

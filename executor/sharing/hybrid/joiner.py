@@ -45,10 +45,12 @@ class Joiner:
         )
 
     def fetch(self, address: Address, timeout_s: float) -> int:
-        """Receive the core trainer's weights, run a zero-gradient pass, and return their version.
+        """Receive the core (permanent) trainer's weights, and return their version.
+
+        This also runs a dummy training pass, whose gradients are zero.
 
         Raises:
-            UserError: If the address belongs to an earlier membership.
+            UserError: If `address` is stale, meaning that its replica id is no newer than the last one used.
             LinkError: If the transfer fails.
         """
         if address.member <= self._newest:
@@ -85,7 +87,10 @@ class Joiner:
         self._offload()
 
     def obey(self, link: Link, name: str, answer: dict[str, Any]) -> None:
-        """Execute one command from the core trainer. `answer` identifies the command in the reply."""
+        """Execute the core trainer's command `name`, and reply if the command requires it.
+
+        `answer` contains the fields that a reply must echo to identify the command.
+        """
         worker = self.worker
         if name == "weights":
             link.receive_into(worker.weights)

@@ -1,8 +1,10 @@
-"""A two-rank channel between the core trainer and a temporary trainer replica (a joiner).
+"""A channel between a rank of the core (permanent) trainer and one of a temporary trainer replica.
 
-A link is outside both sides' process groups, so its failure leaves them intact, provided that torch's NCCL
-dumps are off (`rank_environment`). Messages are JSON and raw tensors. Host tensors use gloo, from any single
-thread. GPU tensors use NCCL, from the training thread only, so that NCCL sees one order of operations.
+A link is outside both sides' process groups, so its failure leaves them intact. This requires torch's NCCL
+dumps to be off (`rank_environment`).
+
+Messages are JSON and raw tensors. Host tensors use gloo, from any single thread. GPU tensors use NCCL, from
+the training thread only, so that NCCL sees one order of operations.
 """
 
 import json
@@ -43,12 +45,12 @@ class Address:
 
 
 class Link:
-    """A connection between a core trainer rank and the borrowed replica's rank with the same shard.
+    """A connection between a permanent trainer rank and the temporary rank with the same model shard.
 
     Every operation has a deadline, and the first failure closes the link.
 
     Args:
-        position: The rank within the borrowed replica.
+        position: The rank's index within its temporary trainer replica.
         timeout_s: The connection timeout, and the default for each message.
     """
 
@@ -191,7 +193,7 @@ class Link:
 
 
 def chunks(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
-    """Split tensors into flat views of at most `CHUNK` elements."""
+    """Split tensors into flat views of at most `CHUNK` elements, each sent as one message."""
     for tensor in tensors:
         yield from tensor.detach().view(-1).split(CHUNK)
 

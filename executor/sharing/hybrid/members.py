@@ -34,11 +34,12 @@ _MAX_SLOWDOWN: Final = 2.0
 
 @dataclass(slots=True, eq=False)
 class _Member:
-    """The core trainer's state for one temporary trainer replica.
+    """The core (permanent) trainer's state for one temporary trainer replica.
 
     Attributes:
-        copy: The core's model copy that it links to. Only that copy's ranks have `link` and `fetch`.
-        updates: The number of optimizer steps that its weights include.
+        copy: The index of the core's model copy that is paired with this replica. Only that copy's ranks set
+            `link` and `fetch`.
+        updates: The number of optimizer steps that the replica's initial weights include.
         error: The failure that this rank observed.
     """
 
@@ -80,9 +81,9 @@ class Members:
         return len(self._active)
 
     def status(self) -> dict[str, Any]:
-        """Return the membership epoch, the active borrowed replicas, and why each lost one was dropped.
+        """Return the active temporary replicas' ids, and why each lost replica was dropped.
 
-        This is safe to call from any thread.
+        The result's `epoch` counts changes to the active set. This is safe to call from any thread.
         """
         active, lost = [member.number for member in self._active], list(self._lost.items())
         return {"epoch": self._epoch, "active": active, "lost": lost}
@@ -90,14 +91,15 @@ class Members:
     # Joining and leaving
 
     def invite(self, numbers: Sequence[int], version: int, timeout_s: float, silence_s: float) -> None:
-        """Copy the weights to the host, and send them to joining replicas while training continues.
+        """Start sending a host copy of the weights to new temporary replicas, while training continues.
 
         Args:
-            timeout_s: The time allowed to connect and to receive each chunk.
+            numbers: The replicas' ids.
+            timeout_s: The time allowed to connect and to receive each piece of the weights.
             silence_s: The time allowed for each later reply.
 
         Raises:
-            UserError: If a number belongs to an earlier membership.
+            UserError: If an id is not higher than all earlier ones.
         """
         if min(numbers) <= self._newest:
             raise UserError(f"trainer: joiner {min(numbers)} belongs to an earlier membership")
@@ -124,13 +126,12 @@ class Members:
             member.error = str(error)
 
     def admit(self, numbers: Sequence[int]) -> None:
-        """Add invited replicas to training, once they have fetched the weights.
+        """Add the temporary replicas with these ids to training, once they have fetched the weights.
 
-        Each replica first sends all-zero gradients (the zero-sync), and receives newer weights if there are
-        any.
+        Each replica first completes a trial exchange of all-zero gradients, and receives any newer weights.
 
         Raises:
-            UserError: If any replica fails to join. None is then added.
+            UserError: If any replica fails to join. No replica is then added.
         """
         if late := [number for number in numbers if number not in self._invited]:
             raise UserError(f"trainer: joiner {late[0]} is not invited, or belongs to an earlier membership")
@@ -158,7 +159,7 @@ class Members:
             raise link.reject("its gradients in the zero-sync are not zero")
 
     def dismiss(self, numbers: Sequence[int]) -> None:
-        """Remove these replicas, whether joining or active, and reject later invitations for them."""
+        """Remove the temporary replicas with these ids, whether joining or active, and retire the ids."""
         self._newest = max([self._newest, *numbers])
         leaving = [member for member in self._active if member.number in numbers]
         self._send_command(leaving, "leave")
@@ -172,9 +173,10 @@ class Members:
     # Training
 
     def gradients(self, work: Work) -> dict[str, float]:
-        """Compute unreduced gradients on this rank and its linked replicas, and return the metrics.
+        """Compute the batch's gradients with help from the temporary replicas, and return the metrics.
 
-        The buffers are zeroed first, and the pass repeats if a replica is lost.
+        The gradient buffers are overwritten, but not yet reduced across ranks. The pass repeats if a replica
+        is lost.
         """
         while True:
             self._worker.zero_gradients()
@@ -182,7 +184,7 @@ class Members:
                 return sums
 
     def accumulate(self, work: Work) -> dict[str, float] | None:
-        """Add the gradients of this rank and its linked replicas to the buffers, and return the metrics.
+        """Add this rank's and its temporary replicas' gradients to the gradient buffers; return metrics.
 
         If a replica is lost, all ranks return None and the buffers are invalid.
         """
@@ -200,7 +202,7 @@ class Members:
         return sums if self._is_complete() else None
 
     def logprobs(self, work: Work) -> Tensor:
-        """Compute the batch's log-probs (`Work.before`) under the current weights.
+        """Compute the batch's log-probs under the current weights, with help from temporary replicas.
 
         Every rank gets the full result, so it survives the loss of any replica.
         """
@@ -223,7 +225,7 @@ class Members:
         return flat if self._is_complete() else None
 
     def updated(self) -> None:
-        """Send the new weights to the borrowed replicas after an optimizer step."""
+        """Send the new weights to the temporary trainer replicas after an optimizer step."""
         self._updates += 1
         self._send_weights(self._active)
         self._drop_lost()
@@ -233,9 +235,9 @@ class Members:
         self._for_each_link(members, lambda _, link: link.send_tensors(self._worker.weights))
 
     def _distribute_work(self, name: str, work: Work) -> Split:
-        """Send each borrowed replica its part of the batch, and return the core trainer's `Split`.
+        """Assign each temporary replica a part of the batch, and return the permanent ranks' part.
 
-        A liveness check comes first, to avoid a wasted pass.
+        Unresponsive replicas are dropped first, to avoid a wasted pass. `name` is the command to run.
         """
         self._send_command(self._active, "roll_call")
         self._for_each_link(self._active, lambda _, link: self._receive_reply(link))
@@ -286,7 +288,10 @@ class Members:
         return answer
 
     def _errors(self, members: list[_Member]) -> dict[int, str]:
-        """Gather the errors that any rank has seen, by member number. All ranks get the same result."""
+        """Gather from all ranks the errors of these temporary replicas, keyed by replica id.
+
+        All ranks get the same result.
+        """
         if not members:
             return {}
         own = [(member.number, member.error) for member in members if member.error]

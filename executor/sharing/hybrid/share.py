@@ -11,7 +11,11 @@ from executor.trainer.spec import GrpoConfig, TrainerConfig
 
 
 class ShareWorker(MegatronBackend):
-    """The Megatron backend without an optimizer or checkpoints. A folder of None gives random weights."""
+    """The Megatron backend of a temporary trainer replica, without an optimizer or checkpoints.
+
+    The policy loads from `folder`, and the reference model from `reference_folder`. None gives random
+    weights.
+    """
 
     def __init__(
         self,

@@ -1,8 +1,8 @@
-"""Rollout engines for runs that lend replicas to the trainer.
+"""Rollout engines that sleep while their GPUs are lent to the trainer.
 
-The controller sees a sleeping engine as a stopped replica with free GPUs. If they were lent, starting the
-replica wakes the engine with the newest weights, or relaunches it if that fails. Other sleeping engines are
-terminated when a plan transition starts a replica or the trainer.
+The controller sees a sleeping engine as a stopped replica with free GPUs. When a lent replica is started
+again, its engine wakes with the newest weights, or is relaunched if waking fails. Sleeping engines that were
+not lent are terminated when a new GPU plan starts a replica or the trainer.
 """
 
 import asyncio

@@ -85,11 +85,13 @@ class Joiners:
 
     @property
     def active(self) -> list[Slots]:
-        """The GPU slots of each replica that has joined the trainer and not left."""
+        """The GPUs of each temporary replica that has joined the trainer and not left, even if it failed."""
         return [joiner.slots for joiner in self._active]
 
     async def join(self, groups: Sequence[Slots], between_steps: BetweenSteps) -> float:
-        """Add a trainer replica on each group of GPUs, and return the time when training paused for it.
+        """Start a temporary trainer replica on each group of GPUs, and add the replicas to training.
+
+        Return the timestamp at which training paused to admit them.
 
         Raises:
             ResizeFailed: If joining fails. All the new replicas are killed first.
@@ -134,9 +136,9 @@ class Joiners:
         return started_s
 
     async def _gather_workers(self, groups: Sequence[Slots], found: list[_Joiner]) -> None:
-        """Append a reused or new trainer replica to `found` for each group of GPUs.
+        """Reuse or start a temporary trainer replica for each group of GPUs, and append it to `found`.
 
-        Idle replicas on these GPUs are killed if they are grouped differently or have died.
+        An idle replica on these GPUs is killed if it has died or matches no group exactly.
         """
         wanted = {slot for slots in groups for slot in slots}
         there = [joiner for joiner in self._idle if wanted.intersection(joiner.slots)]
@@ -172,9 +174,9 @@ class Joiners:
             await self._kill([joiner])  # This also stops the core trainer from waiting for it.
 
     async def _until_dropped(self, number: int) -> None:
-        """Poll until the core trainer drops this replica, then raise UserError.
+        """Poll until the permanent trainer drops the temporary replica `number`, then raise UserError.
 
-        Only the core notices a hung rank while the replica's first rank still responds.
+        This catches a hung rank, which only the trainer notices if the replica's first rank still responds.
         """
         while True:
             await asyncio.sleep(_POLL_S)
@@ -185,9 +187,9 @@ class Joiners:
                 raise UserError(f"the trainer has dropped joiner {number}: {lost[number]}")
 
     async def leave(self, groups: Collection[Slots], between_steps: BetweenSteps) -> float:
-        """Remove the trainer replicas on `groups`, and wait until their GPUs are free.
+        """Remove the temporary trainer replicas on these GPU groups, and wait until the GPUs are free.
 
-        Return the time when training paused for the change.
+        Return the timestamp at which training paused for the change.
         """
         leaving = [joiner for joiner in self._active if joiner.slots in groups]
         async with between_steps() as started_s:
@@ -221,7 +223,10 @@ class Joiners:
         await self._kill(list(self._all))
 
     async def _kill(self, joiners: Collection[_Joiner]) -> None:
-        """Kill these replicas. The kill continues if the caller is cancelled, and `close` waits for it."""
+        """Kill these replicas' processes, and wait for them to exit.
+
+        Cancelling the caller does not interrupt the kill, and `close` still waits for it.
+        """
         ends: list[asyncio.Task[None]] = []
         for joiner in joiners:
             joiner.end = joiner.end or asyncio.create_task(joiner.worker.kill())
@@ -231,7 +236,10 @@ class Joiners:
 
 
 async def _call_worker(call: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
-    """Call a temporary replica, converting TrainerLost to UserError since the core trainer is intact."""
+    """Await a temporary trainer replica's method `call`, converting TrainerLost to UserError.
+
+    TrainerLost would wrongly signal that the permanent trainer has died.
+    """
     try:
         return await call(*arguments)
     except TrainerLost as error:

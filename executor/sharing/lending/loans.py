@@ -1,11 +1,11 @@
 """The execution of loans, which temporarily move rollout GPUs to the trainer.
 
-`libra.policies.planning.lending` decides on loans, and issues them as `ResizeTrainer` actions. With decoupled
-communication domains, lent GPUs form temporary trainer replicas (joiners) beside an unchanged core trainer.
-Otherwise they join the trainer's data-parallel group, which requires a restart, like a plan transition.
+`libra.policies.planning.lending` decides on loans, and issues them as `ResizeTrainer` actions. With
+`decouple_communication_domains`, lent GPUs form temporary trainer replicas, and the trainer keeps running.
+Otherwise the trainer restarts with the GPUs in its data-parallel group.
 
-A lost joiner is reported as `ReplicaLost` for the replicas whose GPUs it used, and the policy then recalls
-their whole loan. A failed join is reported as `ActionFailed` once its GPUs are free.
+If a temporary replica dies, the rollout replicas whose GPUs it used are reported as `ReplicaLost`, and the
+policy recalls their whole loan. A failed join is reported as `ActionFailed` once its GPUs are free.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
@@ -87,7 +87,11 @@ class Loans:
         engines.before_new_replica = self._stop_idle_processes
 
     async def resize(self, action: ResizeTrainer, between_steps: BetweenSteps) -> float:
-        """Lend or recall replicas, or else restart the trainer, and return the time when training paused."""
+        """Resize the trainer, and return the timestamp at which training paused.
+
+        Lending or recalling GPUs adds or removes temporary trainer replicas if
+        `decouple_communication_domains` is set. Any other resize restarts the trainer.
+        """
         coming, going = sorted({*action.lent} - {*self._lent}), sorted({*self._lent} - {*action.lent})
         if not (coming or going):
             await self._stop_idle_processes()
@@ -109,7 +113,10 @@ class Loans:
         await self._joiners.close()
 
     async def _stop_idle_processes(self) -> None:
-        """Terminate idle trainer replicas and unlent sleeping engines, which a new plan cannot reuse."""
+        """Terminate the idle processes that a new GPU plan cannot reuse.
+
+        These are idle temporary trainer replicas, and sleeping engines whose GPUs are not on loan.
+        """
         await self._joiners.end_idle()
         await self._engines.end_sleepers(but={*self._lent, *self._slots})
 
@@ -146,9 +153,9 @@ class Loans:
         await self._gpus.vacated(node_id, gpus)
 
     def _grouped(self, slots: Iterable[Slot]) -> list[Slots]:
-        """Group GPU slots into whole trainer replicas.
+        """Split the lent GPUs into groups, each the size of one trainer replica.
 
-        A replica that fits on one node never spans two, because loans take whole replicas per node.
+        A group that fits on one node never spans two, because each node then lends a multiple of that size.
         """
         ordered, size = sorted(slots), running_layout(self._restarts.config).copy_gpus
         if len(ordered) % size:

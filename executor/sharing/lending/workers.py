@@ -35,7 +35,10 @@ class Worker(Protocol):
         ...
 
     async def fetch(self, host: str, port: int, member: int, timeout_s: float) -> int:
-        """Load the core trainer's weights on all ranks, with zero gradients, and return their version."""
+        """Load the core trainer's weights on all ranks, zero the gradients, and return the weight version.
+
+        `member` is the id that the core trainer knows this replica by.
+        """
         ...
 
     async def watch(self) -> None:
@@ -43,7 +46,7 @@ class Worker(Protocol):
         ...
 
     async def rest(self) -> None:
-        """Wait until the replica has left the core trainer and freed its GPUs."""
+        """Wait until the temporary replica has stopped training and freed its GPU memory."""
         ...
 
     async def kill(self) -> None:
@@ -65,7 +68,7 @@ class LaunchedWorker(TrainerClient):
         return int((await self.ask("fetch", address=address, timeout_s=timeout_s))["version"])
 
     async def rest(self) -> None:
-        """Wait until the replica has left the core trainer and freed its GPUs."""
+        """Wait until the temporary replica has stopped training and freed its GPU memory."""
         await self.ask("rest")
 
     async def kill(self) -> None:
@@ -82,9 +85,9 @@ class WorkerLauncher:
 
     Attributes:
         logs: The run's log folder, with a subfolder per replica.
-        silence_s: The heartbeat timeout of `TrainerClient`.
-        collective_timeout_s: The value of `TrainerSpec.timeout_s`. `Joiners` also sets a deadline for each
-            command.
+        silence_s: The time without a heartbeat after which a replica counts as dead.
+        collective_timeout_s: The timeout of the ranks' collective operations. `Joiners` also sets a deadline
+            for each command.
     """
 
     launcher: Launcher

@@ -12,7 +12,10 @@ from libra.core.ids import NodeId, ReplicaId
 
 
 class GpuLedger:
-    """Tracks the trainer's GPUs, which are initially those that `lives` may not give to replicas."""
+    """Tracks which GPUs of each node belong to the trainer.
+
+    Initially these are all GPUs that `lives`, the registry of rollout replicas, may not use.
+    """
 
     def __init__(self, lives: Lives, gpus_per_node: int) -> None:
         self._lives = lives

@@ -89,9 +89,10 @@ class PlanHistory:
             self.at_rest.set()
 
     def close(self, failure: str) -> None:
-        """Finalize the history, rolling back a new plan if the attempt failed before training under it.
+        """Finalize the history of GPU plans when a run attempt ends.
 
-        `failure` is the attempt's error, or "".
+        If the attempt failed before a resized trainer completed a step, revert to the previous plan.
+        `failure` is the attempt's error message, or "" if there was none.
         """
         if failure and self._fallback not in (None, self._file.in_force):
             abandoned_plan, self._file.in_force = self._file.in_force, self._fallback

@@ -87,7 +87,7 @@ class Restarts:
         self._watching = self._hooks.spawn(self._trainer.watch(), "watch of the trainer")
 
     async def resize(self, action: ResizeTrainer, between_steps: BetweenSteps) -> float:
-        """Restart the trainer with the action's layout, and return the time when training paused."""
+        """Restart the trainer with the action's layout; return the timestamp at which training paused."""
         try:
             return await self._resize(action, between_steps)
         except ResizeFailed as error:
@@ -117,7 +117,10 @@ class Restarts:
     def _prepare(
         self, layout: tuple[int, ...], ranks: dict[NodeId, int], had: dict[NodeId, tuple[int, ...]]
     ) -> tuple[TrainerConfig, dict[NodeId, tuple[int, ...]]]:
-        """Reserve GPUs for the new layout, and return the new trainer config and its GPUs by node."""
+        """Reserve GPUs for the new layout, and return the new trainer config and its GPUs by node.
+
+        `ranks` is the new rank count per node, and `had` the trainer's current GPUs.
+        """
         gpus: dict[NodeId, tuple[int, ...]] = {}
         try:
             config = self._hooks.configure(layout)

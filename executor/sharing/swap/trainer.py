@@ -71,7 +71,10 @@ class LaunchedTrainer(TrainerClient):
                 await processes.stop()
 
     async def write_kept(self, version: int, folder: Path) -> None:
-        """Write a weight version retained for direct sync to disk, as `publish` does in disk mode."""
+        """Write to disk a weight version that the trainer has kept in memory for direct weight sync.
+
+        The files are the same as `publish` writes in disk mode.
+        """
         await self._call("write_kept", {"version": version, "folder": str(weights_folder(folder, version))})
 
     async def _send(self, name: str, arguments: dict[str, Any], body: bytes = b"") -> bytes:
