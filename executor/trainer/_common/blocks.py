@@ -40,10 +40,11 @@ class Block(NamedTuple):
 def writer(
     blocks: list[Block], final: Path, model_path: str, describe: Callable[[Path], None]
 ) -> Callable[[Any], None]:
-    """Return a function that writes all ranks' shards as a checkpoint, given a gloo process group.
+    """Return a function that takes a gloo group and saves all ranks' shards to the directory `final`.
 
     Args:
-        describe: A callback that writes `trainer.json`.
+        blocks: This rank's tensor shards.
+        describe: A callback that adds `trainer.json` to the checkpoint.
     """
 
     def finish() -> None:
@@ -136,9 +137,9 @@ class _Saver(DefaultSavePlanner):
         )
 
     def resolve_data(self, write_item: WriteItem) -> Tensor:
-        """Return the shard's tensor, backed by an exact slice of its storage.
+        """Return the tensor to write, with its storage trimmed to its own bytes.
 
-        torch would copy an ordinary view and keep the copy until the file is complete.
+        torch copies any view of a larger storage, and keeps the copy until the file is complete.
         """
         tensor: Any = self._blocks[write_item.index].tensor.contiguous()
         start = tensor.storage_offset() * tensor.itemsize

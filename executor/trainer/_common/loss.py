@@ -55,13 +55,15 @@ def grpo_loss(
 ) -> tuple[Tensor, dict[str, Tensor]]:
     """Return the GRPO loss as a weighted sum over tokens, and the summed metrics.
 
-    All tensors are flat. The per-token loss is w * `policy_loss` + kl_coef * k3, where the importance weight
-    w corrects for stale rollout weights (see `GrpoConfig.recompute_logprobs`).
+    All tensors are flat. A token's loss is w * `policy_loss` + kl_coef * k3, where k3 estimates the KL
+    divergence to the reference model. The importance weight w corrects for an engine that sampled with other
+    weights. It applies only if `config` sets `recompute_logprobs` and `importance_cap`.
 
     Args:
-        before: The log-probs from before the batch's first optimizer step, or None during that step. They
-            replace unusable `rollout` values, making w 1.
-        sequence_mean: The default treats all tokens as one sequence.
+        rollout: The engine's log-probs. Unusable values are replaced by the trainer's, making w 1.
+        before: The trainer's log-probs from before the batch's first optimizer step, or None during that
+            step.
+        sequence_mean: A function that averages over each sequence. By default, all tokens are one sequence.
     """
     now = logprobs.detach()
     before = now if before is None else before
@@ -165,6 +167,6 @@ def restricted(logits: Tensor, allowed_token_ids: tuple[int, ...], shard: int = 
 
 
 def on_device(array: NDArray[Any]) -> Tensor:
-    """Move an array to this rank's device, via pinned memory so that the host does not block."""
+    """Copy an array to this rank's GPU, if any, without blocking the host."""
     tensor = torch.from_numpy(array)
     return tensor.pin_memory().cuda(non_blocking=True) if torch.cuda.is_available() else tensor

@@ -7,10 +7,10 @@ from executor.trainer.spec import TrainerConfig
 
 
 def long_ropes(described: Any, longest: int) -> list[dict[str, Any]]:
-    """Return a model config's LongRoPE settings whose original context is shorter than `longest`.
+    """Return the LongRoPE settings that make vLLM use long-context factors for every sequence.
 
-    In that case vLLM uses the long factors for every sequence, whereas transformers would choose per
-    micro-batch.
+    vLLM does so if `longest`, the maximum sequence length, exceeds the original context in the model config
+    `described`. transformers would instead choose the factors per micro-batch.
     """
     rope = getattr(described.get_text_config(), "rope_parameters", None) or {}
     found = [each for each in (rope, *rope.values()) if isinstance(each, dict) and "long_factor" in each]

@@ -30,9 +30,9 @@ def score_written(
     """Score the samples' generated tokens with both the initial and the exported model.
 
     Returns:
-        Log-probs under the keys `start`, `final` and, with LoRA, `adapter`. On failure, only a reason:
-            `skipped` if this machine cannot score, or `error` if the initial model works but the export does
-            not.
+        The log-probs by model: `start`, `final` and, with LoRA, the unmerged `adapter`. A failure returns
+            only its reason. The key is then `error` if just the export fails, or `skipped` if this machine
+            cannot score.
     """
     if (size := sum(each.stat().st_size for each in folder.glob("*.safetensors"))) > _spare_host_bytes():
         return {"skipped": f"this host cannot spare {size / 2**30:,.0f} GiB to load it"}

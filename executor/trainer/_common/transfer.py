@@ -1,8 +1,8 @@
 """Direct weight sync, in which trainer rank 0 broadcasts to the rollout engines' workers.
 
-A broadcast group spans one or more engines and is keyed by one of their replica IDs. It is set up as vLLM's
-`stateless_init_torch_distributed_process_group` (gloo) or its NCCL counterpart expects. A transfer that times
-out is aborted, and its group is discarded. The rendezvous listens only on the given address.
+Each broadcast group spans one or more engines and is keyed by one engine's replica ID. Its setup matches
+vLLM's `stateless_init_torch_distributed_process_group` (gloo) or the NCCL counterpart, and listens only on
+the given address. A timeout aborts the transfer and discards its group.
 """
 
 import contextlib
@@ -63,7 +63,7 @@ class Snapshot:
 
 
 class DirectTransfer:
-    """A thread-safe broadcaster of streamed or stored weights to rollout engines."""
+    """A thread-safe sender of weights from trainer rank 0 to rollout engines."""
 
     def __init__(self) -> None:
         self._held: dict[int, Snapshot] = {}  # By version, oldest first.
@@ -93,11 +93,13 @@ class DirectTransfer:
         bucket_bytes: int = 0,
         splits: bool = False,
     ) -> None:
-        """Open a replica's broadcast group, replacing any earlier one, and wait for all workers to join.
+        """Open the group for broadcasting weights to a replica, and wait for its workers to join.
+
+        Any earlier group of the replica is closed.
 
         Args:
             timeout_s: The limit for joining, and for each later transfer. Exceeding it raises `UserError`.
-            bucket_bytes: The bucket size, or 0 to send tensors individually.
+            bucket_bytes: The size of the buckets that batch tensors into one broadcast, or 0 for no batching.
             splits: Whether tensors may span buckets. See `executor.engines.weights.Packing`.
         """
         make = {"gloo": GlooChannel, "nccl": NcclChannel}.get(backend)

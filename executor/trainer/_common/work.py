@@ -15,7 +15,7 @@ from executor.trainer.batch import RAW, Sample, Softmax, StepPlan, TrainBatch
 
 
 class _Link(Protocol):
-    """A connection to a rank outside this rank's process groups."""
+    """A connection between the main trainer and a rollout replica that is lent to training."""
 
     def send(self, message: dict[str, Any], /) -> None: ...
     def send_bytes(self, data: bytes, /) -> None: ...
@@ -30,8 +30,8 @@ class Work:
     """The input of one training pass, before it is divided among data-parallel ranks.
 
     Attributes:
-        before: All samples' concatenated log-probs from before the batch's first optimizer step, or None
-            during that step.
+        before: The old policy's log-probs, concatenated over samples. It is None in a batch's first optimizer
+            step, because the weights have not changed yet.
     """
 
     plan: StepPlan
@@ -67,7 +67,7 @@ class Work:
 
     @classmethod
     def weightless(cls, count: int = 1, length: int = 8, vocab_size: int = 1) -> Self:
-        """Create random trajectories with zero loss weight, to compile kernels with zero gradients."""
+        """Create a warm-up input of random trajectories, which compiles kernels but gives zero gradients."""
         rows = np.random.default_rng(0).integers(0, vocab_size, (count, length), dtype=np.int32)
         mask, zeros = np.arange(length) > 0, np.zeros(length, np.float32)
         samples = tuple(Sample(-1 - i, -1 - i, row, mask, zeros, 0.0) for i, row in enumerate(rows))
@@ -76,12 +76,12 @@ class Work:
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """The division of a batch among data-parallel (DP) ranks.
+    """The division of a batch into one partition per data-parallel (DP) rank.
 
     Attributes:
-        count: The number of partitions.
-        first: The partition index of this process group's first DP rank.
-        core_dp: The number of ranks that reduce gradients.
+        count: The number of partitions, including those for GPUs borrowed from rollout.
+        first: The offset added to a rank's DP index to get its partition.
+        core_dp: The main trainer's DP size, over which gradients are reduced.
     """
 
     count: int

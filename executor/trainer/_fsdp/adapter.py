@@ -20,10 +20,11 @@ _NAME: Final = "default"
 
 
 class Adapter:
-    """A LoRA adapter, injected uninitialized into the linear modules of `layers`.
+    """A LoRA adapter that peft adds to the linear modules in `layers`. Its weights start unallocated.
 
     Args:
         targets: The module names to adapt, unless `config` specifies them.
+        base: The base model's directory.
     """
 
     def __init__(
@@ -79,9 +80,10 @@ class Adapter:
         return "base_model.model." + name.replace(f".{_NAME}.weight", ".weight")
 
     def initial(self, seed: int) -> Iterator[tuple[str, Tensor]]:
-        """Yield the initial LoRA weights, loaded from `adapter_path` if present there and otherwise new.
+        """Yield the initial LoRA weights by name.
 
-        An unusable stored adapter raises `UserError`.
+        Weights come from the configured `adapter_path`, if any, and missing ones are newly initialized. An
+        unusable stored adapter raises `UserError`.
         """
         stored = load_file(Path(self._start_path, ADAPTER_WEIGHTS)) if self._start_path else {}
         names = {matrix_key(name): name for name in stored}
@@ -112,7 +114,7 @@ class Adapter:
             yield b, torch.zeros(layer.out_features, rank)
 
     def keep_start(self, shards: Iterable[Tensor]) -> None:
-        """Save a CPU copy of this rank's shards of a preloaded adapter, for `at_start` to restore."""
+        """If training continues a stored adapter, copy its shards to the CPU for use as the KL reference."""
         self._start = [each.to("cpu", copy=True) for each in shards] if self._start_path else []
 
     def at_start(self, shards: Iterable[Tensor]) -> AbstractContextManager[None]:

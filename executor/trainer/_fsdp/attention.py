@@ -43,9 +43,9 @@ def attend(
     Inputs are [rows, heads, tokens, d], and the output is [rows, tokens, heads, d].
 
     Args:
-        attention_mask: The window size from `window_of_mask`. It is cached on the layer, because some models
-            do not pass their window.
-        libra_fused: If false, compute all scores blockwise.
+        attention_mask: A sliding-window size in place of a mask, or None. The layer remembers it, because
+            some models do not pass `sliding_window`.
+        libra_fused: If false, use plain matmuls instead of fused kernels.
         s_aux: Each head's attention sink, a logit with no value vector.
     """
     if isinstance(attention_mask, int):
@@ -88,7 +88,10 @@ class _Window(int):
 
 
 def window_of_mask(*, mask_function: Any, **_: Any) -> int:
-    """Act as transformers' mask builder, but return the sliding-window size, or 0 for full attention."""
+    """Return the sliding-window size of `mask_function` in tokens, or 0 for full attention.
+
+    transformers calls this in place of its mask builder.
+    """
     keys = torch.arange(_MASK_TOKENS, device="cpu")
     window = int(mask_function(keys[0], keys[0], keys[-1], keys).sum())
     for query in keys[[0, window % _MASK_TOKENS, -1]]:

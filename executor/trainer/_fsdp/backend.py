@@ -34,7 +34,10 @@ from libra.cost._lora import target_names
 
 
 def init_ranks(config: TrainerConfig, timeout_s: float) -> Place:
-    """Return this rank's position in a purely data-parallel layout. Requires the default process group."""
+    """Create a CPU process group and return this rank's indices in a purely data-parallel layout.
+
+    The default process group must exist.
+    """
     rank, control = dist.get_rank(), dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s))
     return Place(rank, 0, 1, rank, dist.get_world_size(), 0, 1, control)
 
@@ -156,7 +159,7 @@ class FsdpBackend(Backend):
 
 
 class _Offloader:
-    """An `Offloading` implementation that frees gradients and moves the reference model to the CPU."""
+    """A helper that frees GPU memory by dropping gradients and moving the reference model to the CPU."""
 
     def __init__(self, backend: FsdpBackend) -> None:
         self._backend, self.elapsed_s = backend, 0.0

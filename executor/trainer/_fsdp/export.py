@@ -17,7 +17,10 @@ from libra.cost._lora import LoraConfig, target_names
 
 
 def write_final(checkpoint: Path, model: Path, folder: Path) -> None:
-    """Export a checkpoint trained from `model` in the format of a run's `final/`, or raise `UserError`."""
+    """Export an FSDP checkpoint to `folder` as a Hugging Face model, or raise `UserError`.
+
+    `model` is the model that training started from. The output matches a run's `final/` directory.
+    """
     stored = read_facts(checkpoint)["fsdp"]
     lora = stored["lora"] and LoraConfig(**stored["lora"])
     config = TrainerConfig(dtype=stored["dtype"], fsdp=True, lora=lora)

@@ -171,7 +171,7 @@ def _long_rope_notes(described: Any, longest: int) -> tuple[str, ...]:
 
 
 def _read_shards(folder: str, config: TrainerConfig, dtype: torch.dtype) -> tuple[Any, dict[str, Tensor]]:
-    """Return the model with empty parameters and this rank's shards on the CPU, or raise `UserError`."""
+    """Return the model on the meta device and this rank's CPU weight shards, or raise `UserError`."""
     with refusing(folder, "transformers cannot load it"), _reading_own_rows():
         model, report = from_pretrained(folder, config, dtype)
     if wrong := sorted([*report["missing_keys"], *(each[0] for each in report["mismatched_keys"])]):

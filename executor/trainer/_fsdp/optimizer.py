@@ -46,9 +46,10 @@ class ShardAdam:
             self.moments[name], offload_budget = list(both.view(2, *like.shape)), offload_budget - size
 
     def dither_weights(self, skipped: set[str]) -> None:
-        """Jitter the float32 weights within their bfloat16 rounding intervals, so rounding is unbiased.
+        """Add slight noise to the float32 weights, so that small updates show up in bfloat16.
 
-        Call this once after loading a model that computes in bfloat16.
+        Call this once after loading a model that computes in bfloat16. Parameters named in `skipped` get no
+        noise.
         """
         for name, each in self._parameters.items():
             if name not in skipped:

@@ -88,8 +88,8 @@ class Scorer(nn.Module):
     def use_attention(self, name: str) -> None:
         """Switch the model's attention implementation.
 
-        Selecting Libra's attention runs a collective forward pass to read each layer's sliding window from
-        its mask.
+        All ranks must select Libra's packed attention together, because that runs a forward pass to detect
+        each layer's sliding window.
         """
         if name == attention.NAME:
             self._text._attn_implementation = attention.READING_WINDOWS

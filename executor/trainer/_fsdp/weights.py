@@ -36,7 +36,7 @@ class _Shard:
 
 
 class ShardStream:
-    """A `Stream` that gathers the trained FSDP weights for weight sync and export.
+    """A reader that gathers FSDP shards into full weights, for weight sync and export.
 
     `source` is the directory that the model was loaded from.
     """
@@ -108,11 +108,12 @@ class ShardStream:
         group: Any,
         float32: bool = False,
     ) -> None:
-        """Gather the model or LoRA adapter and write it to `folder`.
+        """Gather the model, or only its adapter if training with LoRA, and write it to `folder`.
 
         Args:
-            final: Write the full model, with any adapter both merged and saved in `adapter/`. A
-                mixed-precision source's float32 weights stay float32.
+            copies: Saved shard values to use instead of the current weights.
+            final: Always write the full model. Any adapter is merged, and also saved in `adapter/`. Weights
+                that a mixed-precision base model stores in float32 stay float32.
             float32: Write all weights in float32.
         """
         adapter, dtype = self._sharded.adapter, torch.float32 if float32 else self._sharded.dtype
@@ -134,9 +135,10 @@ class ShardStream:
             write_gathered(self.read(copies), write_adapter, group)
 
     def source_float32(self) -> tuple[set[str], set[str]]:
-        """Return the trained and the frozen weights that a mixed-precision source model stores in float32.
+        """Return the names of the weights that a mixed-precision base model stores in float32.
 
-        The first set has parameter names, and the second has checkpoint keys.
+        Returns:
+            The trained weights' parameter names, and the frozen weights' keys in the model's files.
         """
         stored, trained, frozen = float32_weights(self._source), set[str](), set[str]()
         for names in self._layers() if stored else ():
@@ -176,7 +178,7 @@ class ShardStream:
     def _buffers(self, meta: bool) -> list[tuple[str, Tensor]]:
         """Return the model's buffers, widest dtype first.
 
-        Sending them in this order before the parameters keeps all tensors aligned in a packed transfer.
+        Weight sync sends them before the parameters, so this order keeps concatenated tensors memory-aligned.
         """
         buffers = {name: each.to("meta") if meta else each for name, each in self._sharded.buffers.items()}
         stored = revert_weight_conversion(self._sharded.model, buffers)

@@ -17,11 +17,11 @@ from libra.core.errors import UserError
 
 
 class Publisher:
-    """A per-rank store of published weight versions that sends them to rollout engines.
+    """A per-rank store of recent weight versions, from which rollout engines are updated.
 
     Args:
-        transfer: The broadcaster, used only on rank 0.
-        control: The CPU process group, used to hand weights to colocated engines.
+        transfer: The sender that broadcasts weights to engines, used only on rank 0.
+        control: The ranks' CPU process group, which coordinates transfers to colocated engines.
     """
 
     def __init__(self, stream: Stream, transfer: DirectTransfer, rank: int, control: Any = None) -> None:

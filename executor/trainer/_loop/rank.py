@@ -1,8 +1,8 @@
 """The main loop of one trainer rank, run by `executor.trainer.worker`.
 
-Rank 0 receives commands over HTTP, and all ranks execute each one together. After a rejected command they
-wait for the next. Any other error exits the rank, and its closed connections make the others exit. Under the
-launcher's supervisor, no rank outlives the driver.
+Rank 0 receives commands over HTTP, and all ranks execute each command together. The ranks keep serving after
+a command raises `UserError`. Any other error ends the rank, and its closed connections end the others. The
+launcher's supervisor process ensures that no rank outlives the driver.
 """
 
 import contextlib
@@ -135,10 +135,10 @@ def _serve(spec: TrainerSpec) -> None:
 
 
 def _serve_joiner(spec: TrainerSpec) -> None:
-    """Serve commands as a rank of a temporary trainer replica on GPUs borrowed from rollout.
+    """Run one rank of a temporary trainer replica that uses GPUs borrowed from rollout.
 
-    `fetch` starts a loan, during which the rank follows the main trainer's commands. `rest` returns once the
-    GPUs are free again.
+    After a `fetch` command, the rank works for the main trainer. A `rest` command returns once the GPUs are
+    free again.
     """
     from executor.sharing.hybrid.joiner import Joiner
     from executor.sharing.hybrid.link import Address
@@ -168,9 +168,9 @@ def _serve_joiner(spec: TrainerSpec) -> None:
 def _command_loop(
     server: Any, control: Any, obey: Callable[[Any], Any], afterwards: Callable[[], None] = lambda: None
 ) -> None:
-    """Broadcast commands from rank 0 and execute them with `obey`, until `stop` arrives.
+    """Broadcast each command from rank 0 and pass it to the handler `obey`, until `stop` arrives.
 
-    `server` is None except on rank 0. `afterwards` runs after each response.
+    `server` is None except on rank 0. The callback `afterwards` runs after each response.
     """
     from executor.trainer._common.exchange import broadcast_bytes
     from executor.trainer._loop.server import Command

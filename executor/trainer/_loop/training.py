@@ -87,11 +87,11 @@ class Trainer:
 
     @cached_property
     def snapshot(self) -> Snapshot:
-        """The weight snapshot shared with colocated engines. The first access is collective."""
+        """The on-device model copy that a colocated engine reads. All ranks must first access it together."""
         return Snapshot(self.weights, self.place)
 
     def unshare(self, ranks: list[int]) -> None:
-        """Free the weight snapshot shared with colocated engines on the given ranks."""
+        """On the given ranks, free the model copy that was shared with the colocated engine."""
         snapshot = self.snapshot
         if self.place.rank in ranks:
             snapshot.release()
@@ -100,8 +100,8 @@ class Trainer:
         """If colocated, free temporary GPU memory for the rollout engine and wait for all ranks.
 
         Args:
-            for_engine_start: Always empty torch's cache, because a starting engine needs its full memory
-                budget.
+            for_engine_start: Empty torch's cache even if memory is not low, because a starting engine needs
+                its full memory budget.
         """
         if not self.spec.colocated:
             return
@@ -157,11 +157,13 @@ class Trainer:
         self._has_device, self._streamed, self._streamed_sums = False, Streamed(), {}
 
     def accumulate(self, piece: TrainBatch, version: int, dp_ranks: Sequence[int] = ()) -> None:
-        """Accumulate the gradients of complete GRPO groups ahead of the train step to `version`.
+        """Compute gradients early for the complete GRPO groups in `piece`, a part of the next batch.
 
-        The step recomputes any gradients that are lost. An empty `piece` discards the accumulated gradients.
+        An empty `piece` discards the accumulated gradients. The train step recomputes any discarded or lost
+        gradients.
 
         Args:
+            version: The policy version that the next train step will produce.
             dp_ranks: The DP ranks that compute, or empty for all. Other ranks leave their GPUs untouched.
         """
         start_s, plan, place = time.perf_counter(), self._plan(piece, version), self.place
@@ -211,7 +213,7 @@ class Trainer:
     def _check_routes(self, samples: Sequence[Sample]) -> None:
         """Reject samples whose recorded MoE routing does not fit this model.
 
-        Every rank checks all samples here, because each later packs only its own.
+        Every rank checks the whole batch, not just its own part, so that all ranks fail together.
         """
         shape = self._shape
         for sample in samples if self._config.routing_replay else ():
@@ -228,8 +230,9 @@ class Trainer:
     def step(self, batch: TrainBatch, version: int) -> StepResult:
         """Run a train step on `batch`, producing policy `version`.
 
-        The weights are unchanged if no group has reward variance. Earlier `accumulate` calls do not affect
-        the update, because their gradients are discarded unless all their groups are in `batch`.
+        GRPO groups with equal rewards are normally dropped, and the weights are unchanged if no sample
+        remains. Gradients computed early by `accumulate` never change the result: they are reused only if all
+        their groups are in `batch`.
         """
         start_s, repeated = time.perf_counter() - self._streamed.busy_s, self.members.num_repeated
         plan = self._plan(batch, version)
@@ -293,7 +296,10 @@ class Trainer:
         return metrics, sum(norms) / len(parts)
 
     def _gradients(self, work: Work) -> dict[str, float]:
-        """Compute this rank's gradients for `work`, reusing accumulated ones, and return its metric sums."""
+        """Compute this rank's gradients for `work` and return its summed metrics.
+
+        Gradients that `accumulate` computed early are reused.
+        """
         if self._streamed:
             scale = 1.0 / divisor_of(work.plan, self._config.grpo.loss_aggregation)
             for gradient in self._backend.gradients:
@@ -307,7 +313,10 @@ class Trainer:
         return self.members.gradients(work)
 
     def _apply(self) -> float:
-        """Reduce the gradients, update the weights (also on borrowed replicas) and return the gradient norm."""
+        """Reduce the gradients, take an optimizer step and return the gradient norm.
+
+        Rollout replicas that are lent to training also get the new weights.
+        """
         self._backend.reduce_gradients()
         if self._writing is not None and self.optimizer.is_offloaded:
             wait([self._writing])  # The checkpoint writer reads the offloaded state in place.
@@ -319,7 +328,7 @@ class Trainer:
         return norm
 
     def _check_custom_loss(self, total: float) -> None:
-        """Reject the step on all ranks if a custom loss failed on any, making the global `total` non-finite."""
+        """Raise `UserError` on all ranks if `total`, the sum of a user-defined loss, is not finite."""
         if (name := self._config.grpo.loss) in LOSSES or math.isfinite(total):
             return
         messages = [line for lines in all_gather_json(losses.failures, self.place.control) for line in lines]
@@ -345,6 +354,9 @@ class Trainer:
         """Return each sample's token log-probs under the current weights on rank 0, and [] elsewhere.
 
         The first token's log-prob is 0.
+
+        Args:
+            trial_adapter: A directory. If given, save a random test LoRA adapter there and score with it.
         """
         if trial_adapter:
             self.spec.check_writable(trial_adapter)
@@ -373,7 +385,7 @@ class Trainer:
         """Export the weights to `folder` in Hugging Face format.
 
         Args:
-            copies: Earlier shard values to export instead (see `Stream.read`).
+            copies: This rank's saved shards of an earlier version, to export instead (see `Stream.read`).
             final: Write a full model, even with LoRA.
             float32: Merge the LoRA adapter in float32.
         """

@@ -55,14 +55,20 @@ class Sequences(PackedSeqParams):
 
     @cached_property
     def num_long(self) -> int:
-        """The number of leading long sequences to run with cuDNN, which needs equal query and key lengths."""
+        """The number of long sequences at the start of the micro-batch that cuDNN will process.
+
+        It is 0 before Hopper, or if query and key lengths can differ, which cuDNN does not support here.
+        """
         if self.key_index is not None or torch.cuda.get_device_capability()[0] < 9:
             return 0
         return len(list(takewhile(lambda length: length >= CUDNN_FROM_TOKENS, self.query_lengths)))
 
     @cached_property
     def bounds(self) -> tuple[Tensor, Tensor, int, int]:
-        """The cumulative and maximum query and key lengths of the sequences not handled by cuDNN."""
+        """FlashAttention's length arguments: query offsets, key offsets, and the maximum length of each.
+
+        The long sequences that cuDNN processes are excluded.
+        """
         queries, keys = self.query_lengths[self.num_long :], self.key_lengths[self.num_long :]
         ends = [torch.tensor([0, *accumulate(lengths)], dtype=torch.int32) for lengths in (queries, keys)]
         ends = [each.to(self.positions.device, non_blocking=True) for each in ends]

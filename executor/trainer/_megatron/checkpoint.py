@@ -33,7 +33,8 @@ def stage(
     """Copy this rank's training state to the host, and return a function that writes the checkpoint.
 
     Every rank must call that function, from any thread, with the same gloo group. It raises `UserError` on
-    failure. Offloaded optimizer state is not copied, so it must not change until the write ends.
+    failure. Offloaded optimizer state is not copied, so it must not change until the write ends. `base` is a
+    hash of the initial model's weights.
     """
     gpt, final, steps = unwrapped(model), Path(folder), optimizer.num_steps
     blocks: list[Block] = []
@@ -102,9 +103,9 @@ def _legacy_adam_steps(folder: Path) -> int:
 
 
 def _blocks(piece: Piece, tensor: Tensor, shape: ModelShape, state: str = "") -> Iterator[Block]:
-    """Yield the checkpoint blocks that locate `tensor`, shaped like `piece`, in its global tensor.
+    """Yield the slices of `tensor` with their positions in the checkpoint's unsharded tensor.
 
-    `state` is the optimizer state's name, or empty for the weight.
+    `tensor` covers the parameter rows in `piece`. `state` is its optimizer state name, or empty for a weight.
     """
     shard = piece.shard
     rule, group = mapping.rule_of(shard.full_name(), shape), shard.tensor_group
@@ -140,7 +141,7 @@ class _Reader:
     """A reader of one rank's checkpoint shards that uses no collective operations.
 
     Attributes:
-        master: The name of the state that stores the float32 master weights.
+        master: The optimizer state name of the float32 master weights, or "" if none are stored.
     """
 
     def __init__(self, folder: Path, shape: ModelShape) -> None:

@@ -51,13 +51,13 @@ class WeightStream:
         }
 
     def held(self) -> Iterator[tuple[Shard, Tensor]]:
-        """Yield this rank's shards and values, skipping data-parallel duplicates that rank 0 never reads."""
+        """Yield this rank's (shard, weight) pairs, taking duplicates only from data-parallel rank 0."""
         return ((shard, shard.weight.detach()) for shard in self.shards if shard.replica_group.rank() == 0)
 
     def read(self, copies: Mapping[Shard, Tensor] | None = None) -> Iterator[tuple[str, Tensor]]:
         """Gather and yield every full weight by name. All ranks must exhaust the iterator.
 
-        `copies` overrides the model's current shard values.
+        `copies` gives saved shard values to use instead of the current weights.
         """
         for shard, own, source in self._in_order():
             weight = None if own is None else (copies or {}).get(own, own.weight.detach())
@@ -74,7 +74,11 @@ class WeightStream:
                 yield from map(itemgetter(1), self._gather_full(shard, weight, source))
 
     def _in_order(self) -> Iterator[tuple[Shard, Shard | None, int]]:
-        """Yield each pipeline stage's shards as (meta shard, local shard or None, source rank)."""
+        """Yield a tuple for each parameter shard of every pipeline stage.
+
+        The tuple has a shape-only placeholder, this rank's shard (None for other stages) and the rank that
+        sends it.
+        """
         group: Any = parallel_state.get_pipeline_model_parallel_group()
         for stage, source in enumerate(dist.get_process_group_ranks(group)):
             for number, shard in enumerate(self._stages[stage]):
@@ -134,7 +138,10 @@ class WeightStream:
 def _runs(
     rule: mapping.Rule, shape: ModelShape, num_ranks: int, num_rows: int, most_rows: int
 ) -> list[tuple[int, slice]]:
-    """Return (TP rank, row slice) pairs that list a parameter's rows in Hugging Face order."""
+    """Return (TP rank, row slice) pairs that list a parameter's rows in Hugging Face order.
+
+    Each slice has at most `most_rows` rows.
+    """
     numbers = torch.arange(num_ranks * num_rows).view(num_ranks, num_rows)
     runs: list[tuple[int, slice]] = []
     for order in mapping.to_hf(rule, numbers.unbind(), shape).values() if rule.split == 0 else [numbers[0]]:

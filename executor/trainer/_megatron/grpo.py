@@ -131,12 +131,13 @@ def accumulate_pass(
 def logprob_pass(
     model: Any, micro_batches: Sequence[Packed | MicroBatch], *, whole: bool = False, softmax: Softmax = RAW
 ) -> list[Tensor]:
-    """Compute the flat log-probs of each micro-batch's scored tokens, without gradients.
+    """Return one tensor of token log-probs per micro-batch, without gradients.
 
-    Ranks that compute no logits return [].
+    Only the last pipeline stage computes logits. Other ranks return [].
 
     Args:
-        whole: For padded micro-batches, score every token after the first, including padding.
+        whole: For padded micro-batches, ignore the loss mask and score every token after the first, including
+            padding.
     """
     batches = _packed(micro_batches, whole)
     return _run(model, batches, lambda batch, index, tokens, _: tokens.logprobs, softmax, forward_only=True)
@@ -163,7 +164,10 @@ def _run(
     *,
     forward_only: bool,
 ) -> list[Any]:
-    """Run Megatron's pipeline schedule, returning `finish`'s result per micro-batch on the last stage."""
+    """Run Megatron's pipeline schedule over the micro-batches.
+
+    The last stage passes each micro-batch's log-probs to the callback `finish` and returns the results.
+    """
     gpt = unwrapped(model)
 
     def scored(
@@ -212,9 +216,10 @@ def sequences_of(batch: Packed, routed_experts: Tensor | None = None) -> Sequenc
 
 
 def _routes(routed_experts: NDArray[Any]) -> Tensor:
-    """Move recorded MoE routing to the device, replacing invalid top-k choices with -1.
+    """Move recorded MoE routing to the device.
 
-    The dispatcher needs k distinct experts.
+    Megatron needs k distinct experts per token, so a choice with repeated or negative IDs becomes -1 (not
+    replayed).
     """
     routes = on_device(routed_experts)
     unusable = routes < 0

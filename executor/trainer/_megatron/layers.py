@@ -127,8 +127,8 @@ def custom_attention(
 ) -> Tensor:
     """Compute causal attention over packed sequences with a custom kernel, returning [n, heads * d].
 
-    This replaces `FlashAttention.packed`. The kernel needs whole sequences, so under context parallelism the
-    ranks first exchange tokens for heads.
+    This replaces `FlashAttention.packed`. The kernel needs whole sequences, so context-parallel ranks first
+    reshard the inputs by head instead of by token.
     """
     attend = partial(kernel, sequences=sequences, scale=scale)
     if sequences.order is None:

@@ -99,8 +99,8 @@ def _is_gpu(device: Any) -> bool:
 def _adapt_moe_dispatcher() -> None:
     """Patch Megatron's MoE token dispatcher to work on the CPU.
 
-    The dispatcher converts split sizes to arrays only when copying from a GPU, and gloo gathers only equal
-    sizes.
+    Unpatched, it converts split sizes to NumPy only for GPU tensors. It also gathers unequal sizes, which
+    gloo cannot do.
     """
     from megatron.core import tensor_parallel
     from megatron.core.transformer.moe import token_dispatcher

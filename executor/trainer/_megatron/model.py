@@ -240,7 +240,10 @@ def _settings(shape: ModelShape, config: TrainerConfig, on_cpu: bool) -> Transfo
 
 
 def _recomputation(config: TrainerConfig, stage_layers: int) -> dict[str, Any]:
-    """Return Megatron's full-recomputation settings. The attention layer handles `selective` itself."""
+    """Return Megatron's activation recomputation settings, or {} unless `recompute` is `full`.
+
+    The attention layer implements `recompute: selective` itself.
+    """
     if config.recompute != "full":
         return {}
     layers = min(config.recompute_layers or stage_layers, stage_layers)

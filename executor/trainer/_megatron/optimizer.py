@@ -39,17 +39,17 @@ class Piece:
 
     @property
     def weight(self) -> Tensor:
-        """A view of these rows of the model's weight."""
+        """A view of rows `start:stop` of the shard's weight."""
         return self.shard.weight.detach()[self.start : self.stop]
 
     @property
     def gradient(self) -> Tensor:
-        """A view of these rows of Megatron's float32 gradient buffer."""
+        """A view of rows `start:stop` of the shard's float32 gradient buffer."""
         weight: Any = self.shard.weight
         return weight.main_grad[self.start : self.stop]
 
     def master(self, state: dict[str, Tensor]) -> Tensor:
-        """Return the float32 master weights represented by `state`, which may be on any device."""
+        """Return the float32 master weights, given their optimizer `state` on any device."""
         if _REMAINDER not in state:
             return state.get(MASTER, self.weight)
         remainder = state[_REMAINDER]
@@ -87,7 +87,11 @@ def shares(pieces: Sequence[Piece], fractions: Sequence[float]) -> list[list[Pie
 
 
 def spread(shards: Sequence[Shard]) -> Iterator[tuple[Any, list[list[Piece]]]]:
-    """Yield each data-parallel group with its replicated shards split evenly among its ranks."""
+    """Divide the shards' rows evenly among the data-parallel ranks that have copies of them.
+
+    Yields:
+        A process group and each member's row ranges, separately for dense and expert weights.
+    """
     for is_experts in (False, True):
         if same := [Piece(s, 0, len(s.weight)) for s in shards if s.is_experts == is_experts]:
             group = same[0].shard.replica_group
@@ -97,7 +101,10 @@ def spread(shards: Sequence[Shard]) -> Iterator[tuple[Any, list[list[Piece]]]]:
 class ShardedAdam:
     """An AdamW optimizer for Megatron models, with optional state sharding and CPU offload.
 
-    All ranks must construct it and call `step` together. `pieces` lists the rows that this rank updates.
+    All ranks must construct it and call `step` together.
+
+    Attributes:
+        pieces: The parameter row ranges that this rank updates.
     """
 
     def __init__(self, model: Any, config: OptimizerConfig, chosen: Switches) -> None:
@@ -171,7 +178,10 @@ class ShardedAdam:
         return True, norm, None
 
     def is_original(self, piece: Piece) -> bool:
-        """Return whether this rank has the primary copy of these rows' state, which exactly one rank does."""
+        """Return whether this rank has the primary copy of the optimizer state for `piece`.
+
+        Exactly one rank does, so replicated state is counted and saved once.
+        """
         shard = piece.shard
         return shard.counts(self._shape) and (self.is_distributed or shard.replica_group.rank() == 0)
 

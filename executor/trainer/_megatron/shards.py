@@ -70,9 +70,9 @@ class Shard:
             yield self.full_name(), self.weight
 
     def counts(self, shape: ModelShape) -> bool:
-        """Return whether this shard counts toward the gradient norm and checkpoints.
+        """Return whether to include this shard in the gradient norm and in checkpoints.
 
-        Among duplicates across TP ranks and pipeline stages, exactly one counts.
+        If several TP ranks or pipeline stages have the same values, only one copy is included.
         """
         is_split = mapping.rule_of(self.full_name(), shape).split is not None
         return not self.is_copy and (is_split or self.tensor_group.rank() == 0)

@@ -17,9 +17,10 @@ over its own rows.
 
 
 def add_norm(stream: Tensor, branch: Tensor | None, weight: Tensor, eps: float) -> Any:
-    """Return `stream + branch` and the RMSNorm of that sum over the last dimension.
+    """Return the residual sum `stream + branch` and its RMSNorm over the last dimension.
 
-    If `branch` is None, the sum is `stream`, and the backward kernel still adds both outputs' gradients.
+    If `branch` is None, `stream` is returned as the sum, so that the backward kernel can still fuse adding
+    the two outputs' gradients.
     """
     return _AddNorm.apply(stream.contiguous(), None if branch is None else branch.contiguous(), weight, eps)
 

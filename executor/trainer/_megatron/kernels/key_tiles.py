@@ -1,6 +1,7 @@
 """A Triton kernel for attention's key and value gradients, with one program per tile of keys.
 
-`query_tiles` documents the row layout and writes `log_sums` and `deltas`.
+The kernel in `query_tiles` must run first, because it writes the inputs `log_sums` and `deltas`. That module
+also documents the row layout.
 """
 
 import triton
@@ -29,9 +30,9 @@ def key_tiles_kernel(
     """Compute attention's key and value gradients for one tile of keys.
 
     Args:
-        work: Five offsets per tile: its first key, the end of that key's segment, the first attending token,
-            the end of that token's segment, and the gradient destination. Offset arithmetic uses this table's
-            dtype.
+        work: A table of five token offsets per tile, whose dtype is used for offset arithmetic. They are the
+            first key, the end of its sequence, the start and end of the attending queries, and the gradients'
+            destination.
     """
     head = tl.program_id(0) % kv_heads
     item = work + tl.program_id(0) // kv_heads * 5

@@ -1,7 +1,8 @@
 """Attention for one long sequence with cuDNN, which beats the Triton kernels at such lengths.
 
-In torch, cuDNN's causal mask needs as many queries as keys, so a shared prompt gets zero-valued queries.
-Padded copies are rebuilt in the backward pass to save memory.
+In torch, cuDNN's causal mask needs as many queries as keys. A prompt shared between sequences supplies only
+keys and values, so its queries are filled with zeros. Padded inputs are rebuilt in the backward pass to save
+memory.
 """
 
 from typing import Any
@@ -54,7 +55,8 @@ def backward(
 def _padded(run: Run, tensor: Tensor, prompt: bool = False) -> Tensor:
     """Return a sequence's rows as [1, heads, length, d], zero-padded to a rounded length for cuDNN.
 
-    The shared prompt's rows are prepended if `prompt`, and zeros otherwise.
+    If the sequence shares a prompt with others, the prompt's rows come first. They are zeroed unless `prompt`
+    is true.
     """
     rows, extra = tensor[run.first : run.end], cudnn_padding(run.num_keys)
     if run.prompt_tokens or extra:
