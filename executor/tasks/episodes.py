@@ -28,10 +28,10 @@ class TurnPrompt:
         allowed_token_ids: None allows all tokens.
         routed_experts_from: The first position whose MoE routing is unknown, or None if routing is not
             recorded.
-        group_id, prompt_id: Identify the outputs from which speculative decoding may draft.
+        group_id, prompt_id: Let speculative decoding draft from other outputs for the same group or prompt.
         num_generated: How many trailing `token_ids` this turn has already generated.
-        is_quoted: Given a turn that hit a stop string, returns whether the turn only quotes that string and
-            must continue.
+        is_quoted: Called if the turn hits a stop string. Returns true if the model only quoted the string, so
+            generation must continue.
     """
 
     token_ids: Sequence[int]
@@ -56,9 +56,9 @@ class TurnTokens:
     """An engine's output for a whole turn, or for the part before an abort or failure.
 
     Attributes:
-        versions: Each token's weight version as reported by the engine, or else the version that it was
-            serving.
-        routed_experts: MoE routing, if returned, with one row per position from
+        versions: The weight version that generated each token. Defaults to the engine's loaded version if the
+            engine reports none.
+        routed_experts: The MoE experts chosen, if returned, with one row per position from
             `TurnPrompt.routed_experts_from`.
     """
 
@@ -70,9 +70,9 @@ class TurnTokens:
 
 @dataclass(slots=True, eq=False)
 class TokenSequence:
-    """One training sequence of an episode, with per-token fields as in `Episode`.
+    """One training sequence of an episode: its tokens, loss mask, log-probs and weight versions.
 
-    An `Episode` shares the list objects of its current sequence.
+    While this is the episode's current sequence, both objects share the same lists.
     """
 
     tokens: list[int] = field(default_factory=list)
@@ -87,8 +87,8 @@ class TokenSequence:
 class Episode:
     """The tokens, environment state and outcome of one trajectory.
 
-    An external agent that rewrites its history produces several sequences. The per-token lists then belong to
-    the current sequence.
+    An external agent that rewrites its history produces several token sequences. The per-token lists then
+    belong to the current sequence. A turn's *action* is its tool calls or answer.
 
     Attributes:
         state: The environment's own state.
@@ -99,11 +99,11 @@ class Episode:
         out_of_context: Whether a tool result overflowed the context and ended the episode.
         error: Why the episode ended without a reward. `finished` is then false.
         forced_tokens: The required length of the next turn, or 0 for none.
-        routed_experts: Consecutive blocks of MoE routing, with one row per token from the first.
-        turn_sequences: The sequence of each agent turn.
-        max_turn_tokens, stop: The parameters of the agent's current call.
+        routed_experts: The MoE experts chosen, in consecutive blocks with one row per token from the first.
+        turn_sequences: The token sequence of each agent turn.
+        max_turn_tokens, stop: The token limit and stop strings of the agent's current call.
         num_retries: The number of repeated agent calls that reused an earlier response.
-        has_late_prompt: Whether the first prompt was unknown on arrival.
+        has_late_prompt: Whether the first prompt was unknown until the environment started.
         turn_limits: The `max_turn_tokens` of each agent turn.
         limit: Why the episode got `executor.limit_reward`, if it did, such as `context`, `tokens`, `calls`,
             `turns` or `tool_call`.
@@ -113,9 +113,9 @@ class Episode:
         ending: The end reason, from `libra.core._endings.Ending`.
         cut_off_by: The limit that truncated the last turn, `tokens` or `context`. Empty if the turn is
             complete or deliberately short.
-        waited_s: The additional queueing time of startup, and later of the group reward.
+        waited_s: The time queued for startup, later replaced by the time queued for the group reward.
         after_action_tokens: The number of tokens generated after actions, which are not trained on.
-        removed_tokens: How many of those were removed from `tokens`, by turn.
+        removed_tokens: How many after-action tokens were removed from `tokens`, by turn.
         num_overruns: The number of turns that ran past their action into a token limit. Their finish reason
             is still `stop`.
         fault_kind: The `_faults.kind_of` category of an `error` from `step`, a reward or an agent.
@@ -175,7 +175,7 @@ class Episode:
 
     @property
     def num_output_tokens(self) -> int:
-        """The number of generated tokens: those trained on, plus those discarded after an action."""
+        """The number of tokens to train on, plus those discarded after a turn's tool calls or answer."""
         return self.num_generated + self.after_action_tokens
 
     def begin_turn_in(self, sequence: TokenSequence | None) -> None:
@@ -215,7 +215,10 @@ class Episode:
         self.shorten_turn(count)
 
     def mask_after_action(self, count: int) -> None:
-        """Mask the current turn's tokens from the loss, except for the first `count` and the last token."""
+        """Exclude from the loss what the model wrote after its tool calls or answer.
+
+        The turn's first `count` tokens and its end-of-turn token are still trained on.
+        """
         for position in range(self.turn_start + count, len(self.tokens) - 1):
             self.generated[position] = False
             self.after_action_tokens += 1
@@ -246,7 +249,7 @@ def mean_parts(episodes: Sequence[Episode], attribute: str = "reward_parts") -> 
 
 
 def truncated_fraction(episodes: Sequence[Episode]) -> float:
-    """Return the fraction of turns that hit a token limit, even if their action was already complete."""
+    """Return the fraction of turns that hit a token limit, even after a complete tool call or answer."""
     reasons = [reason for episode in episodes for reason in episode.finish_reasons]
     return (reasons.count("length") + sum(episode.num_overruns for episode in episodes)) / max(
         1, len(reasons)

@@ -18,7 +18,7 @@ class AgentPort(RealEnvironment):
     """The environment adapter for runs in which the user's external agent drives each episode."""
 
     def open(self, episode: Episode) -> None:
-        """Do nothing, because a queued trajectory has no agent process or prompt yet."""
+        """Do nothing, because an agent's first prompt is unknown until `launch` starts the agent."""
 
     async def launch(self, episode: Episode) -> None:
         """Start the episode's agent and wait for its first model call."""
@@ -61,7 +61,11 @@ class AgentPort(RealEnvironment):
         episode.state = None  # Free the messages while the episode waits for its train step.
 
     def _end_of(self, episode: Episode, state: Conversation) -> End:
-        """Return the `End` that determines an exited agent's reward, or raise `EnvironmentFailed`."""
+        """Return the episode ending from which an exited agent's reward is computed.
+
+        Raises:
+            EnvironmentFailed: If the agent failed, or omitted a required reward.
+        """
         if (rewards := rewards_of(self._environment)) is None:
             return End(state.session.reward())
         own = None

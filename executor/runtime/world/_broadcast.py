@@ -176,7 +176,7 @@ class Broadcasts:
     async def _abort(self, group: _Group, tasks: set[asyncio.Task[bool]]) -> None:
         """Abort the process group repeatedly until all tasks finish or the grace period expires.
 
-        The first abort request can overtake the request that creates the group.
+        One abort is not enough, because it may reach the trainer before the group is created.
         """
         clock = asyncio.get_running_loop().time
         end_s = clock() + min(self._deadline_s, _GRACE_S)

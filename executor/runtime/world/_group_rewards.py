@@ -30,9 +30,9 @@ class _PendingReward(NamedTuple):
 
 
 async def await_group(episode: Episode, end: GroupEnd, tokens: ChatTokens, limit_s: float) -> None:
-    """Compute an episode's individual reward, and save the inputs for later group scoring.
+    """Prepare a finished episode to be scored later, together with its group.
 
-    Errors from the individual reward propagate.
+    The part of the reward that needs no other episode is computed here, and its errors propagate.
     """
     own = None if end.own is None else await end.own.final_reward(limit_s)
     assert own is None or isinstance(own, Reward)

@@ -12,12 +12,14 @@ from libra.core.ids import ReplicaId
 
 
 class Handover:
-    """Streams weights from a colocated trainer to rollout replicas, with one gather for all.
+    """Streams weights from a colocated trainer to the rollout replicas on the same GPUs.
+
+    The trainer gathers its sharded weights once for all replicas.
 
     Args:
         ranks: The trainer ranks on each replica's GPUs, in worker order.
-        fall_back: Takes a reason and returns the weights on disk, for a replica that cannot map the trainer's
-            buffers.
+        fall_back: Called with the reason if a replica cannot map the trainer's buffers. Returns weights on
+            disk instead.
     """
 
     def __init__(
@@ -58,8 +60,8 @@ class Handover:
     async def _stream(self, receivers: list[Receiver], weights: str) -> None:
         """Stream the weights to the connected engines.
 
-        A stuck engine blocks all trainer ranks, so they abandon it at half the deadline to leave time for the
-        others.
+        A stuck engine blocks the whole trainer, so it is abandoned at half the deadline. That leaves time for
+        the other engines.
         """
 
         async def load(receiver: Receiver) -> None:

@@ -20,7 +20,11 @@ def prompts_by_group(episodes: Iterable[Episode]) -> dict[int, set[str]]:
 
 
 def count_trained(shown: Mapping[int, set[str]], steps: Sequence[Mapping[str, Any]], version: int) -> int:
-    """Count the groups in `shown` with a prompt that was trained on in a step up to `version`."""
+    """Count the evaluation groups whose prompt was trained on in a step up to `version`.
+
+    Args:
+        shown: Each group's prompt hashes.
+    """
     trained = {each for row in steps if row["version"] <= version for each in row.get("prompt_digests", ())}
     return sum(not prompts.isdisjoint(trained) for prompts in shown.values())
 

@@ -33,7 +33,10 @@ class Receiver:
         return not self.result.done()
 
     async def load(self, client: EngineClient) -> DiskUpdate | None:
-        """Signal that the engine is paused, and wait for the weight transfer."""
+        """Signal that the engine is paused, and wait for the weight transfer.
+
+        Returns None, or the weights on disk if the engine must load those instead.
+        """
         self.client = client
         self.settled.set()
         return await self.result
@@ -54,7 +57,10 @@ class Receiver:
             self.result.set_exception(error)
 
     async def call(self, work: Awaitable[None]) -> bool:
-        """Await a call to the engine and return whether it succeeded. An error fails only this replica."""
+        """Await a call to this replica's engine, and return whether it succeeded.
+
+        An error fails this replica's weight transfer instead of being raised.
+        """
         task = asyncio.ensure_future(work)
         try:
             await asyncio.wait({task, self.result}, return_when=asyncio.FIRST_COMPLETED)
@@ -66,13 +72,14 @@ class Receiver:
 
 
 class Rounds:
-    """Batches the replicas that need the same weight version into sequential transfer rounds.
+    """Batches weight syncs into sequential rounds, each of which sends one version to several replicas.
 
     A replica keeps serving until its round begins, and then pauses. The transfer starts once all replicas in
     the round have paused or left.
 
     Args:
-        transfer: Finishes or fails each receiver of a version. If it raises, all pending receivers fail.
+        transfer: Sends a version, and marks each replica's `Receiver` finished or failed. If it raises, all
+            pending receivers fail.
     """
 
     def __init__(self, transfer: Callable[[int, list[Receiver]], Awaitable[None]]) -> None:

@@ -34,7 +34,7 @@ class EpisodeStarts:
         self._spawn(work, f"start of {trajectory_id}")
 
     def forget(self, trajectory_id: TrajectoryId) -> None:
-        """Stop tracking a dropped trajectory. A startup in flight still emits its event."""
+        """Stop tracking a dropped trajectory. If its environment is starting, the start is still reported."""
         self._prepared.pop(trajectory_id, None)
 
     async def _prepare(self, action_id: ActionId, trajectory_id: TrajectoryId) -> None:

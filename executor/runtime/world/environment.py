@@ -70,7 +70,7 @@ class RealEnvironment:
 
     Implements `EnvironmentPort` and `TurnStore`, with these guarantees:
 
-    - A dropped trajectory emits no further events, even from a tool call in flight.
+    - A dropped trajectory emits no further events, even from a tool call. Only a pending startup is reported.
     - Tool calls end within their timeout.
     - An episode with no context left ends, instead of having its next turn rejected.
     - Exceptions and bad return values from the environment end only that episode.
@@ -82,7 +82,7 @@ class RealEnvironment:
         tool_timeout_s, score_timeout_s: Apply regardless of the environment's own timeouts.
         open_episodes: Shared with the code that closes leftover episodes at shutdown.
         step_timeout_s: The timeout for each synchronous call to the environment.
-        slots: Limits the episodes that are starting, open or closing. None means unlimited.
+        slots: Limits how many episodes are starting, open or closing. None means unlimited.
 
     Attributes:
         on_limit: Called with the limit and error of each episode that gets `limit_reward`.
@@ -148,7 +148,7 @@ class RealEnvironment:
     def open(self, episode: Episode) -> None:
         """Reset a new episode's environment and tokenize its first prompt.
 
-        An asynchronous `reset` is deferred until `bring_up`.
+        An asynchronous `reset` is not awaited until `bring_up` starts the episode.
         """
         if self.shares_problems:  # A group keeps its id when it is requeued or resumed.
             rng = stream(self._seed, "environment.group", int(episode.group_id))
@@ -171,7 +171,10 @@ class RealEnvironment:
             episode.error = fault_of(error)
 
     async def launch(self, episode: Episode) -> None:
-        """Complete any deferred `reset` and start the sandbox. Only `bring_up` should call this."""
+        """Await the environment's `reset` if it is asynchronous, then start the episode's sandbox.
+
+        Only `bring_up` should call this.
+        """
         if isinstance(episode.state, DeferredReset):
             pending, on_late = episode.state.take(), self._open_episodes.discard
             self._begin(episode, await reset_in_time(pending, self._tool_timeout_s, on_late=on_late))
@@ -273,7 +276,7 @@ class RealEnvironment:
         return prompt
 
     def _stopped_in_think_block(self, episode: Episode, reader: ActionReader, turn: Sequence[int]) -> bool:
-        """Return whether the turn's last token completes a stop tag inside a `<think>` block."""
+        """Return whether the turn ended on a stop string that the model wrote inside a `<think>` block."""
         text, before = self._tokens.turn_text(turn), len(self._tokens.turn_text(turn[:-1]))
         if not any(tag in text[max(0, before - len(tag) + 1) :] for tag in self._environment.turn_rules.stop):
             return False
@@ -335,9 +338,9 @@ class RealEnvironment:
         return TurnOutcome(NextStep.TOOL, outcome.name)
 
     def _truncating_limit(self, episode: Episode, num_tokens: int, finish_reason: str) -> str:
-        """Return the limit that truncated the current turn, or "" if none did.
+        """Return the limit that truncated the current turn: `tokens`, `context`, or "" for none.
 
-        An environment's deliberately small token limit does not count.
+        A turn is not truncated if the environment asks for very short answers by design.
         """
         if finish_reason != "length":
             return ""
@@ -347,7 +350,10 @@ class RealEnvironment:
         return cutting_limit(episode.turn_start + num_tokens, self._store.max_model_len)
 
     def _record_failure(self, episode: Episode, error: BaseException) -> End:
-        """End the episode on an error from `step` or the reward, recording any limit that caused it."""
+        """End the episode after `step` or the reward function raised an error.
+
+        If a limit, such as the context length, caused the error, the episode records that limit.
+        """
         episode.error, episode.fault_kind = fault_of(error), fault_kind_of(error)
         start, end = episode.turn_spans[-1] if episode.turn_spans else (0, 0)
         answer = self._tokens.turn_text(self._tokens.without_stop(episode.tokens[start:end]))
@@ -355,7 +361,10 @@ class RealEnvironment:
         return End()
 
     def _store_turn(self, episode: Episode, result: GenerateResult) -> str:
-        """Append a turn's final tokens, discard any after its action, and return the turn's text."""
+        """Store a finished turn's tokens in the episode, and return the turn's text.
+
+        Tokens after the turn's tool calls or answer are removed or masked.
+        """
         episode.extend_generated(_tokens_of(result))
         turn, reason = episode.turn_tokens, "stop" if episode.forced_tokens else result.finish_reason
         is_cut_off = reason == "length"
@@ -375,10 +384,10 @@ class RealEnvironment:
         return text
 
     def _trim_to_action(self, episode: Episode, turn: list[int], finish_reason: str) -> tuple[int, str, str]:
-        """Return a turn's token count, finish reason and text after cutting it at the end of its action.
+        """Return a turn's token count, finish reason and text if cut after its tool calls or answer.
 
-        Stop strings are not enough: they would end a turn inside a `<think>` block, or between two tool
-        calls.
+        Stop strings cannot make this cut: they would also end a turn inside a `<think>` block, or between two
+        tool calls.
         """
         tokens = self._tokens
         content_tokens = tokens.without_stop(turn)
@@ -482,7 +491,7 @@ class RealEnvironment:
         """Score and close an episode, and emit `TrajectoryFinished`.
 
         Args:
-            waited_s: How long a tool call after the last turn was queued.
+            waited_s: The queueing time of the tool call that ended the episode, if any.
         """
         if trajectory_id not in self._store:
             return
@@ -510,7 +519,10 @@ class RealEnvironment:
                 self.groups.look_at(episode.group_id)
 
     async def _score(self, episode: Episode, outcome: End) -> Ending | str | None:
-        """Compute the episode's individual reward, and return the end reason that it implies, if any."""
+        """Compute and store the episode's reward, except for any part that needs its whole group.
+
+        Returns the episode's new end reason if grading failed.
+        """
         try:
             if isinstance(outcome, GroupEnd):
                 await await_group(episode, outcome, self._tokens, self._score_timeout_s)

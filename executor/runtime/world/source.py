@@ -94,15 +94,15 @@ class TaskSource:
     """Supplies the controller with groups of new trajectories, one group per dataset prompt.
 
     The seed determines the run's nth prompt (from 0), and n is also its group id. A resumed run therefore
-    continues from the first unfinished prompt, without repeating or missing any. Prompts that leave no
-    context for a response are skipped.
+    continues from the first unfinished prompt, without repeating or missing any. Prompts that fill the whole
+    context are skipped.
 
     Args:
-        first_prompt: Opens an episode. If it returns an asyncio task (built-in ones do not), `spawn` runs the
-            wait for that task.
+        first_prompt: Gives a new episode its first prompt. It may return an asyncio task, which is awaited
+            through `spawn`. Libra's own callbacks never do.
         on_too_long: Called with the size of each skipped group.
         on_skipped: Called with each skipped episode.
-        columns_of: Maps a prompt id to the columns that policies need, if any.
+        columns_of: Maps a prompt id to the dataset columns that policies need, if any.
     """
 
     supply = Supply.PULL
@@ -144,7 +144,10 @@ class TaskSource:
         self._fetch(action_id, action.num_trajectories, 0)
 
     def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
-        """Emit a dropped group again. Its prompt stays unfinished, so a resumed run also refetches it."""
+        """Emit new trajectories for a dropped group's prompt.
+
+        The prompt still counts as unfinished, so a resumed run would also fetch it.
+        """
         number = action.group_id
         self._num_requeues[number] += 1
         index = self._order.task_of(number)

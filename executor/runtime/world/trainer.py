@@ -72,20 +72,21 @@ class StepLog:
     """The statistics of one train step, for `steps.jsonl` and the status line.
 
     Attributes:
-        prompts: The trained prompts, as numbered by `TaskOrder`.
+        prompts: The trained prompts' positions in the run's prompt order.
         reward_mean: The mean trajectory reward, before the length penalty.
         truncated_fraction: The fraction of turns that hit a token limit.
-        masked_fraction, length_penalty_mean: The effects of `executor.overlong`.
-        agent_calls: Counts of external agents' calls that began a trajectory (`first`), extended a sequence
-            (`merged`), began another (`forked`) or were answered again (`retried`).
+        masked_fraction, length_penalty_mean: The masking and penalty that `executor.overlong` applied.
+        agent_calls: Counts of external agents' model calls that began a trajectory (`first`), extended a
+            token sequence (`merged`), began another sequence (`forked`) or were retries (`retried`).
         reward_parts: The mean of each reward function.
         logged: The mean of each metric that reward functions logged.
         group_reward_s: The mean time to score a group.
         prompt_digests: Hashes of the distinct first prompts.
         num_mixed_groups: The number of groups whose samples got different first prompts.
-        endings: Episode counts by end reason, including ended episodes dropped since the previous step.
-        after_action_tokens_mean: The part of `output_tokens_mean` that followed an action and was not trained
-            on.
+        endings: Episode counts by end reason. Includes episodes that ended but were dropped since the
+            previous step.
+        after_action_tokens_mean: The untrained part of `output_tokens_mean`, generated after a turn's tool
+            calls or answer.
     """
 
     version: int
@@ -120,7 +121,7 @@ class TrainerHooks:
         checkpoint: Writes a checkpoint if one is due.
         logged: Receives each finished step's statistics.
         trained: Receives each step's version and episodes.
-        may_begin: Delays the step for a version, while still allowing a trainer resize to go first.
+        may_begin: Awaited before each step, to delay it. The trainer can be resized during this wait.
     """
 
     checkpoint: Callable[[int, Progress], Awaitable[None]]
@@ -132,19 +133,19 @@ class TrainerHooks:
 class RealTrainer:
     """Executes the controller's train steps, weight publications and resizes on the real trainer.
 
-    A step trains on its groups' finished episodes and removes them from the store. Any checkpoint is written
-    before the step is reported done, so it captures the state between two steps and exactly which prompts
-    were trained on (`executor.runtime.store.checkpoints`).
+    A step trains on finished episodes and removes them from `store`. Any checkpoint is written before the
+    step is reported done, so it matches exactly the prompts trained on so far
+    (`executor.runtime.store.checkpoints`).
 
     Args:
-        publish: Makes the current weights loadable as a version, or raises `UserError`.
+        publish: Makes the current weights loadable by engines, or raises `UserError`.
         max_empty_batches: Fail after this many consecutive steps with no learning signal, such as equal
             rewards within every group.
         before_step: Waits until a colocated trainer's GPUs are free.
-        turn: A lock held during each step.
-        resizer: None if the trainer's layout is fixed.
+        turn: A lock that blocks weight transfers during each step.
+        resizer: None if the trainer's parallel layout is fixed.
         settle: Waits until the controller's pending actions have started.
-        sorts_groups: Order each batch by group id, so that its sum rounds identically in every run.
+        sorts_groups: Order each batch by group id, so that floating-point rounding is the same in every run.
     """
 
     def __init__(
@@ -201,8 +202,7 @@ class RealTrainer:
     async def _accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
         """Accumulate gradients for some groups of the next batch.
 
-        The episodes stay in the store, so the step gets its whole batch even if the trainer loses these
-        gradients.
+        The episodes are kept, so the train step can recompute any gradients that the trainer loses.
         """
         async with self._stepping:
             if self._before_step is not None:
@@ -235,10 +235,10 @@ class RealTrainer:
         await self._stepping.acquire()
 
     async def finish_update(self) -> bool:
-        """Wait for a step that the trainer ranks have already begun, and block all later steps.
+        """Wait for any weight update in flight, and block all later train steps.
 
         Returns:
-            Whether `progress` matches the trainer's weights.
+            Whether the run's recorded progress matches the trainer's weights, so that a checkpoint is safe.
         """
         await self._updating.acquire()
         return self._asked_version == self._version
@@ -380,7 +380,10 @@ class RealTrainer:
 
 
 def sample_of(episode: Episode, penalty: float = 0.0, masked: bool = False) -> Sample:
-    """Convert a finished episode to a training sample. If masked, it only affects its group's mean."""
+    """Convert a finished episode to a training sample.
+
+    A `masked` sample is left out of the loss, but still counts toward its group's mean reward.
+    """
     (sample,) = _samples_of(episode, penalty, [masked])
     return sample
 

@@ -70,7 +70,7 @@ class Probe:
     """Test sequences and the trainer's log-probs for them, used to verify an engine's weights.
 
     Attributes:
-        adapter: The directory of a random LoRA adapter, and the probe scored with that adapter.
+        adapter: For LoRA runs, the directory of a random adapter and a second probe computed with it.
     """
 
     version: int
@@ -82,25 +82,27 @@ class Probe:
 class PublishedWeights:
     """Publishes the trainer's weight versions and supplies them to engines, as their `WeightSource`.
 
-    Engines only load completely published versions, which stay available during the load: a directory is kept
-    while it is among the `keep_versions` newest or an engine's latest, and no train step starts during a
-    broadcast. A launch can outlast a published directory, so engines launch from the initial weights, which
-    are never deleted, and then update in place.
+    Engines only load completely published versions, which stay available during the load. The `keep_versions`
+    newest directories are kept, as is each engine's latest. No train step starts during a broadcast.
+
+    Engines launch from the initial weights and then update in place, because a newer directory could be
+    deleted during the slow launch.
 
     Args:
-        mode: The weight sync mode. `none` acts as `disk`, and only publishes a resumed run's starting
-            weights.
+        mode: The weight sync mode. `none` acts as `disk`, but only a resumed run's starting weights get
+            published.
         start_path: The model directory that contains `start_version`.
-        num_probes: The number of verification sequences, or 0 to skip verification.
+        num_probes: The number of sequences used to verify loaded weights, or 0 to skip verification.
         master: The node of trainer rank 0.
         deadline_s: The timeout for one load or broadcast.
         backend: `gloo` or `nccl`, for direct transfers.
-        snapshots: Shares the whole model in memory, instead of in buckets.
+        snapshots: Shares the whole model in memory with colocated replicas, instead of streaming it in
+            buckets.
         dedicated: The non-colocated replicas under partial colocation, which get a broadcast.
-        joint: Whether the engines have Libra's worker extension, so that one broadcast can serve all.
-            Otherwise they sync in sequence.
-        colocated_ranks: The trainer ranks on each replica's GPUs, which transfer the weights in buckets. If
-            an engine cannot receive them, they go through disk and `say` logs a warning.
+        joint: Whether one broadcast serves all engines, which requires Libra's worker extension. Otherwise
+            they sync in sequence.
+        colocated_ranks: The trainer ranks on each replica's GPUs, which stream the weights in buckets. If an
+            engine cannot receive the stream, sync falls back to disk and `say` logs a warning.
     """
 
     def __init__(
@@ -182,18 +184,19 @@ class PublishedWeights:
             self._rescued = None
 
     async def before_restart(self, version: int, write: Callable[[int, Path], Awaitable[None]]) -> None:
-        """Save the published weights to disk if direct sync would lose them in a trainer restart.
+        """Save the published weights to disk if a trainer restart would lose them.
 
-        The restarted trainer will only have `version`.
+        Direct sync serves weights from the trainer's memory, and the restarted trainer will only have
+        `version`.
         """
         if self._mode == "direct" and self._published not in (self._start_version, version, self._rescued):
             await write(self._published, self._folder)
             self._rescued = self._published
 
     async def after_restart(self, version: int, master: Node) -> None:
-        """Switch weight sync to a restarted trainer that has `version`, or raise `UserError`.
+        """Point weight sync at a restarted trainer, whose weights are at `version`.
 
-        Engines must join new process groups.
+        Engines must join new process groups. Raises `UserError` if the trainer fails.
         """
         self._master, self._num_restarts = master, self._num_restarts + 1
         self._broadcasts.restart(master)
@@ -267,7 +270,7 @@ class PublishedWeights:
     async def _broadcast(
         self, replica_id: ReplicaId, version: WeightVersion, tp: int, end_turn: Callable[[], None]
     ) -> BroadcastUpdate:
-        """Wait until earlier broadcasts have finished, then return the broadcast for one replica.
+        """Wait for earlier broadcasts, then return the parameters of a broadcast to this replica alone.
 
         During the wait, the replica keeps serving and its timeout has not started.
         """
@@ -329,13 +332,13 @@ class PublishedWeights:
             raise UserError(f"replica {replica_id}: serves other weights than version {version}: {gap}")
 
     async def probe_model(self, vocab_size: int, length: int, tries_adapter: bool = False) -> Probe:
-        """Compute the trainer's log-probs for a short and a long random sequence, for `check_model`.
+        """Compute the trainer's log-probs for random sequences, which `check_model` compares with an engine's.
 
-        Both sequences are scored together.
+        A short and a long sequence are scored in one batch.
 
         Args:
-            tries_adapter: Also score short sequences with a random LoRA adapter, because a zero adapter would
-                hide engine bugs.
+            tries_adapter: Also score short sequences with a random LoRA adapter, because an all-zero adapter
+                would hide engine bugs.
         """
         rng, adapter = np.random.default_rng(0), None
         samples = tuple(random_sample(rng, vocab_size, each) for each in (short_tokens(length), length))
@@ -388,10 +391,10 @@ class PublishedWeights:
     async def _compare_logprobs(self, probe: Probe, client: EngineClient, in_bfloat16: float = 0.0) -> str:
         """Describe how the engine's log-probs differ from the trainer's, or return "" if they match.
 
-        Only each sample's last tokens are compared, which lie beyond any attention window.
+        Only each sample's last tokens are compared, because they lie beyond any sliding attention window.
 
         Args:
-            in_bfloat16: A wider tolerance that applies in bfloat16.
+            in_bfloat16: A minimum tolerance for the mean error, used only at bfloat16 or lower precision.
         """
         num_ranks = (await client.model_info()).num_ranks
         if num_ranks == 1:

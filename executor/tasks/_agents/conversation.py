@@ -30,7 +30,7 @@ _MAX_NAME_CHARACTERS: Final = 64
 
 
 class _Answered(NamedTuple):
-    """The location of an earlier call's prompt and response: the first `end` tokens of `sequence`."""
+    """An earlier model call's prompt and response, stored as the first `end` tokens of `sequence`."""
 
     sequence: TokenSequence
     end: int
@@ -38,11 +38,13 @@ class _Answered(NamedTuple):
 
 @dataclass(slots=True)
 class _Prompt:
-    """The tokenized prompt of an agent's call: the tokens of `earlier`, followed by `added`.
+    """The tokenized prompt of an agent's model call, and the response generated so far.
 
     Attributes:
-        node: The history node under which the response is added.
-        turns: The turn number, text and parsed message of each choice so far.
+        node: The message history node that the response will follow.
+        earlier: The earlier call whose tokens begin the prompt, if any.
+        added: The remaining prompt tokens.
+        turns: The turn number, text and parsed message of each response choice.
         response: The chat completion with those choices.
     """
 
@@ -54,7 +56,7 @@ class _Prompt:
 
 
 class NextTurn(NamedTuple):
-    """The tool call and delay between two turns of an agent.
+    """What happened between two turns of an agent: the tool that ran, its success and the delay.
 
     Attributes:
         shared_tokens: The length of the prompt prefix shared with the previous turn.
@@ -69,9 +71,11 @@ class NextTurn(NamedTuple):
 class Conversation(ActionReader):
     """The state of an external agent's episode, which maps its model calls to turns.
 
-    A call with `n` choices is `n` turns. A call that repeats an earlier call's messages and response reuses
-    its sampled tokens, and only the new messages are tokenized. Any other call starts a new sequence. Each
-    sampled token is trained on once, in its original sequence, unless the agent never received it.
+    A call that requests `n` choices takes `n` turns. If a call's history begins with an earlier call's
+    messages and response, their tokens are reused and only the new messages are tokenized. Any other call
+    starts a new training sequence.
+
+    Each sampled token is trained on once, in its original sequence, unless the agent never received it.
     """
 
     session: Session
@@ -112,7 +116,11 @@ class Conversation(ActionReader):
     def _new_tokens(
         self, request: ChatRequest, variables: dict[str, Any], known: int, earlier: _Answered | None
     ) -> list[int]:
-        """Tokenize the messages after the first `known`, which `earlier` covers, or raise `ApiError`."""
+        """Tokenize a request's new messages, or raise `ApiError`.
+
+        Args:
+            known: How many leading messages the `earlier` call already tokenized.
+        """
         try:
             tokens = self._tokens.for_call(json.dumps(variables), request.continues)
             messages = request.for_template(known)
@@ -187,7 +195,7 @@ class Conversation(ActionReader):
         return min(_common_prefix(before, episode.tokens), len(episode.tokens) - 1)
 
     def action_end(self, turn_text: str) -> int:
-        """Return the position after the turn's complete tool calls, or 0 if there are none.
+        """Return the index in `turn_text` just past its complete tool calls, or 0 if there are none.
 
         Libra only parses tool calls if the agent's request offers tools.
         """
@@ -225,9 +233,10 @@ class Conversation(ActionReader):
         )
 
     async def next_turn(self, episode: Episode) -> NextTurn | None:
-        """Send the response once all choices are done, and start the next turn.
+        """Start the episode's next turn, or return None if the agent has ended.
 
-        Returns None if the agent has ended.
+        If the current model call needs more choices, the turn generates another. Otherwise this sends the
+        response and waits for the agent's next call.
         """
         call, session = self.call, self.session
         if len(call.prepared.turns) < call.request.n and not call.answer.done():
@@ -274,9 +283,9 @@ class Conversation(ActionReader):
             ).out_of_context = True
 
     def _truncating_limit(self, episode: Episode) -> str:
-        """Return the limit that truncated the last response that the agent received, or "".
+        """Return the limit (`tokens` or `context`) that truncated the agent's last response, or "".
 
-        A deliberately small `max_tokens` does not count.
+        A response is not truncated if the agent deliberately asked for a short one.
         """
         last = self.session.last_delivered
         if last is None or is_side_call(last.request.max_tokens, episode.turn_limits):
@@ -297,7 +306,10 @@ class Conversation(ActionReader):
 
 
 def _last_answered(path: list[Node[_Answered]]) -> tuple[int, _Answered | None]:
-    """Return the message count and token location of the longest answered call on a history path."""
+    """Find the latest model response in a message history.
+
+    Returns the number of messages up to that response and their tokens, or (0, None).
+    """
     known = next((i for i in range(len(path), 0, -1) if path[i - 1].value is not None), 0)
     return known, path[known - 1].value if known else None
 

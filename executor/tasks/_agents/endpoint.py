@@ -163,7 +163,7 @@ class Endpoint:
             return json_response(api.error_body(error), error.status)
 
     async def _read(self, request: web.BaseRequest) -> bytes:
-        """Read the request body, raising `ApiError` as soon as its header or size exceeds the limit."""
+        """Read the request body, or raise `ApiError` once its declared or actual size exceeds the limit."""
         parts: list[bytes] = []
         size, limit = 0, self._max_body_bytes
         if (request.content_length or 0) <= limit:

@@ -118,7 +118,10 @@ class Agent:
 
     @property
     def tasks_in_key_order(self) -> list[Task]:
-        """The tasks with their row keys unsorted, to match dataset fingerprints from release 35b1faf."""
+        """The tasks with each row serialized in its original key order instead of sorted.
+
+        Runs from release 35b1faf hashed their dataset in this form, so resuming them needs it.
+        """
         return [
             replace(task, text=json.dumps(task.meta["row"], ensure_ascii=False, default=str))
             for task in self.tasks
@@ -142,9 +145,9 @@ class Agent:
             logging.getLogger(__name__).warning("note: the agent's %.40s=%.60r %s", name, value, why)
 
     async def preflight(self) -> list[str]:
-        """Return report lines with a dataset summary and a trial run of any reward functions.
+        """Return the preflight report: a dataset summary and a trial run of any reward functions.
 
-        The agent itself is exercised by the separate prompt checks.
+        This does not run the agent. A separate check of the prompts does.
         """
         trial = [await self._reward.try_group(self.tasks[0], as_chat=True)] if self._reward else []
         return [self._summary, *trial]
@@ -157,6 +160,9 @@ class Agent:
 
 
 def _task_of(row: Row) -> Task:
-    """Build a task whose text is the whole row, so that changed or overlapping data is detected."""
+    """Build a task whose text is the whole dataset row as JSON.
+
+    The checks for changed or overlapping datasets compare task texts, and so cover every column.
+    """
     text = json.dumps(row.values, ensure_ascii=False, default=str, sort_keys=True)
     return Task(0, text, meta={"row": row.values}, place=row.place)

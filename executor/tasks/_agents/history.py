@@ -1,4 +1,4 @@
-"""Matching of an agent's new call to the earlier call that it continues, without tokenizing."""
+"""Prefix trees of chat messages, used to find which earlier model call an agent's new call continues."""
 
 import json
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ class Node(Generic[T]):
     """A node in a prefix tree of chat messages.
 
     Attributes:
-        value: The caller's data about the model call that ended here.
+        value: Optional data about the model call whose last message is this node.
     """
 
     __slots__ = ("_children", "value")

@@ -51,10 +51,10 @@ class RemoteProcess:
 async def start_on(
     launcher: Launcher, node: Node, address: str, argv: Sequence[str], log: Path
 ) -> RemoteProcess:
-    """Start a worker on `node`, and wait for it to connect back to `address` with its token.
+    """Start an agent fork server on `node`, and wait for it to connect back and authenticate.
 
     Raises:
-        UserError: If the worker fails to start or connect.
+        UserError: If the server fails to start or to connect to `address`.
     """
     async with call_from(address) as call:
         variables = {worker.DRIVER_VARIABLE: call.target}

@@ -117,7 +117,10 @@ async def _relay(
     hides_usage: bool,
     note: Callable[[list[bytes]], None],
 ) -> web.StreamResponse:
-    """Relay a streaming response, recording it before the final line, at which clients disconnect."""
+    """Relay a streaming response to the agent, and pass its chunks to `note` for recording.
+
+    `note` is called before the final line is sent, because clients disconnect at that line.
+    """
     parts: list[bytes] = []
     try:
         await response.prepare(http)

@@ -12,9 +12,10 @@ from libra.core.errors import UserError
 
 
 async def answers_broke_files(start: Callable[[], Awaitable[Session]], answers: Sequence[Json]) -> bool:
-    """Return whether the model's responses caused an agent's file error, by rerunning the agent.
+    """Return whether the model's responses caused an agent to fail with a file system error.
 
-    The agent must succeed with empty responses, and hit a file error again with `answers`.
+    The agent is rerun to find out. It must succeed with empty responses, and fail on files again with
+    `answers`.
 
     Args:
         start: Starts the agent on the episode's task.
@@ -30,9 +31,9 @@ async def answers_broke_files(start: Callable[[], Awaitable[Session]], answers: 
 
 
 async def _rerun_agent(start: Callable[[], Awaitable[Session]], answers: Sequence[Json]) -> str | None:
-    """Rerun the agent with `answers` and then empty responses, and return its failure category.
+    """Rerun the agent without a model, and return its failure category, or "" if it succeeds.
 
-    Returns "" on success, or None if the agent cannot run.
+    Its calls get the recorded `answers`, then empty responses. Returns None if the agent cannot run.
     """
     remaining = iter(answers)
     try:

@@ -34,10 +34,10 @@ class Call:
     """An agent's request to the model, and its eventual response.
 
     Attributes:
-        prepared: The result of the session's `prepare` callback.
+        prepared: What the session's `prepare` callback returned, such as the tokenized prompt.
         answer: A future for the chat completion or error.
         body, response: The request and response in the format of `api`.
-        attempt: The latest client's retry count.
+        attempt: The retry count that the client last sent.
     """
 
     data: bytes
@@ -68,9 +68,9 @@ class _Handler:
 class Session:
     """Starts an agent on one task and exposes its model calls as a queue.
 
-    Parallel calls wait in arrival order, because the controller serves one turn per trajectory at a time. A
-    retry takes over one identical call whose client has disconnected and gets its response, so no response
-    reaches two callers.
+    Parallel calls wait in arrival order, because the controller serves one turn per trajectory at a time. If
+    a client disconnects and retries a call, the retry gets the original call's response. No response reaches
+    two callers.
 
     Args:
         prepare: Called on each new request. It may reject the request with `ApiError`.
@@ -79,7 +79,7 @@ class Session:
     Attributes:
         undelivered: The calls whose response no client has received.
         last_refusal: The last rejection, cleared when a call is accepted.
-        last_limit: The limit that caused the last rejection, if any.
+        last_limit: The limit (`context` or `calls`) that caused the last rejection, if any.
         open_limit: Like `last_limit`, but cleared when a call is accepted.
         ending: `time` if the agent timed out, or `no_verdict` if it exited without a reward.
         answers: The chat completions that the agent has received, in order.
@@ -125,12 +125,12 @@ class Session:
         return call
 
     async def next_call(self) -> Call | None:
-        """Wait for the agent's next model call.
+        """Wait for the agent's next model call, or return None if the agent has exited.
 
-        Returns None if the agent has exited, or timed out after posting a reward.
+        A timeout also returns None if the agent has received a response and posted a reward.
 
         Raises:
-            EnvironmentFailed: If the agent times out without a reward.
+            EnvironmentFailed: On any other timeout, or if the agent was stopped.
         """
         began_s = self._loop.time()
         try:
@@ -221,7 +221,7 @@ class Session:
                 self._withdrawn[hash(data)] += 1
 
     def _earlier_attempt(self, api: Api, data: bytes, attempt: int) -> Call | None:
-        """Return the abandoned call that a request retries, or None if the request needs a new turn."""
+        """Return the identical earlier call whose client disconnected, or None if this is a new call."""
 
         def is_same(call: Call) -> bool:
             return not call.num_clients and call.api is api and call.data == data
@@ -332,7 +332,7 @@ def _trajectory_ended_error() -> ApiError:
 
 @dataclass(frozen=True, slots=True)
 class StartedAgent:
-    """An agent waiting on its first model call, which is as far as `check` runs it."""
+    """An agent paused at its first model call, so that preflight checks can inspect its prompt."""
 
     first_prompt: Observation
     close: Callable[[], Any]

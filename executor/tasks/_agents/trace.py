@@ -41,7 +41,8 @@ class Trajectory:
 
     Attributes:
         rows: One table row per call.
-        ends: Each token sequence's last row, keyed by the history node of its last response.
+        ends: The rows of the calls that no later call continues, keyed by their response's node in the
+            message prefix tree.
     """
 
     task: str
@@ -60,10 +61,11 @@ def _characters(messages: Sequence[ChatMessage]) -> int:
 class Trace:
     """Groups recorded model calls into trajectories and exports them as a per-turn table.
 
-    Each history node's value lists the trajectories whose last prompt or response ends there.
+    A prefix tree of messages tracks where each trajectory's last prompt and response end.
 
     Attributes:
-        counts: The number of calls of each kind.
+        counts: The number of calls that extended an earlier call (`merged`), rewrote the history (`forked`)
+            or lacked token counts (`estimated`).
     """
 
     def __init__(self) -> None:

@@ -2,10 +2,11 @@
 
     server -> keeper -> agent
 
-The agent runs on the main thread of its own process, so its threads exit with it. The keeper is a subreaper
-that kills everything the agent started before reporting the result. Requests and results are JSON lines on
-stdin and stdout. Each result is one short write, so different keepers' results never interleave. This file
-requires Linux, uses only the standard library and is run by path.
+Each agent runs on the main thread of its own process, so its threads exit with it. Its parent, the keeper,
+adopts and kills every process that the agent started, then reports the result.
+
+Requests and results are JSON lines on stdin and stdout. Each result is one short write, so results never
+interleave. This file requires Linux, uses only the standard library and is run by path.
 """
 
 import atexit

@@ -1,4 +1,4 @@
-"""Shared code for translating agents' APIs to and from Chat Completions, so all yield the same tokens."""
+"""Translation of agents' APIs to and from Chat Completions, so that every API yields the same tokens."""
 
 import json
 from collections.abc import Callable, Iterable, Mapping
@@ -45,7 +45,10 @@ class Api:
 
 
 class Translation:
-    """Translates an API's input items to chat messages, reusing the previous request's result as a prefix.
+    """Translates the conversation items of an API request to Chat Completions messages.
+
+    Agents resend their history with each call, so the items shared with the previous request are translated
+    only once.
 
     Args:
         add: Appends an item's messages to a list, given the item and its path in the request.
@@ -70,7 +73,11 @@ class Translation:
 
 
 def field(holder: Mapping[str, Any], key: str, kind: type, place: str = "", default: Any = None) -> Any:
-    """Return `holder[key]`, or `default` if it is missing or null. Raise `ApiError` unless it is a `kind`."""
+    """Return `holder[key]`, or `default` if that is missing or null.
+
+    Raises:
+        ApiError: If the result is not of type `kind`.
+    """
     value = default if holder.get(key) is None else holder[key]
     if type(value) is not kind:
         wanted = {
@@ -107,7 +114,11 @@ def text_of(content: Any, place: str) -> str:
 
 
 def function_tools(body: Json, kinds: tuple[str | None, ...], schema_key: str) -> list[Json]:
-    """Convert a request's tools to Chat Completions format, or raise `ApiError` for a hosted tool."""
+    """Convert a request's tools to Chat Completions format.
+
+    Raises:
+        ApiError: If a tool is invalid, or is not a function that the agent runs itself.
+    """
     tools: list[Json] = []
     for index, tool in enumerate(field(body, "tools", list, default=[])):
         place = f"tools[{index}]"

@@ -149,8 +149,8 @@ class Messages(Api):
     def error_body(error: ApiError) -> Json:
         """Return an error's response body in Anthropic's format.
 
-        Context overflows use Anthropic's wording, which agents match on. The error code for a rejected
-        `thread` makes the SDK's runner send full histories instead.
+        A context overflow uses Anthropic's exact wording, because agents match on it. A request with the
+        unsupported `thread` field gets the error code that makes Anthropic's SDK resend the full history.
         """
         text = str(error)
         if isinstance(error, ContextFull):
