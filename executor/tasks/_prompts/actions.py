@@ -1,7 +1,7 @@
-"""Detection of where a turn's action ends, so that later text is neither parsed nor trained on.
+"""Detection of where a turn's action (its answer or tool calls) ends.
 
-An action is the first `<answer>` block, or the first tool call together with the calls that directly follow
-it.
+Text that the model invents after the action is neither parsed nor trained on. The action is the first
+`<answer>` block, or the first sequence of consecutive tool calls.
 """
 
 import re
@@ -22,8 +22,8 @@ class ActionReader:
 
     Attributes:
         is_cut_off: Whether a length limit truncated the turn. Set before each step.
-        needs_tags: Whether actions require tags. If so, even a small token limit counts as truncation, not as
-            the intended end of a turn.
+        needs_tags: Whether calls and answers must be in tags. If not, reaching a deliberately small token
+            limit counts as a turn's normal end, not as truncation.
     """
 
     is_cut_off = False
@@ -37,10 +37,11 @@ class ActionReader:
 def action_end(
     text: str, tool_names: Collection[str], *, has_answer: bool = False, has_one_call: bool = False
 ) -> int:
-    """Return the index just past the first answer or run of tool calls, or 0 if missing or unclosed.
+    """Return the index after the first consecutive tool calls in `text`, or 0 if absent or unclosed.
 
     Args:
         tool_names: The tools that can be called as `<name>value</name>`.
+        has_answer: Stop after an `<answer>` block instead, if it comes first.
         has_one_call: Stop after the first call.
     """
     if "</" not in text:
@@ -60,12 +61,12 @@ def action_end(
 
 
 def is_punctuation(text: str) -> bool:
-    """Return whether the text is only trailing punctuation, such as a period or a closing code fence."""
+    """Return whether the text after a tool call or answer is only punctuation, such as a period."""
     return bool(_PUNCTUATION.fullmatch(text.strip()))
 
 
 def tokens_up_to(action: str, turn: Sequence[int], text_of: Callable[[Sequence[int]], str]) -> int:
-    """Return how many leading tokens of `turn` cover `action`, a prefix of its decoded text."""
+    """Return how many leading tokens of `turn` it takes to spell `action`, a prefix of the turn's text."""
     count = bisect_left(range(len(turn)), True, key=lambda n: text_of(turn[:n]).startswith(action))
     # Some model families close a call with an extra token, which has no text in Libra's format.
     return count + (count < len(turn) and text_of(turn[: count + 1]) == text_of(turn[:count]))

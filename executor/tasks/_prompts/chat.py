@@ -46,9 +46,9 @@ _DUMMY_CHAT: Final = ({"role": "user", "content": "?"}, {"role": "assistant", "c
 
 
 def import_tokenizers_only() -> None:
-    """Import `transformers` without torch, after which this process cannot load models with it.
+    """Import `transformers` without torch, which would take half of the driver's startup time.
 
-    Otherwise even loading a tokenizer imports torch, which takes half of the driver's startup time.
+    This process can then load tokenizers, but no `transformers` models.
     """
     if "torch" in sys.modules or "transformers" in sys.modules:
         return
@@ -102,7 +102,7 @@ class ChatTokens:
         return cls(tokenizer, tuple(dict.fromkeys(found)), template_options).checked(path)
 
     def _message_end(self) -> list[int]:
-        """Return the added token that ends an assistant message in the chat template, or an empty list."""
+        """Return the marker token, such as `<|im_end|>`, that ends an assistant message, or an empty list."""
         try:
             ending = self._render(_DUMMY_CHAT, None, prompt=False).partition(_RESPONSE_MARK)[2]
         except UserError:
@@ -110,7 +110,7 @@ class ChatTokens:
         return self.encode(self._leading_token(ending))[-1:]
 
     def _leading_token(self, text: str) -> str:
-        """Return the added-vocabulary token that `text` starts with, or an empty string."""
+        """Return the tokenizer's added token, such as `<|im_end|>`, that `text` starts with, or ""."""
         added = (token.content for token in getattr(self._tokenizer, "added_tokens_decoder", {}).values())
         fitting = [each for each in added if each.strip() and text.lstrip().startswith(each)]
         return max(fitting, key=len, default="")
@@ -120,7 +120,7 @@ class ChatTokens:
         return dialect_of(str(self._tokenizer.chat_template))
 
     def _call_stop(self) -> list[int]:
-        """Return the model family's stop token for turns with tool calls, or an empty list."""
+        """Return the stop token that some model families emit only after tool calls, or an empty list."""
         return self.encode(self._leading_token(self._dialect.call_stop))[-1:] if self._dialect else []
 
     def turn_text(self, turn: Sequence[int]) -> str:
@@ -131,7 +131,11 @@ class ChatTokens:
         return self._special_texts.sub(lambda token: token[0] * (token[0] in _OWN_TAGS), text)
 
     def as_in_trl(self, turn: list[int], chat_prompt: list[int] | None) -> str | dict[str, Any]:
-        """Decode a turn as TRL does for reward functions: to plain text, or to a tokenizer-parsed message."""
+        """Decode a turn in the form that TRL passes to reward functions.
+
+        The result is a message dict if `chat_prompt` (the prompt's tokens) is given and the tokenizer can
+        parse the response. Otherwise it is text without special tokens.
+        """
         tokenizer, known = self._tokenizer, [token for token in turn if token < self._known]
         has_template = getattr(tokenizer, "response_template", None) is not None
         if chat_prompt is not None and (has_template or getattr(tokenizer, "response_schema", None)):
@@ -145,7 +149,10 @@ class ChatTokens:
         return tokenizer.decode(known, skip_special_tokens=True)
 
     def called_tools(self, turn: Sequence[int]) -> list[str]:
-        """Return the names of the tools called in a turn, if the template needs them to render the results."""
+        """Return the names of the tools called in a turn.
+
+        The list is empty unless the chat template needs these names to render tool results.
+        """
         if not (self._dialect and self._dialect.after_calls):
             return []
         return _CALLED_NAME.findall(without_thoughts(self.turn_text(turn)))
@@ -217,10 +224,10 @@ class ChatTokens:
 
     @lru_cache(maxsize=16)  # noqa: B019 - as below
     def for_call(self, options_json: str, continues: bool) -> "ChatTokens":
-        """Return a tokenizer wrapper with the chat template variables of one agent request.
+        """Return a `ChatTokens` that applies the chat template options of one API request.
 
         Args:
-            continues: Whether the prompt continues its last message.
+            continues: Whether the model continues the last message instead of starting a new one.
         """
         if not ((options := json.loads(options_json)) or continues):
             return self
@@ -283,7 +290,7 @@ class ChatTokens:
         return turn[:-1] if turn and turn[-1] in self.stop_token_ids else turn
 
     def after_thoughts(self, turn: list[int]) -> list[int]:
-        """Return a turn's tokens after its last `</think>`.
+        """Return the tokens that follow a turn's reasoning, which ends at its last `</think>`.
 
         The result is empty if a `<think>` block is unclosed or does not end on a token boundary.
         """
@@ -302,7 +309,7 @@ class ChatTokens:
         """Tokenize a trajectory's first prompt.
 
         Raises:
-            UserError: If the prompt has messages but there is no chat template.
+            UserError: If the prompt has messages, and the chat template is missing or cannot render them.
         """
         if observation.text:
             return self._first_text(observation)
@@ -325,7 +332,7 @@ class ChatTokens:
         return self.encode(self._render(_chat(messages), tools, prompt=True))
 
     def _first_text(self, observation: Observation) -> list[int]:
-        """Tokenize a plain-text first prompt, adding start tokens such as BOS exactly once."""
+        """Tokenize a plain-text first prompt, prepending start tokens such as BOS unless already there."""
         start = self._start_token_ids
         text = observation.text.removeprefix(self.decode(start, special=True))
         return start + self.encode(text, plain=not observation.formatted)
@@ -335,7 +342,8 @@ class ChatTokens:
     ) -> list[int]:
         """Return the tokens of an observation, to be appended to `context` after the model's turn.
 
-        For chat messages, the tokens first close the assistant message, unless the model has already done so.
+        For a chat, the result begins with the end-of-message marker of the model's turn, unless the model
+        generated that marker itself.
 
         Args:
             called: The tools called in the turn, whose names some templates repeat with the results.
@@ -357,17 +365,20 @@ class ChatTokens:
         ]
 
     def _result_names(self, messages: Sequence[Message], called: Sequence[str]) -> tuple[str, ...]:
-        """Return the tool name for each leading tool result, if the template needs the matching calls."""
+        """Return the tool name for each tool result at the start of `messages`.
+
+        The tuple is empty unless the chat template needs these names to render tool results.
+        """
         if not (self._dialect and self._dialect.after_calls):
             return ()
         count = next((i for i, each in enumerate(messages) if each.role != "tool"), len(messages))
         return (*called, *[INVALID] * count)[:count]
 
     def _after_turn(self, chat: Sequence[Mapping[str, Any]], names: tuple[str, ...]) -> str:
-        """Render the template text that follows an assistant turn's content, including the messages in `chat`.
+        """Render the text that ends an assistant turn, followed by the messages in `chat`.
 
         Args:
-            names: The tool names from `_result_names`.
+            names: The tool name for each leading tool result in `chat`, if the template needs the names.
         """
         if not (names and self._dialect):
             return self._render([*_DUMMY_CHAT, *chat], None, prompt=True).partition(_RESPONSE_MARK)[2]
@@ -417,10 +428,10 @@ class ChatTokens:
 
     @lru_cache(maxsize=16)  # noqa: B019 - as below
     def _num_ending_tokens_covered(self, ending: str, stop_token: int) -> int:
-        """Return how many tokens of the template's end-of-message text the sampled stop token replaces.
+        """Return how many tokens of `ending` to omit because the model already generated `stop_token`.
 
-        A stop token that the template never emits, such as Qwen's `<|endoftext|>`, ends the turn but not the
-        message.
+        `ending` is the chat template's end-of-message text. A stop token that the template never emits, such
+        as Qwen's `<|endoftext|>`, replaces none of that text.
         """
         text = self.decode([stop_token], special=True)
         if (
@@ -511,9 +522,9 @@ class ChatTokens:
 
     @lru_cache(maxsize=16)  # noqa: B019 - as above
     def _continuation(self, roles: tuple[str, ...], names: tuple[str, ...]) -> tuple[str, str]:
-        """Return the template text that closes an assistant message, and the text that follows it.
+        """Return the template's end-of-message text, and its text for next messages with these `roles`.
 
-        The latter has placeholders for the next messages and ends with the generation prompt. Templates only
+        The second text has placeholders for the contents and ends with the generation prompt. Templates only
         render whole chats, so both texts come from comparing two renderings.
         """
         messages = [Message(role, "") for role in roles]

@@ -20,9 +20,9 @@ class Dialect:
     Attributes:
         marker: A string found only in this family's chat templates.
         rewrite: Converts a turn, decoded with special tokens, to `<think>` and `<tool_call>` tags.
-        call_stop: The token that ends a turn with tool calls, if other turns end differently.
-        after_calls: The text after the last call, for templates that render a tool result only after its
-            call.
+        call_stop: The stop token after tool calls, if it differs from the usual one.
+        after_calls: The text that follows a turn's last call. Set only if the template cannot render a tool
+            result without its call.
     """
 
     marker: str
@@ -32,7 +32,7 @@ class Dialect:
 
 
 def dialect_of(template: str) -> Dialect | None:
-    """Return the tool call format that a chat template uses, or None if it needs no rewriting."""
+    """Return a chat template's tool call format, or None if Libra parses its calls without conversion."""
     return next((each for each in _DIALECTS if each.marker in template), None)
 
 
@@ -58,7 +58,10 @@ def _replaced(pattern: str, by: str | Callable[[re.Match[str]], str], text: str)
 
 
 def _calls_between(opening: str, closing: str, rewrite: Callable[[str], str], text: str) -> str:
-    """Apply `rewrite` to the text between the `opening` and `closing` regexes. Unclosed calls stay unclosed."""
+    """Replace each tool call between the `opening` and `closing` regexes with `rewrite` of its text.
+
+    A call that lacks `closing` gets no `</tool_call>`.
+    """
 
     def calls(match: re.Match[str]) -> str:
         return rewrite(match[1]) if match[2] else rewrite(match[1]).removesuffix("</tool_call>")
@@ -105,7 +108,10 @@ def _gemma(text: str) -> str:
 
 
 def _glm(text: str) -> str:
-    """Convert GLM tool calls to Qwen3-Coder's format, whose values are also text typed only by the schema."""
+    """Convert GLM tool calls to Qwen3-Coder's XML-style format.
+
+    Both formats write argument values as plain text, whose types only the tool's schema gives.
+    """
 
     def call(match: re.Match[str]) -> str:
         *pairs, rest = match[2].split("</arg_value>")

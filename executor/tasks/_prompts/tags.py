@@ -1,7 +1,7 @@
-"""Masking of tags inside tool call arguments, so that searches for tags find only structural ones.
+"""Masking of tags inside tool call arguments, so that parsers do not mistake them for real tags.
 
-Only closed values are masked, so a call that is merely started or mentioned in a `<think>` block masks
-nothing.
+For example, an argument may contain `</tool_call>`. Only closed argument values are masked, so a call that a
+`<think>` block merely starts or mentions masks nothing.
 """
 
 import json
@@ -21,7 +21,10 @@ _MARKS: Final = (
 
 
 def masked(text: str, tool_names: Iterable[str] = ()) -> str:
-    """Replace each `<` inside tool call arguments and Python code blocks with `_`, preserving positions."""
+    """Return `text` with each `<` inside tool call arguments and Python code blocks replaced by `_`.
+
+    A search of the result finds only real tags, at their original positions.
+    """
     if "<" not in text:
         return text
     marks = re.compile(rf"{_MARKS}|<(?P<plain>{'|'.join(map(re.escape, tool_names)) or '(?!)'})>")
@@ -41,7 +44,7 @@ def masked(text: str, tool_names: Iterable[str] = ()) -> str:
 
 
 def _value_end(text: str, mark: re.Match[str]) -> int:
-    """Return the end index of the argument value opened by `mark`, or -1 if it is unclosed."""
+    """Return where the tool argument or code block that starts after `mark` ends, or -1 if unclosed."""
     start = mark.end()
     if mark["json"] is not None:
         try:

@@ -53,7 +53,7 @@ class Parameter:
 class Tool:
     """A tool definition as shown to the model.
 
-    A plain-text call, `<name>value</name>`, sets the first parameter.
+    A model without a chat template calls the tool as `<name>value</name>`, which sets the first parameter.
     """
 
     name: str
@@ -118,7 +118,9 @@ def read_calls(
     """Parse a turn's tool calls in order, replacing any beyond `MAX_CALLS` with a single `BadCall`.
 
     Args:
-        is_cut_off: Whether a length limit truncated the turn. If not, the last `</tool_call>` is optional.
+        parsed: The calls that the inference engine already parsed, if any.
+        is_cut_off: Whether a length limit truncated the turn. Only an untruncated turn may omit its last
+            `</tool_call>`.
     """
     known = {tool.name: tool for tool in tools}
     calls = list(islice(_calls_in(turn_text, known, parsed, is_cut_off), MAX_CALLS + 1))
@@ -141,9 +143,9 @@ def is_closed(match: re.Match[str]) -> bool:
 def _calls_in(
     turn_text: str, known: Mapping[str, Tool], parsed: ParsedCall | None, is_cut_off: bool
 ) -> Iterator[ReadCall]:
-    """Yield a turn's tool calls, accepting only the format of the first call.
+    """Yield a turn's tool calls that are written in the same format as its first call.
 
-    This keeps tags in its arguments or in later prose from being mistaken for calls.
+    Other formats are ignored, so that tags in arguments or later prose are not mistaken for calls.
     """
     if parsed is not None:
         for each in (parsed, *parsed.following):
@@ -177,9 +179,10 @@ def tool_call(
     *,
     is_cut_off: bool = False,
 ) -> ToolCall | None:
-    """Parse a turn's tool calls into one `ToolCall` for `EnvironmentEpisode.step` to return, or None.
+    """Parse a turn's tool calls into one `ToolCall` that runs them in order, or None if there are none.
 
-    Only valid calls are passed to `run`.
+    The result is for `EnvironmentEpisode.step` to return. `run` executes each valid call, and invalid calls
+    fail with a reason.
     """
     calls = read_calls(turn_text, tools, parsed, is_cut_off=is_cut_off)
     return in_order(calls, run) if calls else None
@@ -188,7 +191,7 @@ def tool_call(
 def in_order(calls: Sequence[ReadCall], run: Callable[[Call], Awaitable[ToolResult]]) -> ToolCall:
     """Combine calls into one `ToolCall` that runs them in order and succeeds only if all do.
 
-    It is named after the first call.
+    The combined call has the first call's name.
     """
     steps = [
         failed_call(call.name, call.reason)
@@ -230,7 +233,7 @@ def without_thoughts(turn_text: str) -> str:
 
 
 def _strip_reasoning(turn_text: str, tool_names: Iterable[str]) -> tuple[str, str]:
-    """Return the text without `<think>` blocks, and a copy with tags inside arguments masked."""
+    """Return the text without `<think>` blocks, and a copy with `<` replaced inside tool arguments."""
     hidden = masked(turn_text, tool_names)
     edges = [0, *(edge for match in THOUGHT.finditer(hidden) for edge in match.span()), len(hidden)]
     spans = list(zip(edges[::2], edges[1::2], strict=True))
@@ -247,7 +250,10 @@ def without_open_thought(turn_text: str) -> str:
 
 
 def unfinished_thought(turn_text: str) -> BadCall | None:
-    """Return a `BadCall` if the turn ends inside `<think>`, so that it does not count as a submission."""
+    """Return a `BadCall` if the turn ends inside `<think>`, or else None.
+
+    Without this, such a turn would have no tool call and so count as submitting the solution.
+    """
     if without_open_thought(turn_text) == turn_text:
         return None
     return BadCall(INVALID, "the turn ended inside a thought; think more briefly")
@@ -262,7 +268,7 @@ def closing_tags(tools: Sequence[Tool]) -> tuple[str, ...]:
 
 
 def _read_tagged(match: re.Match[str], said: str, known: Mapping[str, Tool]) -> ReadCall:
-    """Parse a `<tool_call>` block from `said`, given its match in the masked copy of that text."""
+    """Parse the `<tool_call>` block at the position of `match` in the model output `said`."""
     if function := FUNCTION.search(match.string, *match.span(1)):
         runs_on = not is_closed(match) and match.string[function.end() :].strip()
         return HALF_CALL if runs_on else _read_function(function, said, known)
@@ -335,7 +341,7 @@ def _validate_call(name: str, arguments: Any, known: Mapping[str, Tool]) -> Read
 def _convert_argument(value: Any, kind: str) -> Any:
     """Convert an argument to the JSON Schema type `kind`, or raise `ValueError`.
 
-    Strings are parsed, because tag formats carry only text.
+    Strings are parsed, because XML-style calls give every value as text.
     """
     if isinstance(value, str) and kind != "string":
         # Models also write Python's `True`.

@@ -32,7 +32,7 @@ class Completion:
     """One completion of a group, in the format that TRL passes to reward functions.
 
     Attributes:
-        own: The part of the reward from functions that score responses individually.
+        own: The reward already given by functions that score one response at a time.
     """
 
     prompt: str | Chat
@@ -52,7 +52,9 @@ class Completion:
 
 
 def trial_group(task: Task, size: int, *, as_chat: bool = False) -> list[Completion]:
-    """Return dummy completions for testing a reward function, with their bytes as token ids.
+    """Return `size` dummy completions for testing a reward function.
+
+    Each text's UTF-8 bytes serve as its token ids.
 
     Args:
         as_chat: Use chat messages even if the task has none.
@@ -70,7 +72,7 @@ def trial_group(task: Task, size: int, *, as_chat: bool = False) -> list[Complet
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """The group size and step counts of a training run, for calling TRL-style reward functions.
+    """The run settings, such as group size and total steps, that TRL-style reward functions depend on.
 
     The defaults are for test calls outside a run.
     """
@@ -87,7 +89,10 @@ class Schedule:
         return cls(size, steps, experiment.trainer.mini_batches, experiment.batch_size / size / num_tasks)
 
     def state_at(self, version: int) -> dict[str, Any]:
-        """Return the fields of TRL's `trainer_state` at a weight version, counted in optimizer steps."""
+        """Return the fields of TRL's `trainer_state` after `version` training steps.
+
+        As in TRL, its step counts are optimizer steps, one per mini-batch.
+        """
         return {
             "global_step": version * self.mini_batches,
             "max_steps": self.total_steps * self.mini_batches,
@@ -103,12 +108,12 @@ ScoreGroup: TypeAlias = Callable[[Task, Sequence[Completion], Mapping[str, Any]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupEnd(End):
-    """An episode ending whose reward must be computed together with the rest of its group.
+    """The end of an episode whose reward is computed together with the other samples of its prompt.
 
-    Outside a run, `score` treats the episode as a group of one.
+    Outside a run, the inherited `score` callback scores the episode alone.
 
     Attributes:
-        own: Computes the part of the reward that needs no group (`Completion.own`).
+        own: Computes the reward from functions that score one response at a time.
         chat: The prompt and completion messages of a multi-turn episode.
     """
 

@@ -60,7 +60,8 @@ class FailedCall(str):
 class _Worker:
     """A subprocess that runs the reward function.
 
-    It has its own process group, so that Ctrl-C reaches only the driver and its children exit with it.
+    The worker has its own process group, so Ctrl-C reaches only the driver, and the worker's children exit
+    with the worker.
     """
 
     def __init__(self) -> None:
@@ -136,8 +137,8 @@ def _kill(process: subprocess.Popen[bytes], connection: socket.socket, pipe: int
 class RewardPool:
     """A pool of processes that run the reward function `attribute` from the file or module `source`.
 
-    One process starts immediately. Another is added when a call has waited as long as a startup takes, so a
-    fast function uses only one.
+    The pool starts with one process. It adds another when a call has queued for as long as the first process
+    took to start, so a fast function uses only one.
 
     Raises:
         EnvironmentFailed: If the function cannot be loaded.
@@ -167,8 +168,8 @@ class RewardPool:
     def _importable(self, path: Path) -> tuple[str, list[str]]:
         """Return a module name under which any process can import the file, and the folders for `sys.path`.
 
-        If the file's own name is taken, a stub module is written, because processes that the file spawns
-        import it by name.
+        Processes that the file spawns import it by name. So if another module already has the file's name,
+        this writes a differently named module that executes the file.
         """
         if (name := module_name(str(path))) == path.stem:
             return name, [str(path.parent)]

@@ -1,9 +1,11 @@
 """Loading and calling of a user's reward function, `package.module:function` or `file.py:function`.
 
-Arguments are passed by keyword, so a function declares only those it needs, and verl's `compute_score` works
-unchanged. A function that takes `completions`, or only `completion_ids` or `prompts`, is called TRL-style
-with a whole group. A function with `**kwargs` and no response parameter, such as a wrapper without
-`functools.wraps`, is tested with both conventions. The function runs in separate processes (`pool`).
+The function runs in separate processes. Arguments are passed by keyword, so it declares only those it needs,
+and verl's `compute_score` works unchanged.
+
+Parameter names decide whether a call scores one response or, as in TRL, a whole group. A function gets a
+group if it takes `completions`, or takes `completion_ids` or `prompts` but no response. If `**kwargs` hides
+the names, as in a wrapper without `functools.wraps`, test calls decide.
 """
 
 import asyncio
@@ -63,7 +65,7 @@ class RewardFailed(EnvironmentFailed):
     """The error for a reward call that raised, timed out or did not return a finite number."""
 
     fault_kind: str = INFRASTRUCTURE
-    """The category of the exception, if the function raised one."""
+    """The exception's category, which decides whether the model may be blamed for the failure."""
 
 
 class RewardFunction:
@@ -120,7 +122,7 @@ class RewardFunction:
         return self._runner.digest
 
     def files_read(self) -> list[str]:
-        """Return the user files that the function has read in its worker processes."""
+        """Return the user files that the function's worker processes have read but never written."""
         return self._runner.files_read() if isinstance(self._runner, RewardPool) else []
 
     async def __call__(self, task: Task, text: str) -> float:
@@ -132,11 +134,11 @@ class RewardFunction:
     async def settle_form(self, task: Task) -> None:
         """Detect by test calls whether the function scores one response or a TRL-style group, and log which.
 
-        A tie selects one response. A function from `reward_funcs` stays TRL-style unless only the other
-        convention works.
+        If both work equally well, the function gets one response. However, a function passed as
+        `reward_funcs` gets a group unless only single responses work.
 
         Raises:
-            UserError: If neither convention works.
+            UserError: If neither works, except for a function from `reward_funcs`.
         """
         schedule, is_given_as_trls = Schedule(), self._runner.signature == GIVEN_AS_TRLS
         group = trial_group(task, schedule.group_size)
@@ -176,7 +178,11 @@ class RewardFunction:
     async def group_scores(
         self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]
     ) -> dict[str, Any]:
-        """Score a group in one call and return its `scores`, `metrics` and `columns`, or raise `RewardFailed`."""
+        """Score a group of completions in one call, or raise `RewardFailed`.
+
+        The result has each completion's `scores`, and the `metrics` and `columns` that the function logged.
+        `state` is TRL's `trainer_state`.
+        """
         return await self._call_or_raise(
             task, self._group_arguments(task, group, state), self._timeout_s * len(group)
         )
@@ -220,7 +226,11 @@ class RewardFunction:
         return failure
 
     async def _call(self, arguments: dict[str, Any], limit_s: float) -> dict[str, Any] | str:
-        """Call the function. If a wrapper hides its signature, retry without the arguments that it rejects."""
+        """Call the reward function and return its scores or an error message.
+
+        If a wrapper hides the function's signature, the call is retried without any rejected keyword
+        arguments.
+        """
         known = self._refused[GROUP in arguments]
         left_out = set(known)
         while isinstance(answer := await self._call_once(_without(arguments, left_out), limit_s), str):
@@ -263,7 +273,8 @@ def _without(arguments: dict[str, Any], names: set[str]) -> dict[str, Any]:
 def _rate_test_call(answer: dict[str, Any] | str) -> int:
     """Rate how well a test call's arguments suited the reward function, from 0 to 2.
 
-    A reward rates 2, a missing argument or an invalid result 0, and any other failure 1.
+    The rating is 2 if the call returned a reward. It is 0 for a `TypeError`, a `KeyError` or an invalid
+    result, and 1 for any other failure.
     """
     if not isinstance(answer, str):
         return 2

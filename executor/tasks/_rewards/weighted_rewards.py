@@ -36,8 +36,8 @@ class WeightedRewards:
     Args:
         functions: The name, weight and callable of each function.
         on_error: The reward to use if a call fails, or None to raise.
-        is_all: Whether these functions make up the entire reward, so that a lone function's score needs no
-            label.
+        is_all: Whether nothing else adds to the reward. If so, a single function's metrics are logged without
+            its name.
     """
 
     schedule = Schedule()
@@ -81,7 +81,7 @@ class WeightedRewards:
                     thread.submit(asyncio.run, function.settle_form(task)).result()
 
     def assume_groups(self) -> None:
-        """Treat every function with an ambiguous signature as a TRL-style group reward."""
+        """Assume that each function whose signature is inconclusive scores a whole group, as in TRL."""
         for _, function in self._functions.values():
             if function.is_unsettled:
                 function.take_form("group")
@@ -111,11 +111,17 @@ class WeightedRewards:
         return [path for _, function in self._functions.values() for path in function.files_read()]
 
     async def __call__(self, task: Task, text: str, token_ids: Sequence[int]) -> Reward:
-        """Return the weighted reward for one response scored without its group, or raise `RewardFailed`."""
+        """Return the weighted reward for one response. TRL-style functions get a group of one.
+
+        A failure returns the `on_error` reward if set, and otherwise raises `RewardFailed`.
+        """
         return await self._sum_of(list(self._functions), task, text, token_ids)
 
     async def own_part(self, task: Task, text: str) -> Reward:
-        """Return the weighted sum of only the per-response functions, or raise `RewardFailed`."""
+        """Return the weighted sum of the functions that score one response at a time.
+
+        A failure returns the `on_error` reward if set, and otherwise raises `RewardFailed`.
+        """
         return await self._sum_of(self.of_responses, task, text, ())
 
     async def _sum_of(self, labels: list[str], task: Task, text: str, token_ids: Sequence[int]) -> Reward:
@@ -130,7 +136,10 @@ class WeightedRewards:
             return fallback
 
     async def score_group(self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]) -> Scores:
-        """Return each completion's total reward or error. One failed call fails the whole group."""
+        """Return each completion's total reward or error.
+
+        If a call fails, every completion gets the `on_error` reward if set, and otherwise the error.
+        """
         calls = (self._functions[label][1].group_scores(task, group, state) for label in self.of_groups)
         answers: list[Any] = await asyncio.gather(*calls, return_exceptions=True)
         if failure := next((each for each in answers if isinstance(each, BaseException)), None):
@@ -184,9 +193,9 @@ class WeightedRewards:
         return reward
 
     async def try_group(self, task: Task, *, as_chat: bool = False) -> str:
-        """Test the group rewards on dummy completions, and return a summary line for the `check` command.
+        """Test the functions that score whole groups, and return a summary line for the `check` command.
 
-        The token ids are the texts' bytes.
+        They get dummy completions, whose token ids are just UTF-8 bytes.
 
         Args:
             as_chat: Pass chat messages even if the task has none.

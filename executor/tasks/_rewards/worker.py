@@ -1,7 +1,7 @@
-"""The worker process of `pool`, which calls a user's reward function on its main thread.
+"""The worker script of `RewardPool`, which calls a user's reward function on its main thread.
 
-It is run as a script with two file descriptors as arguments: a socket for length-prefixed pickles, and a pipe
-that the driver never writes to.
+Its arguments are two file descriptors. A socket carries length-prefixed pickles. A pipe, never written to,
+ends the worker by closing when the driver exits.
 """
 
 import contextlib
@@ -36,11 +36,11 @@ def framed(value: Any) -> bytes:
 
 
 class GroupCall:
-    """The arguments and logged values of one call to a TRL-style reward function.
+    """One call to a TRL-style reward function: its arguments, and the values that it logs.
 
     Args:
-        given: The call's arguments. Its `GROUP` entry contains the group size, the `trainer_state` fields and
-            the names of any arguments to omit.
+        given: The keyword arguments. The extra key `GROUP` maps to a tuple of the group size, TRL's
+            `trainer_state` fields and the names of any arguments to omit.
     """
 
     def __init__(self, function: Callable[..., Any], given: dict[str, Any]) -> None:
@@ -66,9 +66,10 @@ class GroupCall:
         self._columns[str(column)] = json.loads(json.dumps(plain))
 
     def answer(self, value: Any) -> dict[str, Any] | str:
-        """Convert the function's return value to `scores`, `metrics` and `columns`, or to an error message.
+        """Convert the function's list of rewards to a dict of `scores`, or to an error message.
 
-        None or NaN means that the function does not apply to that completion, which then gets no `score`.
+        The dict also has the `metrics` and `columns` that the function logged. A reward of None or NaN means
+        that the function does not apply to that completion, which then gets no `score`.
         """
         values = list(value) if isinstance(value, Iterable) and not isinstance(value, str | Mapping) else None
         if values is None or len(values) != self._size:
@@ -124,7 +125,7 @@ def form_of(names: Collection[str]) -> str:
 
 
 def hides_form(signature: inspect.Signature) -> bool:
-    """Return whether a `**kwargs` function's signature leaves open if it scores a response or a group.
+    """Return whether `**kwargs` hides if a reward function scores one response or a whole group.
 
     This is typical of a wrapper without `functools.wraps`.
     """
@@ -143,7 +144,10 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def in_trls_form(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the reward function, marked as TRL-style if its `**kwargs` signature is ambiguous."""
+    """Mark a reward function as scoring whole groups, as in TRL, if `**kwargs` hides its parameters.
+
+    The mark is a special signature on a wrapper. Other functions are returned unchanged.
+    """
     with contextlib.suppress(TypeError, ValueError):  # The worker process reports a missing signature.
         if hides_form(signature_of(function)):
             marked: Any = functools.partial(function)
@@ -153,9 +157,9 @@ def in_trls_form(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
-    """Return a function's parameters, following `functools.wraps`.
+    """Return a reward function's parameters, following `functools.wraps`.
 
-    The wrapper's own parameters are used if they imply a different calling convention.
+    The wrapper's own parameters win if they disagree on whether a call scores one response or a group.
     """
     declared, own = inspect.signature(function).parameters, _own_parameters(function)
     return declared if form_of(own) in ("", form_of(declared)) else own

@@ -33,10 +33,11 @@ class BrokenByAgentError(Exception):
 
 
 class Grader:
-    """A runner for an episode's commands and hidden tests, which records them for replay.
+    """A runner for an episode's commands and hidden tests.
 
-    If the workspace (container or folder) stops working, `run` and `grade` raise `BrokenByAgentError` if the
-    agent caused the failure, and `EnvironmentFailed` otherwise.
+    If the workspace (container or folder) stops working, the commands are replayed in a fresh one to find the
+    cause. `run` and `grade` then raise `BrokenByAgentError` if the agent is at fault, and `EnvironmentFailed`
+    otherwise.
 
     Args:
         open_place: Opens a new workspace with the unmodified repository.
@@ -62,7 +63,8 @@ class Grader:
         """Run the hidden tests, and return the reward and the test output.
 
         Raises:
-            NoVerdictError: If the tests report nothing, even on the unmodified repository.
+            NoVerdictError: If the tests report no results, both here and on an unmodified repository. Failing
+                to import a name that the fix must add does not count.
         """
         result, expected = await self._run_step(place, self._test), self._repair.expected
         reward = credit(read_outcomes(result.payload), expected, partial=self._partial_credit)
@@ -96,7 +98,7 @@ class Grader:
         )
 
     async def _test(self, place: Place) -> ToolResult:
-        """Run the hidden tests, retrying once if they are killed, as when another process exhausts memory."""
+        """Run the hidden tests, retrying once if they are killed (another process may have exhausted memory)."""
         test = partial(place.test, self._repair.tests, self._repair.hidden_test_command, self._time_limit_s)
         result = await test()
         return await test() if result.exit_code == _KILLED else result
@@ -123,10 +125,10 @@ class Grader:
             return False
 
     async def _breaks(self, steps: Sequence[_Step]) -> bool:
-        """Return whether replaying `steps` makes a fresh container or folder unusable.
+        """Return whether replaying the commands in `steps` breaks a fresh workspace (container or folder).
 
         Raises:
-            EnvironmentFailed: If none can be opened.
+            EnvironmentFailed: If no workspace can be opened.
         """
         async with self._spare_workspace() as place:
             try:

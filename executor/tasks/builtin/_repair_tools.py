@@ -29,12 +29,12 @@ class ToolSet:
 
     Attributes:
         offered: The tools described in the prompt.
-        accepted: The same tools, with alternative argument names allowed.
+        accepted: The same tools as used to validate calls, which may allow alternative argument names.
         submit: The name of the tool that submits the solution.
         plain_usage: Usage instructions for a model without a chat template.
         plain_stops: Stop strings for such a model.
         shown: Formats a command's result for the model.
-        reminder: The error shown after a turn without a tool call. If None, such a turn submits.
+        reminder: The error shown after a turn without a tool call. If None, such a turn submits the solution.
     """
 
     offered: tuple[Tool, ...]

@@ -97,10 +97,9 @@ class Arithmetic:
     process, and the next turn sees the result or error. The last turn is the answer, unless
     `<answer>...</answer>` comes earlier.
 
-    Every complete turn is acted on. A call is either Qwen-style JSON in `<tool_call>` tags, with `name` and
-    `arguments.expression`, or a bare expression. Any other text goes to the calculator unchanged and is
-    rejected there. Even a random model therefore makes real calls, and `turn_rules` can make some of them
-    succeed.
+    A call is Qwen-style JSON in `<tool_call>` tags, with `name` and `arguments.expression`. Any other
+    complete turn goes to the calculator unchanged, so even a random model makes real calls. Restricting its
+    characters (`turn_rules`) makes some of them succeed.
     """
 
     def __init__(self, config: ArithmeticConfig) -> None:
@@ -147,7 +146,7 @@ class ArithmeticEpisode(ActionReader):
         return Observation(messages=messages, tools=_TOOLS)
 
     def action_end(self, turn_text: str) -> int:
-        """Return the index just past the turn's tool calls or answer, or 0."""
+        """Return the index just past the turn's tool calls or answer, or 0 if absent or unclosed."""
         return action_end(turn_text, (), has_answer=True)
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
@@ -204,7 +203,10 @@ def read_expression(turn_text: str) -> str:
 
 
 def answer_credit(said: str, meant: str) -> float:
-    """Return 1 for the correct number, or else half the fraction of characters that match by position."""
+    """Return 1 if the answer `said` equals the correct number `meant`, or else partial credit.
+
+    Partial credit is half the fraction of positions whose characters match.
+    """
     said = said.strip()
     try:
         if float(said) == float(meant):

@@ -21,7 +21,7 @@ CODE_CHARACTERS: Final = string.ascii_lowercase + string.digits + string.ascii_u
 
 @dataclass(frozen=True, slots=True)
 class CipherConfig:
-    """A toy task that maps each key letter to a code word."""
+    """A toy task in which the model learns a secret code word for each letter."""
 
     num_keys: int = 8
     """Number of distinct prompts."""
@@ -73,12 +73,12 @@ class Cipher:
 
     @property
     def tasks(self) -> Sequence[Task]:
-        """The tasks, one per key letter."""
+        """The tasks, one for each letter that has a code word."""
         return self._tasks
 
     @property
     def turn_rules(self) -> TurnRules:
-        """A token limit equal to the code word's length, since later tokens cannot earn reward."""
+        """A token limit equal to the answer's length in characters, since later tokens cannot earn reward."""
         return TurnRules(max_tokens=self.config.answer_length)
 
     @property
@@ -100,7 +100,7 @@ class CipherEpisode:
 
     @property
     def first_prompt(self) -> Observation:
-        """The repeated key letter, as plain text or a chat message."""
+        """The letter whose code word to guess, repeated, as plain text or a chat message."""
         text = self._task.text
         return Observation(messages=(Message("user", text),)) if self._config.chat else Observation(text=text)
 
@@ -114,7 +114,10 @@ class CipherEpisode:
 
 
 def guess_reward(guess: str, word: str, elsewhere_credit: float) -> float:
-    """Return the mean credit per position: 1 for a match, `elsewhere_credit` for a misplaced character."""
+    """Score a guess of `word` as the mean credit over the word's positions.
+
+    The correct character earns 1, and a character from elsewhere in the word earns `elsewhere_credit`.
+    """
     credits = [
         1.0 if guessed == expected else elsewhere_credit if guessed in word else 0.0
         for guessed, expected in zip(guess, word, strict=False)

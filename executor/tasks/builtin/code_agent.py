@@ -117,12 +117,12 @@ class CodeAgentConfig:
 class CodeAgent:
     """A multi-turn programming environment, graded by hidden test cases.
 
-    A `python` call runs a program and shows its output. Any other turn submits a program (through `submit`,
-    in a code block or as bare text), which is run on the examples, and the first failure is shown. Hidden
-    cases are graded once the examples pass, after an empty turn, or after `max_turns`.
+    Calling the `python` tool runs a program and shows its output. The model submits a program through
+    `submit`, in a code block or as bare text. Each submission runs on the problem's examples, and the first
+    failure is shown. The hidden cases run once the examples pass, after an empty turn, or after `max_turns`.
 
-    Programs run in the sandbox, and any outcome is an ordinary tool result. They never have access to the
-    expected outputs.
+    Programs run in the sandbox and never see the expected outputs. A failing program gives an ordinary tool
+    result.
     """
 
     def __init__(self, config: CodeAgentConfig) -> None:
@@ -203,7 +203,7 @@ class ProgramEpisode(ActionReader):
         return Observation(messages=messages, tools=described_tools(self._row.tools, TOOLS))
 
     def action_end(self, turn_text: str) -> int:
-        """Return the index just past the turn's tool calls, or 0."""
+        """Return the index just past the turn's tool calls, or 0 if absent or unclosed."""
         return action_end(turn_text, [tool.name for tool in TOOLS])
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
@@ -211,7 +211,10 @@ class ProgramEpisode(ActionReader):
         return self.step_parsed(turn_text, None)
 
     def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
-        """Return the turn's tool calls or end the episode, using engine-parsed calls if given."""
+        """Return the turn's tool calls, or end the episode.
+
+        `parsed` has the calls if the inference engine already parsed them.
+        """
         self._num_turns += 1
         is_last = self._num_turns >= self._config.max_turns
         calls: list[ReadCall] = read_calls(turn_text, TOOLS, parsed, is_cut_off=self.is_cut_off)

@@ -1,10 +1,10 @@
 """The DAPO-Math-17K environment of competition math problems.
 
-It reads the public columns `prompt` (chat or text) and `reward_model.ground_truth`, or `answer` or `solution`
-instead of the latter. The public file repeats each problem about 100 times, and duplicates become one task.
+Problems come from the `prompt` column (chat or text), and answers from `reward_model.ground_truth`, `answer`
+or `solution`. The public file repeats each problem about 100 times, and duplicates become one task.
 
-There are two optional tools. `python` runs programs. `checker` reports a wrong answer and lets the model
-retry, and ends the episode on a correct answer, so every call that is followed by another turn has failed.
+There are two optional tools. `python` runs programs. `checker` lets the model retry a wrong answer. A correct
+answer ends the episode, so only failed checks are followed by another turn.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -72,7 +72,7 @@ class DapoMathConfig:
 
 
 class DapoMath:
-    """The DAPO-Math-17K environment, with a reward of 1 if math-verify accepts the answer."""
+    """The DAPO-Math-17K environment, with a reward of 1 for a correct answer, checked by math-verify."""
 
     def __init__(self, config: DapoMathConfig) -> None:
         self.config = config

@@ -106,7 +106,7 @@ class Dataset:
         """Test the reward functions on an empty response or a dummy group, and return summary lines.
 
         Raises:
-            UserError: If scoring fails.
+            UserError: If scoring fails and `reward_on_error` is not set.
         """
         lines, rewards = [self._summary], self._reward
         if rewards.of_responses:
@@ -160,7 +160,7 @@ class SingleTurn:
 
 @dataclass(frozen=True, slots=True)
 class _Turn(SingleTurn):
-    """A single-turn episode whose reward functions also receive the token ids and, if needed, the group."""
+    """A single-turn episode that also supports TRL-style rewards, which need token ids and whole groups."""
 
     rewards: WeightedRewards
     task: Task

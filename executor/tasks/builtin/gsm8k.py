@@ -1,7 +1,7 @@
 """The GSM8K environment of grade-school math word problems.
 
-It reads verl's layout, or the public columns `question` and `answer`, whose last line is `####` and the
-number.
+It reads verl's layout, or the public columns `question` and `answer`. The last line of `answer` is `####` and
+the number.
 """
 
 from collections.abc import Sequence

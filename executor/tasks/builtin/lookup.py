@@ -99,9 +99,9 @@ class Lookup:
 
 
 def _sets_of_facts(config: LookupConfig) -> Iterator[list[tuple[str, str]]]:
-    """Yield distinct sets of (object, color) pairs for the configured split.
+    """Yield distinct sets of (object, color) pairs for the configured split, train or test.
 
-    A set's split depends only on its contents, not on their order or the seed.
+    Which split a set belongs to depends only on its pairs, not on their order or the seed.
     """
     rng = stream(config.task_seed, "environment.lookup")
     seen: set[frozenset[tuple[int, int]]] = set()

@@ -169,9 +169,9 @@ class R2EGymConfig:
 class R2EGym:
     """A repository repair environment modeled on R2E-Gym, graded by hidden tests.
 
-    Each episode has its own copy of the repository (`executor.tasks.repos`). The agent calls tools from one
-    of two sets (`_repair_tools`) until it submits, and the last turn submits automatically after its call.
-    The reward is 1 if the hidden tests have the outcomes that the dataset expects, and 0 otherwise.
+    Each episode has its own copy of the repository (`executor.tasks.repos`). The agent calls tools
+    (`_repair_tools`) until it submits or runs out of turns or time. Without `partial_credit`, the reward is 1
+    if the hidden tests have the outcomes that the dataset expects, and 0 otherwise.
 
     All commands run in the sandbox or container. An agent that breaks its repository, its container or the
     hidden tests earns 0. An episode that fails for any other reason is dropped without affecting others.
@@ -282,7 +282,8 @@ def _load_repairs(config: R2EGymConfig) -> tuple[tuple[RepairTask, ...], list[st
 class RepairEpisode(ActionReader):
     """An episode that repairs one repository.
 
-    Its container or folder is created at the first tool call, unless the sandbox was prewarmed.
+    The container or folder with its copy of the repository is created at the first tool call, or earlier by
+    `start_sandbox`.
     """
 
     def __init__(self, config: R2EGymConfig, repair: RepairTask, make_place: Callable[[], Place]) -> None:
@@ -322,7 +323,7 @@ class RepairEpisode(ActionReader):
         return Observation(text=f"{system}{usage}\n\n{issue}\n\n")
 
     def action_end(self, turn_text: str) -> int:
-        """Return the index just past the turn's tool calls, or 0."""
+        """Return the index just past the turn's tool calls, or 0 if absent or unclosed."""
         return action_end(turn_text, [tool.name for tool in self._tools.offered])
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
@@ -330,7 +331,10 @@ class RepairEpisode(ActionReader):
         return self.step_parsed(turn_text, None)
 
     def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
-        """Return the turn's tool calls or end the episode, using engine-parsed calls if given."""
+        """Return the turn's tool calls, or end the episode.
+
+        `parsed` has the calls if the inference engine already parsed them.
+        """
         self._num_turns += 1
         calls = read_calls(turn_text, self._tools.accepted, parsed, is_cut_off=self.is_cut_off)
         if not calls and (cut_off := unfinished_thought(turn_text)):
@@ -345,7 +349,11 @@ class RepairEpisode(ActionReader):
         return in_order(before_submit, self._call) if before_submit else End(score=self._score)
 
     def observe(self, result: ToolResult) -> Observation | End:
-        """Return the tool result as an observation, or end the episode on submission, damage or a limit."""
+        """Return the tool result as an observation, or end the episode.
+
+        The episode ends once the agent has submitted, broken its workspace, reached `stop_reward`, or run out
+        of turns or time.
+        """
         if self._fault:
             raise EnvironmentFailed(self._fault)
         config = self._config

@@ -1,8 +1,8 @@
 """The Search-R1 environment for question answering with a search tool.
 
-It reads the public columns `question` and `golden_answers`, or `reward_model.ground_truth.target` or `answer`
-instead of the latter. Searches go to a SearXNG server or a SQLite full-text index, and the model sees the
-same result format from both.
+Questions come from the `question` column, and answers from `golden_answers`,
+`reward_model.ground_truth.target` or `answer`. Searches go to a SearXNG server or a SQLite full-text index,
+and the model sees the same result format from both.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -102,7 +102,7 @@ class SearchR1:
 
     @property
     def turn_rules(self) -> TurnRules:
-        """The generation limits for each turn. In plain-text mode, `</answer>` is also a stop string."""
+        """The generation limits for each turn. Without a chat template, `</answer>` is also a stop string."""
         rules = self.config.dialogue.rules_with((SEARCH,))
         return rules if self.config.dialogue.chat else replace(rules, stop=(*rules.stop, "</answer>"))
 

@@ -1,1 +1,1 @@
-"""Loading of task datasets from the user's JSON Lines and Parquet files, in their public column layouts."""
+"""Loading of tasks from JSON Lines, Parquet, JSON and CSV files, in public datasets' column layouts."""

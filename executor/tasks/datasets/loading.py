@@ -1,7 +1,7 @@
 """Conversion of dataset rows into tasks, with counts of the rows that are skipped.
 
-Unusable rows cause a one-line error that gives their number and the first of them. If the user chooses to
-skip them, they appear in `Loaded.summary`, which the `check` command prints.
+Unusable rows cause a one-line error with their count and the first one's location. With `skip_bad_rows`, they
+are counted in the summary that the `check` command prints instead.
 """
 
 import re
@@ -61,9 +61,12 @@ def load(
     key: Callable[[T], Hashable] | None = None,
     skip_bad_rows: bool = False,
 ) -> Loaded[T]:
-    """Read the dataset at `path` and convert each row with `make`, skipping a folder's held-out files.
+    """Read the dataset at `path` and convert each row with `make`, as `collect` does.
 
-    See `collect` for the arguments and for when `UserError` is raised.
+    A folder's held-out (test or validation) files are skipped, unless it has no others.
+
+    Raises:
+        UserError: If the data is unreadable, or `collect` rejects it.
     """
     rows = (row for file in task_files(Path(path)) for row in read_rows(file))
     return collect(str(path), rows, make, key=key, skip_bad_rows=skip_bad_rows)
@@ -80,9 +83,9 @@ def collect(
     """Convert rows to items with `make`, removing duplicates and counting skipped rows.
 
     Args:
-        make: Raises `BadRow` for an unusable row, or `LeftOut` to filter a row out.
-        key: The deduplication key. Only the first item per key is kept. Later items count as repeated, or as
-            contradictory if they differ from it.
+        make: Converts a row. It raises `BadRow` for an unusable row, or `LeftOut` to filter a row out.
+        key: Gives an item's deduplication key. Only the first item per key is kept. Later items are counted
+            as "repeated" if equal to the first, or else as "contradictory".
 
     Raises:
         UserError: If a row is unusable and `skip_bad_rows` is false, or if no item remains.

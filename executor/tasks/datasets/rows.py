@@ -33,11 +33,11 @@ class Row:
     """One dataset row, whose columns are accessed by name or by dotted path.
 
     A path such as `reward_model.ground_truth` descends into nested columns, including JSON strings. JSON in
-    CSV cells is decoded, except by `text`.
+    CSV cells is decoded, but the `text` method returns such cells as written.
 
     Attributes:
         place: The row's file and line.
-        container: The file format, as reported by `TableFile`.
+        container: The file format, such as "parquet", or "delimited" for CSV.
     """
 
     __slots__ = ("_cells", "_values", "container", "place")
@@ -84,9 +84,12 @@ class Row:
         return _text(self.value(path) if key is None else self._cells[key], path, may_be_empty)
 
     def nested(self, path: str) -> Any:
-        """Return a column's list or dict, decoding JSON or Python text. Raise `BadRow` if the column is missing.
+        """Return a column's list or dict, decoding one that is stored as JSON or as a Python literal.
 
-        Parquet pads every object with the other objects' keys as nulls, and these are removed.
+        Null entries in Parquet dicts are removed, because Parquet gives every dict the keys of all rows.
+
+        Raises:
+            BadRow: If the column is missing.
         """
         value = self.value(path)
         return (
@@ -124,7 +127,7 @@ def _key(name: str, values: Mapping[str, Any]) -> str | None:
 
 @lru_cache(maxsize=1024)
 def _match_column_name(name: str, names: tuple[Any, ...]) -> str | None:
-    """Return the entry of `names` that matches `name` up to spelling variations, or None.
+    """Return the entry of `names` equal to `name` apart from case, spaces, `-` and `_`, or None.
 
     The result is cached, because every row is queried for the same missing columns.
     """

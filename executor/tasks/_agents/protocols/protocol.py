@@ -232,12 +232,18 @@ def read_body(data: bytes) -> dict[str, Any]:
 
 
 def read_request(data: bytes, earlier: ChatRequest | None = None) -> ChatRequest:
-    """Parse a Chat Completions request, raising `ApiError` if it is malformed or unsupported."""
+    """Parse a Chat Completions request, raising `ApiError` if it is malformed or unsupported.
+
+    Messages repeated from the `earlier` request are not parsed again.
+    """
     return read_served(read_body(data), earlier)
 
 
 def read_served(body: dict[str, Any], earlier: ChatRequest | None = None) -> ChatRequest:
-    """Validate a decoded request body, raising `ApiError` if it is malformed or unsupported."""
+    """Validate a decoded Chat Completions request, raising `ApiError` if malformed or unsupported.
+
+    Messages repeated from the `earlier` request are not parsed again.
+    """
     for name, why in _UNSUPPORTED_FIELDS.items():
         if value := body.get(name):
             raise unsupported(name, value, why)
@@ -290,7 +296,7 @@ def check_stop(name: str, value: Any) -> list[str]:
 def read_chat(body: dict[str, Any], earlier: ChatRequest | None = None) -> ChatRequest:
     """Parse a request's messages, tools and limits, raising `ApiError` if they are malformed.
 
-    If the request begins with the messages of `earlier`, those are not parsed again.
+    Messages repeated from the `earlier` request are not parsed again.
     """
     values: Any = body.get("messages")
     check_messages("messages", values)
@@ -342,7 +348,7 @@ def read_message(value: Any, index: int) -> ChatMessage:
 def without_attribution(content: Any) -> Any:
     """Strip Claude Code's billing header from a system message's content.
 
-    The header changes with every request, so each request would otherwise start a new conversation branch.
+    The header changes with every request, so no request would otherwise match the conversation so far.
     """
     if type(content) is str:
         return content.partition("\n")[2] if content.startswith(_ATTRIBUTION) else content
@@ -360,7 +366,10 @@ def _as_text(value: Any) -> str:
 
 
 def overridden(body: Mapping[str, Any], temperature: float) -> Iterator[str]:
-    """Yield the names of ignored request parameters: sampling overrides and unknown fields."""
+    """Yield the names of the request parameters that Libra ignores.
+
+    These are unknown fields, and sampling settings that differ from the run's own, such as `temperature`.
+    """
     for name, value in body.items():
         if value is not None and name not in _SUPPORTED_FIELDS and name not in _UNSUPPORTED_FIELDS:
             neutral = (temperature,) if name == "temperature" else _NEUTRAL_VALUES.get(name, ())

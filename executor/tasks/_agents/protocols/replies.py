@@ -1,8 +1,8 @@
 """Conversion of model output into an assistant message with tool calls.
 
-The inference engine's tool parser takes precedence if the run has one. Otherwise the formats of
-`executor.tasks._prompts.tool_calls` are parsed, and the agent is left to validate each call against its tool.
-A malformed call stays in the message content.
+Calls come from the inference engine's tool parser if the run has one, and otherwise from the text (see
+`executor.tasks._prompts.tool_calls`). A malformed call stays in the message content. Validating a call's
+arguments is left to the agent.
 """
 
 import json
@@ -69,7 +69,7 @@ def _calls_in(said: str, hidden: str, tools: _Tools) -> Iterator[tuple[int, str,
     """Yield the position, name and arguments of each tool call in the model output `said`.
 
     Args:
-        hidden: The same text, with tags inside argument values masked.
+        hidden: A copy of `said` with each `<` inside argument values replaced, for finding the real tags.
     """
     schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in tools}
     blocks = [(match.start(), *match.span(1)) for match in TAGGED.finditer(hidden)]

@@ -7,14 +7,14 @@ from executor.tasks._agents.protocols.protocol import ChatMessage, ChatRequest
 from executor.tasks._prompts.chat import ChatTokens
 
 SEPARATOR: Final = "separator"
-"""The message key for the text that precedes a system message when merged. The default is a blank line."""
+"""A message key that, if set to "", merges a system message without the usual blank line before it."""
 
 
 def with_system_joined(request: ChatRequest, tokens: ChatTokens) -> ChatRequest:
     """Merge all system messages into one leading message, if the chat template requires it.
 
-    That applies if the template rejects later system messages, or lacks a `developer` role that the request
-    uses.
+    Merging is needed if the template rejects system messages after the first message, or lacks a `developer`
+    role that the request uses.
     """
     if not any(message.role == "system" for message in request.messages[1:]):
         return request
