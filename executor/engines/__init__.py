@@ -1,1 +1,1 @@
-"""Process management, HTTP clients and the `RolloutEngines` implementation for real vLLM engines."""
+"""Launching and control of the real vLLM engines that generate rollouts."""

@@ -1,8 +1,10 @@
 """Execution of training and evaluation turns on one engine, with detection of engine faults.
 
-A turn can fail because of the engine or because of its own prompt. Test requests tell the two apart, so that
-a broken engine loses no trajectory and a bad prompt causes no restart. A short test request follows every
-failure. Before a turn is abandoned, its request is replayed on this engine and then on the others.
+A turn can fail because of the engine or because of its own prompt. Test requests identify the cause, so that
+a broken engine loses no trajectory and a bad prompt causes no restart.
+
+A short test request follows every failure. Before a turn is abandoned, its request is replayed on this engine
+and then on the others.
 """
 
 import asyncio
@@ -27,7 +29,7 @@ class Attempts:
     """Runs generation requests on one engine, and determines whether failures are the engine's fault.
 
     Args:
-        suspect: Triggers a health check (`RealReplica.suspect`).
+        suspect: Triggers a health check, and returns only if the engine passes.
 
     Attributes:
         fault: Why the engine must stop serving, or "" if it is healthy.
@@ -55,10 +57,11 @@ class Attempts:
             self._past_pauses_s, self._silence.is_paused = self._paused_s(), False
 
     async def run(self, generation: Generation) -> GenerateResult:
-        """Run one generation request under the request and no-token timeouts.
+        """Run one generation request, with timeouts on its total duration and on gaps between tokens.
 
         Raises:
-            EngineError: On failure. Call `judge` next, unless the error is an `AttemptCut`.
+            AttemptCut: If the request timed out although the engine works.
+            EngineError: On any other failure. Call `judge` next to test whether the engine is at fault.
         """
         silence, loop, limit = self._silence, asyncio.get_running_loop(), asyncio.timeout(None)
         began_at, paused_before_s, messages_before = loop.time(), self._paused_s(), silence.num_messages
@@ -79,15 +82,15 @@ class Attempts:
             raise EngineTimeout(f"{self._client.base_url}: {why}") from None
 
     async def judge(self, generation: Generation, error: str, *, is_last_try: bool = False) -> bool:
-        """Test whether a failed request was the engine's fault, and return whether to grant an extra retry.
+        """Test whether a failed request was the engine's fault, and shut the replica down if so.
 
-        If the engine is at fault, its replica is shut down, which cancels the caller.
+        The shutdown cancels the calling task.
 
         Args:
-            is_last_try: Whether the turn would otherwise be abandoned.
+            is_last_try: Whether the turn has no retries left. If so, the tests include replaying its request.
 
         Returns:
-            True if the request was replayed successfully on this engine.
+            Whether the replay succeeded on this engine, which earns the turn an extra retry.
         """
         request = generation.request
         await self._suspect()
@@ -114,7 +117,7 @@ class Attempts:
             await self._suspect()
 
     async def _short_trial(self, dp_rank: int | None) -> str:
-        """Send three-token test requests, and return "" once one succeeds, or else the reason for failure."""
+        """Test the engine with a three-token request, with retries. Return why it fails, or "" on success."""
         fault = ""
         for _ in range(self._config.lost_after_failures):
             if fault:
@@ -130,9 +133,9 @@ class Attempts:
         return f"its turns keep failing: {fault}"
 
     async def _run_trial(self, trial: Generation) -> str:
-        """Run a test request, and return "" if it ends normally or times out on a healthy engine.
+        """Run a test request, and return an error message if its finish reason is abnormal, or else "".
 
-        An abnormal finish returns a message. Other failures raise `EngineError`.
+        A timeout on a working engine counts as success. Other request errors raise `EngineError`.
         """
         try:
             reason = (await self.run(trial)).finish_reason

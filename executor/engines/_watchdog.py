@@ -9,7 +9,10 @@ from typing import Final
 from executor.engines._http.client import EngineClient, Generation
 
 _CHECKS_PER_TIMEOUT: Final = 10
-"""The number of checks per timeout. Counting checks instead of seconds means that a driver stall uses up only one."""
+"""The number of consecutive checks without tokens that make a timeout.
+
+Counting checks instead of seconds keeps a stalled driver from causing a false timeout.
+"""
 
 
 @dataclass(slots=True)
@@ -22,11 +25,12 @@ class _Watched:
 class Silence:
     """A watchdog that times out an engine's requests after `limit_s` without tokens.
 
-    The engine's silent time accumulates across requests, so aborting and resending them does not hide a hang.
-    A request with no tokens yet may be queued, so it keeps waiting while others make progress.
+    The timer is not reset when requests are aborted and resent, so retries cannot hide a hung engine. A
+    request that awaits its first token may just be queued, so it does not time out while other requests make
+    progress.
 
     Attributes:
-        is_paused: Whether the engine is loading weights, which does not count as silence.
+        is_paused: Whether the timer is suspended because the engine is loading weights.
     """
 
     def __init__(self, client: EngineClient, limit_s: float) -> None:
@@ -43,7 +47,10 @@ class Silence:
 
     @property
     def num_messages(self) -> int:
-        """The number of messages the engine has streamed, excluding errors and aborts of requests with no tokens."""
+        """The number of messages that the engine has streamed, as a measure of progress.
+
+        A lone error or abort message for a request that got no tokens does not count.
+        """
         return self._client.num_messages - self._num_empty
 
     @contextlib.contextmanager

@@ -38,8 +38,9 @@ class LoadFailed(EngineError):
     """An engine's weight update failed at `stage`.
 
     Attributes:
-        torn: Whether the weights may be partly replaced, so the engine must not serve. Otherwise it keeps
-            serving the old weights.
+        torn: Whether the weights may be partly replaced, so the engine must not serve. Otherwise the old
+            weights are intact.
+        late: Whether the failure was a timeout.
     """
 
     def __init__(self, message: str, stage: str, torn: bool, late: bool) -> None:

@@ -1,9 +1,11 @@
-"""KV cache migration between real engines, through temporary files.
+"""Copying of a trajectory's KV cache between real engines, through temporary files.
 
-Both engines generate one throwaway token after the trajectory's context. The source writes out the blocks in
-its prefix cache, and the target loads them into its own as an unreferenced prefix. A copy therefore waits in
-both queues and costs a prefill of whatever the source has evicted. Copies and weight loads on a replica are
-mutually exclusive. At most `AT_ONCE` contexts are on disk at a time.
+Each engine is triggered by a request for one throwaway token after the trajectory's context. The source
+writes the context's cached blocks to files, and the target loads them into its prefix cache, where they
+remain evictable. A copy therefore waits in both engines' queues, and costs a prefill of any blocks that the
+source has evicted.
+
+A copy never overlaps a weight load on either replica. At most `AT_ONCE` contexts are on disk at a time.
 """
 
 import asyncio
@@ -82,7 +84,7 @@ class KvMover:
                 life.add_task(task)
 
     def _rejection_reason(self, source: Life, target: Life) -> str:
-        """Return why KV cache can never be copied between these replicas, or "" if it can."""
+        """Return why the configuration rules out a KV cache copy between these replicas, or "" if allowed."""
         if self._folder is None:
             return "KV is not transferred here; set heterogeneous_rollout.engine.kv_transfer"
         if source.plan.tp != target.plan.tp:

@@ -32,7 +32,8 @@ class ReplicaPlan:
 
     Attributes:
         gpus: GPU indices on the node, empty on CPU.
-        paused_cache_bytes: The KV cache size per GPU of a colocated replica that pauses instead of sleeping.
+        paused_cache_bytes: The KV cache size per GPU, set only if the replica keeps its GPU memory while a
+            colocated trainer runs.
     """
 
     replica_id: ReplicaId
@@ -84,7 +85,9 @@ class EngineLauncher(Protocol):
 class LaunchedEngine:
     """A handle to an engine process that Libra started on a node.
 
-    `keeps_draft` means that its speculative draft model must survive sleep.
+    Attributes:
+        keeps_draft: Whether to back up the speculative draft model, whose weights vLLM's sleep mode would
+            discard.
     """
 
     def __init__(self, process: Process, node: Node, port: int, keeps_draft: bool = False) -> None:
@@ -116,7 +119,7 @@ class LaunchedEngine:
             await self._node.give_back(self._port)
 
     def log_tail(self, num_lines: int) -> str:
-        """Return the log's last lines, preceded by any root cause that they refer to."""
+        """Return the log's last lines, and the earlier error if they say "See root cause above"."""
         tail = self.process.log_tail(num_lines)
         if not tail:
             return ""
@@ -182,11 +185,14 @@ class VllmLauncher:
         self._free_memory: Callable[[], Awaitable[None]] | None = None
 
     def free_memory_first(self, free_memory: Callable[[], Awaitable[None]]) -> None:
-        """Register a callback to await before launching an engine on the trainer's GPUs."""
+        """Register a callback that frees GPU memory before each engine launch on the trainer's GPUs."""
         self._free_memory = free_memory
 
     def set_memory_share(self, share: float) -> None:
-        """Set the GPU memory fraction for future engine launches, except on dedicated GPUs."""
+        """Set vLLM's `gpu_memory_utilization` for future launches.
+
+        In a colocated run, replicas that do not share the trainer's GPUs keep their own value.
+        """
         self._gpu_memory_utilization = share
 
     def command(self, plan: ReplicaPlan, model_path: str, host: str, port: int) -> EngineCommand:

@@ -110,11 +110,12 @@ class Lives(dict[ReplicaId, Life]):
     """The state of every rollout replica by id, including stopped and lost ones.
 
     Args:
+        plans: The initial replicas.
         gpus: The GPU indices that replicas may use on each node, empty on CPU.
-        launches_more: Whether replicas beyond `plans` can be started.
+        launches_more: Whether additional replicas can be started.
 
     Attributes:
-        allowed: A copy of `gpus` that is updated when the trainer's GPUs change
+        allowed: The current value of `gpus`, which changes as GPUs move between training and rollout
             (`executor.sharing.swap.gpus`).
     """
 

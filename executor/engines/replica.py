@@ -37,9 +37,9 @@ class Refresh:
 
     Args:
         joined: Whether the engine has already joined the trainer's process group.
-        asleep: Whether to wake the engine. Weights wake first, so that the KV cache is allocated after the
-            load frees its memory.
-        empties_cache: Whether workers can release torch's cached GPU memory before the KV cache wakes.
+        asleep: Whether the engine has released its GPU memory. The update then reallocates the weights first,
+            and the KV cache only after the load has freed its temporary memory.
+        empties_cache: Whether to release PyTorch's cached GPU memory before reallocating the KV cache.
     """
 
     def __init__(
@@ -62,7 +62,10 @@ class Refresh:
         self.stage = "check"
 
     async def pause(self) -> None:
-        """Check that the engine supports the update, then pause it or, if it is asleep, wake only its weights."""
+        """Check that the engine supports the update, then pause generation.
+
+        For a sleeping engine, reallocate its weight memory instead.
+        """
         features = await self._client.features()
         features.need(self._client.base_url, "pause")
         if not self._keep_prefix_cache:
@@ -89,7 +92,8 @@ class Refresh:
     async def replace(self) -> None:
         """Load the new weights into the engine.
 
-        A waking engine is not generating yet, so its version tag is set concurrently to save a round trip.
+        An engine that was asleep cannot generate yet, so its weight version is set concurrently to save a
+        round trip.
         """
         if self._asleep and (await self._client.features()).weight_versions:
             await together(self._load(), self._client.set_version(self._version))
@@ -139,9 +143,9 @@ class Refresh:
         )
 
     async def finish(self) -> None:
-        """Set the version tag, clear the stale prefix cache unless it is kept, and resume generation.
+        """Set the engine's weight version, clear its prefix cache unless configured to keep it, and resume.
 
-        A sleeping engine only wakes its KV cache.
+        For an engine that was asleep, only reallocate the KV cache, which also resumes generation.
         """
         if self._asleep:
             self.stage = "wake-up of the KV cache"
@@ -173,7 +177,7 @@ async def together(*awaitables: Awaitable[object]) -> None:
 async def _run_with_timeout_suspended(
     limit: asyncio.Timeout, load: Callable[[EngineClient], Awaitable[DiskUpdate | None]], client: EngineClient
 ) -> DiskUpdate | None:
-    """Run `load` with the `limit` timer suspended, so that waiting for other engines cannot cause a timeout."""
+    """Run a weight transfer with the timeout `limit` paused, since it also waits for other engines."""
     clock = asyncio.get_running_loop().time
     left_s = (limit.when() or 0.0) - clock()
     limit.reschedule(None)

@@ -1,4 +1,4 @@
-"""The `RolloutEngines` implementation for real vLLM engines."""
+"""Execution of the controller's rollout actions on real vLLM engines."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -34,9 +34,9 @@ from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId, WeightVe
 class VllmEngines:
     """Executes the controller's rollout actions on real vLLM engines, all on one event loop.
 
-    Action methods return immediately, and the work they start ends in exactly one event. Aborted and lost
-    turns keep the tokens received. A replica is marked down before its loss is reported, so a policy can
-    respond by restarting it.
+    Each action method returns immediately, and exactly one event later reports its outcome. An interrupted
+    turn keeps the tokens received so far. A replica is marked down before its loss is reported, so a policy
+    can respond by restarting it.
 
     Args:
         load_deadline_s: The time limit for all stages of one weight update.
@@ -144,10 +144,13 @@ class VllmEngines:
     def hold(
         self, replica_id: ReplicaId, version: WeightVersion, work: Callable[[RealReplica], Awaitable[None]]
     ) -> asyncio.Task[None] | None:
-        """Run `work` with the replica pinned to weight `version`, loading it first if the replica is older.
+        """Run `work` in the background while the replica's weights are pinned to `version`.
 
-        Other weight loads wait meanwhile. Returns the task, which is cancelled if the replica goes down, or
-        None if it is already down.
+        A replica with older weights loads `version` first, and other weight loads wait. `work` is skipped if
+        that load fails, or if the replica is asleep or has newer weights.
+
+        Returns:
+            The task, or None if the replica is down. Losing the replica cancels the task.
         """
         life = self._lives.get(replica_id)
         if life is None or (replica := life.replica) is None:
@@ -171,7 +174,7 @@ class VllmEngines:
         return task
 
     def is_held(self, replica_id: ReplicaId) -> bool:
-        """Return whether a task started by `hold` is blocking the replica's weight loads and sleep."""
+        """Return whether a task has pinned the replica's weights, which delays weight loads and sleep."""
         life = self._lives.get(replica_id)
         return life is not None and life.hold is not None and not life.hold.done()
 
@@ -200,7 +203,7 @@ class VllmEngines:
         action_id: ActionId,
         work: Callable[[Life, RealReplica, ActionId], Coroutine[Any, Any, None]],
     ) -> None:
-        """Run `work` as a background task for an action, which fails if the replica is or goes down."""
+        """Carry out an action by running `work` in the background. The action fails if the replica goes down."""
         life = self._lives[replica_id]
         if life.replica is None:
             self._emit(_replica_down_event(action_id))
@@ -251,7 +254,10 @@ class VllmEngines:
     # Actions: colocation
 
     def put_to_sleep(self, action_id: ActionId, action: act.SleepReplica) -> None:
-        """Abort a replica's turns and put it to sleep, once its KV copies and evaluation have finished."""
+        """Abort a replica's turns and put its engine to sleep to free its GPUs.
+
+        The sleep waits for any KV cache transfer or evaluation that uses the replica.
+        """
         self._on_replica(action.replica_id, action_id, self._sleep)
 
     async def _sleep(self, life: Life, replica: RealReplica, action_id: ActionId) -> None:
@@ -288,7 +294,10 @@ class VllmEngines:
         self._emit(life.ready_event(action_id))
 
     async def wait_vacated(self) -> None:
-        """Wait for lost replicas' engines to exit, since a loss is reported before their memory is freed."""
+        """Wait until the engines of failed or stopped replicas have exited and freed their GPU memory.
+
+        A replica's failure is reported before its engine exits.
+        """
         for life in list(self._lives.values()):
             await life.wait_gone()
 
@@ -360,7 +369,7 @@ class VllmEngines:
         self._emit(life.ready_event(action_id))
 
     async def _passes_elsewhere(self, failed: Life, request: GenerateRequest) -> bool:
-        """Try a request on the other engines that are awake, until one completes it."""
+        """Replay a failed request on the other awake engines, and return whether any completes it."""
         for life in list(self._lives.values()):
             if life is failed or life.replica is None or life.sleeps:
                 continue
@@ -381,7 +390,7 @@ class VllmEngines:
         self._lose(life, replica, why.splitlines()[0])
 
     def drain(self, action_id: ActionId, action: act.DrainReplica) -> None:
-        """Emit `ReplicaDrained` once the replica has no turns left."""
+        """Emit `ReplicaDrained` once the replica has no turns left, or `ActionFailed` if it is down."""
         life = self._lives[action.replica_id]
         if life.replica is None:
             self._emit(_replica_down_event(action_id))
@@ -436,7 +445,8 @@ class VllmEngines:
         The replica must already be marked down, since a policy may react by restarting it.
 
         Args:
-            spares_turns: Report the turns as aborted, because the engine is known to be at fault.
+            spares_turns: Whether the engine is known to be at fault. Its turns are then reported as aborted,
+                which does not count as a failure of their trajectories.
         """
         turns, pending = life.end()
         self._server.take_down(turns, FailureKind.ABORTED if spares_turns else kind)

@@ -111,7 +111,8 @@ class TurnServer:
 
     Args:
         after_end: Called after a turn's final event is emitted.
-        drafts: Shares output within a group for speculative decoding, or None if disabled.
+        drafts: Shares tokens between rollouts of the same prompt for speculative decoding, or None if
+            disabled.
 
     Attributes:
         last_error: The engine error from the most recent failed turn.
@@ -199,9 +200,10 @@ class TurnServer:
         return bool(names)
 
     def _watch_for_split_stop(self, replica: RealReplica, turn: Turn) -> None:
-        """Abort a request once it completes a stop string that began in an earlier request.
+        """Abort a resumed turn's request once it completes a stop string begun before the interruption.
 
-        The engine sees only the end of that string, so it would keep generating.
+        The engine searches only the current request's output, so it would miss the string and keep
+        generating.
         """
         count = turn.continuation.split_stop(turn.generation.token_ids_from(0))
         if count is not None:
@@ -217,7 +219,10 @@ class TurnServer:
             self._tasks.spawn(self._abort(life, life.replica, turn))
 
     async def _run(self, life: Life, replica: RealReplica, turn: Turn) -> None:
-        """Run a turn's request and emit its result. This task is cancelled if other code ends the turn first."""
+        """Run a turn's request, then emit `TurnFinished` or `TurnFailed`.
+
+        Losing the replica or forcing an abort cancels this task.
+        """
         try:
             result = await replica.attempts.run(turn.generation)
         except PromptTooLong:
@@ -250,8 +255,8 @@ class TurnServer:
     async def _after_error(self, life: Life, replica: RealReplica, turn: Turn, error: EngineError) -> None:
         """Check the engine's health after a request error, then emit `TurnFailed`.
 
-        A request that produced usable tokens is reported as aborted, so it does not count against its
-        trajectory.
+        If the request produced usable tokens, the turn is reported as aborted, which uses none of the
+        trajectory's retries.
         """
         self.last_error, trajectory_id = str(error), turn.action.trajectory_id
         has_advanced = bool(_kept_part(turn).token_ids)
@@ -326,7 +331,10 @@ class TurnServer:
 
 
 def _kept_part(turn: Turn) -> GenerateResult:
-    """Return the part of an interrupted request's output that the retry continues from."""
+    """Return the output of an interrupted request that its retry can reuse.
+
+    No tokens are kept if sampling cannot be resumed exactly.
+    """
     result = turn.settled(turn.generation.so_far())
     if turn.stays_whole:
         return replace(result.first_tokens(0, "broken"), routed_experts=None)
@@ -343,7 +351,7 @@ async def _send_abort(replica: RealReplica, turn: Turn) -> None:
 def _failure_of(turn: Turn, result: GenerateResult) -> FailureKind | None:
     """Return why a finished request left its turn incomplete, or None if the turn is complete.
 
-    `result` must come from `Turn.settled`.
+    `result` must already be trimmed to the turn's end by `Turn.settled`.
     """
     reason = result.finish_reason
     lacks_experts = turn.generation.request.routed_experts_from is not None and result.routed_experts is None

@@ -1,8 +1,8 @@
 """Bookkeeping for turns on real engines: queue times, weight versions and final events.
 
-Not all engines report when a request leaves their queue, so the driver mirrors the queue from `max_num_seqs`.
-This is exact unless the KV cache or token budget delays admission. The first token's arrival gives an upper
-bound.
+Not all engines report when a request leaves their queue, so the driver estimates that time by simulating a
+queue with `max_num_seqs` slots. The estimate is too early if the KV cache or token budget delays admission.
+It is never later than the first token's arrival.
 """
 
 import asyncio
@@ -135,7 +135,8 @@ class Turn:
     Attributes:
         version: The weight version at submission.
         parsing: Whether generation is complete and the engine is parsing tool calls.
-        is_limited: Whether the action's `max_tokens` is below the turn's own budget.
+        is_limited: Whether a policy capped this request below the turn's token budget, so the turn may need
+            further requests.
         stays_whole: Whether sampling cannot be resumed, so an interruption discards all tokens.
     """
 
@@ -154,9 +155,10 @@ class Turn:
     continuation: Continuation = field(default_factory=Continuation)
 
     def settled(self, result: GenerateResult) -> GenerateResult:
-        """Return the result with per-token weight versions and the finish reason of the whole turn.
+        """Return a request's result, trimmed to the end of the turn and with per-token weight versions.
 
-        Tokens generated past the turn's end, such as after a stop string, are removed.
+        A turn can span several requests, so the engine may miss its end, such as a stop string split between
+        two. The returned finish reason describes the turn, not the request.
         """
         if self.stays_whole:
             return self.stamped(result)
@@ -165,7 +167,7 @@ class Turn:
         return self.stamped(result).first_tokens(count, reason)
 
     def is_paused(self, result: GenerateResult) -> bool:
-        """Return whether the request ended but the turn must continue, such as at the action's `max_tokens`."""
+        """Return whether the turn needs another request, for example because a policy capped this one."""
         return self.settled(result).finish_reason == PAUSED
 
     def note_load(self, version: WeightVersion, recomputed: bool) -> None:
@@ -176,8 +178,8 @@ class Turn:
     def stamped(self, result: GenerateResult) -> GenerateResult:
         """Return the result with a weight version for each token.
 
-        If the engine reported none, they are inferred from the recorded weight loads. An inferred boundary is
-        the driver's position in the stream, up to one message behind the engine.
+        If the engine reported no versions, they are inferred from how many tokens had arrived at each weight
+        load. The inferred switch to a new version may be up to one stream message early.
         """
         if not result.token_ids or (result.version_spans and -1 not in result.versions()):
             return result

@@ -26,7 +26,8 @@ class Packing:
 
     Attributes:
         bucket_bytes: The bucket size, or 0 to send tensors individually.
-        at_init: Whether the engine gets these settings when it joins the group, instead of with each update.
+        at_init: Whether the engine gets these settings when it joins the trainer's process group, instead of
+            with each update.
         splits: Whether tensors are split to fill buckets exactly, as vLLM expects since 0.35.
     """
 
@@ -35,7 +36,11 @@ class Packing:
     splits: bool = False
 
     def fields(self, *, init: bool) -> dict[str, object]:
-        """Return the packing fields for the engine's group initialization request if `init`, else for an update."""
+        """Return the bucket settings to add to a weight transfer request to vLLM, if it needs any.
+
+        Args:
+            init: Whether the request initializes the process group, instead of updating weights.
+        """
         if not self.bucket_bytes or init != self.at_init:
             return {}
         # With two buffers, vLLM before 0.33 can overwrite one while still copying MoE experts out of it.
@@ -43,9 +48,9 @@ class Packing:
 
     @classmethod
     def for_engines(cls, installed: Installed | None) -> "Packing":
-        """Return the packing format that the installed vLLM accepts.
+        """Return the bucket format in which the installed vLLM accepts weight broadcasts.
 
-        Unknown and untested versions get unpacked tensors, which all versions accept.
+        Unknown and untested GPU versions get individual tensors, which all versions accept.
         """
         if installed is not None and installed.device is Device.CPU:
             return cls(BUCKET_BYTES)
@@ -63,15 +68,15 @@ async def _noop_leave() -> None:
 
 @dataclass(frozen=True, slots=True)
 class BroadcastUpdate:
-    """A weight update that the trainer broadcasts, as rank 0 of a group with one replica's workers.
+    """A weight update that the trainer (rank 0) broadcasts to one replica's workers.
 
     Attributes:
-        join: The trainer's side of the rendezvous, run concurrently with the engine's, once per `sender`.
-        send: The trainer's side of the broadcast, run while the engine receives.
+        join: Makes the trainer join the process group, while the engine does the same.
+        send: Makes the trainer broadcast, while the engine receives.
         names: The tensor names, in transfer order.
         dtypes: The torch dtype names.
         done: Called after the load, even if it fails.
-        sender: The trainer's restart count.
+        sender: The trainer's restart count. `join` is called once per restart.
         leave: Aborts the trainer's transfer and frees its side of the group, after the engine stops.
     """
 
@@ -92,14 +97,16 @@ class BroadcastUpdate:
 
 @dataclass(frozen=True, slots=True)
 class JointUpdate:
-    """A weight update shared by all waiting replicas: one broadcast, or a colocated trainer's handover.
+    """A weight update that reaches several replicas in one transfer.
+
+    The transfer is a broadcast, or a direct copy from a trainer on the same GPUs.
 
     Attributes:
         load: Runs the transfer once the engine is paused, and may return a `DiskUpdate` to load instead. It
             has its own deadlines, since it waits for other replicas.
         done: Called after the load, even if it fails.
-        colocated: Whether the engine must free its KV cache first.
-        leave: As in `BroadcastUpdate`.
+        colocated: Whether the trainer shares the GPUs, so the engine must free its KV cache first.
+        leave: Releases the trainer's side of the process group, after the engine stops.
     """
 
     load: Callable[[EngineClient], Awaitable[DiskUpdate | None]]
@@ -110,13 +117,13 @@ class JointUpdate:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotUpdate:
-    """A weight update from a shared-memory snapshot (`executor.sharing.colocation.snapshot`).
+    """A weight update from a copy of the model that a colocated trainer placed in shared memory.
 
-    Training runs use `JointUpdate` instead.
+    `executor.sharing.colocation.snapshot` makes the copy. Training runs use `JointUpdate` instead.
 
     Attributes:
-        release: Frees the snapshot's memory.
-        fall_back: Takes the reason why the engine cannot map the snapshot, and returns the same weights on
+        release: Frees the shared memory.
+        fall_back: Called with the reason if the engine cannot map the memory. Returns the same weights on
             disk.
     """
 

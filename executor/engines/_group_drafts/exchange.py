@@ -1,4 +1,4 @@
-"""Streaming of turns' output, in chunks, to the engines' token pools for speculative drafting."""
+"""Sharing of generated tokens between engines, which use them as drafts for speculative decoding."""
 
 import asyncio
 import base64
@@ -21,7 +21,7 @@ _TIMEOUT_S: Final = 120.0
 
 
 def request_suffix(prompt: TurnPrompt) -> str:
-    """Return the request id suffix that tells the engine's workers which prompt the request belongs to."""
+    """Return a request id suffix that identifies the prompt, so the engine can look up its draft tokens."""
     return f".prompt{_prompt_hash(prompt)}"
 
 
@@ -39,7 +39,11 @@ class _Engine:
 
 @dataclass(slots=True)
 class _Stream:
-    """The buffered output of a running turn. `tokens` is a context window followed by tokens not yet chunked."""
+    """A running turn's output that has not yet been shared as speculative drafts.
+
+    Attributes:
+        tokens: The unshared tokens, preceded by `WINDOW_TOKENS` tokens of context for n-gram matching.
+    """
 
     group_id: int
     prompt: int
@@ -50,7 +54,7 @@ class _Stream:
 
 
 class DraftExchange:
-    """Shares each rollout's tokens with the engines that serve its group, for use as speculative drafts.
+    """Sends each rollout's tokens to all engines that serve the same prompt, for speculative decoding.
 
     Args:
         spawn: Starts a background task that may last until the run ends.
@@ -67,7 +71,7 @@ class DraftExchange:
         self._ticking: asyncio.Task[Any] | None = None
 
     async def prepare(self, replica: RealReplica) -> None:
-        """Make a newly started engine allocate its draft token pool. Raises `EngineStartError` on failure."""
+        """Make a new engine allocate storage for speculative draft tokens, or raise `EngineStartError`."""
         try:
             problem = await _send(replica, b"")
         except EngineError as error:
@@ -89,12 +93,12 @@ class DraftExchange:
         self._history.share(stream.group_id, stream.prompt, stream.outbox, [])
 
     def end(self, turn: Turn, token_ids: Sequence[int]) -> None:
-        """Share the remaining tokens of a finished or failed turn. `token_ids` is its full output."""
+        """Queue an ended turn's unsent tokens as speculative drafts. `token_ids` is its full output."""
         stream = self._streams.pop(turn)
         self._append_and_share(stream, token_ids[stream.num_tokens :], 1)
 
     def _append_and_share(self, stream: _Stream, token_ids: Sequence[int], least: int) -> None:
-        """Append tokens to a turn's buffer, and share every chunk that has at least `least` new tokens."""
+        """Buffer a turn's new tokens, and queue them for the engines once at least `least` are waiting."""
         tokens, chunks = stream.tokens, []
         tokens += token_ids
         stream.num_tokens += len(token_ids)
@@ -140,7 +144,10 @@ class DraftExchange:
 
 
 async def _send(replica: RealReplica, chunks: bytes) -> str:
-    """Send draft token chunks to an engine, and return an error message or "". May raise `EngineError`."""
+    """Send encoded draft tokens to an engine, and return why it did not store them, or "".
+
+    Raises `EngineError` if the request fails.
+    """
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             return await replica.client.call_workers(

@@ -50,7 +50,8 @@ class EngineMetrics:
     """An engine's current gauges and its counters since startup.
 
     Gauges keep their last value while the engine is paused. `kv_used_fraction` is between 0 and 1.
-    `prefix_queries` and `prefix_hits` count tokens. The last four fields describe speculative decoding.
+    `prefix_queries` and `prefix_hits` count tokens. The draft and acceptance counters describe speculative
+    decoding.
     """
 
     num_running: int
@@ -272,13 +273,14 @@ class Generation:
 
     @property
     def num_messages(self) -> int:
-        """The number of stream messages received. `GenerateResult.message_ends` maps them to token counts."""
+        """The number of streamed messages received for this request, each of which may contain several tokens."""
         return len(self._messages)
 
     def token_ids_from(self, first_message: int) -> tuple[int, ...]:
         """Return the tokens received from stream message `first_message` onward.
 
-        The last message's tokens may be missing.
+        The response's final message may be skipped, because its weight versions can refer to tokens before
+        `first_message`.
         """
         return read_messages(self._messages[first_message:], self._http.base_url)["token_ids"]
 
@@ -391,10 +393,11 @@ class EngineClient:
 
     Args:
         session: Owned by the caller, who may share it and must close it.
-        keeps_memory: Make `sleep` only pause the engine.
+        keeps_memory: Whether `sleep` only pauses the engine instead of freeing its GPU memory.
 
     Attributes:
-        fallback: After `prepare`, why Libra's token endpoint failed on an engine that has it, or "".
+        fallback: The error that made `prepare` fall back from Libra's faster generation endpoint to vLLM's
+            own, or "".
     """
 
     def __init__(
@@ -465,7 +468,7 @@ class EngineClient:
         return model
 
     async def _try_token_route(self) -> bool:
-        """Return whether Libra's token endpoint, which relies on vLLM internals, can generate three tokens."""
+        """Return whether Libra's custom generation endpoint, which relies on vLLM internals, passes a test."""
         request = _new_trial()
         try:
             result = await self._open(BATCHED, request).run(_TRIAL_TIMEOUT_S)
@@ -560,7 +563,8 @@ class EngineClient:
     async def sleep(self) -> None:
         """Discard the engine's weights and KV cache to free their GPU memory.
 
-        On CPU, or with `keeps_memory`, the engine only pauses and clears its cache.
+        On CPU, or if the client was created with `keeps_memory`, only pause the engine and clear its prefix
+        cache.
         """
         if self._keeps_memory:
             await self._need("pause")
@@ -579,7 +583,7 @@ class EngineClient:
             await self.resume()
 
     async def load_snapshot(self, snapshot: str) -> str:
-        """Load weights from a colocated trainer's shared memory. Return why a worker could not map them, or ""."""
+        """Load weights from a colocated trainer's shared memory, and return an error message or ""."""
         return await self.call_workers("libra_load_snapshot", snapshot=snapshot)
 
     async def call_workers(self, method: str, **arguments: str) -> str:
@@ -604,7 +608,10 @@ class EngineClient:
         timeout_s: float | None = None,
         more: Mapping[str, object] | None = None,
     ) -> None:
-        """Make the engine join the weight transfer group, and wait for the trainer (rank 0) and all workers."""
+        """Make the engine join the trainer's process group for weight sync, and wait for all ranks.
+
+        The trainer is rank 0. `more` contains extra request fields.
+        """
         await self._need("transfer")
         info = {
             "master_address": master_address,

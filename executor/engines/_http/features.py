@@ -1,8 +1,9 @@
 """Detection of an engine's optional endpoints, and parsing of tool calls.
 
-Endpoints are read from `/openapi.json`, which omits disabled ones. Turns are generated as token ids, and
-vLLM's derender endpoint then runs the engine's tool-call parser on them. Only the parsed call is used, and
-the context keeps the generated tokens.
+Endpoints are read from `/openapi.json`, which omits disabled ones.
+
+Turns are generated as token ids, so finding a tool call takes a second request, to vLLM's `derender`
+endpoint. Only the parsed call is used, and the trajectory keeps the original token ids.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,7 +28,7 @@ class ParseRequest:
 def derender_body(request: ParseRequest) -> dict[str, Any]:
     """Build the request body for vLLM's derender endpoint, which parses tool calls from token ids.
 
-    The chat message is a placeholder, since parsers read only the tools.
+    The body's chat message is empty, since vLLM's parsers read the tool definitions but not the messages.
     """
     return {
         "generate_response": {"choices": [{"index": 0, "token_ids": list(request.token_ids)}]},
@@ -40,9 +41,10 @@ def derender_body(request: ParseRequest) -> dict[str, Any]:
 
 
 def first_call(answer: Any, base_url: str) -> ParsedCall | None:
-    """Return a chat response's first tool call, with any later calls attached, or None if it has none.
+    """Return a chat response's first tool call, or None if it has none.
 
-    Raises `RequestRefused` if the response is malformed.
+    Any later calls are in the result's `following` field. Raises `RequestRefused` if the response is
+    malformed.
     """
     match answer:
         case {"choices": [{"message": {"tool_calls": [first, *later]}}]}:

@@ -20,20 +20,23 @@ from libra.cost.model_config import QUANTIZATION_KEYS, QUANTIZED, ModelConfig, U
 
 _SAMPLED_BYTES: Final = 4096
 MAX_PROBE_ERROR: Final = {"float32": 1e-3, "bfloat16": 0.25}
-"""The largest trainer-engine log-prob difference that counts as rounding error, by dtype. It applies per
-token in float32, and to the mean in bfloat16, because there single tokens of a pretrained model differ by 1
-or more.
+"""The largest log-prob difference between trainer and engine that counts as rounding error, by dtype.
+
+The float32 limit applies to each token. The bfloat16 limit applies to the mean, because single tokens of a
+pretrained model can differ by 1 or more.
 """
 PROBE_TOKENS: Final = 96
 """The number of tokens compared at the end of a test sequence. A long test sequence also extends this far
 past an attention window.
 """
 _LONGEST_WINDOW: Final = 1024
-"""The longest attention window that test sequences exceed. An engine stores all their logits, and eager
-attention all their scores.
+"""The longest attention window, in tokens, that a test sequence must exceed.
+
+The cap limits memory, since an engine stores all of the sequence's logits, and eager attention all of its
+scores.
 """
 _CPU_PARAM_TOKENS: Final = 4 * 10**9
-"""The limit on tokens times parameters for a test sequence on CPU, which takes about half a second."""
+"""The cap on test sequence length times parameter count on CPU, about half a second of compute."""
 _WINDOW_KEY_PATTERN: Final = re.compile(r"window(_size)?$|chunk_size$|original_max_position|index_topk")
 
 
@@ -66,8 +69,8 @@ def read_any_model(config: ModelConfig) -> tuple[Model, int]:
 def probe_tokens(folder: str | Path, longest: int, model: Model, *, on_gpus: bool) -> int:
     """Return the length of the random test sequence used to check that a model's log-probs are correct.
 
-    The sequence is longer than every attention window, chunk size and original context length in the model's
-    config that training would exceed, up to a size cap.
+    Attention changes beyond a model's sliding window, chunk size or original context length. The sequence
+    exceeds each such limit that training can exceed, up to a size cap.
 
     Args:
         longest: The maximum sequence length in training.
@@ -81,7 +84,7 @@ def probe_tokens(folder: str | Path, longest: int, model: Model, *, on_gpus: boo
 
 
 def short_tokens(length: int) -> int:
-    """Return the length of the short test sequence that accompanies a long one of `length` tokens."""
+    """Return the short sequence's length in a log-prob check whose long sequence has `length` tokens."""
     return max(2, min(length, PROBE_TOKENS) // 2)
 
 

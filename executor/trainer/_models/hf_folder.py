@@ -18,7 +18,7 @@ from libra.system import atomic
 
 _FILE_BYTES = 3 * 10**9
 _TRAINING_LOG_SUFFIXES = ("trainer_state.json", "_results.json")
-"""Filename suffixes of training logs and scores that ship with some models and do not describe the new weights."""
+"""Filename suffixes of a source model's training logs and scores, which do not describe new weights."""
 
 
 def write_hf(weights: dict[str, Tensor], model_path: str | Path, folder: str | Path) -> None:

@@ -114,8 +114,8 @@ class ModelShape:
     Attributes:
         ffn_size: The MLP width, per expert in an MoE model.
         num_experts: 0 for a dense model.
-        layered: The cost model's description, set if only the FSDP backend can train the model. The
-            Megatron-specific fields are then placeholders.
+        layered: The architecture as the cost model describes it, set only for the FSDP backend. If set, the
+            fields that only Megatron reads, such as `rope_theta`, are placeholders.
     """
 
     num_layers: int
@@ -259,9 +259,9 @@ def shape_from(config: dict[str, Any], path: Path, *, fsdp: bool = False) -> Mod
 
 
 def layered_shape(model: Model, max_length_tokens: int) -> ModelShape:
-    """Return the `ModelShape` of a model that transformers builds for the FSDP backend.
+    """Convert the cost model's `Model` to a `ModelShape` for the FSDP backend.
 
-    Only the cost model's sizes matter, so the Megatron-specific fields get placeholders.
+    That backend lets transformers build the model, so the fields that only Megatron reads get placeholders.
     """
     placeholders = {"normalize_expert_weights": False, "rope_theta": 0.0, "norm_epsilon": 0.0}
     return shape_with(model, max_length_tokens=max_length_tokens, layered=model, **placeholders)

@@ -1,8 +1,10 @@
-"""A Triton kernel for the attention output and the query gradient, with one tile of rows per program.
+"""A Triton kernel for the attention output and the query gradient of packed sequences.
 
-A row is one query head of one token. A token's rows that share a KV head are adjacent. Each packed segment
-(`Run`) numbers its keys from the start of its shared prompt and reads them in place. Exponents and
-log-sum-exps use base 2.
+Each program handles one tile of rows, and a row is one query head of one token. A token's rows that share a
+KV head are adjacent.
+
+Several sequences may share a prompt, whose keys are read without being copied. Key positions count from the
+start of that prompt. Exponents and log-sum-exps use base 2.
 """
 
 import triton
@@ -31,11 +33,11 @@ def query_tiles_kernel(
 ) -> None:
     """Compute the attention output, or the query gradient if `backward`, for one tile of query rows.
 
-    Forward writes `outputs` and `log_sums`. Backward writes `d_queries` and `deltas`, the dot product of each
-    row's output and its gradient.
-
     Args:
-        work: Each tile's first row, followed by the fields of its `Run`. Offsets use this table's dtype.
+        log_sums: Each row's log-sum-exp, written by the forward pass.
+        deltas: The dot product of each row's output and its gradient, written by the backward pass.
+        work: A table of each tile's first row and the token ranges of its sequence and prompt (`Run`).
+            Offsets use this table's dtype.
     """
     head = tl.program_id(0) % kv_heads
     item = work + tl.program_id(0) // kv_heads * 5

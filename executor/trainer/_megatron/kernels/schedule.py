@@ -27,20 +27,20 @@ KEY_TILE: Final = Tile(64, 128, 8, 3)
 
 
 class Schedule:
-    """An assignment of a micro-batch's packed segments (`Run`) to cuDNN or Triton, shared by all layers.
+    """The choice of cuDNN or Triton attention for each sequence in a packed micro-batch.
 
-    Each Triton segment writes its part of its shared prompt's key gradient to scratch rows after the last
-    token.
+    All layers share the schedule. If Triton sequences share a prompt, each writes its contribution to the
+    prompt's key gradient into its own scratch rows, after the last token.
 
     Args:
         shape: The query tensor's shape.
         long_tokens: The minimum number of keys for using cuDNN.
 
     Attributes:
-        long: The cuDNN segments.
-        short: The Triton segments.
-        parts: Maps a prompt's (first token, length) to its (first scratch row, number of parts).
-        key_rows: The number of rows, including scratch rows.
+        long: The cuDNN sequences.
+        short: The Triton sequences.
+        parts: Maps a prompt's (first token, length) to its (first scratch row, number of contributions).
+        key_rows: The key gradient's row count, including scratch rows.
     """
 
     def __init__(self, runs: Sequence[Run], shape: Sequence[int], kv_heads: int, long_tokens: int) -> None:
@@ -66,7 +66,7 @@ class Schedule:
 
     @cached_property
     def query_work(self) -> Tensor:
-        """The tile table for `query_tiles_kernel`, heaviest first so that all programs finish together."""
+        """The work items of `query_tiles_kernel`, costliest first so that all programs finish together."""
         group = self._group
         tiles = [
             (row, *run)
@@ -79,7 +79,7 @@ class Schedule:
 
     @cached_property
     def key_work(self) -> Tensor:
-        """The tile table for `key_tiles_kernel`, heaviest first."""
+        """The work items of `key_tiles_kernel`, one per tile of keys, costliest first."""
         tiles, spare = [], self._count
         for run in self.short:
             for key in range(run.first, run.end, KEY_TILE.keys):

@@ -70,9 +70,13 @@ def _launch(
     eps: float,
     first: int,
 ) -> Tensor | None:
-    """Launch the norm and RoPE kernel on the query or key heads, which start at `first` in each KV group.
+    """Launch the RMSNorm and RoPE kernel on either the query heads or the key heads.
 
-    Forward writes `heads`. Backward fills their part of `d_qkv` and returns the norm weight's gradient.
+    The forward pass (`d_qkv` is None) writes `heads`. The backward pass reads their gradient from `heads`,
+    writes to `d_qkv` and returns the norm weight's gradient.
+
+    Args:
+        first: The index of the first such head in each KV group.
     """
     backward, has_norm = d_qkv is not None, weight is not None
     count, kv_heads, per_group, size = (qkv if d_qkv is None else d_qkv).shape
@@ -108,10 +112,14 @@ def _heads_kernel(
     has_norm: tl.constexpr,
     backward: tl.constexpr,
 ) -> None:
-    """Run RMSNorm and RoPE, forward or backward, on heads `first` to `first + taken` of each KV group.
+    """Run RMSNorm and RoPE, forward or backward, on the query or key heads of a fused QKV tensor.
 
-    `heads` contains only these heads, or their gradients. A row is one head of one token, with halves `a` and
-    `b`.
+    A row is one head of one token.
+
+    Args:
+        heads: The output for the selected heads, or its gradient if `backward`.
+        first: The first selected head in each KV group.
+        taken: The number of selected heads per KV group.
     """
     half = tl.arange(0, size // 2)[None, :]
     if has_norm:

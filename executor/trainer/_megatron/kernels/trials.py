@@ -24,12 +24,18 @@ MAX_ERROR: Final = 0.02
 _TOKENS: Final = 37
 _RUNS: Final = (Run(0, 70), Run(70, 71, 0, 70), Run(71, 221, 0, 70), Run(221, 490, 0, 70), Run(490, 527))
 _LONG_TOKENS: Final = 256
-"""A threshold that sends one of `_RUNS` to cuDNN."""
+"""A length threshold that sends exactly one test sequence in `_RUNS` to cuDNN."""
 _REASON_CHARACTERS: Final = 200
 
 
 class Trial(NamedTuple):
-    """A kernel self-test: `custom`, which calls `kernel`, must match `plain` on inputs of shapes `sizes`."""
+    """A self-test that compares a custom kernel with plain PyTorch.
+
+    Attributes:
+        custom: Calls `kernel` on the test inputs.
+        plain: The reference implementation.
+        sizes: The input shapes.
+    """
 
     kernel: Callable[..., Any]
     custom: Callable[..., Any]
@@ -40,7 +46,7 @@ class Trial(NamedTuple):
 def choose_kernels(shape: ModelShape, config: TrainerConfig, control: Any) -> tuple[Kernels, tuple[str, ...]]:
     """Return the custom kernels that pass their self-test on every rank, and warnings about the rest.
 
-    All ranks must call this together.
+    All ranks of the process group `control` must call this together.
     """
     names = wanted_kernels(shape, config)
     if not names:
