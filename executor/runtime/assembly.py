@@ -118,10 +118,10 @@ class Outcome:
 
 @dataclass(frozen=True)
 class Host:
-    """Callbacks that supply the run record's metadata.
+    """Callbacks that describe the run and its machine for the run record.
 
     Attributes:
-        info: Builds the manifest from the end reason and notes.
+        info: Returns the run's metadata, given the end reason and notes.
         shape: Returns the content of `host.json`.
     """
 
@@ -285,7 +285,11 @@ class RealWorld:
             launcher.set_memory_share(share)
 
     async def _trainer_ready(self) -> Probe | None:
-        """Wait for the trainer. With FSDP or FP8, return probe log-probs that the engines must match."""
+        """Wait for the trainer to start.
+
+        With FSDP or FP8, return its log-probs on random sequences, to check that the engines run the same
+        model.
+        """
         plan = self._plan
         await self._trainer.wait_ready(plan.config.engines.startup_timeout_s)
         for line in filter(None, (described_backend(plan.trainer, plan.shape), *self._trainer.notes)):
@@ -394,10 +398,10 @@ class RealWorld:
         )
 
     async def _wind_down(self, reason: EndReason, error: BaseException | None) -> None:
-        """If a policy caused the run to end, let the trainer finish its update so that it can be saved.
+        """If a policy failed or the run is stuck, let the trainer finish its update so that it can be saved.
 
-        A run that has lost its engines ends at once, because its nodes may be failing and its job needs
-        requeuing.
+        A run that has lost contact with all engines ends at once, because its nodes may be failing and its
+        job needs requeuing.
         """
         if self.engines.has_lost_contact and self._has_no_engines():
             return
@@ -406,7 +410,7 @@ class RealWorld:
             self._saves_at_end = await self._training.finish_update() and self.version > 0
 
     async def _complete(self, notes: list[str]) -> EndReason | None:
-        """Write the last checkpoint and the final model. Return the stop reason if interrupted."""
+        """Write the last checkpoint and the final model. If stopped before then, return the reason."""
         stopped = await self.driver.run_aside(self._checkpoint(self.version, self._folder.progress, due=True))
         if stopped:
             return stopped
@@ -452,7 +456,10 @@ class RealWorld:
             return await evaluator.finish(list(self.controller.view.replicas), version)
 
     def _prepare_policies(self) -> None:
-        """Restore the policies' state, add it to checkpoints, and look up the dataset columns they need."""
+        """Prepare the scheduling policies: restore their state, and look up the dataset columns they need.
+
+        Later checkpoints include their state.
+        """
         resolved, controller = self._plan.resolved, self.controller
         self._restored = restore_policies(resolved, controller, self._folder.checkpoint, self.status.say)
         policies = resolved.policies_of(controller)
@@ -586,9 +593,9 @@ class RealWorld:
             await self._best.offer(version)
 
     async def _wait_for_forced_plan(self, version: int) -> None:
-        """Delay the last train step until a forced GPU reconfiguration has been applied.
+        """Delay the last train step until the GPU reallocation of `force_runtime_reconfigure` has finished.
 
-        Otherwise a short run could end before the reconfiguration that the user asked to see.
+        Otherwise a short run could end before the user sees the reallocation.
         """
         experiment = self._plan.resolved.experiment
         planner = experiment.global_resource_planner
@@ -597,14 +604,15 @@ class RealWorld:
             await self._history.at_rest.wait()
 
     async def _before_step(self) -> None:
-        """Wait until the trainer's GPUs are free."""
+        """Wait until any colocated engines have freed the trainer's GPUs."""
         if self._plan.layout.colocated:
             await self.engines.wait_vacated()
 
     async def _after_step(self, version: int, progress: Progress) -> None:
         """Wait for any running evaluation, then start a checkpoint if one is due.
 
-        Without the wait, the trainer would prune weights that the evaluating engines have yet to load.
+        Engines load no new weights while evaluating. Without the wait, the trainer would delete published
+        weights that they still need.
         """
         if self._evaluator:
             self._evaluator.note_wanted()
@@ -659,7 +667,7 @@ class RealWorld:
         return Ports(source, self.port, self.engines, trainer, planner, timers)
 
     def _resizer(self) -> Resizer | None:
-        """Return the handler of `ResizeTrainer` actions, or None under colocation."""
+        """Return the component that changes the trainer's GPU count, or None if engines share its GPUs."""
         return None if self._plan.layout.colocated else self._loans or self.restarts
 
     def _build_loans(self, launcher: Launcher) -> Loans | None:

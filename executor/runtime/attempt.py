@@ -1,8 +1,8 @@
 """Runs one attempt at a training run, from startup to shutdown.
 
 The trainer starts first, because on resume it loads the checkpoint and supplies the engines' weights. Engines
-start in parallel if possible, and the run's clock starts once all are up. However the attempt ends, the
-record is closed, then the engines and trainer are stopped, leaving nothing behind.
+start in parallel if possible, and the run's clock starts once all are up. However the attempt ends, its event
+log is closed, and then the engines and trainer are stopped.
 """
 
 import asyncio
@@ -114,8 +114,8 @@ async def execute(
         on_world: Receives the backend once the engines and trainer are up, to monitor or stop it.
 
     Raises:
-        UserError: If the run cannot start. Later failures are returned in `Outcome.error`, and their record
-            is kept.
+        UserError: If the run cannot start. Later failures are returned in `Outcome.error`, and the attempt's
+            event log is kept.
     """
     plan, say = plan.as_in_force(folder.root), keeping_warnings(folder.root, say)
     plan = replace(
@@ -178,9 +178,9 @@ async def execute(
 
 
 async def _run(world: RealWorld, host: Host, folder: RunFolder) -> Outcome:
-    """Run the training loop, recording which files user code has read.
+    """Run the training loop, and record which files user code reads, so that a resume can detect edits.
 
-    The list is also stored beforehand, because the attempt may be killed.
+    The files read so far are also recorded before the loop, in case the process is killed.
     """
     version = WeightVersion(folder.progress.version)
     remember_files(folder.root, world.files_read(), afresh=True)
@@ -220,7 +220,10 @@ def _resume(
 
 
 def probe_tolerance(plan: RunPlan) -> float:
-    """Return the largest trainer-engine log-prob difference that rounding in the coarser dtype explains."""
+    """Return the largest log-prob difference between trainer and engines that counts as rounding error.
+
+    The less precise of their dtypes sets the limit.
+    """
     if fp8_keys(plan.resolved.experiment):
         return MAX_FP8_PROBE_ERROR
     return max(MAX_PROBE_ERROR[plan.trainer.dtype], MAX_PROBE_ERROR[plan.engine_dtype])
@@ -268,7 +271,10 @@ async def _with_root_cause(outcome: Outcome, trainer: TrainerClient) -> Outcome:
 
 
 async def _with_last_checkpoint(outcome: Outcome, checkpoints: Checkpoints) -> Outcome:
-    """Wait, with a timeout, for a checkpoint in progress, so that the next attempt repeats fewer steps."""
+    """Wait, with a timeout, for a checkpoint in progress, so that the next attempt repeats fewer steps.
+
+    Return `outcome`, with a note if the checkpoint was not completed.
+    """
     hurried = outcome.reason in (EndReason.INTERRUPTED, EndReason.TIME_LIMIT)
     limit_s = _STOP_S if hurried or isinstance(outcome.error, TrainerLost) else _CHECKPOINT_S
     try:

@@ -26,7 +26,7 @@ from libra.system.slurm.config import SlurmConfig
 from libra.system.slurm.jobs import Job, find_job, job_on
 
 ERROR_FILE = "error.pickle"
-"""The file in its job folder to which `check --submit` writes an error."""
+"""The name of the file to which the Slurm job of `check --submit` writes its error."""
 _CHECK_S = 900
 
 
@@ -53,7 +53,9 @@ def job_script(
     passes `name`, `cluster` and `plans`.
 
     Args:
-        frozen: Make the job read the copies made by `executor.startup._submission_copies`.
+        sets: The `--set` config overrides.
+        cell: The sweep variant to train, if any.
+        frozen: Make the job read copies of the config and user code taken at submission.
     """
     site, cluster = plan.slurm, cluster or plan.resolved.experiment.cluster
     margin_s = min(site.checkpoint_margin_s, site.time_s // 4 or site.checkpoint_margin_s)
@@ -70,7 +72,7 @@ def job_script(
 
 
 def check_script(plan: RunPlan, experiment: Path, root: Path, sets: Sequence[str], cell: str | None) -> str:
-    """Return the sbatch script for a short job that runs `check` on the run's node allocation."""
+    """Return the sbatch script for a short job that runs `check` on the nodes that the run would request."""
     argv = _command("check", experiment, root, sets, cell)
     argv.insert(argv.index("check", 1), f"--error-file={root.resolve() / ERROR_FILE}")
     return short_script(plan, f"check {plan.resolved.experiment.name}", root, argv, _CHECK_S)
@@ -88,7 +90,10 @@ def short_script(plan: RunPlan, name: str, root: Path, argv: Sequence[str], limi
 def _node_options(
     plans: Sequence[RunPlan], site: SlurmConfig, cluster: ClusterConfig, root: Path
 ) -> tuple[list[str], SlurmConfig]:
-    """Return the sbatch options that precede the site's, and `site` with those that follow appended."""
+    """Return the sbatch options that request the run's nodes, and an updated Slurm config.
+
+    Options that must follow the user's own are appended to that config instead.
+    """
     if isinstance(site.nodes, int) and site.nodes < cluster.num_nodes:
         raise UserError(
             f"{site.nodes} are fewer than cluster.num_nodes; give {cluster.num_nodes} or more",
@@ -122,7 +127,10 @@ def job_of(state: RunState, root: Path | None = None) -> Job | None:
 
 
 def phase_of(state: RunState, job: Job | None, now: float) -> str:
-    """Return the run's stored phase, corrected by its Slurm job state and heartbeat, e.g. to `dead`."""
+    """Return the run's phase, such as `queued`, `running` or `dead`.
+
+    Slurm's job state or a missing heartbeat overrides the stored phase.
+    """
     if job is not None and job.state == "PENDING":
         return "queued"
     if state.phase in ("submitted", "requeued"):
@@ -152,9 +160,9 @@ def refuse_if_taken(root: Path, own_job_id: str = "") -> None:
 
 @contextmanager
 def refusals_kept(root: Path | None) -> Iterator[None]:
-    """Record a `UserError` in the run's status file, then re-raise it.
+    """Record a `UserError` raised in the block in the run's status file, then re-raise it.
 
-    This lets `status` show why a submitted run was rejected inside its job, before its supervisor started.
+    This lets the `status` command show why a submitted run was rejected at the start of its Slurm job.
     """
     try:
         yield

@@ -3,9 +3,11 @@
     event -> controller.handle -> record -> dispatch -> ports -> (later) event
 
 Ports (the engines, trainer and other components) run as tasks on the same loop and report through `emit`.
-Events are handled to completion, in order. Unlike the simulator, this driver needs no heap of future events,
-but both execute actions through `libra.core.ports.dispatch`. However a run ends, its decisions are recorded
-and replayable, because a controller that has raised is never called again.
+Events are handled to completion, in order. As in the simulator, `libra.core.ports.dispatch` executes the
+actions.
+
+The controller's decisions are recorded however a run ends. A controller that has raised is never called
+again, so the record stays replayable.
 """
 
 import asyncio
@@ -28,8 +30,8 @@ CANCEL_S: Final = 60.0
 """The shutdown timeout for cancelled tasks, since a user's tool may ignore cancellation."""
 _FROM_EPISODES: Final = (ev.ToolReturned, ev.TrajectoryFinished, ev.TrajectoryScored)
 _BURST_EVENTS: Final = 8
-"""The number of new events handled before yielding, so that a batch's arrivals do not delay engine calls. The
-rest wait only one loop iteration, so a busy loop cannot starve the inbox.
+"""The number of new events handled before yielding to other tasks, so that a burst of events does not delay
+engine calls. The rest wait only one loop iteration, so a busy loop cannot starve them.
 """
 
 
@@ -82,7 +84,7 @@ class ExecutorDriver:
         return task
 
     def spawn_awaited(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Start a background task that a finished run waits for, so that its event is recorded."""
+        """Start a background task, and delay the run's normal end until the task's result is recorded."""
         self._awaited = [*(task for task in self._awaited if not task.done()), self.spawn(work, name)]
 
     def _task_done(self, task: asyncio.Task[Any]) -> None:
@@ -91,7 +93,7 @@ class ExecutorDriver:
             self.fail(task.exception())
 
     def fail(self, error: BaseException | None) -> None:
-        """End the run with an error that has no corresponding event. `run` raises the first such error."""
+        """End the run with an error, bypassing the controller. `run` raises the first such error."""
         if self._error is None:
             self._error = error
         self.stop(EndReason.FAILED)
@@ -154,9 +156,9 @@ class ExecutorDriver:
         return self._end_reason
 
     async def run_aside(self, work: Coroutine[Any, Any, None]) -> EndReason | None:
-        """Run `work` before or after the main loop, and return the stop reason if `stop` cancels it.
+        """Run `work` before or after the main loop, cancelling it if `stop` or `fail` is called.
 
-        If `fail` is called, raise its error.
+        Return None if it completes, or the reason passed to `stop`. Raise any error passed to `fail`.
         """
         if self._over:
             self._end_reason = None
@@ -184,7 +186,7 @@ class ExecutorDriver:
         return self._wake.is_set()
 
     def _handle_burst(self, ports: Ports) -> bool:
-        """Handle a bounded batch of queued events, and return whether the last was a metrics poll."""
+        """Handle a limited number of queued events, and return whether the last was `MetricsSampled`."""
         event: ev.Event | None = None
         count = min(len(self._inbox), self._num_deferred + _BURST_EVENTS)
         self._num_deferred = len(self._inbox) - count

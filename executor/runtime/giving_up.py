@@ -1,8 +1,8 @@
 """Detects a run that keeps dropping trajectories without making progress.
 
 The dataset repeats, so such a run would never end. The user must fix the cause, such as prompts that no
-engine accepts. Environment failures are left to the recovery policy's rate limit, and skips and requeues to
-`libra.core._livelock`.
+engine accepts. The recovery policy handles environment failures instead, and `libra.core._livelock` detects
+endless skipping or requeuing of prompts.
 """
 
 from collections import Counter
@@ -25,7 +25,8 @@ second limit is needed because short trajectories may keep finishing while no wh
 class GivingUp:
     """A watchdog that detects when too many trajectories are dropped without progress.
 
-    It counts drops since a trajectory last finished, and drops caused by faults since the last train step.
+    It keeps two counts: trajectories dropped since one last finished, and trajectories dropped for errors
+    since the last train step.
 
     Args:
         limit: The number of consecutive drops that ends the run.

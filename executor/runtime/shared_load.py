@@ -1,15 +1,16 @@
-"""Shares replica load between routers in several processes, through files in one directory.
+"""Lets routers in several processes share how much work each has put on each rollout replica.
 
-    rank_<R>.json    rank R's load on each replica, written only by that process
-    rank_<R>.lock    locked while that process runs
+    rank_<R>.json    the load from router R, written only by that process
+    rank_<R>.lock    locked while that process runs, to reject a second process with its rank
 
-A separate thread replaces files atomically, so routing never waits for I/O. A second process with the same
-rank is rejected. A peer's load expires if its file is unchanged, or the file server hangs, for the TTL. An
+These files are in one directory. A separate thread replaces them atomically, so routing never waits for I/O.
+
+A peer's load expires if its file is unchanged, or the file server hangs, for the time to live (TTL). An
 unreadable file is reported once and left in place, and its previous content counts until it expires.
 
-Expiry uses the reader's monotonic clock. Only a newly seen file is aged by its mtime, relative to our own
-file's. A jump in the server's clock can therefore hide a peer for one heartbeat, or keep a dead peer for one
-TTL. `updated_s` is informational.
+Expiry uses the reader's monotonic clock, never the files' `updated_s` field. Only for a newly seen file does
+the age come from its mtime, relative to our own file's. A jump in the server's clock can therefore hide a
+peer for one heartbeat, or keep a dead peer for one TTL.
 """
 
 import asyncio
@@ -45,8 +46,8 @@ _NAME: Final = re.compile(r"rank_(0|[1-9][0-9]*)\.json")
 MAX_BYTES: Final = 1_000_000
 """The maximum size of a load file, enough for ten thousand replicas."""
 MAX_COUNT: Final = 100_000
-"""The maximum load that a process may report per replica. An engine runs a few hundred requests at once, and
-the load index has one level per count.
+"""The maximum load that a process may report per replica. An engine runs only a few hundred requests at once,
+and the index of replicas by load grows with the largest count.
 """
 _CLOSE_S: Final = 2.0
 """The shutdown timeout for an unresponsive file server, after which the file is left to expire."""
@@ -59,7 +60,7 @@ are omitted.
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """The parsed content of a router's load file.
+    """The parsed file in which a router reports how much work it has put on each replica.
 
     Attributes:
         writer: A unique ID of the writing process instance.
@@ -95,7 +96,7 @@ class UnusableError(Exception):
 
 
 class LoadFiles:
-    """A thread-safe writer of this router's load file and reader of its peers' files."""
+    """A thread-safe reader and writer of the files in which routers share their load on each replica."""
 
     def __init__(self, folder: Path, rank: int, *, ttl_s: float, clock: SystemClock) -> None:
         self.ttl_s = ttl_s
@@ -291,7 +292,7 @@ Aside: TypeAlias = Callable[[Callable[[], Reading]], Awaitable[Reading]]
 
 
 class SharedLoad:
-    """A background task that exchanges load with other routers, keeping only per-replica counts."""
+    """A background task that exchanges per-replica trajectory and turn counts with other routers."""
 
     def __init__(
         self,
@@ -308,7 +309,10 @@ class SharedLoad:
         self._told: Counts = {}
 
     async def run(self) -> None:
-        """Exchange load on every heartbeat, and also write it whenever it changes, until cancelled."""
+        """Periodically write this router's load and read its peers', until cancelled.
+
+        A change in this router's load is also written between heartbeats.
+        """
         now_s = asyncio.get_running_loop().time
         due_s = now_s()
         written: Counts | None = None

@@ -1,7 +1,7 @@
 """Console output of a run: a metrics line per train step, and a status line on queues and engines.
 
-On a terminal, the status line is rewritten in place. Otherwise it appears only after a period without output,
-and in `status`.
+On a terminal, the status line is rewritten in place. In a log, it is printed only after a period without
+output. The `status` command shows it too.
 """
 
 import dataclasses
@@ -32,12 +32,12 @@ class Status:
     """A printer of a run's progress and warnings, to stderr by default.
 
     Args:
-        has_reference: Whether KL is measured.
+        has_reference: Whether KL to a reference model is measured.
         has_fixed_lengths: Whether responses are meant to hit their length limit.
 
     Attributes:
-        on_trouble: Called with each message passed to `say`.
-        on_line: Called with every permanent line.
+        on_trouble: Called with each warning or error passed to `say`.
+        on_line: Called with every printed line except the live status line.
         left_out_nodes: Returns the nodes currently excluded from running containers.
         first_turn_s: When the first turn was submitted.
     """

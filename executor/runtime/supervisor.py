@@ -3,15 +3,15 @@
     Event                           Response
     An engine or its node is lost   None here. Policies reroute its turns and restart it.
     A trainer rank is lost          Retry from the last checkpoint, up to `max_trainer_restarts` in a row.
-    The trainer runs out of memory  Retry with the leanest memory plan. Fail if that runs out too.
-    Nodes are lost, with no spare   Exit as cut off, and request another allocation.
+    The trainer runs out of memory  Retry with the lowest-memory settings. Fail if those run out too.
+    Nodes are lost, with no spare   Exit as resumable (`CUT_OFF`), and request another Slurm allocation.
     The disk is full                Fail, leaving the newest checkpoint intact.
-    SIGUSR1 (time limit is near)    Finish the train step, checkpoint, and exit as cut off.
+    SIGUSR1 (time limit is near)    Finish the train step, checkpoint, and exit as resumable.
     `executor.max_run_s`            The same, without requesting another allocation.
     `executor stop`                 The same, but exit as stopped.
-    SIGINT, SIGTERM, `stop --now`   Close the record and stop. A second signal skips all waiting.
+    SIGINT, SIGTERM, `stop --now`   Close the event log and stop. A second signal skips all waiting.
 
-A retry restarts the engines too, because their weights are newer than the checkpoint and have been discarded.
+A retry restarts the engines too, because their weights are newer than the checkpoint.
 """
 
 import asyncio
@@ -127,7 +127,7 @@ class Supervisor:
         self._furthest_step = self._num_restarts = 0
 
     def report(self, trouble: str) -> None:
-        """Print a problem and record it for `status`, unless the run is being interrupted."""
+        """Print a problem and record it in `status.json`, unless the run is being interrupted."""
         if not self._interrupted:
             self._say(trouble)
             self._record_incident(trouble)
@@ -144,8 +144,9 @@ class Supervisor:
         The caller must have locked the run folder.
 
         Args:
-            save_memory: Switches later attempts to the leanest memory plan and returns a message about it. If
-                there is no leaner plan, it raises UserError with the keys to change.
+            save_memory: Called if the trainer runs out of memory. It switches to the lowest-memory settings
+                and returns a message. If those are already in use, it raises UserError with the keys to
+                change.
         """
         self.state, self._save_memory = state, save_memory
         with _progress.reporting(self._show, logs=self._root / "logs") as self._reporter:
@@ -202,7 +203,10 @@ class Supervisor:
         return None
 
     def _with_less_memory(self, ending: Ending, save_memory: Callable[[], str]) -> Ending | None:
-        """Switch to the leanest memory plan and return None to retry, or fail if there is no leaner plan."""
+        """Switch the trainer to its lowest-memory settings, and return None to retry.
+
+        If no setting saves memory, return a failed `Ending`.
+        """
         self.report(ending.why)
         try:
             self.report(save_memory())
@@ -314,9 +318,9 @@ class Supervisor:
             state.first_turn_after_s = state.launch_overhead_s + self._start_s
 
     def _note_waits(self) -> None:
-        """Copy what the run is waiting for into the status and the progress reporter.
+        """Copy what the run is waiting for into the status, and to the thread that prints progress.
 
-        The reporter's thread must not read the controller's state itself.
+        That thread must not read the controller's state itself.
         """
         state, world, reporter = self.state, self._world, self._reporter
         if reporter is None:

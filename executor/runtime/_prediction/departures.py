@@ -1,4 +1,4 @@
-"""Detects pipeline stages that are slower than predicted, than other replicas, or than at first."""
+"""Detects pipeline stages that are slow compared with predictions, other replicas or their first steps."""
 
 from collections import defaultdict
 from collections.abc import Mapping
@@ -52,9 +52,9 @@ class Departures:
                 self.current.pop(name, None)
 
     def sentences(self, replicas: set[str]) -> dict[str, str]:
-        """Return a message per slow stage, merging the replicas' messages if all of them are slow.
+        """Return a message for each slow pipeline stage, by name.
 
-        In that case, no single replica is the cause.
+        If all rollout replicas are slow, they share one message, because no single replica is the cause.
         """
         found = {name: f"{name} {reason}" for name, reason in self.current.items()}
         if len(replicas) > 1 and replicas <= found.keys():

@@ -25,7 +25,10 @@ _MAX_TRAJECTORIES: Final = 2000
 
 
 class Tolerance(NamedTuple):
-    """The thresholds for a slow stage: `factor` times the predicted time, and also `least_s` longer."""
+    """The thresholds above which a pipeline stage counts as slow.
+
+    It must take over `factor` times the expected time, and be over `least_s` seconds late.
+    """
 
     factor: float
     least_s: float
@@ -97,7 +100,9 @@ class Prices:
         return fmean(self._tools_s.values() or [0.0]), ROUGH
 
     def turn_s(self, tp: int, turn: ev.TurnFinished | ev.TurnFailed, num_beside: float) -> float:
-        """Predict a turn's time without queueing, plus the delay its prefill causes other turns.
+        """Predict the time to generate a turn, excluding queueing.
+
+        The result includes the delay that its prefill causes the replica's other turns.
 
         Args:
             num_beside: The replica's mean number of concurrent turns, including this turn.
@@ -130,10 +135,12 @@ class Prices:
         streamed: bool,
         last: bool,
     ) -> float:
-        """Predict the time of a train step, or of one part of a streamed step.
+        """Predict the time to train on `groups`.
 
         Args:
             num_ranks: The number of participating ranks, or 0 for all.
+            streamed: Whether `groups` are only part of a step's batch.
+            last: Whether they complete the step.
         """
         experiment = self._experiment
         model = find_model(experiment.model_arch_config).with_lora(experiment.trainer.lora)
@@ -156,7 +163,7 @@ class Prices:
         return self._sync.publish_s(self._layout.with_numbers(layout).num_gpus)
 
     def load_s(self, tp: int, *, wakes: bool) -> float:
-        """Predict the time that a replica takes to load new weights, while paused or on waking."""
+        """Predict a replica's time to load new weights. `wakes` means that it also wakes from sleep."""
         if wakes and self._colocation:
             return self._colocation.wake_s(tp)
         return self._sync.load_s(tp, self._layout if self._experiment.cost.sync.mode == "direct" else None)

@@ -83,7 +83,10 @@ class Comparison:
         self._named: set[str] = set()
 
     def after(self, steps: Iterable[Step], trained: TrainStep) -> tuple[list[str], list[str]]:
-        """Process a train step, and return the current timing report and the lines of it to log."""
+        """Compare a train step's measured and predicted times.
+
+        Return all lines of the timing report, and the subset to log now.
+        """
         stages = self._timer.stages_of(steps, trained)
         self._departures.update(stages, trained.finished_s - self._ended_s)
         self._num_steps, self._ended_s = self._num_steps + 1, trained.finished_s

@@ -36,7 +36,10 @@ class BestModel:
         self.close()  # A killed attempt may have left other weights under the same step.
 
     async def offer(self, version: int) -> None:
-        """Export the trainer's current weights as candidate `version`, unless untrained. Raises UserError."""
+        """Export the trainer's weights, in case their evaluation turns out to be the best.
+
+        Version 0 (untrained) is skipped. Raises UserError.
+        """
         if version > 0 and version not in self._offered:
             await self._trainer.publish(version, "final", self._staging)
             self._offered.add(version)
@@ -75,7 +78,7 @@ class BestModel:
             remove_in_background(self._staging)
 
     def _kept(self) -> dict[Path, dict[str, Any]]:
-        """Return the current best model's path and evaluation, ignoring copies like `best-000010.bak`."""
+        """Return the best model's evaluation, keyed by its path, ignoring user copies like `best-000010.bak`."""
         return {
             path: row
             for path in self._folder.glob("best-*")
@@ -85,10 +88,10 @@ class BestModel:
 
 
 def _beats(row: Mapping[str, Any], best: Mapping[str, Any]) -> bool:
-    """Return whether evaluation `row` beats `best`, scoring all failures at `row`'s `unsolved_reward`.
+    """Return whether evaluation `row` has a higher mean reward than the earlier evaluation `best`.
 
-    `best` may have scored its failed episodes higher, before a lower reward was seen. Releases up to 0.7
-    omitted them.
+    For fairness, `best`'s failed episodes are rescored with the reward that `row` gives failures, which may
+    be lower. Releases up to 0.7 left failed episodes out of the mean.
     """
     mean, num_failed = best["reward_mean"], best.get("num_failed", 0)
     if num_failed:

@@ -19,10 +19,10 @@ class ConstantRewards:
         self._num_groups: Counter[str] = Counter()
 
     def warnings(self, episodes: Sequence[Episode], *, is_last: bool) -> list[str]:
-        """Process a train step's episodes, and return a warning for each reward that has not varied.
+        """Process a train step's episodes, and return a warning for each reward that never varies in a group.
 
         Args:
-            is_last: Whether this is the last step, so that few groups must suffice.
+            is_last: Whether this is the last step. If so, warn without waiting for more groups.
         """
         lines: list[str] = []
         for label in list(self._watched):

@@ -19,7 +19,7 @@ _MIN_COPIES: Final = 3
 
 
 class CopiedSamples:
-    """A detector of improbably many duplicate first turns within GRPO groups. It warns only once."""
+    """A detector of GRPO groups whose samples start identically more often than chance. It warns once."""
 
     def __init__(self, *, is_watching: bool = True) -> None:
         self._is_watching = is_watching

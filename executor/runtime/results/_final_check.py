@@ -1,7 +1,7 @@
-"""Verifies the exported model against the trained policy and the initial model.
+"""Verifies that the exported model retains what training changed.
 
-The *gain* is the change in the sampled tokens' log-probs from the initial model to the policy. The fraction
-that the export retains is the slope of its own change against the gain.
+The *gain* is the change in the sampled tokens' log-probs from the initial model to the trained policy.
+Regressing the exported model's change on the gain gives the fraction retained.
 """
 
 from collections.abc import Mapping, Sequence
@@ -55,7 +55,10 @@ def keep_samples(root: Path, episodes: Sequence[Episode]) -> None:
 
 
 def _excerpt(tokens: list[int], generated: list[bool]) -> Sample | None:
-    """Return both ends of the prompt and the start of the output, for every model to score."""
+    """Shorten a trajectory to both ends of its prompt and the start of its output.
+
+    All compared models score this same excerpt. Return None if nothing was generated.
+    """
     if True not in generated:
         return None
     start = generated.index(True)
@@ -80,9 +83,10 @@ class FinalCheck:
     Attributes:
         gain: The RMS change in token log-probs due to training.
         gain_kept: The fraction of that change that the export retains, or None if too small to measure.
-        logprob_diff_mean: The mean difference between the trainer and the export, or its adapter if larger.
+        logprob_diff_mean: The export's mean absolute difference from the trainer. With LoRA, it is the larger
+            of the merged model's and the adapter's.
         skipped: Why the check did not run.
-        error: Why the export is not the trained model.
+        error: Why the check failed.
     """
 
     num_tokens: int = 0
@@ -95,7 +99,12 @@ class FinalCheck:
 
     @classmethod
     def of(cls, scores: Mapping[str, Any], dtype: str) -> "FinalCheck":
-        """Build the check result from `TrainerClient.score_written`'s log-probs and the trainer's dtype."""
+        """Compare the exported model's log-probs with those of the trainer and the initial model.
+
+        Args:
+            scores: The result of `TrainerClient.score_written`.
+            dtype: The trainer's dtype.
+        """
         if "final" not in scores:
             return cls(skipped=scores.get("skipped", ""), error=scores.get("error", ""))
         trainer, start, final = (np.array(scores[name]) for name in ("trainer", "start", "final"))

@@ -1,8 +1,8 @@
-"""Monitors the mismatch between the engines' and the trainer's log-probs of sampled tokens.
+"""Monitors the gap between the engines' and the trainer's log-probs of sampled tokens.
 
-Rounding causes a constant gap, and staleness a gap that scales with the lag and learning rate. A run's first
-steps calibrate both. If the engines compute a different model, the gap is large from the start or grows with
-training.
+Two causes are harmless, and are measured in a run's first steps. Rounding adds a constant gap, and stale
+weights add a gap that scales with staleness and learning rate. If the engines compute a different model, the
+gap is large from the start or grows with training.
 """
 
 import math
@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 _ROUNDING: Final = {"float32": (1e-3, 1e-3), "bfloat16": (0.01, 0.1), "fp8": (0.05, 0.3)}
-"""The lower and upper bounds on the mean log-prob gap attributed to rounding, by dtype. The first step sets
-the value between them.
+"""The lower and upper bounds on the mean log-prob gap attributed to rounding, by dtype. Within these bounds,
+the threshold depends on the first step's gap.
 """
 _MARGIN: Final = 3.0
 _CALIBRATION_STALENESS: Final = 3.0
@@ -21,9 +21,10 @@ gap, until their mean staleness values sum to this.
 
 
 class GapWatch:
-    """A detector of engine-trainer log-prob gaps that neither precision nor staleness explains.
+    """A detector of log-prob gaps between engines and trainer that rounding and staleness do not explain.
 
-    It warns again whenever the gap doubles. `dtype` is the coarser of the trainer's and engines' dtypes.
+    After a first warning, it warns whenever the gap doubles. `dtype` is the less precise of the trainer's and
+    engines' dtypes.
     """
 
     def __init__(self, dtype: str, *, lora: bool, experts: bool) -> None:

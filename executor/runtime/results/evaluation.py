@@ -24,7 +24,7 @@ _NO_ENGINE: Final = "no engine with these weights is left"
 
 
 class _Evaluation:
-    """The state of a running evaluation. `holders` has one task per participating engine."""
+    """The state of a running evaluation. `holders` has one asyncio task per participating engine."""
 
     def __init__(self, version: int, num_episodes: int) -> None:
         self.version = version
@@ -76,16 +76,16 @@ class Evaluator:
         self._running_s = self._holding_s = 0.0
 
     def note_wanted(self) -> None:
-        """Record that the current evaluation, if any, has started to block training."""
+        """Record that training has begun to wait for the current evaluation, if any, to measure the delay."""
         if self._current is not None and self._current.wanted_at is None:
             self._current.wanted_at = asyncio.get_running_loop().time()
 
     def figures(self) -> dict[str, float]:
-        """Return the time spent evaluating, and blocking training, since `start` returned."""
+        """Return the seconds spent on evaluations after the initial one, and how long they blocked training."""
         return {"evaluation_s": self._running_s, "evaluation_hold_s": self._holding_s}
 
     async def start(self, replicas: Sequence[ReplicaId], version: int) -> None:
-        """Evaluate the initial weights if due, and let later weight loads trigger evaluations."""
+        """Evaluate the initial weights if due, and from then on evaluate due versions as engines load them."""
         self._follows_loads = True
         if self.is_due(version):
             await self._evaluate(replicas, version)
@@ -94,7 +94,7 @@ class Evaluator:
     def on_loaded(self, replica_id: ReplicaId, version: int) -> None:
         """Add a replica that has just loaded `version` to that version's evaluation, if one is due.
 
-        Call this before notifying the controller, so that none of its actions reaches the engine first.
+        Call this before notifying the controller, which could otherwise reload or suspend the replica first.
         """
         current = self._current
         if self._follows_loads and (current.version == version if current else self.is_due(version)):

@@ -41,7 +41,7 @@ class HeldOut:
 
     @property
     def baseline_reward(self) -> float | None:
-        """The reward of the best policy that ignores the question, if the environment knows it."""
+        """The best mean reward achievable without reading the question, if the environment knows it."""
         method = getattr(self.environment, "baseline_reward", None)
         return cast(float, method(self.tasks)) if callable(method) else None
 
@@ -68,7 +68,10 @@ class Splits:
         return self._without_repeats or self
 
     def in_version_1(self) -> "Splits":
-        """Return the splits for a run folder in format version 1, in which `max_tasks` takes the first tasks."""
+        """Return the splits with the first `max_tasks` held-out tasks, instead of a random sample.
+
+        This is for resuming runs whose folder has format version 1. Duplicate questions are removed too.
+        """
         splits = self.without_repeats()
         return splits._in_version_1 or splits
 
@@ -104,7 +107,7 @@ def load_splits(
 
 
 def _limited(whole: HeldOut, trained: set[str], notes: list[str], config: EvaluationConfig) -> Splits:
-    """Return splits with a random sample of at most `max_tasks` held-out tasks."""
+    """Return splits with a random sample of at most `max_tasks` held-out tasks, or all if that key is 0."""
     total, count = len(whole.tasks), config.max_tasks
     if not 0 < count < total:
         return _splits(whole, whole.tasks, trained, notes, "")
@@ -119,7 +122,12 @@ def _limited(whole: HeldOut, trained: set[str], notes: list[str], config: Evalua
 
 
 def _splits(whole: HeldOut, tasks: Sequence[Task], trained: set[str], notes: list[str], cut: str) -> Splits:
-    """Return splits that evaluate on `tasks`. `cut` tells the user how they were selected."""
+    """Return splits that evaluate on `tasks`, a subset of `whole`.
+
+    Args:
+        trained: The normalized prompts that also occur in training.
+        cut: A phrase that tells the user how `tasks` were selected.
+    """
     num_overlapping = sum(_prompt_key(task) in trained for task in tasks)
     notes = [*notes, f"evaluating on {len(tasks):,} tasks of {whole.source}{cut}"]
     if num_overlapping:
@@ -199,5 +207,8 @@ def _merged(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
 
 
 def _prompt_key(task: Task) -> str:
-    """Normalize a prompt's case and whitespace, unless it is so large that splitting takes gigabytes."""
+    """Return a task's prompt with normalized case and whitespace, for finding duplicates.
+
+    A huge prompt is returned unchanged, because normalizing it would take gigabytes.
+    """
     return task.text if len(task.text) > most_characters(0) else " ".join(task.text.casefold().split())

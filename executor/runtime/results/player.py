@@ -60,14 +60,14 @@ class EpisodePlayer:
         self.num_episodes = len(held_out.tasks) * config.evaluation.n_samples
 
     def limit(self, max_open: int) -> None:
-        """Limit the number of open episodes to `max_open`, including those being closed."""
+        """Allow at most `max_open` concurrent episodes, counting those still being cleaned up."""
         self._slots = asyncio.Semaphore(max_open)
 
     async def play(self, index: int, client: EngineClient, attempts: Attempts | None = None) -> Episode:
         """Run one evaluation episode. It is returned unfinished if it fails or its prompt is too long.
 
         Args:
-            attempts: The request tracker of the client's replica, if any.
+            attempts: The replica's request runner, which decides whether a failure is the engine's fault.
         """
         attempts = attempts or Attempts(client, self._config.engines, client.health)
         episode, port = self._new(index)
@@ -137,7 +137,7 @@ class EpisodePlayer:
         return result.first_tokens(count, reason)
 
     async def score_groups(self, episodes: Sequence[Episode], version: int) -> None:
-        """Set the reward, or an error, on the episodes that are waiting for a group-level reward."""
+        """Score the episodes whose reward function needs their whole group, setting a reward or an error."""
         groups: dict[int, list[Episode]] = {}
         for episode in sorted(episodes, key=lambda each: each.trajectory_id):
             if episode.awaited:

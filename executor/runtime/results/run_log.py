@@ -40,8 +40,8 @@ class RunLog:
     Results after `start_version` are discarded, because a resumed run repeats those steps.
 
     Args:
-        curve: The number of the current evaluation series. Only evaluations in one series share tasks and
-            settings, and are compared.
+        curve: The index of the current evaluation curve. Evaluations are compared only within a curve, where
+            they share tasks and settings.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class RunLog:
 
     @property
     def last_evaluated(self) -> int | None:
-        """The newest evaluated weight version, or None if the current evaluation series has no result yet."""
+        """The newest evaluated weight version, or None if none was evaluated with the current settings."""
         last = self._evaluations[-1] if self._evaluations else None
         return last["version"] if last and curve_of(last) == self._curve else None
 
@@ -143,14 +143,15 @@ class RunLog:
         )
 
     def _lowest_reward(self) -> float:
-        """Return the minimum of `executor.limit_reward` and all rewards in the current evaluation series."""
+        """Return the lowest reward in earlier comparable evaluations, or `executor.limit_reward` if lower."""
         earlier = (row for row in self._evaluations if curve_of(row) == self._curve)
         return min([self._config.limit_reward, *(row.get("unsolved_reward", math.inf) for row in earlier)])
 
     def _overlap(self, held_out: HeldOut, shown: Mapping[int, set[str]], version: int) -> int:
         """Return how many evaluation tasks have been trained on.
 
-        Earlier releases did not record each step's prompts, so their runs are matched by task text.
+        `shown` has each task's prompt digests. Earlier releases logged no digests in training, so their runs
+        count the tasks whose text is in the training set.
         """
         steps = read_curve(self._root / STEPS_FILE)
         by_text = 0 if all("prompt_digests" in row for row in steps) else held_out.num_overlapping

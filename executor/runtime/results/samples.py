@@ -25,7 +25,10 @@ class SampleWriter:
                 path.unlink()
 
     def write(self, kind: Literal["train", "eval"], version: int, episodes: Sequence[Episode]) -> None:
-        """Write evenly spaced episodes, so that every evaluation shows the same tasks."""
+        """Write an evenly spaced subset of `episodes` to the step's sample file.
+
+        The subset is not random, so every evaluation shows the same tasks.
+        """
         count = min(self._config.samples, len(episodes))
         if not count:
             return

@@ -14,10 +14,10 @@ _FAILURES: Final = (DropReason.ENVIRONMENT_FAILED, DropReason.START_FAILED)
 
 
 class RolloutTally:
-    """Counters of dropped trajectories, episodes that hit limits, and rewards before filtering.
+    """Counters of dropped trajectories, episodes cut short by a limit, and rewards before filtering.
 
     Args:
-        warn: Receives warnings. Failures are reported at the 1st, 2nd, 4th occurrence and so on.
+        warn: Receives warnings. Failed episodes are reported at the 1st, 2nd, 4th occurrence and so on.
 
     Attributes:
         drops: The trajectories dropped in this attempt, by reason.
@@ -56,7 +56,10 @@ class RolloutTally:
                     )
 
     def on_limit(self, limit: str, fault: str) -> None:
-        """Count an episode that hit a limit and gets `executor.limit_reward`. Report each limit once."""
+        """Count an episode that a limit ended without a reward, and report the first case of each limit.
+
+        Such episodes get `executor.limit_reward`. `fault` describes what happened.
+        """
         self._limits[limit] += 1
         if self._limits[limit] == 1:
             self._warn(

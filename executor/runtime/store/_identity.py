@@ -94,7 +94,9 @@ _EQUIVALENT: Final = {
     "policies.admission.kind": ("concurrency_and_staleness", "kv_aware"),
     "policies.training.kind": ("async_grpo", "libra.methods.pace:PaceTraining"),
 }
-"""The values that are interchangeable on resume, because they differ only in speed. Others change the samples."""
+"""For each key, the values that are interchangeable on resume because they differ only in speed. Switching to
+any other value would change the training samples.
+"""
 
 
 def identity(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -83,9 +83,9 @@ class Checkpoints:
         interval_steps: The steps between checkpoints, or 0 to save only the last step.
 
     Attributes:
-        policy_state: Returns the content of `STATE_FILE`, possibly empty. It is read together with the
-            progress.
-        heard: Set once the policies have been notified of the train step. Both reads wait for it.
+        policy_state: Returns the scheduling policies' serialized state, possibly empty.
+        heard: Set once the policies have been notified of the train step. A save waits for this before
+            reading their state and the consumed prompts.
     """
 
     def __init__(self, folder: Path, *, interval_steps: int, keep: int, last_step: int) -> None:
@@ -145,7 +145,7 @@ class Checkpoints:
     async def begin(self, progress: Progress, trainer: SavingTrainer) -> None:
         """Start a background save, and return once the trainer has snapshotted its state.
 
-        Call `finish` before and after.
+        Call `finish` first to wait for the previous save, and later to wait for this save.
         """
         taken = asyncio.get_running_loop().create_future()
 
@@ -164,7 +164,7 @@ class Checkpoints:
                 await asyncio.shield(self._writing)
 
     def abandon(self) -> None:
-        """Cancel the wait for any checkpoint in progress."""
+        """Cancel any save in progress, without waiting for the trainer."""
         if self._writing is not None:
             self._writing.cancel()
 

@@ -1,7 +1,7 @@
-"""Opens a run's trajectory history, which is written by default so that later runs can learn from it.
+"""Opens a run's trajectory history, which is written by default so that later runs' routers can learn.
 
-It spans all attempts, and is stored in the run folder unless `cmlfq_tree_path` is set. A lock prevents two
-runs from writing the same files at once.
+The history spans all attempts. It is stored in the run folder, or at the config's `cmlfq_tree_path` if set. A
+lock prevents two runs from writing the same files at once.
 """
 
 from collections.abc import Callable, Iterator

@@ -5,15 +5,16 @@
     checkpoints/        `executor.runtime.store.checkpoints`
     weights/v000012/    published weights (weight_sync.mode disk)
     logs/               one file per engine and trainer rank
-    evidence/           a learning router's trajectory history over all attempts (`libra.record.evidence`)
+    evidence/           the trajectory history that the router learns from (`libra.record.evidence`)
     final/              the trained model as a Hugging Face folder
     eval.jsonl          held-out evaluations; samples/, tensorboard/ and wandb/ contain the other logs
     status.json, stop   `executor.runtime.store.run_state`
     plans.json          `executor.runtime.store.plan_file`
-    steps.jsonl         prompts, reward, loss and times of each train step behind the current weights
+    steps.jsonl         prompts, reward, loss and times of each train step that led to the current weights
 
-Only one driver uses a folder at a time, and files that Libra did not write are never touched. A run resumes
-only with the same `identity`, which includes whatever affects learning, but not placement or speed.
+Only one driver uses a folder at a time, and files that Libra did not write are never touched.
+
+A resume must keep most config keys that affect learning (see `identity`), but may change placement and speed.
 `executor.runtime._changes` compares file contents, and warns of permitted changes that alter a metric's
 meaning.
 """
@@ -54,10 +55,10 @@ from libra.system.locks import HeldLock, take_lock
 
 
 def _with_classes_of(now: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
-    """Update the stored config `before` to use `now`'s import paths for the same user classes.
+    """Copy `now`'s import paths of user classes into the stored config `before`, so that the two match.
 
-    A class may be referenced by its module in one config, and by a saved snapshot in the other. Its digest
-    shows whether it has really changed.
+    One config may import a class from its module, and the other from a saved copy. Code changes are detected
+    separately, by hash.
     """
     for path in (
         *((*SECTIONS[role], kind_key(role)) for role in SECTIONS),
@@ -70,9 +71,10 @@ def _with_classes_of(now: dict[str, Any], before: dict[str, Any]) -> dict[str, A
 
 
 def _with_moved_files(now: Any, before: Any) -> Any:
-    """Return `before` with each missing file's path replaced by the same-named file's path in `now`.
+    """Return the stored config `before`, with the paths of moved files updated from the config `now`.
 
-    Such a file counts as moved. Content changes are detected by its digest.
+    A file has moved if its old path is gone and the new path has the same file name. Content changes are
+    detected separately, by hash.
     """
     if isinstance(now, dict) and isinstance(before, dict):
         return {key: _with_moved_files(now.get(key), value) for key, value in before.items()}
@@ -106,7 +108,7 @@ def stored_config(root: Path) -> dict[str, Any] | None:
 
 
 def first_difference(known: Any, wanted: Any, place: str = "") -> str:
-    """Return the key path and both values of the first difference between two configs.
+    """Describe the first difference between the stored config `known` and `wanted`, by key and values.
 
     Keys that `known` lacks are reported only if nothing else differs.
     """
@@ -159,7 +161,10 @@ _FRESH = (FRESH, ", which deletes this run and its checkpoints")
 
 
 def run_finished(root: Path, fix: Text, difference: str = "") -> RunFinished:
-    """Build the error that reports that the run in `root` has already finished."""
+    """Build the error that reports that the run in `root` has already finished.
+
+    `difference` describes how its config differs from the requested config.
+    """
     error = RunFinished(("this run is finished", difference and f", with {difference}"), place=root, fix=fix)
     error.difference = difference
     return error
@@ -171,8 +176,9 @@ class RunFolder:
     Attributes:
         progress: The step and consumed prompts to resume from.
         checkpoint: The checkpoint to resume from, if any.
-        warnings: One line per reported change since the run began.
-        curve: The number of the series of comparable evaluations that this attempt extends.
+        warnings: One line per reported change to the code, data or config since the run began.
+        curve: The index of the current evaluation curve. Changing the evaluation's tasks or settings starts a
+            new curve.
     """
 
     def __init__(self, root: Path, lock: HeldLock) -> None:
@@ -199,12 +205,12 @@ class RunFolder:
     ) -> "RunFolder":
         """Create and lock a run folder, or reopen an unfinished run of the same experiment.
 
-        On resume, the config is stored again, because keys outside its identity may have changed. Raises
-        UserError.
+        On resume, the config is stored again, because some keys may change. Raises UserError.
 
         Args:
+            policies: Each policy's source hash, by role.
             fresh: First delete any existing run, unless it is in use.
-            choices: The keys of `config` that Libra chose, which a resume keeps.
+            choices: The keys of `config` that Libra chose automatically, which a resume keeps.
         """
         folder = cls._locked(root)
         try:
@@ -266,7 +272,7 @@ class RunFolder:
         return cls(root, lock)
 
     def _clear(self) -> None:
-        """Delete only the run's own files. Keep `run.json`, so that a half-deleted run is still recognized."""
+        """Delete the run's files, but no user files. `run.json` stays, to identify a half-deleted run."""
         for path in _own_entries(self.root):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
@@ -322,13 +328,13 @@ class RunFolder:
     def check_tasks(
         self, tasks: Mapping[str, Any], *, allow_change: bool, same: Mapping[str, Any] | None = None
     ) -> list[str]:
-        """Check the training data's fingerprint against the stored one, store it, and return warnings.
+        """Store the training data's fingerprint, and return a warning if it has changed.
 
         Call this after `resume`. Checkpoints identify prompts only by position, so changed prompts raise
         UserError unless `allow_change` is set.
 
         Args:
-            same: An earlier release's fingerprint of the same tasks.
+            same: The same data's fingerprint as an earlier release computed it, which also counts as a match.
         """
         changed = self.checkpoint and self.changed_tasks(self.root, tasks, same, allow_change=allow_change)
         step = self.progress.version
@@ -342,7 +348,8 @@ class RunFolder:
     ) -> str:
         """Describe how the training data differs from its stored fingerprint, or return "".
 
-        Changed prompts raise UserError unless `allow_change` is set.
+        `tasks` is the current fingerprint, and `same` its equivalent in an earlier release. Changed prompts
+        raise UserError unless `allow_change` is set.
         """
         before = json.loads((root / RUN_FILE).read_bytes()).get("tasks")
         if not isinstance(before, dict) or before in (tasks, same):
@@ -370,7 +377,10 @@ class RunFolder:
         write_json(path, {**json.loads(path.read_bytes()), **values, "warnings": self.warnings})
 
     def store_job(self, config: Mapping[str, Any], choices: Mapping[str, Kind], warning: str) -> None:
-        """Replace the config and its auto-chosen keys in `run.json`, adding a warning that explains why."""
+        """Replace the config and the list of automatically chosen keys in `run.json`.
+
+        `warning` explains why, and is stored too.
+        """
         values = {"config_sha256": config_sha256(config), _CHOICES: dict(choices), "config": dict(config)}
         self.store(values, [warning])
 
@@ -392,7 +402,7 @@ class RunFolder:
     def finish(self, reason: EndReason, *, failed: bool = False) -> None:
         """Record in `run.json` why the run ended, and whether it is complete.
 
-        A complete run is not resumed.
+        A complete run can resume only with a higher `total_steps`.
 
         Args:
             failed: Mark the run as incomplete, whatever the reason.
@@ -409,7 +419,7 @@ class RunFolder:
 def _take_lock_with_retries(path: Path) -> HeldLock | None:
     """Take the lock, retrying briefly, and return None if it stays taken.
 
-    Reports take the lock momentarily to detect a driver, which must not block a resume.
+    Report generation takes the lock for an instant to see if the run is active, which must not fail a resume.
     """
     for pause_s in _LOCK_PAUSES_S:
         if (lock := take_lock(path)) is not None:
@@ -421,7 +431,7 @@ def _take_lock_with_retries(path: Path) -> HeldLock | None:
 def _carried_over_fields(known: Mapping[str, Any], is_version_1: bool) -> dict[str, Any]:
     """Return the `run.json` fields to carry over from the last attempt.
 
-    In format version 1, the previous config substitutes for `inputs`.
+    Format version 1 may lack `inputs`, the values compared on resume, so its previous config is kept instead.
     """
     kept = {name: known.get(name) for name in ("tasks", "rewards", "inputs", "curves", "files_read")}
     if is_version_1 and kept["inputs"] is None:

@@ -49,15 +49,15 @@ class RunState:
 
     Attributes:
         job_id: The current job, or "" without Slurm.
-        job_ids: All jobs that ran it, newest last.
+        job_ids: All of the run's jobs, newest last.
         log: The current job's output file.
         heartbeat_at: The Unix time of the last heartbeat.
         gpu_hours: Allocated GPU hours, including idle time.
         launch_overhead_s: `first_turn_after_s` minus engine and trainer startup.
         first_error: The first error since the run last made progress.
-        incidents: Recent problems, including those it recovered from.
-        first_turn_after_s: The time from allocation to the first turn.
-        waiting_for: One line per current wait.
+        incidents: Recent problems, including those the run recovered from.
+        first_turn_after_s: The time from GPU allocation to the first generation request.
+        waiting_for: One line per thing that the run is waiting for.
         start_times_s: Each component's latest startup time.
         prediction: The last step's measured and predicted times, and any slow stages.
     """
@@ -120,7 +120,10 @@ class RunState:
         return self.phase in ("starting", "running", "saving")
 
     def driver_is_gone(self, now: float) -> bool:
-        """Return whether the driver is dead, judging by its PID if local, and its heartbeat at Unix time `now`."""
+        """Return whether the driver is dead: its process is gone from this host, or its heartbeat is too old.
+
+        `now` is a Unix time.
+        """
         if self.host == socket.gethostname() and not Path(f"/proc/{self.pid}").exists():
             return True
         return now - self.heartbeat_at > _DEAD_AFTER_S
