@@ -1,8 +1,8 @@
 """Small synthetic datasets in the formats of public ones, so that workloads need no download.
 
 The same seed gives the same rows, and each answer follows from its question (and, for search tasks, from the
-corpus). Answers are single digits, so even a random model is sometimes right, which the first training step
-needs.
+corpus). Answers are single digits, so that even a random model earns some reward for the first training step
+to learn from.
 """
 
 import math

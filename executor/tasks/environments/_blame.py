@@ -1,8 +1,9 @@
 """Attribution of an episode's failure to the model or the infrastructure, for all environments.
 
-A failure caused by the model's actions is scored, so that failing never pays off. Any other failure excludes
-the episode from training. Most failures reveal their cause (`blamed_limit`). Ambiguous ones, such as a dead
-container, are decided by replaying the episode (`is_caused_by_actions`).
+If the model's actions caused the failure, the episode is still scored, so that the model cannot avoid a low
+reward by failing. Otherwise, the episode is excluded from training. Most failures reveal their cause
+(`blamed_limit`). Ambiguous ones, such as a dead container, are decided by replaying the episode
+(`is_caused_by_actions`).
 """
 
 from collections.abc import Awaitable, Callable
@@ -13,15 +14,15 @@ from libra.core._endings import Ending
 
 
 def is_machine_fault(fault_kind: str) -> bool:
-    """Return whether this kind of failure is an infrastructure problem, unrelated to the model's output."""
+    """Return whether this kind of failure is blamed on the infrastructure rather than the model."""
     return fault_kind in ("", INFRASTRUCTURE, FILES)
 
 
 def blamed_limit(fault_kind: str, *, refused_for: str, is_cut_off: bool, is_unparsable: bool) -> str:
-    """Return the limit, such as "tokens" or "turns", that explains an episode's failure.
+    """Return the model-caused reason for an episode's failure, such as "tokens", "turns" or "tool_call".
 
     Args:
-        fault_kind: The result of `_faults.kind_of`, or an agent's `fault_kind`.
+        fault_kind: The exception's category, from `_faults.kind_of` or from an external agent.
         refused_for: The limit that denied the episode another turn, if any.
         is_cut_off: Whether a token limit truncated the last response.
         is_unparsable: Whether the last response has a malformed tool call.
@@ -44,10 +45,11 @@ def blamed_limit(fault_kind: str, *, refused_for: str, is_cut_off: bool, is_unpa
 async def is_caused_by_actions(
     *, fails_without: Callable[[], Awaitable[bool]], fails_with: Callable[[], Awaitable[bool]]
 ) -> bool:
-    """Return whether a failure is absent without the model's actions and recurs when they are replayed.
+    """Return whether the model's actions caused a failure, by rerunning the episode without and with them.
 
-    The first trial rules out a persistent fault of the machine or the task. The second rules out a transient
-    fault, such as an external kill. The episode's time limits are paused, so each trial needs its own.
+    The failure must be absent without the actions, which rules out a broken machine or task. It must recur
+    with them, which rules out a transient fault such as an external kill. The episode's timeouts are paused
+    meanwhile, so each callback must enforce its own timeout.
 
     Args:
         fails_without: Restarts the episode without the actions, and returns whether the failure occurs.

@@ -1,8 +1,9 @@
 """Timeouts for calls into an environment's code.
 
-Synchronous code blocks the whole driver, so a signal interrupts it. If the code keeps swallowing the
-interrupt, or is busy in C, `executor.system.liveness` terminates the driver. Asynchronous code runs in its
-own task, which is abandoned if it ignores cancellation.
+Synchronous code blocks the whole driver, so it is interrupted with a signal. If that fails, because the code
+keeps catching the interrupt or is busy in C, `executor.system.liveness` terminates the driver.
+
+Asynchronous code runs in its own asyncio task, which is abandoned if it ignores cancellation.
 """
 
 import asyncio
@@ -24,7 +25,10 @@ _T = TypeVar("_T")
 _ALARM_INTERVAL_S: Final = 1.0
 _MAX_ALARM_S: Final = 1e8
 _MIN_BLOCKING_S: Final = 1.0
-"""The time for which async code may block even near its deadline, as other tasks may have used up its time."""
+"""The minimum time that async code may block before it is interrupted, even near its deadline.
+
+Other tasks on the event loop may have used up the time until the deadline.
+"""
 _GRACE_S: Final = 2.0
 """The time that timed-out code gets to clean up before its caller continues."""
 CANCEL_S: Final = 10.0
@@ -86,9 +90,10 @@ async def await_in_time(
 ) -> Any:
     """Call a sync or async function with a timeout, and return its result or propagate its exception.
 
-    Time spent queueing for a concurrency slot does not count.
+    Time that the function spends queued behind a concurrency limit does not count toward the timeout.
 
     Args:
+        what: The call's name, for log messages.
         on_late: Receives a result that arrives after a timeout or cancellation.
 
     Raises:
@@ -126,12 +131,13 @@ _suspended: Final[list[Any]] = []
 class _Call:
     """A function call that runs in its own asyncio task and stores any exception for the caller.
 
-    Exceptions are stored because a SystemExit in a task would stop the event loop. No traceback frame may
-    refer to the stored exception, since the cycle would keep the episode and its sandbox alive.
+    Exceptions are stored because a SystemExit in a task would stop the event loop.
     """
 
     def __init__(self, what: str, function: Callable[[], Any], limit: WorkLimit) -> None:
         self._what, self._limit = what, limit
+        # No traceback frame may refer to a stored exception, since that reference cycle would keep the episode
+        # and its sandbox alive.
         self._errors: list[BaseException] = []
         self._is_past_grace = self._is_unwanted = self._is_reported = False
         self.task = asyncio.create_task(self._run(function), name=what)
@@ -143,7 +149,10 @@ class _Call:
         return self.task.result()
 
     async def cancel(self, grace_s: float, on_late: Callable[[Any], None] | None) -> None:
-        """Cancel the call, and abandon it if it does not finish within `grace_s`."""
+        """Cancel the call, and abandon it if it does not finish within `grace_s`.
+
+        If the call still returns a result, `on_late` receives it.
+        """
 
         def ended(task: asyncio.Task[Any]) -> None:
             _abandoned_calls.discard(self)
@@ -168,7 +177,7 @@ class _Call:
             )
 
     def stop(self) -> None:
-        """Stop resuming the call's coroutine once its grace period for cleanup has passed."""
+        """Force-stop a call that ignores cancellation, once it has had its time to clean up."""
         self._is_unwanted = True
         if self._is_past_grace:
             self.task.cancel()
@@ -181,7 +190,10 @@ class _Call:
 
     @types.coroutine
     def _steps(self, coroutine: Any) -> Generator[Any, Any, Any]:
-        """Drive the coroutine with a timeout alarm around each step, until it finishes or is stopped."""
+        """Run the coroutine like `await`, but interrupt it if it blocks the event loop past its timeout.
+
+        After `stop` takes effect, the coroutine is never resumed.
+        """
         thrown: list[BaseException] = []
 
         def step() -> Any:
@@ -216,7 +228,7 @@ def _keep_suspended(coroutine: Any) -> None:
 
 
 def stop_left_behind() -> None:
-    """Force-stop the calls that ignored cancellation, since their tasks keep the event loop from exiting."""
+    """Force-stop environment calls that ignored cancellation, so that the event loop can exit."""
     loop = asyncio.get_running_loop()
     for call in [each for each in _abandoned_calls if each.task.get_loop() is loop]:
         call.stop()

@@ -25,7 +25,7 @@ def ending_of(episode: Episode, end: End) -> str:
 
 
 def ending_after(error: BaseException) -> str:
-    """Return the end reason `node_lost` if a lost node caused a tool's or grader's error, or else ""."""
+    """Return "node_lost" if the loss of a node caused this tool or grader error, and "" otherwise."""
     cause: BaseException | None = error
     while isinstance(cause, UserError) and not isinstance(cause, NodeLost):
         cause = cause.__cause__
@@ -33,7 +33,7 @@ def ending_after(error: BaseException) -> str:
 
 
 def cutting_limit(turn_end: int, max_model_len: int) -> Ending:
-    """Return whether the context length or the per-turn token limit truncated a turn, as an `Ending`.
+    """Return which limit truncated a turn: the context length or the per-turn token limit.
 
     Args:
         turn_end: The token position in the context at which the turn ends.
@@ -42,7 +42,13 @@ def cutting_limit(turn_end: int, max_model_len: int) -> Ending:
 
 
 def ending_at(limit: str, cut_off_by: str) -> str:
-    """Return the end reason to record for an episode that hit `limit` and gets `executor.limit_reward`."""
+    """Return the end reason to record for an episode that stopped at a limit, such as "tokens".
+
+    Such an episode gets the fallback reward `executor.limit_reward`.
+
+    Args:
+        cut_off_by: The limit that truncated the last turn, if any. It replaces "tokens".
+    """
     if limit == Ending.TOKENS and cut_off_by:
         return cut_off_by
     return _ENDING_BY_LIMIT.get(limit, limit)
@@ -55,7 +61,10 @@ class _Graded(float):
 
 
 def graded(reward: float, ending: Ending) -> float:
-    """Tag a reward with the reason why its grader did not finish, for `ending_in` to read."""
+    """Return the reward, tagged with the reason why grading did not finish, such as a timeout.
+
+    `ending_in` reads the tag.
+    """
     noted = _Graded(reward)
     noted.ending = ending
     return noted

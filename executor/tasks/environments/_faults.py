@@ -1,7 +1,8 @@
 """Classification of exceptions by whether the model may have caused them.
 
-docs/reference/rewards.md gives the rule. This module uses only the standard library, because the agents' fork
-server runs it by path. Exception classes are matched by name, so no client or framework has to be installed.
+docs/reference/rewards.md gives the rule. This module uses only the standard library, because the process that
+forks external agents loads it by file path. Exception classes are matched by name, so no API client or agent
+framework has to be installed.
 """
 
 import builtins
@@ -36,15 +37,22 @@ _MAX_CHAIN = 32
 
 
 def kind_of(error: BaseException) -> str:
-    """Classify an exception as INFRASTRUCTURE, REFUSED, UNKNOWN or an agent framework's limit, like "turns".
+    """Classify an exception by its likely cause.
 
-    In an exception chain or group, the outermost exception of a known kind decides.
+    In an exception chain or group, the outermost recognized exception decides.
+
+    Returns:
+        INFRASTRUCTURE, REFUSED (a server rejected the request's content or size), UNKNOWN, or the limit that
+            an agent framework reported, such as "turns".
     """
     return next((kind for each in _chain(error) if (kind := _own_kind(each)) != UNKNOWN), UNKNOWN)
 
 
 def fault_kind_of(error: BaseException) -> str:
-    """Return the `fault_kind` that another process attached to an error, or else classify it with `kind_of`."""
+    """Return an error's failure category, such as INFRASTRUCTURE.
+
+    An error from another process carries its category in `fault_kind`. `kind_of` classifies the rest.
+    """
     return getattr(error, "fault_kind", None) or kind_of(error)
 
 
@@ -56,10 +64,13 @@ def _own_kind(error: BaseException) -> str:
 
 
 def kind_in_agent(error: BaseException) -> str:
-    """Classify an exception that terminated an external agent, which runs the model's commands itself.
+    """Return the failure category of an exception that terminated an external agent program.
+
+    Such an agent runs the model's commands itself, so the model may cause timeouts and file errors.
 
     Returns:
-        "time" for a command that timed out, FILES for a missing or locked file, and otherwise `kind_of`.
+        "time" for a command that timed out, FILES for a missing or locked file, INFRASTRUCTURE for a program
+            that cannot be executed, and otherwise the result of `kind_of`.
     """
     for each in _chain(error):
         if type(each).__name__ == "TimeoutExpired":
@@ -79,7 +90,10 @@ def _is_exec_failure(error: OSError) -> bool:
 
 
 def kind_of_name(name: str) -> str:
-    """Classify an exception by its class name as INFRASTRUCTURE, UNKNOWN or an agent framework's limit."""
+    """Return an exception's failure category, given only the name of its class.
+
+    The result is INFRASTRUCTURE, UNKNOWN, or the limit that an agent framework reported, such as "turns".
+    """
     known = getattr(builtins, name, None)
     if _INFRASTRUCTURE_NAMES.search(name) or (
         isinstance(known, type) and issubclass(known, OSError | ImportError)

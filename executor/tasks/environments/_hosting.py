@@ -21,13 +21,16 @@ class UsesNodes(Protocol):
 
 @runtime_checkable
 class HostsPrograms(UsesNodes, Protocol):
-    """An environment that runs each episode as a process, so preflight checks open only a few episodes."""
+    """An environment that runs each episode as a separate process.
+
+    The checks before a run start only a few episodes of such an environment.
+    """
 
     def hide_variables(self, names: tuple[str, ...]) -> None:
         """Hide these environment variables from the episodes' processes."""
 
     def use_trial_tokens(self, tokens: ChatTokens | None) -> None:
-        """Set the model's tokenizer, for counting tokens during preflight checks."""
+        """Set the model's tokenizer, which counts tokens in the test episodes started before the run."""
 
 
 @runtime_checkable

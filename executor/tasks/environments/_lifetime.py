@@ -1,4 +1,4 @@
-"""Episode lifecycle helpers, which close each episode exactly once and tell errors from cancellation."""
+"""Helpers that close each episode exactly once, and distinguish environment errors from cancellation."""
 
 import asyncio
 import inspect
@@ -21,7 +21,8 @@ IS_TRIAL: Final = ContextVar("is_trial", default=False)
 def fault_of(error: BaseException) -> str:
     """Return a one-line description of an exception from environment code, including SystemExit.
 
-    A cancellation or interrupt is re-raised if the current task is being cancelled, or if there is no task.
+    A CancelledError or KeyboardInterrupt is re-raised instead if the current asyncio task is being cancelled,
+    or if the caller is not in a task.
     """
     if not isinstance(error, Exception | SystemExit):
         try:
@@ -49,19 +50,22 @@ def checked(value: Any, kinds: tuple[type, ...], source: str) -> Any:
 
 
 class DeferredReset:
-    """A placeholder for an episode, which holds its async `reset` until the environment may start."""
+    """A placeholder for an episode whose async `reset` has been called but not yet awaited.
+
+    The `reset` runs later, when the episode is allowed to start.
+    """
 
     def __init__(self, pending: Awaitable[Any]) -> None:
         self._pending: Awaitable[Any] | None = pending
 
     def take(self) -> Awaitable[Any]:
-        """Hand over the pending `reset` call, which the caller must await."""
+        """Return the stored `reset` coroutine, which the caller must await."""
         pending, self._pending = self._pending, None
         assert pending is not None
         return pending
 
     def close(self) -> None:
-        """Discard the pending `reset` call, unless `take` has handed it over."""
+        """Discard the stored `reset` coroutine without running it, unless `take` already returned it."""
         if inspect.iscoroutine(self._pending):
             self._pending.close()
 
@@ -86,7 +90,10 @@ async def reset_in_time(
 
 
 async def close_environment(environment: Environment, limit_s: float = _CLOSE_TIMEOUT_S) -> None:
-    """Call the environment's `close`, if any, and stop leftover calls. Log a warning if closing fails."""
+    """Call the environment's `close`, if any, and log a warning if that fails.
+
+    Then force-stop any environment code that ignored an earlier cancellation.
+    """
     try:
         if isinstance(environment, Closing) and (problem := await _try_close(environment.close, limit_s)):
             _LOG.warning("warning: shutdown: %s.close %s", type(environment).__name__, problem)
@@ -115,7 +122,7 @@ class OpenEpisodes:
         self._num_failures = 0
 
     def add(self, owner: object, episode: Any) -> None:
-        """Register a new episode, so that `close(owner)` closes it later."""
+        """Register an episode under the key `owner`, so that `close(owner)` closes it later."""
         if callable(close := getattr(episode, "close", None)):
             self._open[id(owner)] = owner, close
 
@@ -125,11 +132,11 @@ class OpenEpisodes:
         self.close(episode)
 
     def when_closed(self, owner: object, then: Callable[[], object]) -> None:
-        """Register `then` to run after `close(owner)` is called and the episode has finished closing."""
+        """Arrange for `then` to be called once the episode registered under `owner` has finished closing."""
         self._after_close[id(owner)] = owner, then
 
     def close(self, owner: object, after: asyncio.Task[Any] | None = None) -> None:
-        """Close the owner's episode in the background, unless it is already closing.
+        """Close the episode registered under `owner` in the background, unless it is already closing.
 
         Args:
             after: A cancelled task that still uses the episode, to wait for first.

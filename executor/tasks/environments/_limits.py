@@ -11,12 +11,14 @@ from libra.config._executor.overlong import is_side_call as is_side_call  # Re-e
 
 
 def limit_behind(error: BaseException, episode: Episode, answer: str, max_tokens: int) -> str:
-    """Return the limit, such as "tokens", that explains an exception from `step` or the reward, or "".
+    """Return the model-caused reason for an exception from an episode's `step` or reward, or "" if none.
+
+    For example, the reason is "tokens" if the last turn was truncated.
 
     Args:
         answer: The model's last response.
-        max_tokens: The environment's own token limit per turn. A small limit ends turns by design, so it does
-            not explain a failure.
+        max_tokens: The environment's own token limit per turn. If it is small, truncation is intended and
+            does not count as a reason.
     """
     return blamed_limit(
         fault_kind_of(error),
@@ -27,7 +29,10 @@ def limit_behind(error: BaseException, episode: Episode, answer: str, max_tokens
 
 
 def is_quoted(unparsed: str, answer: str) -> bool:
-    """Return whether text that failed to parse as JSON came from the model's response."""
+    """Return whether `unparsed`, a text that failed to parse as JSON, occurs in the model's `answer`.
+
+    If so, the parse error is the model's fault.
+    """
     return bool(unparsed.strip()) and unparsed.strip() in answer
 
 

@@ -1,4 +1,7 @@
-"""Detection of huge prompts without tokenizing them, which takes over 100 bytes per character."""
+"""Detection of prompts that are far too long, by counting characters.
+
+Tokenizing such a prompt would take over 100 bytes of memory per character.
+"""
 
 from typing import Final
 
@@ -15,7 +18,10 @@ def most_characters(max_model_len: int) -> int:
 
 
 def is_oversized(prompt: Observation, max_model_len: int) -> bool:
-    """Return whether a prompt, including its tools and tool calls, has too many characters to tokenize."""
+    """Return whether a prompt is so far beyond the context length that it is not worth tokenizing.
+
+    The characters of its tool descriptions and tool calls count too.
+    """
     texts = [prompt.text, *(each.content for each in prompt.messages)]
     others = [*prompt.tools, *(each.extra for each in prompt.messages if each.extra)]
     return sum(map(len, [*texts, *map(str, others)])) > most_characters(max_model_len)

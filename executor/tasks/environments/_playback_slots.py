@@ -1,4 +1,7 @@
-"""The concurrency limits of `workload.slots` for playback, in which environment work only sleeps."""
+"""Concurrency limits (`workload.slots`) for replaying a simulated workload on real engines.
+
+In such a replay, sandbox starts, tool calls and rewards only sleep.
+"""
 
 import asyncio
 import contextlib
@@ -17,10 +20,10 @@ class _Node:
 
 
 class PlayedSlots:
-    """Concurrency limits for the mock sandbox starts, tool calls and rewards of workload playback.
+    """Concurrency limits for the mock sandbox starts, tool calls and rewards of a replayed workload.
 
-    The limits match those in a simulation of the same job. Work that takes no time needs no slot. The
-    `episode` argument identifies an episode within its group.
+    Each operation waits for a free slot, as in a simulation of the same job, and then sleeps. Operations of
+    zero duration skip the wait. In all methods, `episode` identifies an episode within its group.
     """
 
     def __init__(self, limits: EpisodeSlots, num_nodes: int) -> None:
@@ -60,7 +63,7 @@ class PlayedSlots:
             await _hold([self._rewards], duration_s)
 
     def leave(self, group_id: int, episode: int) -> None:
-        """Remove a finished or dropped episode from the node that its group is assigned to."""
+        """Unassign a finished or dropped episode from its group's node, so that it no longer counts as load."""
         if (node := self._node_of_group.get(group_id)) is None:
             return
         node.episodes_by_group[group_id].discard(episode)

@@ -12,7 +12,9 @@ _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json")
 
 
 def write_own_stop_tokens(folder: Path) -> None:
-    """Add the stop tokens that training derives from the model's tokenizer to its generation config.
+    """Update a model folder's generation config so that generation stops at the same tokens as in training.
+
+    The stop tokens are derived from the folder's tokenizer. Without a tokenizer, nothing changes.
 
     Raises UserError or OSError if the model's files cannot be read or written.
     """
@@ -41,7 +43,10 @@ def write_stop_tokens(folder: Path, stop_token_ids: Sequence[int]) -> None:
 
 
 def write_template_defaults(folder: Path, options: Mapping[str, Any]) -> None:
-    """Set `options` as overridable default variables in every chat template in a model folder."""
+    """Write default values for template variables (`options`) into a model folder's chat templates.
+
+    A caller of the template can still override the values.
+    """
     if not options:
         return
     defaults = "".join(
@@ -58,10 +63,10 @@ def write_template_defaults(folder: Path, options: Mapping[str, Any]) -> None:
 
 
 def serving_notes(stop: Sequence[str]) -> list[str]:
-    """Return a note that tells the user to pass the training stop strings when serving, if there are any.
+    """Return a reminder to pass the stop strings used in training when serving, or [] if there are none.
 
-    The model's files cannot store them, because `stop_strings` would make a plain `generate` call in
-    transformers fail.
+    The exported model cannot store stop strings, because `stop_strings` in its config would make a plain
+    `generate` call in transformers fail.
     """
     return (
         [f"in training, turns also ended at {json.dumps(list(stop))}; pass these as `stop`"] if stop else []

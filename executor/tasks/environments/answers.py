@@ -49,9 +49,9 @@ _PUNCTUATION = str.maketrans("", "", string.punctuation)
 def math_answer(text: str) -> str | None:
     r"""Extract the final answer from a math response, or return None if no answer is marked.
 
-    The answer is in the last `\boxed{}`, or after the last `Answer:`, `answer is` or `####`. These are the
-    markers that DAPO-Math's prompts, MATH and GSM8K use. `<think>` blocks are ignored. Prose after a marker,
-    as in "this answer is correct" or a Markdown heading, counts only if nothing else is marked.
+    The answer is in the last `\boxed{}`, or after the last `Answer:`, `answer is` or `####`, as in DAPO-Math,
+    MATH and GSM8K. `<think>` blocks are ignored. A marker that is followed by prose, as in "this answer is
+    correct" or a Markdown heading, is used only as a last resort.
     """
     visible = without_thoughts(text)
     box = max(_BOX.finditer(visible), key=lambda match: match.start(), default=None)
@@ -72,7 +72,10 @@ def math_answer(text: str) -> str | None:
 
 
 def has_whole_math_answer(text: str) -> bool:
-    """Return whether appending text could not extend the answer, as `2` would extend `Answer: 4`."""
+    """Return whether the answer in a truncated math response is certain to be complete.
+
+    For example, a response that ends in `Answer: 4` might have continued as `Answer: 42`.
+    """
     return math_answer(text) == math_answer(f"{text}0")
 
 
@@ -144,7 +147,8 @@ def tagged_answer(text: str) -> str | None:
 def exact_match(said: str, golden: Iterable[str]) -> float:
     """Return 1 if the answer `said` matches a golden answer, and otherwise 0.
 
-    As in SQuAD, case, punctuation, articles and whitespace are ignored.
+    As in SQuAD, case, punctuation, articles and extra whitespace are ignored. An answer that consists only of
+    those, such as "A", always scores 0.
     """
     words = normalized(said)
     return float(bool(words) and any(words == normalized(answer) for answer in golden))

@@ -331,9 +331,9 @@ class Closing(Protocol):
 
 
 async def call_tool(call: ToolCall, time_limit_s: float) -> ToolResult:
-    """Run a tool call with a timeout, which excludes time spent queueing for a concurrency slot.
+    """Run a tool call with a timeout, not counting time spent queued behind a concurrency limit.
 
-    An exception in the tool becomes a failed result, since the model's input may be the cause.
+    A timeout or an exception in the tool becomes a failed result, since the model's input may be the cause.
 
     Raises:
         EnvironmentFailed: If the machine or a service fails. Such errors are not shown to the model.
@@ -354,7 +354,10 @@ async def call_tool(call: ToolCall, time_limit_s: float) -> ToolResult:
 
 
 def describe_error(error: BaseException) -> str:
-    """Return a one-line UTF-8-safe description of an error, with its type and location unless a UserError."""
+    """Return a one-line description of an error that is safe to encode as UTF-8.
+
+    The description includes the exception's type and source line, except for a UserError.
+    """
     try:
         text = str(error).strip().partition("\n")[0][:_MAX_ERROR_CHARACTERS]
     except Exception:  # The exception's `__str__` is broken.

@@ -28,7 +28,7 @@ from libra.system.tables.names import value_at
 class DialogueConfig:
     """The prompt format and turn limits of an environment.
 
-    `turn_start`, `loose_calls` and `allowed_characters` are for very weak models.
+    `turn_start`, `loose_calls` and `allowed_characters` help very weak models that cannot follow the format.
     """
 
     max_turns: int = 1
@@ -67,7 +67,10 @@ class DialogueConfig:
         return TurnRules(self.max_turn_tokens, self.allowed_characters)
 
     def rules_with(self, tools: Sequence[Tool]) -> TurnRules:
-        """Return the turn rules for these tools. Without a chat template, a call's closing tag ends the turn."""
+        """Return the per-turn limits and stop strings for an environment that offers `tools`.
+
+        Without a chat template, generation stops at the closing tag of a tool call.
+        """
         return replace(self.turn_rules, stop=() if self.chat else closing_tags(tools))
 
 
@@ -107,9 +110,9 @@ class Dialogue(ActionReader):
     """An episode in which the model answers one question, optionally calling tools first.
 
     Args:
-        score: Computes the reward from the whole text of the answering turn.
-        chat: The dataset row's messages. They replace `question` and `instructions`, since such data already
-            says how to answer.
+        score: Computes the reward from the text of the final turn.
+        chat: The dataset row's messages, if any. They replace `question` and `instructions`, since a chat
+            dataset brings its own instructions.
         row_tools: The dataset row's tool descriptions.
         has_answer_tags: Whether the answer goes in `<answer>` tags.
         is_whole: Returns whether a truncated turn contains its complete answer.
@@ -192,9 +195,10 @@ class Dialogue(ActionReader):
         return End(score=lambda: self._score(self._config.turn_start))
 
     def _answer_in(self, turn_text: str) -> str:
-        """Return the text to score, closing an `<answer>` tag that the `turn_start` prefix left open.
+        """Return the text to score: the configured prefix (`turn_start`) followed by the model's final turn.
 
-        A truncated turn with an incomplete answer is scored as empty.
+        If the prefix opens an `<answer>` tag, the model need not close it. A truncated turn with an
+        incomplete answer counts as empty.
         """
         start = self._config.turn_start
         text = start + turn_text

@@ -32,9 +32,10 @@ _T = TypeVar("_T")
 
 @dataclass(slots=True)
 class PlayedEpisode:
-    """An episode that replays the token counts and latencies of one workload trajectory.
+    """An episode that replays the token counts and latencies of one trajectory of a simulated workload.
 
     Attributes:
+        chunk: The batch of trajectories that contains the replayed trajectory.
         index: The trajectory's index in `chunk`.
         bonus: An offset added to the reward.
     """
@@ -57,7 +58,7 @@ class PlayedEpisode:
 
     @property
     def first_prompt(self) -> Observation:
-        """A prompt of random tokens, which are identical across trajectories within a shared prefix."""
+        """A prompt of random tokens. Trajectories that share a prefix in the workload get the same prefix here."""
         shared = [
             token for chain, count in self.chunk.prefix[self.index] for token in _random_tokens(chain, count)
         ]
@@ -70,13 +71,13 @@ class PlayedEpisode:
             await self._slots.start(self._group_id, id(self), self.start_latency_s)
 
     def close(self) -> None:
-        """Remove the episode from the node that its group is assigned to."""
+        """Unassign the episode from its node, so that it no longer counts as load there."""
         self._slots.leave(self._group_id, id(self))
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
-        """Return a tool call, or the final reward, that sleeps for the workload's latency for this turn.
+        """Return the trajectory's next tool call, or its reward after the last turn, ignoring the model's output.
 
-        The model's output is ignored.
+        The tool call or reward only sleeps for the latency that the workload specifies.
         """
         chunk, row = self.chunk, self._row
         latency_s = float(chunk.tool_latency_s[row])
@@ -115,20 +116,20 @@ class PlayedEpisode:
 
 
 def _random_tokens(chain: int, count: int, turn: int = 0) -> list[int]:
-    """Return `count` deterministic random token ids. A larger count extends the same sequence."""
+    """Return the first `count` token ids of a random sequence that is seeded by `chain` and `turn`."""
     rng = stream(0, f"playback.{chain}", turn)
     return rng.integers(0, _NUM_TOKEN_IDS, count).tolist()
 
 
 class Playback:
-    """An environment that replays a simulated workload on real engines, with one task per group.
+    """An environment that replays a simulated workload on real engines, with one task per prompt group.
 
     Args:
-        num_groups: The minimum number of groups to load, in workload order, if the workload has that many.
-        exact_rewards: Use the workload's rewards unchanged. Otherwise, a group's rewards get small distinct
-            offsets, so that the trainer skips no group of a workload without rewards.
+        num_groups: The number of groups needed. At least this many are loaded in order, if available.
+        exact_rewards: Whether to use the workload's rewards unchanged. If false, each sample gets a small
+            distinct offset, since the trainer would skip groups of equal rewards.
         slots: The concurrency limits for sandbox starts, tool calls and rewards.
-        num_nodes: The number of nodes, each of which has its own per-node limits.
+        num_nodes: The number of nodes to which the per-node limits apply.
 
     Attributes:
         is_whole: Whether the workload has at most `num_groups` groups.
@@ -177,7 +178,7 @@ class Playback:
         """Create the episode for one sample of the task's group.
 
         Args:
-            draw: The number of times that the group has been requeued.
+            draw: The number of times that the group has been requeued to be sampled again.
         """
         chunk, first = task.meta["chunk"], task.meta["first"]
         if draw:

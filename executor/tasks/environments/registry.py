@@ -146,7 +146,7 @@ def _with_block_defaults(config: type[Any], given: dict[str, Any]) -> dict[str, 
 def _resolve_paths(config: Any, document: Document, place: KeyPath = PLACE) -> Any:
     """Return the config with its file paths resolved relative to the YAML files that set them.
 
-    See rule 7 of `executor.tasks.environments.base.Environment`.
+    File paths are the `*_path` fields and `file.py:function` references.
     """
     files: dict[str, Any] = {
         field.name: str(document.folder_of((*place, field.name)) / name)
@@ -170,7 +170,10 @@ def _import(kind: str) -> type[Any]:
 
 @cache
 def loaded_digest(environment: type[Any]) -> str:
-    """Return the digest of a user's environment class, cached before any episode can change its data."""
+    """Return a fingerprint of a user's environment class, for detecting changes when a run resumes.
+
+    The result is cached when the class is loaded, because episodes may later modify the class's data.
+    """
     return identity(environment)[0]
 
 

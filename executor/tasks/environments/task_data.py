@@ -59,12 +59,14 @@ class ColumnsConfig:
         return column
 
     def read_prompt(self, row: Row, usual: Sequence[str], *, chat: bool = True) -> Task:
-        """Read a row's prompt into a task without an answer, whose `text` contains the user's messages.
+        """Build a task from a row's prompt, leaving its answer empty.
+
+        If the prompt is a chat, the task's `text` is the user's messages joined together.
 
         Args:
             usual: The column names to try if none is configured.
-            chat: Whether the chat template is applied. Without it, tools and tool calls cannot reach the
-                model.
+            chat: Whether the model's chat template is used. If not, rows with tools or tool calls are
+                rejected.
 
         Raises:
             BadRow: If the prompt is missing or unusable.
@@ -106,7 +108,7 @@ def _require(row: Row, column: str, key: str) -> None:
 def _first_present(row: Row, names: Sequence[str]) -> str:
     """Return the first of the column names for which the row has a value.
 
-    If there is none, prefer a column that exists but is empty, so that the later error mentions it.
+    If none has a value, return a name for the caller's error message, preferably that of an empty column.
     """
     present = (name for name in names if row.has(name))
     return next(present, "") or next((name for name in names if find_name(name, row.values)), names[0])
@@ -201,8 +203,8 @@ class TaskData:
 
     Attributes:
         tasks: The deduplicated tasks, numbered from 0.
-        summary: A description of what was read, for `check` to print.
-        with_repeats: The unnumbered tasks including duplicates, or empty if there are none. See `Loaded`.
+        summary: A description of what was read, for the `check` command to print.
+        with_repeats: All tasks before deduplication and numbering, or empty if there are no duplicates.
     """
 
     tasks: tuple[Task, ...]
@@ -210,9 +212,9 @@ class TaskData:
     with_repeats: tuple[Task, ...] = ()
 
     def every_row(self) -> list[Task]:
-        """Return a task for each usable row, including duplicates.
+        """Return a task for each usable dataset row, without removing duplicates.
 
-        Identical rows share a task, and rows with the same question share a `prompt_id`.
+        Identical rows get the same `Task` object, and rows with the same question get the same `prompt_id`.
         """
         by_prompt = {_dedup_key(task): task for task in self.tasks}
         found: list[Task] = []
@@ -229,7 +231,7 @@ def load_tasks(
     """Load and number the tasks from the dataset at `path`, or from the `made_up` rows if `path` is empty.
 
     Args:
-        task_of: Converts a row to a task, like `make` in `executor.tasks.datasets.loading.collect`.
+        task_of: Converts a row to a task. It raises `BadRow` for an unusable row, or `LeftOut` to skip a row.
 
     Raises:
         UserError: If the dataset cannot be loaded.

@@ -81,7 +81,7 @@ async def judge(
     time_limit_s: float,
     packages: bool = False,
 ) -> tuple[Verdict, ToolResult]:
-    """Run a program on test cases, and return the verdict and the sandbox result, which has the latency.
+    """Run a program on test cases in a sandbox, and return the verdict and the sandbox's raw result.
 
     Args:
         function: The function to call, or "" if the program uses stdin and stdout.
@@ -135,10 +135,10 @@ def _is_right(answer: Any, case: Case, function: str) -> bool:
 
 
 def same(answer: Any, expected: Any) -> bool:
-    """Return whether a program's output matches the expected output.
+    """Return whether a program's output matches the expected output, with a tolerance for floats.
 
-    Two strings are compared word by word, as printed output. Other values are compared as return values, and
-    `expected` may be wrapped in a one-element list.
+    If both are strings, they are compared word by word. Otherwise, they are compared by value, and `answer`
+    also matches the one-element list `[answer]`.
     """
     if isinstance(expected, str) and isinstance(answer, str):
         said, meant = answer.split(), expected.split()

@@ -99,7 +99,7 @@ def _case(given: Any, expected: Any, function: str, column: str, is_wrapped: boo
 
 
 def _lines(value: Any) -> str:
-    """Convert a test's input or output to text, joining a list of lines, each of which may be a list of words."""
+    """Convert a test's input or output to text. A list becomes lines, and a nested list becomes words."""
     if not isinstance(value, list):
         return "" if value is None else str(value)
     return "\n".join(" ".join(map(str, line)) if isinstance(line, list) else str(line) for line in value)

@@ -32,7 +32,7 @@ class Site:
         return await (self.runtime.preflight() if self.runtime else self._sandbox.isolation())
 
     def place(self, image: str, repository: Files | None, tests: Files | None) -> Place:
-        """Create an unopened repository workspace from these fields of a `RepairTask`."""
+        """Create a workspace for a repair task's image, repository and hidden tests. The caller must open it."""
         if self.runtime is not None:
             place: Place = ContainerPlace(self.runtime, image)
         else:

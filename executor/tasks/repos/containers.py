@@ -63,7 +63,10 @@ _LOG: Final = logging.getLogger(__name__)
 
 
 class ContainerRuntime:
-    """A wrapper for a container runtime's CLI, using the `BUILT_IN` commands with the user's overrides."""
+    """A wrapper for the CLI of a container runtime, such as Docker or Apptainer.
+
+    The user's command templates (`own`) override the built-in ones.
+    """
 
     def __init__(self, backend: str, own: ContainerCommands, sandbox: SandboxConfig) -> None:
         known = BUILT_IN[backend]
@@ -140,9 +143,10 @@ class ContainerRuntime:
         return line
 
     def new_scratch(self, name: str) -> str:
-        """Create a container's overlay folder and return its path, or "" if the start command needs none.
+        """Create a host folder for a container's file changes, and return its path.
 
-        A later run removes any leftover folder.
+        Return "" if the start command uses no such folder. If a run leaves the folder behind, a later run
+        removes it.
         """
         if not any("{scratch}" in part for part in self.commands.start):
             return ""
@@ -186,7 +190,10 @@ class ContainerRuntime:
                 await asyncio.wait({fetch})
 
     async def start(self, name: str, image: str, scratch: str) -> ToolResult:
-        """Start a container. If the image was not prefetched, the first start pulls it while the others wait."""
+        """Start a container.
+
+        If the image is not downloaded yet, the first start pulls it, and other starts of that image wait.
+        """
         await self.fetch(image)
         if image not in self._fetched:
             async with self._first_start[image]:
@@ -226,7 +233,10 @@ class ContainerRuntime:
         return result
 
     def _stop_using_cgroups(self) -> None:
-        """Drop Apptainer's cgroup flags and its D-Bus address, with which it creates a cgroup even without limits."""
+        """Make Apptainer start containers without cgroups.
+
+        The D-Bus address is withheld too, because Apptainer creates a cgroup whenever it has one.
+        """
         self.commands = replace(self.commands, start=_START_WITHOUT_CGROUPS)
         self.variables = self.variables.without_dbus()
 
@@ -240,7 +250,12 @@ class ContainerRuntime:
         with_stderr: bool = True,
         variables: Variables | None = None,
     ) -> ToolResult:
-        """Run a container runtime CLI command on the host. If given, `variables` replaces the job's variables."""
+        """Run a command of the container runtime's CLI on the host.
+
+        Args:
+            shown_bytes: The maximum output to return.
+            variables: The allowlist of environment variables to pass, if not the job's.
+        """
         limits = OutputLimits(shown_bytes, max(shown_bytes, self.config.flood_limit_bytes))
         environment = (variables or self.variables).for_runtime(os.environ)
         return await run_program(argv, stdin, "/", limit_s, limits, environment, with_stderr=with_stderr)
@@ -272,7 +287,10 @@ class ContainerPlace:
         return self._runtime.filled(template, self.name, self._image, self._scratch)
 
     async def open(self) -> str:
-        """Start the container and take out its hidden tests and git history. Return an error message or ""."""
+        """Start the container, and remove the hidden tests and git history so that the agent cannot read them.
+
+        The tests are saved for `test`. Return an error message, or "" on success.
+        """
         self._is_starting.set()
         started = await self._runtime.start(self.name, self._image, self._scratch)
         if started.status is not ToolStatus.TIMEOUT:

@@ -65,6 +65,8 @@ def read_expected(text: str) -> dict[str, str]:
 def credit(outcomes: Mapping[str, str], expected: Mapping[str, str], *, partial: bool) -> float:
     """Return the reward for a test run: 1 if the outcomes match `expected` exactly, and otherwise 0.
 
+    Pytest output is also scored as R2E-Gym's parser reads it, and the better score counts.
+
     Args:
         partial: Return the fraction of expected outcomes that match instead.
     """
@@ -76,10 +78,10 @@ def credit(outcomes: Mapping[str, str], expected: Mapping[str, str], *, partial:
 
 
 def _parse_like_r2e_gym(summary: str) -> dict[str, str]:
-    """Parse pytest's summary like R2E-Gym, which takes the first of PASSED, FAILED and ERROR found in a line.
+    """Parse pytest's summary like R2E-Gym, which searches each line for PASSED, then FAILED, then ERROR.
 
-    Unlike in R2E-Gym, PASSED counts only as the first word. Otherwise, a failing test could pass by printing
-    it.
+    Unlike in R2E-Gym, PASSED counts only as a line's first word, so that a failing test cannot pass by
+    printing "PASSED".
     """
     outcomes: dict[str, str] = {}
     for match in _SUMMARY_LINE.finditer(summary):

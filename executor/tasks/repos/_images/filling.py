@@ -117,7 +117,7 @@ class Filling:
             lock.let_go()
 
     def summary(self) -> Iterator[str]:
-        """Yield report lines: the rows that cannot earn reward 1, the failed images, and then the totals."""
+        """Yield report lines: the rows whose reference fix fails, the images that failed, and the totals."""
         problems = [self.folder.problem_of(row.task) for row in self.rows]
         for row, problem in zip(self.rows, problems, strict=True):
             if problem:
@@ -191,12 +191,12 @@ class Filling:
         return str(entry)
 
     async def _validate_fix(self, row: DataRow, path: str) -> None:
-        """Test a row's reference fix in a container and record the result, skipping rows already tested.
+        """Test a row's reference fix in a container, and record the result.
 
-        The `again` option retries failed rows.
+        A row that was already tested is skipped, unless it failed and `options.again` is set.
 
         Raises:
-            EnvironmentFailed: If no container starts, since that says nothing about the row.
+            EnvironmentFailed: If no container starts. Nothing is recorded, since the row may be fine.
         """
         known = self.folder.problem_of(row.task)
         if known == "" or (known and not self.options.again):

@@ -22,7 +22,8 @@ _VERSION: Final = 1
 class ImageFolder:
     """A folder of Apptainer images that also records whether each task's reference fix passes.
 
-    `path` need not exist yet. Tasks must have the original image names from their dataset rows.
+    `path` need not exist yet. The methods expect `task.image` as written in the dataset, not resolved to a
+    path.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -63,9 +64,10 @@ class ImageFolder:
 
     @cached_property
     def _problems(self) -> dict[str, str]:
-        """The recorded failure reason of each reference fix ("" if it passed), by task key.
+        """A mapping from task hash to the reason why the task's reference fix failed, or "" if it passed.
 
-        Unreadable lines are skipped, so their rows count as untested. A newer file format raises UserError.
+        Unreadable lines of the results file are skipped, so their tasks count as untested. A newer file
+        format raises UserError.
         """
         path, problems = self.path / FIXES_FILE, dict[str, str]()
         for text in path.read_bytes().splitlines() if path.exists() else ():

@@ -20,9 +20,10 @@ def data_folder(data_path: str | Path) -> Path:
 
 
 def located(image: str, data_path: str | Path, images: ImageFolder | None) -> str | None:
-    """Resolve a dataset row's image to the path or name for Apptainer to start.
+    """Resolve a dataset row's image to the path or name that Apptainer should start.
 
-    Return None if the `images` folder lacks the image, unless the image is itself a path.
+    A prebuilt copy in the `images` folder is preferred. If that folder is given but has no copy, only a local
+    path is accepted, and any other name gives None.
     """
     if images is not None and (entry := images.find(image)):
         return str(entry)

@@ -12,9 +12,10 @@ _REGISTRY: Final = "docker://"
 
 
 def is_path(image: str) -> bool:
-    """Return whether an image name is a local path, which Apptainer reads in place.
+    """Return whether an image name is a local path, which Apptainer reads without a download.
 
-    No registry name has any of the forms that count as a path.
+    A path starts with `/`, `./` or `../`, ends in `.sif`, or exists on disk. Registry names have none of
+    these forms.
     """
     if _TRANSPORT.match(image):
         return False
@@ -29,7 +30,10 @@ def source_of(image: str) -> str:
 
 
 def beside(image: str, data_folder: Path) -> str:
-    """Return the absolute path of an image in the dataset's folder or the working directory, or else its name."""
+    """Resolve a local image to an absolute path, looking in `data_folder` and then the working directory.
+
+    A URI or registry name is returned unchanged.
+    """
     if _TRANSPORT.match(image):
         return image
     if (data_folder / image).exists() or (is_path(image) and not os.path.exists(image)):
@@ -38,9 +42,9 @@ def beside(image: str, data_folder: Path) -> str:
 
 
 def entry_name(image: str) -> str:
-    """Escape an image name for use as a file name, without the suffix: `org/repo:tag` becomes `org+repo=tag`.
+    """Convert an image name to a safe file name, without `.sif`: `org/repo:tag` becomes `org+repo=tag`.
 
-    Apptainer would read a colon as a transport separator, and cannot mount a path with a comma.
+    Apptainer would take a colon for part of a URI scheme, and cannot mount a path with a comma.
     """
     escaped = quote(image.removeprefix(_REGISTRY), safe="/:@")
     return escaped.replace("/", "+").replace(":", "=")

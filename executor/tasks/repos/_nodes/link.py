@@ -27,7 +27,10 @@ _CLOSE_S: Final = 90.0
 
 
 class ServerEnded(EnvironmentFailed):
-    """An error raised if a live node's repository server has exited, which no sandboxed command can cause."""
+    """An error raised if a node's repository server has exited although the node is still up.
+
+    The model's sandboxed commands cannot cause this error.
+    """
 
 
 class Link:
@@ -54,10 +57,10 @@ class Link:
     async def start(
         cls, launcher: Launcher, node: Node, log: Path, settings: Mapping[str, Any], num_slots: int
     ) -> "Link":
-        """Start a repository server through the node's agent, and return the connection to it.
+        """Start the server that hosts episodes' repositories on `node`, and return the connection to it.
 
         Args:
-            num_slots: The node's concurrency limit, or 0 to derive it from the core count.
+            num_slots: The maximum concurrent commands on the node, or 0 to derive it from the core count.
 
         Raises:
             UserError: If the server does not start.

@@ -1,10 +1,10 @@
 """Distribution of episodes' repository workspaces over the nodes of a job.
 
-A group's episodes share a node, and therefore their image download and cache. Losing a node then loses whole
-groups, which can be resampled, and affects no others.
+The episodes of one prompt group run on the same node, so they share one image download and cache. If a node
+is lost, only its own groups are affected, and they can be sampled again.
 
-A node is excluded if its server does not start, or if a workspace fails to open there but opens on another
-node. Its groups are resampled like those of a lost node, and the node is retried in the background.
+A node is excluded if its server does not start, or if a workspace fails there but opens on another node. An
+excluded node's groups are also sampled again, and the node is retried in the background.
 """
 
 import asyncio
@@ -77,7 +77,10 @@ class Pool:
         self._numbers = itertools.count()
 
     def group(self, key: Hashable) -> Group:
-        """Return the shared `Group` for a key, creating it if necessary. The pool keeps only a weak reference."""
+        """Return the node assignment of the prompt group identified by `key`, creating it if necessary.
+
+        The pool forgets the assignment once no caller holds it.
+        """
         return self._groups.setdefault(key, Group())
 
     def place(self, repair: RepairTask, group: Group) -> "RemotePlace":
@@ -87,7 +90,7 @@ class Pool:
     async def link_of(self, group: Group, avoid: Collection[Node] = ()) -> Link | None:
         """Return the connection to the group's node, or None if no node outside `avoid` is usable.
 
-        A group without a usable node is assigned to the node with the fewest groups per slot.
+        A group without a usable node is assigned to the node with the fewest groups relative to its capacity.
         """
 
         def is_usable(link: Link | None) -> bool:
@@ -106,7 +109,13 @@ class Pool:
         return group.link
 
     def note_opened(self, node: Node, repair: RepairTask, problems: Mapping[Node, str]) -> None:
-        """Record that a task's workspace opened on `node`, and exclude the nodes on which it failed (`problems`)."""
+        """Record that a task's workspace opened on `node`, and exclude the nodes on which it failed to open.
+
+        If `node` is itself excluded, no other node is excluded.
+
+        Args:
+            problems: The error message from each node that failed.
+        """
         self._last_opened = repair
         if node not in self.left_out:  # Two nodes that each lack an image must not exclude each other.
             for other, problem in problems.items():
@@ -131,8 +140,8 @@ class Pool:
     async def _retry(self, node: Node) -> None:
         """Probe an excluded node with exponential backoff, and readmit it once it works.
 
-        The probe uses a spare workspace, so it delays no episode. The backoff keeps growing if the node fails
-        again later.
+        The probe opens a throwaway workspace, so no episode waits for it. Readmission does not reset the
+        backoff.
         """
         while node in self._launcher.nodes:
             delay_s = self._retry_delays_s.get(node, _FIRST_RETRY_S)
@@ -189,7 +198,7 @@ class Pool:
 class RemotePlace:
     """An episode's repository workspace (`Place`) on one of the job's nodes, accessed by RPC.
 
-    Once it is open, its coroutines raise NodeLost if that node is lost or excluded.
+    `run` and `test` raise NodeLost if the node is lost, or has been excluded as faulty.
     """
 
     def __init__(self, pool: Pool, number: int, repair: RepairTask, group: Group) -> None:
@@ -221,7 +230,10 @@ class RemotePlace:
         return next(iter(problems.values()))
 
     async def open_on(self, link: Link) -> str:
-        """Open the workspace on one node, and return an error message or "". Raises NodeLost if it is lost."""
+        """Open the workspace on the node of `link`, and return an error message, or "" on success.
+
+        Raises NodeLost if the node is lost.
+        """
         self._link, repair = link, self._repair
         link.groups[self._group] += 1
         loop = asyncio.get_running_loop()

@@ -22,7 +22,10 @@ from executor.tasks.tools.sandbox import SandboxConfig
 from libra.core.errors import UserError
 
 _UNLIMITED: Final = 1 << 20
-"""An effectively infinite concurrency limit. The driver does the queueing, so that it is not counted in timeouts."""
+"""An effectively infinite concurrency limit.
+
+Commands queue in the driver instead, so that waiting does not count against their timeouts.
+"""
 
 
 class _Server:
@@ -70,9 +73,10 @@ class _Server:
     async def _on_start(
         self, backend: str, container: dict[str, Any], sandbox: dict[str, Any], variables: dict[str, str]
     ) -> int:
-        """Set up the sandbox or container runtime, and return this node's concurrency limit.
+        """Set up the sandbox or container runtime, and return how many commands this node can run at once.
 
-        An environment variable that the node already sets, such as TMPDIR, keeps its value.
+        `variables` are default environment variables. A value that the node already sets, such as TMPDIR, is
+        kept.
         """
         for name, value in variables.items():
             os.environ.setdefault(name, value)
