@@ -1,7 +1,8 @@
 """A pipeline's client for the shared GPU pool.
 
-A GPU is released only once the device shows that it is free. A failed pipeline keeps its GPUs until its
-processes have exited, so error paths need not release anything. Each attempt rejoins the pool.
+A GPU is released only once nvidia-smi shows that its memory is free. A failed pipeline keeps its GPUs until
+its processes have exited, so error paths need not release anything. A restarted pipeline joins the pool
+again.
 """
 
 import asyncio
@@ -60,14 +61,14 @@ class Attempt(Protocol):
 class PoolClient:
     """A pipeline's client that requests GPUs from the shared pool and executes the pool's commands.
 
-    It implements `PipelineRun`.
+    It also records the pipeline's outcome, as a `PipelineRun`.
 
     Args:
-        on_stop: Called when the attempt must leave the pool. It receives the reason if the attempt does not
-            already know it, as after another pipeline's failure, and otherwise "".
+        on_stop: Called when the pool stops the pipeline. The argument is the reason, such as another
+            pipeline's failure, or "" if the pipeline already knows it.
 
     Attributes:
-        failed_s: When the last attempt failed, on the pool's clock.
+        failed_s: When the pipeline's last run attempt failed, on the pool's clock.
     """
 
     def __init__(
@@ -99,7 +100,10 @@ class PoolClient:
             self.pool.tell(event)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task that is cancelled when the pipeline leaves the pool. Its exception fails the attempt."""
+        """Start a task that is cancelled when the pipeline leaves the GPU pool.
+
+        An exception in the task fails the pipeline's current run attempt.
+        """
         return self._tasks.spawn(work)
 
     def serving_gpu_s(self) -> float:
@@ -117,7 +121,11 @@ class PoolClient:
         self._requests.granted(role, priority)
 
     async def release(self, role: Role) -> None:
-        """Return a role's GPUs to the pool once their memory is free, raising UserError on a timeout."""
+        """Return the trainer's or the engines' GPUs to the pool once their memory is free.
+
+        Raises:
+            UserError: If the memory is not freed in time.
+        """
         await self._launcher.wait_free(self.spec.clusters[role].gpus, self.pool.config.move_timeout_s)
         self.tell(self._requests.release(role))
 
@@ -158,7 +166,7 @@ class PoolClient:
         self.tell(answer)
 
     def abort(self, error: BaseException) -> None:
-        """Fail the current attempt and leave the pool, because of an error outside the pipeline's driver."""
+        """Fail the pipeline's run attempt and leave the pool, after an error outside its main loop."""
         if self.is_admitted:
             if self.attempt is not None:
                 self.attempt.abort(error)

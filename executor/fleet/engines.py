@@ -34,9 +34,9 @@ class PooledEngines(VllmEngines):
     def hold(
         self, replica_id: ReplicaId, version: WeightVersion, work: Callable[[RealReplica], Awaitable[None]]
     ) -> asyncio.Task[None] | None:
-        """Run `work` with the replica pinned to weight `version`, and return the task, or None if it is down.
+        """Start a task that runs `work`, such as an evaluation, on a replica pinned to weight `version`.
 
-        A sleeping replica counts as down, because loading weights would wake it.
+        Return None instead if the replica is down, or is asleep, since loading weights would wake it.
         """
         task = None if replica_id in self._closed else super().hold(replica_id, version, work)
         if task is not None:
@@ -50,9 +50,10 @@ class PooledEngines(VllmEngines):
         self._emit(ev.ReplicaStopped(NO_ACTION, replica_id))
 
     async def empty(self, replica_id: ReplicaId, drain_s: float, evaluation_s: float) -> None:
-        """Drain a replica, aborting turns after `drain_s` and evaluations after a further `evaluation_s`.
+        """Wait for a replica's in-flight work to finish before it sleeps, aborting what takes too long.
 
-        Aborted turns keep their generated tokens.
+        Turns get `drain_s`, and keep their generated tokens if aborted. Evaluation runs then get
+        `evaluation_s`.
         """
         life = self._lives[replica_id]
         await _wait([turn.task for turn in life.turns.values() if turn.task], drain_s)

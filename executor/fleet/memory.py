@@ -35,7 +35,7 @@ class GpuBudget:
         self.engine_shares = {name: self._engine_share(name) for name in pipelines}
 
     def needed_gib(self, gpu: int, total_gib: float) -> float:
-        """Return the free memory that a GPU needs for any of its trainers or engines to become active."""
+        """Return the free memory that a GPU needs so that whichever trainer or engine wakes there next fits."""
         return max(
             (
                 self.engine_shares[name] * total_gib
@@ -52,7 +52,10 @@ class GpuBudget:
         return self._described(gpu, self._resident[gpu])
 
     def _others_resident_memory(self, name: str, role: Role, program: str) -> tuple[float, str]:
-        """Return the most memory that others keep on any of this program's GPUs, in GiB and as text."""
+        """Return the most memory that other, idle programs keep on one GPU of this trainer or engine.
+
+        The result is the amount in GiB and a description.
+        """
         others = {
             gpu: {key: gib for key, gib in self._resident[gpu].items() if key != (name, program)}
             for gpu in self._pipelines[name][0].clusters[role].gpu_ids

@@ -37,7 +37,7 @@ class PipelineNode:
         return process
 
     async def run_helper(self, program: Program) -> int:
-        """Run a helper program outside the site's container and return its exit status."""
+        """Run a helper program on the node, outside any container, and return its exit status."""
         return await self._node.run_helper(program)
 
     async def take_port(self) -> int:
@@ -53,7 +53,7 @@ class PipelineNode:
         return await self._node.any_port()
 
     async def is_alive(self) -> bool:
-        """Return whether the node responds. A node without a heartbeat always counts as alive."""
+        """Return whether the node responds. A node type without a liveness check always counts as alive."""
         is_alive = getattr(self._node, "is_alive", None)
         return is_alive is None or await is_alive()
 
@@ -97,9 +97,10 @@ class PipelineLauncher:
             process.kill()
 
     async def wait_free(self, gpus: GpuSet, limit_s: float) -> None:
-        """Wait until nvidia-smi shows enough free memory on these pool GPUs for any next owner.
+        """Wait until nvidia-smi shows enough free memory on `gpus` for whichever program uses them next.
 
-        A CPU-only run returns immediately, and relies on the engine's or trainer's reply or exit.
+        A CPU-only run has no memory to check, so it returns at once and trusts the previous program's reply
+        or exit.
 
         Raises:
             UserError: If a GPU is still in use after `limit_s`.
@@ -145,7 +146,11 @@ def allocation_for_fleet(plan: FleetPlan) -> Allocation | None:
 async def open_launchers(
     plan: FleetPlan, allocation: Allocation | None, owner: str, report: Callable[[str], None]
 ) -> AsyncIterator[dict[str, PipelineLauncher]]:
-    """Open a process launcher for each pipeline with `open_launcher`, which may raise UserError."""
+    """Yield a process launcher for each pipeline, by name, or raise UserError.
+
+    Args:
+        owner: An ID that distinguishes this run's Slurm steps from others in the job.
+    """
     async with contextlib.AsyncExitStack() as stack:
         launchers = {
             name: await stack.enter_async_context(open_launcher(own, allocation, f"{owner}/{name}", report))

@@ -129,7 +129,7 @@ class PipelineRunner(Supervisor):
     async def _try(self, attempt: Attempt, launcher: Launcher) -> Ending | None:
         """Run one attempt and return how the run ended, or None to retry.
 
-        In `strict` mode, a failure has cancelled the other pipelines, so there is no retry, even on a spare
+        With `fleet.strict`, one pipeline's failure cancels all others, so there is no retry, even on a spare
         node.
         """
         ending = await super()._try(attempt, launcher)

@@ -49,11 +49,12 @@ _OFFLOADS_ANYWAY: Final = (
 class PipelinePlan(RunPlan):
     """The launch plan of one pipeline on a shared GPU pool.
 
-    Its layout numbers each node's GPUs as a standalone run would, with the trainer's first.
+    The plan refers to each node's GPUs by pipeline-local indices, with the trainer's GPUs first, as a
+    standalone run would.
 
     Attributes:
-        node_gpus: For each node, the actual index of each GPU in the layout.
-        memory_share: The value of `engine_memory_share`.
+        node_gpus: For each node, the actual GPU index of each pipeline-local index.
+        memory_share: The fraction of a GPU's total memory that the engines use.
     """
 
     spec: PipelineSpec
@@ -62,7 +63,10 @@ class PipelinePlan(RunPlan):
 
     @property
     def engine_memory_share(self) -> float:
-        """The engines' GPU memory fraction: `gpu_memory_utilization` of what idle programs leave free."""
+        """The fraction of a GPU's total memory that the engines use.
+
+        It is `gpu_memory_utilization` times the fraction that idle trainers and sleeping engines leave free.
+        """
         return self.memory_share
 
     def run_started(self, supply: Supply, version: WeightVersion) -> RunStarted:
@@ -113,8 +117,8 @@ def resolve_real_fleet(
     """Validate a multi-pipeline config for real execution and assign ports, or raise UserError.
 
     Args:
-        resumes: Maps a fleet's name to its output folder. Resumed pipelines keep the choices and rules that
-            they started with.
+        resumes: Maps the fleet's name to the output folder to resume from. Resumed pipelines keep the
+            automatically chosen settings and the policy defaults that they started with.
     """
 
     def stored(fleet_name: str, name: str) -> dict[str, Any] | None:
@@ -138,7 +142,11 @@ def resolve_real_fleet(
 
 
 def _port_windows(fleet: ResolvedFleet) -> dict[str, str]:
-    """Assign each pipeline 1,000 ports by position, or an equal part of the ports that several specify."""
+    """Assign separate engine ports to the pipelines, and return the port ranges by pipeline name.
+
+    A pipeline that configures no ports gets 1,000, based on its position in the config. Pipelines that
+    configure the same ports split them equally.
+    """
     windows, naming = dict[str, str](), defaultdict[tuple[int, ...], list[str]](list)
     for index, (name, pipeline) in enumerate(fleet.pipelines.items(), start=1):
         if (given := value_at(pipeline.resolved.document, _PORTS)) is None:
@@ -155,7 +163,7 @@ def _port_windows(fleet: ResolvedFleet) -> dict[str, str]:
 
 
 def _check_pipeline(name: str, resolved: Resolved) -> None:
-    """Raise UserError for settings that are supported only on dedicated GPUs, not in a shared pool."""
+    """Raise UserError if a pipeline's name or settings are not supported on a shared GPU pool."""
     if resolved.experiment.trainer.fsdp:
         raise UserError(
             "trainer.fsdp: true, but fleets train only with Megatron; run this pipeline on its own"
@@ -223,6 +231,7 @@ def make_fleet_plan(
 
     Args:
         resumes: The fleet's output folder to resume from.
+        on_paper: Do a dry run that needs no weights, vLLM or data.
     """
     pool = fleet.pool
     launcher = next(iter(fleet.pipelines.values())).resolved.private["executor"].launcher
@@ -249,7 +258,7 @@ def make_fleet_plan(
 
 
 def _place_on_pool(alone: RunPlan, spec: PipelineSpec, cluster: ClusterConfig) -> PipelinePlan:
-    """Map a standalone run plan onto its pool GPUs, which trainer and engines share as in colocation."""
+    """Convert a standalone run's plan into one that colocates trainer and engines on its pool GPUs."""
     on_gpus, per_node, tp = alone.layout.on_gpus, cluster.gpus_per_node, spec.rollout.tp
     if alone.installed is not None:
         engine = alone.resolved.experiment.heterogeneous_rollout.engine

@@ -24,8 +24,8 @@ class PoolDriver:
     """Feeds events to the shared GPU pool's controller and dispatches its commands to the pipelines.
 
     Args:
-        obey: Starts executing a command. It must not call `tell` before returning.
-        on_defect: Called with the exception if the allocator fails.
+        obey: Called to start executing each command. It must not send an event (`tell`) before returning.
+        on_defect: Called with the exception if the GPU allocation policy fails.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class PoolDriver:
         return self._controller.view
 
     def tell(self, event: ev.FleetEvent) -> None:
-        """Pass an event to the pool's controller, record the step and start the resulting commands."""
+        """Pass an event to the GPU pool's controller, record the outcome and start the resulting commands."""
         if self._is_broken:
             return
         try:
@@ -95,7 +95,7 @@ class PoolDriver:
         )
 
     def holders(self) -> list[dict[str, str]]:
-        """Return status rows for the GPUs that are currently held, free or waited for, with their pipelines."""
+        """Return table rows of which pipeline holds or waits for which GPUs, and which GPUs are free."""
         view = self.view
         rows = [
             (each.gpus, each.pipeline_id, each.use.value)

@@ -1,4 +1,4 @@
-"""Preflight checks of each pipeline, and of the host memory and disk that all need together."""
+"""Preflight checks for pipelines that share a GPU pool, including their total host memory and disk use."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -39,7 +39,10 @@ def check_hosts(plan: FleetPlan, available: Mapping[NodeId, tuple[str, float]]) 
 
 
 def check_hosts_before_allocation(plan: FleetPlan) -> Verdict:
-    """Check the pipelines' host memory needs against what Slurm would allocate, or raise UserError."""
+    """Check before a Slurm job starts that its nodes will have enough host memory, or raise UserError.
+
+    The check is skipped if the nodes' memory is unknown.
+    """
     name, available_gib = slurm_node_gib(plan.first)
     if not available_gib:
         return Verdict("host memory", "skipped", "the nodes' memory is unknown here")

@@ -57,7 +57,10 @@ class Libra:
         self._attempt: Attempt | None = None
 
     def on_run_start(self, config: Any, **_: Any) -> None:
-        """Install Libra's agent loop manager in verl's config, or exit if a setting is invalid."""
+        """Open the run record and add Libra's hooks to verl's config, or exit if a setting is invalid.
+
+        After an unexpected error, a job that Libra would only record continues unrecorded.
+        """
         from omegaconf import OmegaConf
 
         # Hydra would turn any exception but SystemExit into a warning, and run the job without Libra.
@@ -78,7 +81,7 @@ class Libra:
             )
 
     def on_run_end(self, job_return: Any, **_: Any) -> None:
-        """Convert the journal written during the job into the final run record."""
+        """Convert the event log written during the job into the final run record."""
         if self._attempt is not None:
             has_completed = job_return.status.name == "COMPLETED"
             self._attempt.close(EndReason.COMPLETED if has_completed else EndReason.FAILED)

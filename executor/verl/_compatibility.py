@@ -60,7 +60,8 @@ _INSTALL: Final = f"install verl=={TESTED_VERSIONS[-1]}, or {_REMOVE}"
 def check_program() -> None:
     """Raise UserError unless this process runs verl's V1 trainer, directly or through a user's script.
 
-    The config cannot show this, because verl's other entry points inherit the V1 settings without using them.
+    Checking the config is not enough, because verl's other entry points inherit the V1 settings without using
+    them.
     """
     main = sys.modules["__main__"]
     path = PurePath(getattr(main, "__file__", None) or "this program")
@@ -76,7 +77,10 @@ def check_program() -> None:
 
 
 def check_verl(*, routes: bool = True) -> str:
-    """Return verl's version, raising UserError if it lacks a hook, or if routing with it is untested."""
+    """Return the installed verl's version, or raise UserError if verl lacks a method that Libra needs.
+
+    If Libra is to route requests (`routes`), an untested version is an error too.
+    """
     version = str(import_module("verl").__version__)
     if routes and version not in TESTED_VERSIONS:
         raise UserError(f"routing has not been tested with verl {version}", fix=_INSTALL)

@@ -48,12 +48,12 @@ _ANY_LENGTH: Final = 2**30
 
 @dataclass(slots=True)
 class _Sample:
-    """The driver's state for one verl trajectory.
+    """The state that Libra keeps for one verl trajectory.
 
     Attributes:
-        pending: The ID of its last `StartTrajectory` or `SubmitTurn` action.
-        since_s: When its last request started or finished.
-        is_watched: Whether verl routes it, so that it needs no routing decision.
+        pending: The ID of the trajectory's last `StartTrajectory` or `SubmitTurn` action.
+        since_s: When its last generation request started or finished.
+        is_watched: Whether verl picks its servers, so that Libra only records it.
     """
 
     key: Key
@@ -68,11 +68,12 @@ class _Sample:
 
 
 class Driver:
-    """Turns verl workers' messages into controller events, and policy actions into routing decisions.
+    """An adapter that turns verl workers' messages into events, and policy actions into routing decisions.
 
     Exceptions from the policy's constructor propagate.
 
     Args:
+        journal: The run record's event log, which is appended to.
         first_poll: The initial list of inference servers.
     """
 
@@ -103,7 +104,10 @@ class Driver:
         return bool(self._samples)
 
     def exchange(self, worker: str, messages: Sequence[Message | Poll]) -> Reply:
-        """Process a worker's messages and return its new routing decisions, or None after a failure."""
+        """Process a verl worker's messages, and return the new routing decisions for that worker.
+
+        After any error in Libra, this always returns None, so that verl's own routing takes over.
+        """
         if self._has_fallen_back:
             return None
         try:
@@ -132,9 +136,10 @@ class Driver:
         say(f"WARNING: {fallback_warning(reason, routes=self._does_route)}")
 
     def _check_stall(self, waited_s: float) -> None:
-        """Raise PolicyError if the policy holds back ready turns for too long while nothing is running.
+        """Raise PolicyError if the policy leaves ready turns unrouted for too long while nothing runs.
 
-        Holding turns is allowed while others generate or run tools, because that may free capacity.
+        The policy may delay turns while other trajectories generate or run tools, because that may free
+        capacity.
         """
         count = self._view.count
         if not count(Place.READY) or count(Place.GENERATING) or count(Place.IN_TOOL):
@@ -169,7 +174,10 @@ class Driver:
             self._emit(ev.TrajectoryArrived(sample.trajectory_id, group_id, prompt_id, index, group.size, 0))
 
     def _placed(self, sample: _Sample, server: str) -> None:
-        """Notify the router of the server that verl chose for a request, before the turn becomes ready."""
+        """Notify the routing policy that verl itself sent the sample's request to `server`, if not "".
+
+        Call this before emitting the event that makes the turn ready to route.
+        """
         if not server:
             return
         if server not in self._serving:
@@ -232,7 +240,7 @@ class Driver:
         self._emit(*self._scores(sample.group_id))
 
     def _scores(self, group_id: GroupId) -> list[ev.Event]:
-        """Return a group's `TrajectoryScored` events and forget it, or [] if any member is unfinished."""
+        """Return a group's reward events and drop its samples' state, or return [] if any is unfinished."""
         group = self._view.groups.get(group_id)
         members = [] if group is None else list(group.members())
         if any(each.place is not Place.FINISHED for each in members):
@@ -287,7 +295,7 @@ class Driver:
             self._emit(ev.ReplicaStopped(NO_ACTION, self._serving.pop(server)))
 
     def _emit(self, *events: ev.Event) -> None:
-        """Pass events and their immediate follow-ups to the controller, and execute the resulting actions."""
+        """Pass events to the controller and execute its actions, until no resulting event remains."""
         self._inbox.extend(events)
         while self._inbox:
             step = self._controller.handle(self._now_s, self._inbox.popleft())

@@ -1,8 +1,8 @@
 """Subclasses of verl's agent loop manager, worker and client, and the Ray actor for Libra's driver.
 
-A record-only job keeps its own client, which `_record_only.py` observes. In a routed job, every request still
-passes through verl's load balancer, and the policy only tells it which server to use. The balancer therefore
-always knows the servers' loads and can take over at any moment.
+If Libra only records a job, verl keeps its own client, which `_record_only.py` observes. If Libra also
+routes, every request still passes through verl's load balancer, and the policy only picks the server. The
+balancer therefore always knows the servers' loads and can take over at any moment.
 """
 
 import hashlib
@@ -41,10 +41,12 @@ _SERVER: Final[ContextVar[str | None]] = ContextVar("server", default=None)
 
 
 class DriverActor:
-    """The Ray actor that hosts Libra's controller and, when routing, polls the servers in a thread.
+    """The Ray actor that runs Libra's controller for a verl job.
+
+    If Libra routes requests, a thread also polls the inference servers.
 
     Args:
-        balancer: The load balancer of verl, or None for a record-only job.
+        balancer: The load balancer of verl, or None if Libra only records.
     """
 
     def __init__(self, journal: Path, balancer: Any) -> None:
@@ -58,7 +60,7 @@ class DriverActor:
         threading.Thread(target=self._keep_polling, daemon=True).start()
 
     def exchange(self, worker: str, messages: list[Message]) -> Reply:
-        """Pass a worker's messages and the latest server poll to the driver, and return routing decisions."""
+        """Pass a worker's messages and any new server metrics to the controller. Return routing decisions."""
         polls = [self._polls.pop()] if self._polls else []
         return self._driver.exchange(worker, [*polls, *messages])
 
@@ -74,14 +76,17 @@ class DriverActor:
 
 
 def _pin_servers(balancer: Any) -> None:
-    """Make each server's name a sticky request ID for that server. This runs in verl's load balancer."""
+    """Make verl's load balancer send a request to a given server if its ID is that server's name.
+
+    This runs inside the balancer's process.
+    """
     balancer._request_id_to_server.update({server: server for server in balancer.get_all_servers()})
 
 
 def _pin_and_acquire(balancer: Any, server: str) -> tuple[str, Any]:
-    """Acquire `server` from verl's load balancer, after re-pinning each server's name to that server.
+    """Acquire the specified `server` from verl's load balancer, running inside the balancer's process.
 
-    This runs inside the balancer, which returns another server only if this one has been removed.
+    Another server is returned only if `server` has been removed.
     """
     _pin_servers(balancer)
     return balancer.acquire_server(server)
@@ -90,7 +95,7 @@ def _pin_and_acquire(balancer: Any, server: str) -> tuple[str, Any]:
 class Client(LLMServerClient):
     """A verl LLM client that lets Libra's policy route the current trajectory's requests.
 
-    Calls made while `SAMPLE` is unset use verl's own routing.
+    Calls outside a tracked trajectory (the context variable `SAMPLE`) use verl's own routing.
     """
 
     def __init__(self, config: Any, balancer: Any, driver: Any) -> None:
@@ -110,7 +115,7 @@ class Client(LLMServerClient):
         return _link_to(self._driver, self.config.libra)
 
     async def generate(self, request_id: str, *, prompt_ids: Any, sampling_params: Any, **more: Any) -> Any:
-        """Generate one turn, on the servers and in the chunks that Libra's policy chooses."""
+        """Generate one turn, with Libra's policy choosing each request's server and token limit."""
         from verl.utils import normalize_token_ids  # Only routing needs it.
 
         request = partial(super().generate, request_id)
@@ -148,9 +153,9 @@ class Client(LLMServerClient):
 
 
 class Worker(AgentLoopWorkerTQ.__ray_actor_class__):
-    """A verl agent loop worker that reports groups and rewards, which the LLM client never sees.
+    """A verl agent loop worker that reports each prompt's group of samples, and their rewards, to Libra.
 
-    Validation rollouts are left to verl.
+    The LLM client cannot report them, because it never sees them. Validation rollouts are left to verl.
     """
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
@@ -174,7 +179,10 @@ class Worker(AgentLoopWorkerTQ.__ray_actor_class__):
         return Engines(*lengths, eos, rollout.ignore_eos, self.tokenizer.decode)
 
     def _group(self, prompt: dict[str, Any], trajectory: Any) -> list[Any]:
-        """Report a prompt's arrival to Libra's driver, and return a tracker for each of its samples."""
+        """Report a new prompt to Libra, and return one object per sample that reports the sample's turns.
+
+        The list is empty for a validation prompt, or if the connection to Libra is closed.
+        """
         if not self._link.is_open or trajectory["validate"]:
             return []
         uid, size = str(prompt["uid"]), int(prompt.get("__rollout_n__", self.rollout_config.n))
@@ -258,7 +266,7 @@ def _link_to(driver: Any, settings: Any) -> Link:
 
 
 def _give_up(driver: Any, settings: Any, reason: str) -> None:
-    """Warn and kill a failed or hung driver, so that the other workers fall back to verl too."""
+    """Log a warning and kill Libra's failed or hung Ray actor, so that all workers continue without it."""
     say(f"WARNING: {fallback_warning(reason, routes=settings.routes)}")
     with suppress(Exception):  # The job must continue, whatever state Ray is in.
         _remote_on_launch_node(mark_fallback, settings).remote(
@@ -268,7 +276,10 @@ def _give_up(driver: Any, settings: Any, reason: str) -> None:
 
 
 def _remote_on_launch_node(code: Any, settings: Any) -> Any:
-    """Apply `ray.remote`, pinned to the node that launched verl, so the record needs no shared disk."""
+    """Wrap a class or function with `ray.remote`, pinned to the node that launched verl.
+
+    The run record is on that node, so no shared disk is needed.
+    """
     nodes = [each for each in ray.nodes() if each["Alive"] and each["NodeManagerHostname"] == settings.host]
     strategy = NodeAffinitySchedulingStrategy(nodes[0]["NodeID"], soft=False) if nodes else "DEFAULT"
     return ray.remote(code).options(num_cpus=0, scheduling_strategy=strategy)

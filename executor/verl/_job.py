@@ -68,10 +68,10 @@ class Settings:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """The validated configuration for recording or routing a verl job.
+    """The validated configuration for recording a verl job, and optionally routing its requests.
 
     Attributes:
-        document: The controller's config, with a snapshot of the user's policy.
+        document: The config tree of Libra's controller, with a snapshot of the user's policy code.
         simulated: The contents of `job.json`, from which the job can be simulated.
         routes: Whether Libra routes requests as well as recording them.
         unpriced: Why the cost model cannot describe the job, or "" if it can.
@@ -90,7 +90,7 @@ class Job:
         return resolve(self.document, {})
 
     def info(self) -> RunInfo:
-        """Return the run record's manifest, marked as interrupted in case the job is killed."""
+        """Return the run record's metadata, marked as interrupted in advance in case the job is killed."""
         resolved, packages = self.resolved(), package_versions((*RECORDED_PACKAGES, "verl", "ray", "vllm"))
         seed, policies = resolved.experiment.seed, resolved.policy_hashes()
         return RunInfo(
@@ -124,11 +124,13 @@ class Job:
 
 
 def plan_job(given: Mapping[str, Any], verl: VerlSettings, version: str = TESTED_VERSIONS[-1]) -> Job:
-    """Validate the callback's settings and the policy, and return the job's configuration.
+    """Validate the Hydra callback's settings and routing policy, and return the job's configuration.
 
-    Failure to detect the hardware or model, or to build a cost model, is an error only for a routed job.
+    Failure to detect the hardware or model, or to build a cost model, is an error only if Libra is to route
+    requests.
 
     Args:
+        given: The callback's settings.
         version: The installed verl version.
 
     Raises:
@@ -157,7 +159,7 @@ def plan_job(given: Mapping[str, Any], verl: VerlSettings, version: str = TESTED
 
 
 def _with_engines(hosted: HostedJob, costs: Document) -> Document:
-    """Add the verl job's rollout engine settings to the user's cost config, and return it."""
+    """Add the verl job's rollout engine settings to `costs`, the user's cost model config, and return it."""
     if hosted.hardware is None:
         problem = "is required, because this machine has no GPU to look at"
         raise UserError(problem, place=PLACE, key="hardware", fix="name the job's, as in hardware: H100")
@@ -203,7 +205,7 @@ def _costs(settings: Settings) -> Document:
 
 
 def _hardware(settings: Settings) -> str | dict[str, Any] | None:
-    """Return the GPU's catalogue name or specs, from the settings or by detection, or None if unknown."""
+    """Return the configured or detected GPU, as a built-in GPU name or as specs, or None if unknown."""
     if not settings.hardware:
         gpus = find_gpus()
         with suppress(UserError):
@@ -220,7 +222,10 @@ def _hardware(settings: Settings) -> str | dict[str, Any] | None:
 
 
 def _model(settings: Settings, hosted: HostedJob) -> str | dict[str, Any] | None:
-    """Return the model's catalogue name or config values, so the job can be simulated on another machine."""
+    """Return the model as a built-in model name or as config values, or None if unknown.
+
+    Unlike a local path, either lets the job be simulated on another machine.
+    """
     try:
         keys = locate_model({"base": settings.model or hosted.settings().peek(MODEL_KEY)}, Path())
         return catalogue_name(find_model(keys)) or keys

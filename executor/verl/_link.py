@@ -1,8 +1,10 @@
 """The messages between a verl agent loop worker and Libra's driver, and the worker's connection.
 
-Ray may reorder calls, so each connection has one call in flight, which batches all messages since the last.
-This keeps them in order and makes bursts cheap. The driver never blocks a call: the worker polls while the
-policy holds back one of its turns. A slow call therefore means that the driver is hung.
+Ray may reorder calls, so each connection has only one call in flight, which carries all messages queued since
+the previous call. This keeps messages in order and makes bursts cheap.
+
+The driver always replies at once, and the worker polls for routing decisions that are still pending. A slow
+call therefore means that the driver is hung.
 """
 
 import asyncio
@@ -14,7 +16,9 @@ Key: TypeAlias = tuple[str, int]
 """A sample's identifier: verl's group ID and the index within the group."""
 _HELD_POLL_S: Final = 0.02
 _IDLE_POLL_S: Final = 0.5
-"""The polling interval when no turn is waiting. The driver needs calls to fire timers and process engine metrics."""
+"""The polling interval when no turn is waiting. The driver has no clock, so it needs calls to fire timers and
+process engine metrics.
+"""
 _NUM_TIMEOUT_SLICES: Final = 60
 """The number of slices in a timeout, so that a blocked event loop in the worker uses up only one."""
 
@@ -29,7 +33,11 @@ class GroupArrived(NamedTuple):
 
 
 class Called(NamedTuple):
-    """A message that a sample's next turn needs routing, or that verl has already sent it to `server`."""
+    """A message that a sample's agent loop has called the LLM.
+
+    If `server` is set, verl has already sent the request there. Otherwise the request awaits a routing
+    decision.
+    """
 
     key: Key
     prompt_tokens: int
@@ -37,11 +45,12 @@ class Called(NamedTuple):
 
 
 class Answered(NamedTuple):
-    """A message that a generation request has ended.
+    """A message that a generation request, which may cover only part of a turn, has ended.
 
     Attributes:
-        outcome: After `paused` or `server_left`, the rest of the turn needs routing. After `failed`, which
-            includes cancellation, the sample sends no more messages.
+        outcome: `paused` (stopped early) and `server_left` (server removed) mean that the rest of the turn
+            needs a new request. After `failed`, which includes cancellation, the sample sends no more
+            messages.
         next_server: The server to which verl itself sent the rest of the turn, if any.
     """
 

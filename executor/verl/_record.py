@@ -1,8 +1,9 @@
-"""The run record of a verl job: a folder with one subfolder per attempt, as for a Libra run.
+"""The run record of a verl job: a folder with one subfolder per launch, as for a Libra run.
 
-While the job runs, only a journal is written, so memory use does not grow and a kill loses nothing that was
-reported. The launching process writes the header, the driver appends steps, and the launching process
-converts it to tables at the end. For a killed job, readers do the conversion.
+While the job runs, only a journal (an event log) is written, so memory use does not grow and a kill loses
+nothing that was reported. The process that launches verl writes the journal's header, and Libra's Ray actor
+appends the events. At the end, the launching process converts the journal to tables. If the job was killed,
+reading the record does so.
 """
 
 import dataclasses
@@ -39,9 +40,9 @@ def fallback_warning(reason: str, *, routes: bool = True) -> str:
 
 
 def mark_fallback(journal: Path, reason: str, *, routes: bool = True) -> None:
-    """Add a warning to the journal's header, in place, that Libra has stopped tracking the job.
+    """Store a warning in the run's event log `journal` that Libra has stopped routing or recording.
 
-    Only the first warning is kept.
+    The file's header is rewritten in place. Only the first warning is kept.
     """
     with suppress(OSError), journal.open("r+b") as file:
         stored = read_journal(cast(BufferedReader, file))
@@ -57,7 +58,7 @@ def job_file(journal: Path) -> Path:
 
 
 class Attempt:
-    """The record of one launch of a verl job. The output folder stays locked until `close`.
+    """The run record of one launch of a verl job, which locks the output folder until `close`.
 
     The constructor raises UserError or OSError if the folder is unusable.
     """
@@ -78,7 +79,10 @@ class Attempt:
         self.journal.write_bytes(header_line(info, files).rstrip() + b" " * _SPARE_BYTES + b"\n")
 
     def close(self, reason: EndReason) -> None:
-        """Convert the journal to tables and print any fallback warning again. On failure, keep the journal."""
+        """Convert the event log to the record's tables, repeat any stored warning, and unlock the folder.
+
+        If the conversion fails, the log is kept.
+        """
         try:
             job_file(self.journal).unlink(missing_ok=True)
             with self.journal.open("rb") as file:

@@ -1,4 +1,4 @@
-"""Passive reporting of a record-only verl job's LLM calls, which run unchanged and never wait for Libra."""
+"""Recording of a verl job's LLM calls without routing them. They run unchanged and never wait for Libra."""
 
 import math
 from collections.abc import Generator
@@ -20,10 +20,12 @@ def harmless(link: Link) -> Generator[None]:
 
 
 class WatchedSample:
-    """A verl trajectory that Libra only records. It tracks one LLM call at a time, until a call fails.
+    """A verl trajectory whose LLM calls Libra records but does not route.
+
+    Calls that overlap an earlier call, or follow a failed one, are not recorded.
 
     Args:
-        version: The weight version at its start, used if servers do not report theirs.
+        version: The weight version at the trajectory's start, used if servers do not report theirs.
     """
 
     def __init__(self, link: Link, key: Key, version: int) -> None:
@@ -43,9 +45,9 @@ class WatchedSample:
         return True
 
     def placed(self, server: str) -> None:
-        """Report that verl has sent a request to `server`.
+        """Report that verl has sent a generation request of the current turn to `server`.
 
-        Any request after a turn's first resumes the turn, which verl aborted for a weight sync.
+        If the turn had an earlier request, verl aborted that one for a weight sync and is resuming the turn.
         """
         assert self._prompt_tokens is not None
         if self._answer is None:
@@ -55,7 +57,7 @@ class WatchedSample:
         self._answer = Answered(self._key, "failed")
 
     def answered(self, output: Any) -> None:
-        """Store a request's result, deferring its report until it is known whether the turn continues."""
+        """Store a generation request's result, to be reported once verl ends or resumes the turn."""
         fields = output.extra_fields
         self._version = fields.get("global_steps") or self._version
         counts = len(output.token_ids), fields.get("num_cached_tokens") or 0, self._version
@@ -89,11 +91,15 @@ _CALLING: Final[ContextVar[WatchedSample | None]] = ContextVar("calling", defaul
 
 
 def watching(own: type[Any], base: type[Any]) -> type[Any]:
-    """Return a subclass of the trainer's LLM client `own` that reports the current sample's calls.
+    """Return a subclass of the trainer's LLM client class that reports its calls to Libra.
 
-    The current sample is in `WATCHED`. `base` is verl's plain client, which makes one request per call. An
-    asynchronous trainer's client extends it to resume aborted requests, so requests are observed below that
-    client and turns above it.
+    Calls are attributed to the trajectory in the context variable `WATCHED`.
+
+    Args:
+        own: The trainer's client class. In asynchronous training it resumes aborted requests, so one call (a
+            turn) may make several requests.
+        base: The plain client class that `own` is or extends. It makes one request per call, so requests are
+            observed there.
     """
 
     class Requests(base):
@@ -129,7 +135,7 @@ def watching(own: type[Any], base: type[Any]) -> type[Any]:
 
 
 def _begin_tracked_turn(arguments: dict[str, Any]) -> WatchedSample | None:
-    """Begin a turn of the current sample, and return the sample if the turn is recorded, else None."""
+    """Start recording an LLM call with these `arguments`. Return its trajectory, or None if not recorded."""
     if (sample := WATCHED.get()) is None:
         return None
     with harmless(sample.link):

@@ -15,7 +15,7 @@ _SECRET_TEXT: Final = re.compile(
 
 
 def without_secrets(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of the config with every possible secret replaced by `REMOVED`."""
+    """Return a copy of the config in which values that look like secrets are replaced by `REMOVED`."""
     known = known_secrets()
     return {key: _redacted(value, str(key), known) for key, value in config.items()}
 

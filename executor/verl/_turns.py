@@ -1,7 +1,8 @@
-"""Generation of a sample's turns in a verl worker, in the chunks and on the servers the policy picks.
+"""Generation of turns in a verl worker, on the servers that Libra's routing policy picks.
 
-Outputs are verl's `TokenOutput`. As in Libra's executor, `libra.core._continuation` decides where a chunked
-turn ends and which turns cannot be chunked.
+The policy may split a turn into chunks: consecutive requests with a token limit each.
+`libra.core._continuation` decides where such a turn ends and which turns cannot be split, as it does for
+Libra's executor. Outputs are verl's `TokenOutput`.
 """
 
 import math
@@ -26,7 +27,9 @@ class ServerLeft(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Engines:
-    """The length limits and stop rules of verl's servers, which chunked generation must reproduce.
+    """The length limits and stop rules of verl's inference servers.
+
+    A turn that is split into several requests must reproduce them.
 
     Attributes:
         decode: Converts token IDs to text, and accepts `skip_special_tokens`.
@@ -40,14 +43,14 @@ class Engines:
     decode: Callable[..., str]
 
     def max_tokens(self, prompt_tokens: int, sampling: Mapping[str, Any]) -> int:
-        """Return the output token limit that the server would apply to the turn without chunking."""
+        """Return the output token limit that the server would apply to the turn as a single request."""
         default = min(self.response_length, self.prompt_length + self.response_length - prompt_tokens)
         return max(1, min(sampling.get("max_tokens", default), self.max_model_len - prompt_tokens))
 
     def continuation(
         self, context: list[int], num_generated: int, sampling: Mapping[str, Any]
     ) -> Continuation:
-        """Return the stop conditions for the next chunk of a turn that continues from `context`."""
+        """Return the stop conditions for a request that continues a partly generated turn from `context`."""
         eos = frozenset() if sampling.get("ignore_eos", self.ignore_eos) else self.eos_token_ids
         stop = sampling.get("stop") or ()
         return Continuation(
@@ -60,10 +63,11 @@ class Engines:
 
 
 class Turn:
-    """One LLM call of an agent loop, which may be generated in several chunks.
+    """One LLM call of an agent loop, which may be split into several generation requests.
 
     Args:
-        keeps_whole: Reasons other than sampling parameters that forbid chunking, such as an image.
+        keeps_whole: The features that forbid splitting this turn, such as an image. Sampling parameters are
+            checked separately.
     """
 
     def __init__(
@@ -78,10 +82,10 @@ class Turn:
         self.output: Any = None
 
     async def advance(self, route: Route | None, send: Send) -> tuple[tuple[int, int, int], bool]:
-        """Generate the turn's next chunk.
+        """Send the turn's next generation request, with the server and token limit in `route`, if given.
 
         Returns:
-            `(output tokens, cached tokens, weight version)`, and whether the turn continues.
+            `(output tokens, cached tokens, weight version)`, and whether the turn needs another request.
         """
         chunk = route.max_tokens if route else 0
         if self.output is None and not (chunk and self._can_be_chunked()):
@@ -142,7 +146,10 @@ def say_once(line: str) -> None:
 
 
 class Sample:
-    """A verl trajectory that Libra routes. It tracks one LLM call at a time, until a call fails."""
+    """A verl trajectory whose LLM calls Libra routes and records.
+
+    Calls that overlap an earlier call, or follow a failed one, are left to verl and not recorded.
+    """
 
     def __init__(self, link: Link, key: Key) -> None:
         self._link, self._key = link, key

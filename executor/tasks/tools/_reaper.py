@@ -23,14 +23,18 @@ _THEN_REMOVE: Final = '"$@"; [ -z "$0" ] || { chmod -R u+rwX "$0"; rm -rf -- "$0
 
 
 def removal(argv: Sequence[str], folder: str) -> list[str]:
-    """Return a command that runs `argv` and then removes `folder`. Either may be empty."""
+    """Return a command that runs `argv`, if any, and then deletes `folder`, if any."""
     return ["/bin/sh", "-c", _THEN_REMOVE, folder, *argv]
 
 
 def run_detached(
     argv: Sequence[str], stdin: int = subprocess.DEVNULL, env: Mapping[str, str] | None = None
 ) -> "subprocess.Popen[bytes]":
-    """Start a command that outlives this process and its group, and return the exited launcher shell."""
+    """Start a background command that outlives this process and its process group.
+
+    Returns:
+        The shell that launched the command, which has already exited.
+    """
     shell = subprocess.Popen(
         ("/bin/sh", "-c", _DETACH, "sh", *argv), stdin=stdin, bufsize=0, env=env, start_new_session=True
     )
@@ -39,12 +43,12 @@ def run_detached(
 
 
 class Reaper:
-    """A handle to a detached process that runs cleanup commands when this process dies.
+    """A handle to a detached process that runs cleanup commands when the current process dies.
 
     The cleanup process starts on the first `add`, and again on the first `add` after `close`.
 
     Args:
-        environment: Returns the commands' environment, or None to inherit this process's.
+        environment: Returns the commands' environment variables, or None to inherit them.
     """
 
     def __init__(self, environment: Callable[[], Mapping[str, str] | None] = lambda: None) -> None:

@@ -9,15 +9,14 @@ _CORE_FRACTION: Final = 0.75
 
 
 def slots_of(max_concurrent: int) -> int:
-    """Return the sandbox concurrency limit on the driver's host: `max_concurrent`, or 8 if it is 0."""
+    """Return how many sandboxed programs may run at once here: `max_concurrent`, or 8 if it is 0."""
     return max_concurrent or _DEFAULT_SLOTS
 
 
 def slots_by_cores() -> int:
-    """Return how many sandboxed programs this node can run at once, based on its usable cores.
+    """Return how many sandboxed programs this node can run at once: 75 % of its usable cores.
 
-    Without a task plugin, Slurm leaves all cores visible, so the count is also capped by the job's
-    allocation.
+    Slurm may leave all cores visible (without a task plugin), so only as many count as the job was allocated.
     """
     cores = len(os.sched_getaffinity(0))
     if (granted := os.environ.get("SLURM_CPUS_ON_NODE", "")).isdecimal():

@@ -1,15 +1,17 @@
 """The sandbox's init process (PID 1 in its namespaces), which confines and runs a program.
 
-    python confine.py MOUNTS FOLDER HIDDEN SHOWN MAX -- ARGV...
+Usage: `python confine.py MOUNTS FOLDER HIDDEN SHOWN MAX -- ARGV...`
 
-The program can write only to FOLDER and an empty /tmp. It has no privileges to undo this, even as root, and
-cannot see others' processes, sockets or temporary files. When it exits or exceeds MAX processes, this process
-exits and the kernel kills everything that it started. The exit code is the program's, 128 + N for signal N,
-or `CANNOT_CONFINE` if the machine does not allow confinement.
+The program ARGV can write only to FOLDER and an empty /tmp. It has no privileges to undo this, even as root,
+and cannot see others' processes, sockets or temporary files. The HIDDEN folders appear empty, except for the
+read-only SHOWN folders inside them.
 
-MOUNTS is `mount` to do the full setup. If bubblewrap has made the mounts, it is `limit`, or `mounted` if the
-process count can only be polled. The HIDDEN folders appear empty, except for the read-only SHOWN folders
-inside them.
+When the program exits or exceeds MAX processes, this script exits and the kernel kills all remaining
+processes. The exit code is the program's, 128 + N for signal N, or `CANNOT_CONFINE` if the machine does not
+allow confinement.
+
+MOUNTS selects the setup. `mount` makes the mounts and sets a kernel process limit. `limit` sets only the
+limit, because bubblewrap has made the mounts. `mounted` does neither, so the process count is only polled.
 
 The script uses only the standard library and is run by path, so it starts in tens of milliseconds and needs
 no import path.
@@ -73,7 +75,10 @@ def main(argv: list[str]) -> int:
 
 
 def _restrict_filesystem(folder: str, hidden: list[str], shown: list[str]) -> None:
-    """Make all but `folder` read-only, hide the `hidden` folders and most devices, or raise OSError."""
+    """Make everything but `folder` read-only, and hide most devices, or raise OSError.
+
+    The `hidden` folders appear empty, except for the `shown` folders inside them.
+    """
     # Open these first, because they may be inside a folder that is about to be hidden.
     kept = {folder: os.open(folder, os.O_PATH)}
     kept |= {path: os.open(path, os.O_PATH) for name in _DEVICES if os.path.exists(path := f"/dev/{name}")}
@@ -103,12 +108,9 @@ def _restrict_filesystem(folder: str, hidden: list[str], shown: list[str]) -> No
 
 
 def _limit_processes(max_processes: int) -> None:
-    """Set a kernel-enforced process limit, so that a fork bomb cannot outrun the polling loop.
-
-    `pid_max` is per PID namespace from Linux 6.14, and machine-wide before. `RLIMIT_NPROC` is counted per
-    user namespace from 5.14, and over all of the user's processes before. It does not apply to the host's
-    root.
-    """
+    """Set a kernel-enforced process limit, because a fork bomb could outrun polling the process count."""
+    # `pid_max` is per PID namespace from Linux 6.14, and machine-wide before. `RLIMIT_NPROC` is counted per user
+    # namespace from 5.14, and over all of the user's processes before. It does not apply to the host's root.
     release = tuple(int(part) for part in os.uname().release.split(".")[:2] if part.isdigit())
     bound = max(64, 2 * max_processes)
     if os.getpid() == 1 and release >= (6, 14):

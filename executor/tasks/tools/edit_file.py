@@ -12,6 +12,8 @@ from pathlib import Path
 def edit(path: Path, old: str, new: str) -> str:
     """Replace the single occurrence of `old` with `new`, and return an error message, or "" on success.
 
+    An empty `old` creates a new file.
+
     Raises:
         OSError: If the file cannot be accessed.
         ValueError: If it is not UTF-8.
@@ -31,7 +33,6 @@ def edit(path: Path, old: str, new: str) -> str:
 
 
 def main() -> int:
-    """Apply the edit given on stdin, print the outcome and return the exit code."""
     path, old, new = json.load(sys.stdin)
     try:
         problem = edit(Path(path), old, new)

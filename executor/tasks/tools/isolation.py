@@ -54,11 +54,12 @@ _NO_NETWORK: Final = ("--net", "--unshare-net")
 
 @dataclass(frozen=True, slots=True)
 class Isolation:
-    """The command prefixes that isolate a program on this machine. Create instances with `find`.
+    """The command prefixes (bubblewrap or `unshare`) that isolate a program. Create them with `find`.
 
     Attributes:
         open_head: The prefix for a program without a working folder.
-        folder_head: The prefix for a program with one, or None if no candidate works.
+        folder_head: The prefix that confines a program's writes to its working folder, or None if this
+            machine cannot do that.
     """
 
     open_head: tuple[str, ...]
@@ -73,7 +74,11 @@ class Isolation:
         return cls(await _first_that_works(_PREFIXES_WITHOUT_FOLDER, network, list) or (), in_folder)
 
     def head(self, folder: str | None, hidden: Sequence[str], max_processes: int) -> list[str]:
-        """Return the command prefix that isolates a program, making the `hidden` folders appear empty."""
+        """Return the command prefix that isolates a program.
+
+        `hidden` (folders that appear empty) and `max_processes` apply only if the program has a working
+        `folder` and this machine can confine it there.
+        """
         if folder is None or self.folder_head is None:
             return [*self.open_head, *_PARENT]
         return _expand_prefix(self.folder_head, folder, hidden, max_processes)
@@ -90,11 +95,11 @@ class Isolation:
 async def _first_that_works(
     heads: Sequence[tuple[str, ...]], network: bool, whole: Callable[[tuple[str, ...]], list[str]]
 ) -> tuple[str, ...] | None:
-    """Return the first command prefix in `heads` that passes a trial run, or None.
+    """Return the first sandbox command prefix in `heads` that passes a trial run, or None.
 
     Args:
-        network: Remove the flags that disable networking.
-        whole: Fills in a prefix's placeholders.
+        network: Keep network access, by removing the flags that disable it.
+        whole: Turns a prefix template into a runnable command.
     """
     limits, env = OutputLimits(1, 1 << 20), {"PATH": os.defpath}
     for head in heads:
@@ -111,7 +116,7 @@ async def _first_that_works(
 
 
 def _expand_prefix(head: Sequence[str], folder: str, hidden: Sequence[str], max_processes: int) -> list[str]:
-    """Fill in a command prefix's placeholders and append the arguments of `confine.py`."""
+    """Turn the template `head` into the command prefix that confines a program to `folder`."""
     places = list(dict.fromkeys((*confine.HIDDEN, tempfile.gettempdir(), *hidden)))
     tmpfs = ("--size", str(confine.TMP_BYTES), "--tmpfs") if "{sized}" in head else ("--tmpfs",)
     # A symlink cannot be mounted over, so use its target.
@@ -126,7 +131,10 @@ def _expand_prefix(head: Sequence[str], folder: str, hidden: Sequence[str], max_
 
 
 def _can_be_shown(path: Path, hidden: Sequence[str]) -> bool:
-    """Return whether `path` is inside a hidden folder, and contains none that mounting it would expose."""
+    """Return whether `path` is inside one of the sandbox's `hidden` folders and contains none of them.
+
+    Only such a path can be made visible again without exposing a hidden folder.
+    """
     return any(map(path.is_relative_to, hidden)) and not any(
         Path(place).is_relative_to(path) for place in hidden
     )

@@ -72,7 +72,10 @@ def is_equal(said: str, meant: str) -> bool:
 
 
 def _is_relatively_close(gold: Any, found: Any, tolerance: float) -> bool:
-    """Check relative closeness, because math-verify's absolute tolerance equates all tiny numbers."""
+    """Return whether two parsed answers agree within the relative `tolerance`, or are not numeric.
+
+    math-verify's own tolerance is absolute, so it treats all tiny numbers as equal.
+    """
     gold, found = (getattr(each, "rhs", each) for each in (gold, found))
     if all(getattr(each, "is_number", False) for each in (gold, found)):
         a, b = gold.evalf(50), found.evalf(50)

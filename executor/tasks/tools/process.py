@@ -88,9 +88,9 @@ async def _start(
 
 
 async def _end(process: asyncio.subprocess.Process, reading: asyncio.Future[Any]) -> None:
-    """Kill the program's process group and wait for `reading` to drain its output.
+    """Kill the program's process group, and wait briefly for the task `reading` to drain its output.
 
-    Without a reader, asyncio would miss EOF on a full pipe.
+    The output must be read, or asyncio would miss EOF on a full pipe.
     """
     _kill(process)
     await wait_killed(process)
@@ -120,7 +120,7 @@ async def _feed(process: asyncio.subprocess.Process, data: bytes) -> None:
 
 
 async def _collect(process: asyncio.subprocess.Process, output: CappedOutput, written_bytes: int) -> None:
-    """Read stdout to EOF, so that the program never blocks, and kill it beyond `written_bytes`."""
+    """Read stdout to EOF so that the program never blocks. Kill it if it exceeds `written_bytes`."""
     assert process.stdout is not None
     while chunk := await process.stdout.read(_CHUNK_BYTES):
         output.add(chunk)

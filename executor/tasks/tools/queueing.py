@@ -1,4 +1,4 @@
-"""Timeouts that exclude time spent queueing for a slot, and measurement of that time.
+"""Timeouts that exclude the wait for a concurrency slot, such as a free sandbox, and its measurement.
 
 Queueing time reflects the run's load, not the episode. It is still bounded, because each slot's holder has
 its own timeout.
@@ -15,7 +15,7 @@ _WAITS: ContextVar["SlotWaits | None"] = ContextVar("slot_waits", default=None)
 
 
 class WorkLimit:
-    """An `asyncio.timeout` whose clock pauses inside `queued` blocks, so queueing does not count."""
+    """An `asyncio.timeout` that counts only working time, by pausing inside `with queued()` blocks."""
 
     def __init__(self, limit_s: float) -> None:
         self._timeout = asyncio.timeout(limit_s)
@@ -44,9 +44,9 @@ class WorkLimit:
         return self._left_s if due_s is None else due_s - asyncio.get_running_loop().time()
 
     def count_waits(self, change: int) -> None:
-        """Record that a wait starts (+1) or ends (-1), pausing the timeout while any wait is active.
+        """Record that a wait in a queue starts (+1) or ends (-1). The timeout pauses while any is active.
 
-        Tasks started inside the timeout may wait concurrently, and may outlive it.
+        Waits may overlap, or continue after the timeout's block has exited, because child tasks wait too.
         """
         self._num_waits += change
         if not self._is_open or self.expired():
@@ -59,7 +59,10 @@ class WorkLimit:
 
 @contextmanager
 def queued() -> Iterator[None]:
-    """Pause all enclosing `WorkLimit` timeouts for this block. The awaited work needs its own deadline."""
+    """Pause all enclosing `WorkLimit` timeouts while this block waits in a queue.
+
+    Nothing else bounds the wait, so whatever the block waits for needs its own deadline.
+    """
     limits = _LIMITS.get()
     for limit in limits:
         limit.count_waits(1)
@@ -71,7 +74,10 @@ def queued() -> Iterator[None]:
 
 
 class SlotWaits:
-    """A context manager that measures the time its block and child tasks spend in `waiting_for_slot`."""
+    """A context manager that measures how long its block and child tasks queue for concurrency slots.
+
+    Only time inside `waiting_for_slot` blocks counts.
+    """
 
     def __init__(self) -> None:
         self._ended_s = self._since_s = 0.0
@@ -90,16 +96,17 @@ class SlotWaits:
         return self._ended_s + (asyncio.get_running_loop().time() - self._since_s if self._num_waits else 0.0)
 
     def count_waits(self, change: int) -> None:
-        """Record that a wait for a slot starts (+1) or ends (-1)."""
+        """Record that a wait for a concurrency slot starts (+1) or ends (-1)."""
         self._ended_s, self._since_s = self.seconds, asyncio.get_running_loop().time()
         self._num_waits += change
 
 
 @contextmanager
 def waiting_for_slot() -> Iterator[None]:
-    """Pause enclosing `WorkLimit` timeouts and count this block's duration as queueing time.
+    """Count this block as queueing time, and pause the enclosing `WorkLimit` timeouts.
 
-    Use it for waits that more slots would remove. The run record reports them separately from work.
+    Use it for waits that a higher concurrency limit would remove, such as for a free sandbox. The run record
+    reports them separately from work.
     """
     waits = _WAITS.get() or SlotWaits()
     waits.count_waits(1)

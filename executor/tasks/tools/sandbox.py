@@ -82,15 +82,15 @@ class SandboxConfig:
 class Sandbox:
     """Runs untrusted programs with limits on time, memory, CPU, processes, output, files and network.
 
-    Each program gets its own session and a few fixed environment variables, so none of the driver's leak in.
+    Each program gets its own session and a few fixed environment variables, and inherits none.
     `memory_limit_bytes` caps each process's memory and each file's size. The program and its descendants are
-    killed before `run` returns or is cancelled. If the driver dies, `timeout` kills the program shortly after
-    its time limit. Programs beyond `max_concurrent` wait.
+    killed before `run` returns or is cancelled. If the calling process dies, the `timeout` command kills the
+    program shortly after its time limit. Programs beyond `max_concurrent` wait.
 
-    If the machine allows, the program has no network and its own PID namespace, which also catches processes
-    that leave the session. A program with a working folder then cannot write elsewhere or exceed
-    `max_processes`. `isolation` reports what applies. A hostile program can still read any non-temporary file
-    that the driver's user can.
+    If the machine allows, the program has no network (unless `network` is set) and its own PID namespace,
+    which also catches processes that leave the session. A program with a working folder then cannot write
+    elsewhere or exceed `max_processes`. `isolation` reports what applies. A hostile program can still read
+    any non-temporary file that the calling user can.
 
     Use an instance from only one event loop.
     """
@@ -145,7 +145,7 @@ class Sandbox:
         return replace(result, latency_s=latency_s, waited_s=latency_s - result.latency_s)
 
     def _limits_prefix(self, limit_s: float) -> list[str]:
-        """Return the command prefix that sets ulimits, and a backup timeout in case the driver dies."""
+        """Return the command prefix that sets ulimits, and a backup timeout in case this process dies."""
         config = self.config
         cpu_s = config.cpu_limit_s or int(limit_s) + 2
         sizes = (config.memory_limit_bytes // 1024, cpu_s, cpu_s + 1, config.memory_limit_bytes // 512)

@@ -1,8 +1,8 @@
 """Temporary working folders, one per episode.
 
 A folder is deleted, whatever its permissions, when its `Workspace` is closed or garbage-collected (a dropped
-trajectory closes nothing), or at process exit. If the process is killed, its cleanup process deletes the
-folders, or else the next process that creates folders here does.
+trajectory never closes it), or at process exit. If the process is killed, a detached cleanup process deletes
+the folders. Failing that, the next process that creates folders in the same place does.
 """
 
 import contextlib

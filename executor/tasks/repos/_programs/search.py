@@ -19,7 +19,10 @@ def in_file(path: Path, term: bytes) -> list[str]:
 
 
 def in_folder(folder: Path, term: bytes) -> list[str]:
-    """List the text files under `folder` that contain `term`, with their counts of matching lines."""
+    """List the text files under `folder` that contain `term`, with their counts of matching lines.
+
+    If over 100 files match, return only a request to narrow the search.
+    """
     found: list[str] = []
     for path in _files(folder):
         with contextlib.suppress(OSError):
@@ -41,7 +44,6 @@ def _files(folder: Path) -> Iterator[Path]:
 
 
 def main() -> int:
-    """Run the search given on stdin, print the matches and return the exit code."""
     given = json.loads(sys.stdin.buffer.read())
     path, term = Path(given.get("path") or "."), given["search_term"].encode(errors="replace")
     try:

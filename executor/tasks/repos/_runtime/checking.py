@@ -77,7 +77,7 @@ def _damaged(runtime: ContainerRuntime, images: Sequence[str]) -> list[str]:
 
 
 async def _probe_image(runtime: ContainerRuntime, image: str) -> tuple[list[str], Exposure | None]:
-    """Start a container from `image` and return `([error], None)` or `([], its access to the host)`."""
+    """Start a trial container from `image`, and return any errors and what it can access on the host."""
     place = ContainerPlace(runtime, image)
     try:
         if problem := await place.open():

@@ -29,11 +29,12 @@ class Folder(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ContainerCommands:
-    """The host folders and variables that containers receive, and overrides of the runtime's commands.
+    """The host folders and variables that containers receive, and custom container runtime commands.
 
     Commands may use the placeholders `{name}`, `{image}`, `{workdir}`, `{memory_bytes}`, `{max_processes}`,
-    `{lifetime_s}` and `{scratch}`, a folder with empty `overlay` and `work` subfolders. The arguments
-    `{network}` and `{folders}` expand to the flags for `sandbox.network` and `folders`.
+    `{lifetime_s}` and `{scratch}`. `{scratch}` is a folder with empty `overlay` and `work` subfolders. The
+    argument `{network}` expands to the flags for `sandbox.network`, and `{folders}` to the flags that mount
+    `folders`.
     """
 
     start: tuple[str, ...] = ()

@@ -1,6 +1,6 @@
 """Detection, from inside a container, of the host resources that it can access.
 
-A site's configuration may expose more than Libra's flags request.
+A cluster's Docker or Apptainer configuration may expose more than Libra's flags request.
 """
 
 import os
@@ -36,7 +36,7 @@ class Mount(NamedTuple):
 
 
 class Exposure(NamedTuple):
-    """The host folders and variables that an agent can access although the job did not request them.
+    """The host folders and environment variables that a container exposes without the job asking.
 
     Attributes:
         has_network: Whether the container shares the host's network, requested or not.
@@ -78,7 +78,10 @@ async def exposure_of(place: ContainerPlace, runtime: ContainerRuntime) -> Expos
 
 
 def _foreign_mounts(lines: list[str], container: str, named: Collection[str]) -> Iterator[Mount]:
-    """Yield the mounts other than the container's own, the kernel's and those the job requested."""
+    """Yield the unexpected mounts among the `lines` of a container's /proc/self/mountinfo.
+
+    The container's own mounts, the kernel's, and the requested folders in `named` are expected.
+    """
     for line in lines:
         before, separator, after = line.partition(" - ")
         if not separator:

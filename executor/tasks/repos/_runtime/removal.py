@@ -33,20 +33,24 @@ def _apptainer_folder() -> Path:
 
 
 class Removals:
-    """Runs container removals as detached processes that outlive this one.
+    """A runner of container removal commands, which are detached so that they outlive this process.
 
-    Slurm kills all of a job's processes when this one exits, so `wait` lets them finish first. Each removal
-    holds a pipe's write end as its stdin, so the pipe closes when the last one exits.
+    Under Slurm, call `wait` before exiting, because Slurm then kills all of the job's processes.
     """
 
     def __init__(self, reaper: Reaper) -> None:
         self._reaper = reaper
+        # Each removal holds this pipe's write end as its stdin, so the pipe closes when the last one exits.
         self._pipe: list[int] = []
         self._lock = threading.RLock()  # A finalizer may call `begin` in any thread, and inside `begin`.
         weakref.finalize(self, _close_all, self._pipe).atexit = False
 
     def begin(self, name: str, argv: Sequence[str], is_starting: threading.Event) -> None:
-        """Start removing a container. If its startup was interrupted, the cleanup process retries later."""
+        """Run the command `argv` in the background to remove the container `name`.
+
+        If `is_starting` is set, the container may still appear later, so its removal stays scheduled to run
+        again at exit.
+        """
         with self._lock, contextlib.suppress(OSError):
             self._pipe[:] = self._pipe or os.pipe()
             run_detached(argv, self._pipe[1], self._reaper.environment())

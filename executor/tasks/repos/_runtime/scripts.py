@@ -70,7 +70,7 @@ nearest tag is kept, because packages derive their version from it.
 
 
 def exports_line(variables: Mapping[str, str]) -> bytes:
-    """Return a single shell line that exports the variables, to be sent to the `RUN` script's stdin."""
+    """Return one shell line that exports the environment variables for a command in a container."""
     exports = "".join(f"export {name}={shlex.quote(value)}; " for name, value in variables.items())
     # A value with a newline is single-quoted, so close the quotes, insert `$nl` and reopen them.
     one_line = exports.replace("\n", "'\"$nl\"'")

@@ -52,7 +52,10 @@ class Variables:
 
     @classmethod
     def of(cls, own: ContainerCommands) -> "Variables":
-        """Build the allowlists from the config, also passing any `$NAME` that its custom commands use."""
+        """Build the environment variable allowlists from a job's `container` config.
+
+        The container runtime also receives any `$NAME` that the config's custom commands mention.
+        """
         mentioned = _VARIABLE_REFERENCE.findall(
             " ".join((*own.start, *own.call, *own.end, *own.probe, *own.fetch))
         )
@@ -75,7 +78,10 @@ class Variables:
         return {name: environ[name] for name in named if not name.startswith(_RUNTIME_PREFIXES)}
 
     def withheld(self, environ: Mapping[str, str]) -> str:
-        """Return a message that counts the withheld variables and names any container runtime settings."""
+        """Return a note that counts the environment variables withheld from containers.
+
+        Only those that configure the container runtime are listed by name.
+        """
         names = sorted(name for name in environ if not self.passed.match(name))
         settings = [name for name in names if name.startswith(_RUNTIME_PREFIXES)]
         listed = f"{', '.join(settings)} and {len(names) - len(settings)} other" if settings else len(names)

@@ -96,7 +96,10 @@ class Fts5Search:
         self._time_limit_s = time_limit_s
 
     async def search(self, query: str, num_hits: int) -> list[Hit]:
-        """Return pages that contain any query word, ranking those with more and rarer matches first."""
+        """Return pages that contain any query word, ranking those with more and rarer matches first.
+
+        Stop words are ignored unless the query has no others. At most 32 words are used.
+        """
         words = list(dict.fromkeys(re.findall(r"\w+", query.lower())))
         if not words:
             raise SearchError("the query has no word")
