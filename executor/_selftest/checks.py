@@ -23,7 +23,8 @@ class Check(NamedTuple):
     """One self-test check and its prerequisites.
 
     Attributes:
-        needs: If any of these checks has failed, this one runs on a single host, where it may still pass.
+        needs: The names of the prerequisite checks. If any has failed, the check runs on a single host, where
+            it may still pass.
     """
 
     run: Callable[[Site, Path], Awaitable[Verdict]]

@@ -92,7 +92,11 @@ async def python(site: Site, logs: Path) -> Verdict:
 
 
 async def _versions(nodes: Sequence[Node], key: str, interpreter: str, logs: Path) -> str:
-    """Describe an interpreter's Python and key package versions, which must match on all nodes."""
+    """Describe the Python and package versions of `interpreter`, which must match on all nodes.
+
+    Args:
+        key: The config key that specifies the interpreter.
+    """
     argv = [interpreter, "-c", Path(facts.__file__).read_text(encoding="utf-8")]
     fix = "name a Python that `make install-gpu` or `make install-real` has set up, at a path that all nodes have"
     try:
@@ -151,7 +155,7 @@ async def shared_folder(site: Site, logs: Path) -> Verdict:
 
 
 async def locks(site: Site, logs: Path) -> Verdict:
-    """Check that a file lock held by this process cannot be acquired from any node."""
+    """Check that a file lock held by this process excludes every node, and warn otherwise."""
     held = take_lock(path := logs / "lock")
     assert held is not None, "the folder is new"
     try:

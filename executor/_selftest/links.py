@@ -47,7 +47,8 @@ class Judgement(NamedTuple):
     """The result of the link bandwidth check.
 
     Attributes:
-        found: Any problems, followed by the bandwidths and transports.
+        word: The status.
+        found: A message that lists any problems, then the bandwidths and NCCL transports.
     """
 
     word: Literal["ok", "warning", "failed"]
@@ -72,18 +73,20 @@ def links_in(log: str, nodes: Sequence[str], *, on_gpus: bool) -> list[Link]:
 
 
 def known_gpu(hardware: str | dict[str, Any]) -> Gpu | None:
-    """Return the configured GPU's spec, or None if its link bandwidths are only a guess.
+    """Return the configured GPU's spec, or None if its link bandwidths are unknown.
 
-    They are a guess for a CPU, and for a GPU that is modeled as another type.
+    The bandwidths are unknown for a CPU, and for a GPU that Libra approximates with another type's spec.
     """
     gpu = find_gpu(hardware)
     return None if hardware == "CPU" or ", modelled as " in gpu.name else gpu
 
 
 def judge(links: Sequence[Link], gpu: Gpu | None, nccl_log: str | None) -> Judgement:
-    """Rate the measured bandwidths against the GPU's spec, or against each other if `gpu` is None.
+    """Compare the measured bandwidths with the GPU's spec, and return ok, warning or failed.
 
-    `nccl_log` is None on CPUs.
+    Args:
+        gpu: The spec, or None to compare the links with each other.
+        nccl_log: NCCL's debug output, checked for slow transports. None on CPUs.
     """
     shares = sorted(((link.bytes_per_s / _expected(link, links, gpu), link) for link in links), key=_first)
     slow = [link for share, link in shares if share < (_SLOW if gpu else _BROKEN)]
@@ -98,7 +101,10 @@ def _first(pair: tuple[float, Link]) -> float:
 
 
 def _expected(link: Link, links: Sequence[Link], gpu: Gpu | None) -> float:
-    """Return this hardware's typical collective bandwidth, or, if unknown, the best comparable link's."""
+    """Return the bytes per second that a collective typically reaches on this kind of link.
+
+    If `gpu` is None, the fastest measured link of the same kind (intra-node or inter-node) is used.
+    """
     if gpu is None:
         return max(each.bytes_per_s for each in links if each.is_inside == link.is_inside)
     if not link.is_inside:

@@ -133,7 +133,10 @@ class Redactor:
                 yield f"{name}={REMOVED}" if is_named else REMOVED
 
     def _add_secret(self, value: str, shortest: int) -> None:
-        """Record a value as secret, along with its parts, which a program may print separately."""
+        """Record a value as secret, and also each word in it, which a program may print separately.
+
+        Existing paths, short lowercase words and values shorter than `shortest` are skipped.
+        """
         if _is_path(value):
             return
         parts = [] if "://" in value else re.split(r"""[\s:=,;@&"'{}()\[\]]+""", value)

@@ -52,8 +52,8 @@ FORCED_LOAN: Final[dict[str, Any]] = _PLANNER | {
 }
 """Planner settings that lend an engine's GPU to the trainer, regardless of the benefit."""
 _DEFAULT_KV_CACHE: Final = {KV_CACHE: None}
-"""An override that lets vLLM size the KV cache, as in a training job. From vLLM 0.36, such a cache has a
-separate sleep code path.
+"""An override that lets vLLM size the KV cache, as in a training job. From vLLM 0.36, an automatically sized
+cache is put to sleep by different code.
 """
 _STEPS: Final = 3
 _ENDLESS: Final = 100_000
@@ -94,7 +94,7 @@ def _disaggregated(site: Site, sizes: list[int], sync: str = "disk") -> dict[str
 
 
 def _across_nodes(site: Site) -> dict[str, Any]:
-    """Return settings for at least three GPUs, with one engine and trainer ranks on all the rest."""
+    """Return settings for a cluster of at least three GPUs: one runs an engine, and the rest train."""
     cluster = _smallest_cluster(site, 3)
     num_ranks = cluster["num_nodes"] * cluster["gpus_per_node"] - 1
     return _disaggregated(site, [1]) | {"cluster": cluster, "train_gpus": num_ranks}
@@ -170,7 +170,7 @@ async def streaming(site: Site, folder: Path) -> Verdict:
 
 
 async def swap(site: Site, folder: Path) -> Verdict:
-    """Check a cluster swap, which restarts the trainer with an extra GPU taken from an engine."""
+    """Check that the trainer can restart with an extra GPU taken from an engine (a cluster swap)."""
 
     def has_trained_since() -> bool:
         applied = [each.step for each in PlanFile.read(folder / _RUN).entries if each.kind == "applied"]
@@ -254,7 +254,12 @@ async def own_layout(site: Site, folder: Path) -> Verdict:
 async def _train(
     site: Site, folder: Path, settings: dict[str, Any], what: str, is_over: Callable[[], bool] | None = None
 ) -> Verdict:
-    """Train to the last step or until `is_over`, then check that engine and trainer log-probs agree."""
+    """Run a tiny training job, then check that engine and trainer log-probs agree.
+
+    Args:
+        what: A description of the tested feature, for the result message.
+        is_over: A callback that stops the run early by returning True.
+    """
     file, root, log = folder / "experiment.yaml", folder / _RUN, folder / "driver.log"
     file.write_text(yaml.safe_dump(site.with_settings(settings).document.tree), encoding="utf-8")
     argv = [*module_command(sys.executable, "executor"), "run", str(file), "--out", str(root)]

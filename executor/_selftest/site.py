@@ -132,7 +132,10 @@ class Site:
         return make_plan(job_of(document, REAL_RUN).resolved, on_paper=True)
 
     def largest_plan(self) -> RunPlan:
-        """Return a plan that needs at least as much host memory as any check, to size jobs on shared nodes."""
+        """Return a run plan that needs at least as much host memory as any check.
+
+        This sizes the memory request of a Slurm job that shares its nodes.
+        """
         num_gpus = self.plan().layout.gpus_per_node
         instances = [{"tp": 1, "count": num_gpus}]
         return self.plan({"train_gpus": num_gpus, "heterogeneous_rollout.instances": instances})
@@ -157,10 +160,12 @@ class Site:
 def read_site(
     experiment: Path | None, sets: Sequence[str], launcher: str | None, folder: Path, with_layout: bool = True
 ) -> Site:
-    """Build the self-test's config from the cluster settings in a job file, the environment and `--set`.
+    """Build the self-test's config from the user's cluster settings, raising UserError if invalid.
 
-    With `with_layout`, also resolve the job's GPU layout, which may need a planner search. Raises UserError
-    for invalid settings.
+    Args:
+        experiment: The user's YAML config. Environment variables and `sets` override it.
+        sets: The `--set` assignments.
+        with_layout: Whether to also resolve the user's GPU layout, which may need a planner search.
     """
     for assignment in sets:
         _check_key(assignment.partition("=")[0].strip())
@@ -191,7 +196,7 @@ def read_site(
 
 
 def _keep_site_arguments(document: Document) -> tuple[str, ...]:
-    """Remove all vLLM flags except `_SITE_FLAGS`, with their values, and return the removed names."""
+    """Remove the user's vLLM flags that may be model-specific, and return their names."""
     given = value_at(document, _EXTRA_ARGS)
     if not isinstance(given, list):  # Config validation reports other types.
         return ()

@@ -1,12 +1,11 @@
 """The runner for a fleet: several RL pipelines that share a GPU pool and run in one process.
 
-- If a pipeline fails and `strict` is set, the others are cancelled and awaited. Its error is kept as the
-  first.
-- Without `strict`, a failed pipeline restarts if it lost an engine or its trainer, and the others continue.
-- When a pipeline ends, its GPUs go to the others.
-- A signal or `executor stop` reaches every pipeline, as it would a standalone run.
+If a pipeline fails and the fleet's `strict` option is set, the others are cancelled and awaited, and the
+original error is reported. Without `strict`, the others continue, and the failed pipeline restarts if it lost
+an engine or its trainer.
 
-The GPU pool's run record is written at the end.
+When a pipeline ends, its GPUs go to the others. A signal or `executor stop` reaches every pipeline. The GPU
+pool's run record is written periodically and at the end.
 """
 
 import asyncio
@@ -70,7 +69,10 @@ class FleetEnding:
 
     @property
     def wants_allocation(self) -> bool:
-        """Whether some pipeline could resume in a new Slurm allocation, and the fleet was not stopped."""
+        """Whether a pipeline was cut off, such as by the time limit, and could resume in a new Slurm job.
+
+        Always False if the user stopped the fleet.
+        """
         return self.status is not Exit.STOPPED and any(
             each.wants_allocation for each in self.pipelines.values()
         )
@@ -81,8 +83,9 @@ class Surroundings:
     """The callbacks and job details that the entry point passes to a `FleetRunner`.
 
     Attributes:
-        num_gpus: The GPUs that the fleet is charged for, from `began_at` (Unix time).
-        parts: Component overrides for tests, by pipeline.
+        num_gpus: The number of GPUs that the fleet is charged for.
+        began_at: The Unix time at which charging began.
+        parts: Replacement components, such as a test's mock trainer, by pipeline name.
     """
 
     say: Callable[[str], None]
@@ -236,7 +239,7 @@ class FleetRunner:
         return FleetEnding(status, error, endings, self._store(reason, error), self._record)
 
     def _store_if_due(self) -> None:
-        """Save the pool's record periodically, so that a running or killed fleet has a report and a record."""
+        """Save the GPU pool's run record periodically, so that a running or killed fleet has results."""
         now_s = self.pool.clock.now_s()
         if now_s >= self._stored_s + max(STORE_EVERY_S, _STORE_GROWTH * self._stored_s):
             self._stored_s = now_s

@@ -1,12 +1,11 @@
-"""The real backend for a pipeline that uses GPUs only while a shared pool grants them.
+"""The real backend for an RL pipeline that uses GPUs only while a shared pool grants them.
 
-- Startup: acquire GPUs, start the trainer and release them. Then acquire GPUs, start the engines, put them to
-  sleep and release the GPUs.
-- Engine sleep: stop routing, abort turns, free GPU memory.
-- Engine wake-up: load the newest weights, resume routing.
+The trainer starts first, then the engines, and each releases its GPUs afterwards. To sleep, an engine stops
+receiving turns, aborts those in flight and frees its GPU memory. To wake, it loads the newest weights and
+receives turns again.
 
-The pipeline's own controller still decides when to train and how to route turns among awake engines. As in
-the simulator, `libra.fleet._pooled` decides what is reported to the pool.
+The pipeline's own controller still decides when to train and how to route turns. As in the simulator,
+`libra.fleet._pooled` decides what to request from the pool and report to it.
 """
 
 import asyncio
@@ -33,10 +32,13 @@ _EVALUATION_TRIES: Final = 3
 
 
 class PooledWorld(RealWorld):
-    """A real backend for one attempt at a pipeline's run, on GPUs granted by a shared pool.
+    """The real backend of an RL pipeline whose GPUs are granted by a shared pool.
 
-    The trainer must already have been started on GPUs that `client` holds. Remaining arguments go to
-    `RealWorld`.
+    Each restart of the pipeline creates a new instance. Further arguments go to `RealWorld`.
+
+    Args:
+        client: The pipeline's connection to the pool. The trainer must already have been started on GPUs
+            acquired through it.
     """
 
     engines_type = PooledEngines
@@ -68,7 +70,7 @@ class PooledWorld(RealWorld):
     # Startup and shutdown
 
     async def start(self, start_version: int) -> None:
-        """Bring up the trainer and then the engines, and leave them idle. Raises UserError on failure."""
+        """Start the trainer, then the engines, and return their GPUs to the pool. May raise UserError."""
         client = self._client
         await self._trainer.wait_ready(self._plan.config.engines.startup_timeout_s)
         await client.release(Role.ACTOR_TRAIN)
@@ -83,7 +85,7 @@ class PooledWorld(RealWorld):
         self.start_s = self.clock.now_s()
 
     async def run(self, host: Host, version: WeightVersion) -> Outcome:
-        """Run the training loop, then leave the GPU pool before any process is stopped."""
+        """Run the training loop, and deregister from the GPU pool before any process is stopped."""
         self._is_routing = True
         if self._client.is_admitted:
             self._client.standing = Standing.RUNNING
@@ -111,7 +113,11 @@ class PooledWorld(RealWorld):
     # Pool commands
 
     async def put_to_sleep(self, replica_id: ReplicaId, move: Move) -> None:
-        """Stop routing to a replica, drain it and free its GPU memory, recording the durations in `move`."""
+        """Stop routing to a replica, drain it and free its GPU memory.
+
+        Args:
+            move: The timing record that receives the durations.
+        """
         config = self._client.pool.config
         self._awake.discard(replica_id)
         self._engines.close_routing(replica_id)
@@ -124,7 +130,7 @@ class PooledWorld(RealWorld):
         move.drain_s, move.engine_s = empty_s - closed_s, self._now() - empty_s
 
     async def wake(self, replica_id: ReplicaId, move: Move) -> None:
-        """Wake a sleeping replica so that it serves again, recording the duration in `move`."""
+        """Wake a sleeping replica, and store the duration in the timing record `move`."""
         begin_s = self._now()
         await self._engines.serve_again(replica_id)
         move.engine_s = self._now() - begin_s

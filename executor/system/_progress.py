@@ -25,6 +25,8 @@ class Stage:
     """A potentially long wait that appears in progress messages until `close` is called.
 
     Args:
+        subject: The component being waited for.
+        doing: What the component is doing.
         log: The name of the component's log file in the run's `logs/`.
     """
 
@@ -73,11 +75,11 @@ class Stage:
 
 
 class Reporter:
-    """Prints what a run is waiting for whenever the output has been silent for `QUIET_S`.
+    """Prints what a run is waiting for whenever the output has been silent for `QUIET_S` seconds.
 
     Attributes:
-        activity: An extra line to print after the open stages.
-        phase: Printed if there is no stage or activity.
+        activity: An extra line to print after the list of ongoing waits.
+        phase: The run's phase, such as "starting", printed if there is nothing else to report.
         start_times_s: Each component's startup duration.
     """
 
@@ -95,7 +97,7 @@ class Reporter:
         self._say(text)
 
     def watch(self, is_over: threading.Event) -> None:
-        """Print the open stages after each period of silence, until `is_over` is set."""
+        """Print what the run is waiting for after each period of silence, until `is_over` is set."""
         while not is_over.wait(max(0.0, self.printed_s + QUIET_S - time.monotonic())):
             if self.num_inner:
                 self.printed_s = time.monotonic()
@@ -132,7 +134,7 @@ def reporting(say: Callable[[str], None], logs: Path | None = None) -> Generator
 
 @contextmanager
 def stage(subject: str, doing: str, log: str = "") -> Generator[Stage]:
-    """Label the block as a wait, which is printed only if it takes long."""
+    """Print "`subject`: `doing`" as a progress message if the enclosed block takes long."""
     opened = Stage(subject, doing, log)
     try:
         yield opened
@@ -142,7 +144,7 @@ def stage(subject: str, doing: str, log: str = "") -> Generator[Stage]:
 
 @contextmanager
 def starting(subject: str, doing: str, log: str = "") -> Generator[Stage]:
-    """Label the block as a component's startup, and print when it begins and ends."""
+    """Print "`subject`: `doing`" as a component starts, and its startup time when the block ends."""
     with stage(subject, doing, log) as opened:
         opened.announce()
         yield opened

@@ -24,7 +24,7 @@ def headers(secret: str) -> dict[str, str]:
 
 
 def admits(secret: str, path: str, authorization: bytes) -> bool:
-    """Return whether a request with this `Authorization` header may access `path`."""
+    """Return whether the `Authorization` header carries the secret, or `path` is the open `/health`."""
     return path == "/health" or hmac.compare_digest(authorization, f"Bearer {secret}".encode())
 
 

@@ -44,14 +44,18 @@ class SystemClock:
 
 
 class WallClockPort:
-    """The `ClockPort` for real runs, which schedules the controller's timers on the event loop."""
+    """Runs the controller's timers on the asyncio event loop, as the `ClockPort` of a real run."""
 
     def __init__(self, clock: WallClock, emit: Emit) -> None:
         self._clock = clock
         self._emit = emit
 
     def set_timer(self, action_id: ActionId, action: SetTimer) -> None:
-        """Schedule a `TimerFired` event. An overdue timer fires immediately, or fails if over 60 s late."""
+        """Schedule a `TimerFired` event for the time `action.at_s`.
+
+        If that time has passed, the timer fires immediately. If it passed over 60 s ago, `ActionFailed` is
+        emitted instead.
+        """
         delay_s = action.at_s - self._clock.now_s()
         if delay_s < -60.0:
             self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, "that time has passed"))
@@ -67,7 +71,8 @@ _T = TypeVar("_T")
 async def unless_silent(answer: Coroutine[Any, Any, _T], silence_s: float) -> _T:
     """Await `answer` and return its result, or raise TimeoutError after `silence_s` seconds.
 
-    The timeout is counted in slices, so a blocked event loop or a suspended job consumes only one slice.
+    The timeout is split into ten consecutive waits. A stall of this process, such as a blocked event loop or
+    a suspended job, therefore uses up only one of them.
     """
     task = asyncio.ensure_future(answer)
     try:

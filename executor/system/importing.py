@@ -8,10 +8,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def lasting_imports() -> Iterator[None]:
-    """Disable garbage collection during imports, then freeze the objects so that it skips them.
+    """Speed up the imports in this block by keeping the garbage collector away from their objects.
 
-    Modules stay loaded until exit, so repeatedly scanning them frees nothing. It accounts for a quarter of
-    the import time of torch and pandas.
+    Collection is disabled in the block, and `gc.freeze` is called afterwards. Modules stay loaded until exit,
+    so scanning them frees nothing, yet takes a quarter of the import time of torch and pandas.
     """
     gc.disable()
     try:
@@ -23,14 +23,14 @@ def lasting_imports() -> Iterator[None]:
 
 @contextmanager
 def without_torch() -> Iterator[None]:
-    """Make `import torch` fail in the block, so that libraries skip it. Has no effect if already loaded."""
+    """Hide torch in this block from libraries that import it optionally, unless it is already loaded."""
     with without_module("torch"):
         yield
 
 
 @contextmanager
 def without_module(name: str) -> Iterator[None]:
-    """Make importing `name` fail in the block, so that libraries skip it. Has no effect if already loaded."""
+    """Hide a module in this block from libraries that import it optionally, unless already loaded."""
     if name in sys.modules:
         yield
         return

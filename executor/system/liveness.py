@@ -5,8 +5,8 @@ the next one does not arrive within `limit_s`, the watchdog makes the driver dum
 error in the run's status and kills the driver. Engines and trainer ranks then exit too. A thread would not
 work, because a hung driver may hold the GIL.
 
-This file is run by path and uses only the standard library. The timeout is counted in slices, so a suspended
-job consumes only one.
+This file is run by path and uses only the standard library. The timeout is split into ten waits, so that
+suspending the job uses up only one.
 """
 
 import contextlib
@@ -38,9 +38,9 @@ _last_line = b""
 
 
 def watch_this_process(status_file: Path, log: str, limit_s: float) -> None:
-    """Start a watchdog that kills this process if it hangs, and that exits when this process does.
+    """Start a watchdog that kills this process if it sends no heartbeat for `limit_s` seconds.
 
-    No timeout applies until the first `expect` call.
+    The timeout begins with the first heartbeat (`expect`). The watchdog exits when this process does.
     """
     global _watcher, _limit_s
     _limit_s = limit_s
@@ -52,7 +52,12 @@ def watch_this_process(status_file: Path, log: str, limit_s: float) -> None:
 
 
 def expect(stage: str, *, starting: bool = False) -> None:
-    """Send the watchdog a heartbeat with the current stage and timeout. Does nothing without a watchdog."""
+    """Send a heartbeat to the watchdog that kills this process if it hangs, if there is one.
+
+    Args:
+        stage: The current activity, for the error message.
+        starting: Whether to allow the longer startup timeout.
+    """
     global _last_line
     _last_line = json.dumps([stage, _limit_s * (_START_FACTOR if starting else 1)]).encode() + b"\n"
     still_working()

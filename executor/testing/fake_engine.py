@@ -23,10 +23,10 @@ class FakeConfig:
         prefill_tokens_per_s: The prefill rate per request.
         generate: Whether to serve `/inference/v1/generate`, as newer vLLM does.
         versions: Whether to report weight versions, as newer vLLM does.
-        kv_folder: The folder for KV transfers, mimicking `executor.engines.vllm_plugins.kv_connector` with
-            one byte per token.
-        ends_turns: Report "stop" instead of "length" at the token limit, so that turns are complete and of
-            known length.
+        kv_folder: The folder through which engines exchange KV caches, as in
+            `executor.engines.vllm_plugins.kv_connector`. A mock cache takes one byte per token.
+        ends_turns: Whether the finish reason at the token limit is "stop" instead of "length". This gives
+            tests complete turns of a known length.
     """
 
     max_model_len: int = 4096
@@ -70,7 +70,11 @@ class Faults:
 
 @dataclass(slots=True, eq=False)
 class Stream:
-    """An in-flight generation request. Setting `wake` makes it recheck whether it can proceed."""
+    """An in-flight generation request to the mock engine.
+
+    Attributes:
+        wake: An event that interrupts the request's wait, such as after a pause or an abort.
+    """
 
     request_id: str
     context: list[int]
@@ -139,12 +143,12 @@ class FakeEngine:
         self._blocks: set[int] = set()
 
     def wake_all(self) -> None:
-        """Wake every stream so that it rechecks whether it can proceed."""
+        """Make every in-flight request recheck whether it may continue generating."""
         for sequence in self.running.values():
             sequence.wake.set()
 
     def hold(self, after_tokens: int | None) -> None:
-        """Stall each stream after `after_tokens` output tokens, or release all streams if None."""
+        """Stall each request after `after_tokens` output tokens, or release all requests if None."""
         self.hold_after_tokens = after_tokens
         self.wake_all()
 
@@ -211,7 +215,7 @@ class FakeEngine:
             unsent = []
 
     async def _wait_until_due(self, sequence: Stream, due_s: float, loop: asyncio.AbstractEventLoop) -> float:
-        """Wait until the stream's next chunk is due, and return that time, shifted by any pauses."""
+        """Wait until the request's next tokens are due, and return `due_s` plus any time spent paused."""
         while not sequence.aborted:
             hold = self.hold_after_tokens
             if self.paused or (hold is not None and sequence.num_output >= hold):
@@ -252,7 +256,10 @@ class FakeEngine:
         return hashes
 
     def _lookup(self, context: Sequence[int]) -> int:
-        """Return the number of cached prefix tokens. The last token is always recomputed."""
+        """Return how many leading tokens of `context` are cached, and update the hit counters.
+
+        The last token is always recomputed, so it never counts.
+        """
         hits = 0
         for value in self._hashes(context[:-1]):
             if value not in self._blocks:
@@ -267,7 +274,7 @@ class FakeEngine:
         self._blocks.update(self._hashes(context))
 
     def cached(self, context: Sequence[int]) -> int:
-        """Return the cached prefix length, excluding the last token, without updating the hit counters."""
+        """Return how many leading tokens of `context[:-1]` are cached, without counting a cache hit."""
         queries, hits = self.prefix_queries, self.prefix_hits
         found = self._lookup(context)
         self.prefix_queries, self.prefix_hits = queries, hits

@@ -199,7 +199,7 @@ class FakeServer:
             self._tokenizer = importlib.import_module("tokenizers").Tokenizer.from_file(str(file))
 
     def _encode(self, text: str) -> list[int]:
-        """Use the tokenizer of the loaded model if it has one, and otherwise one token per byte."""
+        """Tokenize `text` with the loaded model's tokenizer, or as one token per byte if there is none."""
         if self._tokenizer is None:
             return list(text.encode())
         return self._tokenizer.encode(text, add_special_tokens=False).ids

@@ -209,10 +209,10 @@ def _write_weights(out: Path, config: dict[str, object], seed: int, scale: float
 
 
 def _bias_towards(tensors: dict[str, np.ndarray], token_ids: list[int], scale: float) -> None:
-    """Bias the model's output towards `token_ids`.
+    """Edit the weights so that the model mostly samples `token_ids`.
 
-    Qwen3 has no output bias, so the first hidden dimension is made a constant that only the output layer
-    reads.
+    Qwen3 has no output bias. To emulate one, the first hidden dimension is made a constant that only the
+    output layer reads.
     """
     if "lm_head.weight" not in tensors:
         raise UserError("tiny model: words need an output layer of its own; leave out --tied")

@@ -11,7 +11,7 @@ INTERRUPTED: Final = "the search was interrupted after it had found its winner; 
 
 
 def warning_lines(found: Row) -> list[str]:
-    """Return the warning lines for a search's confirmed result, as stored in `search.json`."""
+    """Return the warning lines for a search's result `found`, as stored in `search.json`."""
     lines = [*found.get("warnings", ()), found.get("caveat", "")]
     if "data_difference" in found:
         lines.append(f"the winner trains on other data than the experiment: {found['data_difference']}")
@@ -22,14 +22,18 @@ def warning_lines(found: Row) -> list[str]:
 
 
 def winner_lines(winner: str, found: Row) -> list[str]:
-    """Return lines with the winning configuration, its gain and throughput, and the workload used."""
+    """Format the winning configuration, its gain and throughput, and the workload used.
+
+    Args:
+        found: The search's result, as stored in `search.json`.
+    """
     basis = f"workload: {found['workload']}"
     simulated = f"{found['throughput']}; simulated times may be {found['step_error_percent']:g} % off"
     return [f"winner: {winner}", *wrapped([found["gain"], simulated, basis])]
 
 
 def reason_lines(found: Row) -> list[str]:
-    """Return lines with the causes of the winner's throughput gain, its verdict and its uncertainty range."""
+    """Format the causes of the winning configuration's gain, and how certain that gain is."""
     verdict = f"verdict: {found['verdict']}; {found['range']}" if "range" in found else ""
     return wrapped([causes_line(found["changes"]), verdict])
 

@@ -21,11 +21,11 @@ class _Request(NamedTuple):
 
 
 class _Cancelled(BaseException):
-    """Raised in a paused call to unwind it after another call or a batch has failed."""
+    """Raised in a paused thread to unwind it after another thread or a simulation batch has failed."""
 
 
 class _Part:
-    """A call that runs in its own thread like a coroutine, pausing whenever it submits batched work."""
+    """A function that runs in its own thread and pauses whenever it needs a batch of simulations."""
 
     def __init__(self, call: Callable[[], Any]) -> None:
         self.requests: Sequence[_Request] = ()
@@ -37,20 +37,20 @@ class _Part:
         self._thread.start()
 
     def advance(self) -> None:
-        """Resume the call until it pauses or returns, and re-raise its exception, if any."""
+        """Resume the thread until its function pauses or returns, and re-raise any exception."""
         self._resumed.release()
         self._paused.acquire()
         if self._error is not None:
             raise self._error
 
     def pause(self, requests: Sequence[_Request]) -> None:
-        """Block this call's thread until `requests` have been run in a batch."""
+        """Block the function's thread until `requests` have been run in a batch."""
         self.requests = requests
         self._paused.release()
         self._wait()
 
     def close(self) -> None:
-        """Cancel the call if it is unfinished, and join its thread."""
+        """Cancel the function if it is unfinished, and join its thread."""
         self._is_cancelled = True
         self._resumed.release()
         self._thread.join()
@@ -75,7 +75,10 @@ _CURRENT: Final[ContextVar[_Part | None]] = ContextVar("part", default=None)
 
 
 def in_next_batch(run: Callable[[Sequence[_First]], None], items: Sequence[_First]) -> None:
-    """Call `run` on `items`, batched with the items that other calls under `together` pass to it."""
+    """Call `run(items)`, merging the items of concurrent callers into one batch.
+
+    Only functions that `together` runs, and that pass the same `run`, share a batch.
+    """
     _submit([_Request(run, items)])
 
 
@@ -96,9 +99,10 @@ def together(
 @overload
 def together(*calls: Callable[[], _First]) -> tuple[_First, ...]: ...
 def together(*calls: Callable[[], Any]) -> tuple[Any, ...]:
-    """Run independent calls in lockstep, batching their simulations, and return their results.
+    """Run independent functions so that their simulations share batches, and return their results.
 
-    Calls may nest `together`. The first error in a call or batch cancels the other calls and is re-raised.
+    The functions may themselves call `together`. The first error in a function or batch cancels the other
+    functions and is re-raised.
     """
     parts: list[_Part] = []
     try:

@@ -18,10 +18,10 @@ _STEADY_STEPS: Final = 12
 from asynchronous rollout.
 """
 _AFFORDABLE_TURNS: Final = 30_000
-"""The budget of turns per simulation within which it may run more than `_STEADY_STEPS` steps."""
+"""The turn budget of one simulation. Steps beyond those needed for a steady state are added only while they fit."""
 _MAX_ON_POLICY_TURNS: Final = 300_000
-"""The budget of turns beyond which an on-policy run, whose steps are nearly independent, gets fewer than
-`_STEADY_STEPS` steps.
+"""An on-policy simulation runs fewer than `_STEADY_STEPS` steps if it would exceed this many turns. Its steps
+are nearly independent, so fewer suffice.
 """
 _MIN_STEPS: Final = 4
 _LONG_RUN_TURNS: Final = 4_000
@@ -43,9 +43,9 @@ _NUM_CONFIRMED_CHOICES: Final = 5
 
 
 def default_steps(space: Space) -> int:
-    """Return the default number of train steps in a search's longest simulations.
+    """Return the default for the most train steps that a search simulates per configuration.
 
-    Agentic workloads have thousands of turns per step, so they get fewer steps.
+    Agentic workloads get fewer steps, because each step has thousands of turns to simulate.
     """
     experiment = space.given.experiment
     turns, ahead = experiment.batch_size * _mean_turns(space), ceil(experiment.batches_ahead)
@@ -58,11 +58,13 @@ def default_steps(space: Space) -> int:
 
 
 def choice_runs(space: Space, fresh: FreshSeeds, *, keeps_steps: bool) -> FreshSeeds:
-    """Return the seeds and step count for confirming the alternatives to a search's winner.
+    """Return the seeds and step count for evaluating the alternatives to a search's best config.
+
+    Long simulations get fewer seeds.
 
     Args:
-        fresh: The seeds and step count used to confirm the winner.
-        keeps_steps: Whether the user has set the step count.
+        fresh: The held-out seeds and step count on which the best config was evaluated.
+        keeps_steps: Whether the user has set the step count, which is then kept.
     """
     experiment = space.given.experiment
     steady = max(fresh.num_steps, min(_STEADY_STEPS, experiment.total_steps))
@@ -78,7 +80,8 @@ def expected_duration(
     """Return a message estimating a new search's CPU time from the number of turns to simulate.
 
     Args:
-        ranking: The trial runner for the ranking rounds.
+        fresh: The held-out seeds and steps on which the winner is evaluated.
+        ranking: The runner of the simulations that rank the candidates.
         choices: The seeds and steps for the winner's alternatives, or None if these are skipped.
     """
     batch, whole = space.given.experiment.batch_size, _mean_turns(space)

@@ -1,7 +1,7 @@
 """Attributes a search winner's throughput gain to its individual config changes.
 
-The changes are applied cumulatively to the original experiment, so their gains multiply to the winner's.
-Changes that only replace one of Libra's defaults come first, so that no mechanism is credited with their
+The changes are applied one after another to the original experiment, so their gains multiply to the total.
+Changes that only replace one of Libra's defaults come first, so that no other feature is credited with their
 gain.
 """
 
@@ -41,8 +41,9 @@ class Change:
     """One config change between the original experiment and the search's winner, with its gain.
 
     Attributes:
-        tokens_per_s: The throughput after the change, or None if the simulation merged turns for speed.
-        gain_percent: The gain over the job with all earlier changes.
+        tokens_per_s: The throughput after the change, or None if it was only approximated
+            (`sim.merged_turns`).
+        gain_percent: The throughput gain over the config with all earlier changes applied.
         lifts_default: Whether the replaced value was a Libra default.
     """
 
@@ -66,13 +67,16 @@ def changes_of(
     fresh: FreshSeeds,
     trials: Trials | None = None,
 ) -> list[Change]:
-    """Simulate the winner's config changes cumulatively, and return those that affect throughput.
+    """Apply the search winner's config changes one by one, and return those that affect throughput.
 
     A change that cannot run without the next is combined with it.
 
     Args:
-        trials: The trial runner, by default `given.source`. If it merges turns, the changes run on only two
-            seeds and are then scaled to the confirmed gain.
+        given: The original config's results.
+        best: The winner's results.
+        trials: The simulation runner, by default `given.source`. If it approximates trajectories
+            (`sim.merged_turns`), only two seeds run, and the gains are rescaled to match the winner's total
+            gain.
     """
     if given.error:
         return []
@@ -108,7 +112,10 @@ def _changes(steps: Sequence[_Step], before: Confirmed, results: Sequence[Confir
 
 
 def _scaled(changes: Sequence[Change], ratio: float) -> list[Change]:
-    """Rescale the gains to multiply to `ratio`, adjusting each in proportion to its log magnitude."""
+    """Adjust the changes' speedups so that their product is the total speedup `ratio`.
+
+    Each takes a part of the correction in proportion to its absolute log speedup.
+    """
     factors = [1 + each.gain_percent / 100 for each in changes]
     missing, total = ratio / prod(factors), sum(abs(log(each)) for each in factors)
     weights = [abs(log(each)) / total if total else 1 / len(factors) for each in factors]
@@ -119,7 +126,7 @@ def _scaled(changes: Sequence[Change], ratio: float) -> list[Change]:
 
 
 def _measured(space: Space, step: _Step, trials: Trials, seeds: FreshSeeds) -> Confirmed | None:
-    """Simulate the job with all changes up to `step`, or return None if that config cannot run."""
+    """Simulate the cumulative config changes in `step`, or return None if that config cannot run."""
     if _job_hash(space, step.settings) is None:
         return None
     after = seeds.run(trials, f"as given, up to {step.words}", dict(step.settings))
@@ -127,7 +134,10 @@ def _measured(space: Space, step: _Step, trials: Trials, seeds: FreshSeeds) -> C
 
 
 def _effective_steps(space: Space, winner: Setup, settings: Mapping[str, Any]) -> list[_Step]:
-    """Return the changes that alter the resolved config, each with the cumulative settings so far."""
+    """Return the winner's config changes in order, skipping those that have no effect on the config.
+
+    Each change's settings include `settings` and those of all earlier changes.
+    """
     steps: list[_Step] = []
     job = _job_hash(space, settings)
     for step in sorted(_steps(space, winner), key=lambda each: not each.lifts_default):
@@ -150,7 +160,10 @@ def _job_hash(space: Space, settings: Mapping[str, Any]) -> str | None:
 
 
 def _steps(space: Space, winner: Setup) -> Iterator[_Step]:
-    """Split the winner's settings into labeled changes, with each setting in exactly one."""
+    """Group the winner's settings into named changes, such as the placement or the sync mode.
+
+    Each setting belongs to exactly one change.
+    """
     document, given, left = space.document, space.given.experiment, space.settings(winner)
     chosen = space.resolved(winner)
 

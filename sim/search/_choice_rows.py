@@ -26,13 +26,14 @@ from sim.search.space import Space
 def overview_of(
     given: Confirmed, choices: Sequence[Choice], across: GainRange | None, notes: Sequence[str]
 ) -> dict[str, Any]:
-    """Return metric rows for the original job, the winner and its alternatives.
+    """Return the `search.json` table that compares the original job, the winner and its alternatives.
 
-    The result also has their notes and a description of the simulations.
+    The result also contains `notes` and a description of what was simulated.
 
     Args:
+        given: The original job's results.
         choices: The winner, followed by the alternatives.
-        across: The uncertainty range of the gain, which only the winner has.
+        across: The uncertainty range of the winner's gain.
     """
     winner, *others = choices
     rows = [] if given.error else [_baseline_row(winner.space, given)]

@@ -31,17 +31,18 @@ class Call:
     """A pending connection from a remote process to the driver.
 
     Attributes:
-        target: `ADDRESS PORT SECRET`, to pass in the process's environment. The process must send the secret
-            first.
+        target: The string `ADDRESS PORT SECRET`, to pass in the process's environment. The process connects
+            there and authenticates by sending the secret first.
     """
 
     target: str
     connected: "asyncio.Future[Connection]"
 
     async def before(self, end: Coroutine[Any, Any, object]) -> Connection | None:
-        """Wait for the connection, returning None on timeout or if `end` (the process's exit) comes first.
+        """Wait for the remote process to connect, or return None if it exits or times out first.
 
-        Exceptions from `end` propagate.
+        Args:
+            end: A coroutine that finishes when the process exits. Its exceptions propagate.
         """
         ended = asyncio.create_task(end)
         try:

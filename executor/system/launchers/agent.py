@@ -65,7 +65,7 @@ class Agent:
         return reserve_port(self._address)
 
     def start_helper(self, argv: Sequence[str], env: Mapping[str, str], log_path: str) -> int:
-        """Start a process for `Node.run_helper` and return its index for `helper_status`. May raise OSError."""
+        """Start a background process on this node, and return its id for `helper_status`. May raise OSError."""
         os.makedirs(os.path.dirname(log_path), exist_ok=True)
         with open(log_path, "ab") as log:
             helper = subprocess.Popen(
@@ -142,10 +142,11 @@ class Agent:
 
 
 def main(address: str, ports: str, batch_node: str) -> None:
-    """Serve JSON requests from stdin until a `close` request arrives.
+    """Serve the driver's JSON requests from stdin until a `close` request arrives.
 
     Args:
-        batch_node: The node to monitor for failure, even after the driver dies. Empty under salloc.
+        batch_node: The node that runs the driver. The agent requeues the job if that node fails, even after
+            the driver has died. Empty under salloc.
     """
     terminations: list[int] = []
     # Keep responding after SIGTERM, so that a cancelled job is not mistaken for a lost node.

@@ -31,9 +31,9 @@ class Allocation:
     """A running Slurm job and its nodes.
 
     Attributes:
-        nodes: The nodes, with the batch node last. It runs the driver and tools, and losing it ends the job.
-            So it is assigned work last, and then gets the equally critical trainer, which takes the plan's
-            last nodes.
+        nodes: The nodes, ordered so that the batch node, which runs the driver and tools, gets work last.
+            Losing that node ends the job. Because the trainer takes the last nodes, the two critical
+            components share a node.
     """
 
     job: Job

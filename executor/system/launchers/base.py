@@ -4,8 +4,8 @@ Both `local` and `slurm` follow these rules (`tests/support/launcher_contract.py
 
 - L1. The exit status is the program's own, or 128 + N for signal N. An unobserved exit never has status 0.
 - L2. No descendant process remains after `wait` or `stop` returns, or after the driver dies.
-- L3. A program sees only its assigned GPUs. The run assigns them itself, by index from 0 among its GPUs on
-  that node, regardless of device numbers.
+- L3. A program sees only the GPUs that the run assigns to it. The run numbers its GPUs on each node from 0,
+  regardless of their device numbers.
 - L4. A reserved port is free on its node, and no run gets it again until it is released.
 """
 
@@ -31,7 +31,7 @@ class Program:
         name: A label for messages, such as `replica 2`.
         log_path: The file to which output is appended.
         env: Additions to the inherited environment.
-        gpus: Indices among the run's GPUs on the node (rule L3). Empty on CPU.
+        gpus: The GPUs that the process sees, as indices among the run's GPUs on the node. Empty on CPU.
     """
 
     name: str
@@ -84,7 +84,7 @@ class Node(Protocol):
         ...
 
     async def run_helper(self, program: Program) -> int:
-        """Run a program through the node's agent, outside any container, and return its exit status.
+        """Run a program on the node, outside any container, and return its exit status.
 
         Cancelling this call does not stop the program. The program must exit by itself when the driver does,
         and gets a few seconds to clean up.

@@ -1,11 +1,11 @@
-"""A supervisor that runs one program and ensures that none of its processes outlive the parent.
+"""A supervisor that runs one program and ensures that no process of the program is left behind.
 
 Run it as `python guard.py PARENT_PID GRACE_S [WAIT_S] -- ARGV...`. On Linux, it guarantees:
 
 - When the program exits, its leftover processes are terminated.
-- If the parent dies, even by SIGKILL, the program has `WAIT_S` seconds to exit by itself. It then gets
-  SIGTERM, and `GRACE_S` seconds later it and all its descendants get SIGKILL.
-- Descendants that changed session or were orphaned are included, because the supervisor is a subreaper.
+- If the supervisor's parent dies, even by SIGKILL, the program has `WAIT_S` seconds to exit by itself. It
+  then gets SIGTERM, and `GRACE_S` seconds later it and all its descendants get SIGKILL.
+- Descendants that changed session or were orphaned are included, because the supervisor adopts orphans.
 
 The exit status is the program's, 128 + N for signal N, or 127 if it cannot be run. SIGTERM is forwarded to
 the program only, and SIGUSR2 kills everything immediately.
@@ -64,9 +64,11 @@ def run(
     output: int | None = None,
     wait_s: float = 0.0,
 ) -> int:
-    """Run and supervise a program, and return its shell-style exit status.
+    """Run a program, kill its leftover processes, and return its shell-style exit status.
 
     Args:
+        parent: The parent's PID. If the parent dies, the program gets SIGTERM after `wait_s`, and SIGKILL
+            `grace_s` later.
         output: A file descriptor for the program's stdout and stderr.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, WATCHED)
@@ -88,9 +90,10 @@ def run(
 
 
 def _temporary_folder() -> contextlib.AbstractContextManager[object]:
-    """Give the program a private TMPDIR, deleted on exit, if `OWN_TMPDIR` is set.
+    """Give the program a private TMPDIR, deleted on exit, if the `OWN_TMPDIR` variable requests one.
 
-    The cache of compiled kernels stays outside it.
+    The cache of compiled kernels stays in the shared TMPDIR. An overlong or unwritable TMPDIR is left
+    unchanged.
     """
     if not os.environ.pop(OWN_TMPDIR, ""):
         return contextlib.nullcontext()

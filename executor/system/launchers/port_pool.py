@@ -70,8 +70,8 @@ class PortPool:
 def reserve_port(host: str) -> int:
     """Return a kernel-chosen free port, which the kernel will not assign again for a minute.
 
-    Closing a connection leaves the port in TIME_WAIT, so only a server that requests it explicitly with
-    SO_REUSEADDR can bind it.
+    The port is held by opening and closing a connection, which leaves it in TIME_WAIT. A server can still
+    bind it by number, using SO_REUSEADDR.
     """
     with socket.create_server((host, 0)) as server, socket.create_connection(server.getsockname()):
         server.accept()[0].close()  # The side that closes first enters TIME_WAIT.
@@ -97,7 +97,7 @@ def check_host(host: str) -> None:
 
 
 def can_bind(host: str, port: int) -> bool:
-    """Return whether a server could listen on the port. As for real servers, TIME_WAIT counts as free."""
+    """Return whether a server could listen on the port. A port in TIME_WAIT counts as free."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

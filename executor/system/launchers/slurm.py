@@ -1,8 +1,8 @@
-"""The Slurm launcher, which runs every program as a job step and an agent process on every node.
+"""The Slurm launcher, which runs each program of a run as a job step.
 
-A node counts as lost when its agent exits or stops responding, long before Slurm notices (SlurmdTimeout
-defaults to 300 s). Its programs are then killed and a spare node takes its place in the plan. As in the
-simulator, policies see replicas die and return on the same logical node.
+Every node also runs a small agent process. A node counts as lost when its agent exits or stops responding,
+long before Slurm notices (SlurmdTimeout defaults to 300 s). The node's programs are then killed, and a spare
+node replaces it. As in the simulator, policies see replicas die and return on the same logical node.
 """
 
 import asyncio
@@ -88,10 +88,10 @@ class SlurmNode:
         self._num_unanswered = 0
 
     async def open(self, batch_node: str, peers: Sequence[str] = ()) -> None:
-        """Start the node's agent and heartbeat, raising NodeLost if the agent does not respond.
+        """Start the node's agent process and heartbeat, raising NodeLost if the agent does not respond.
 
         Args:
-            batch_node: The node that the agent monitors for failure.
+            batch_node: The node that runs the driver, which the agent monitors for failure.
             peers: The addresses of the job's other nodes.
         """
         argv = [sys.executable, "-P", "-m", "executor.system.launchers.agent"]
@@ -116,7 +116,7 @@ class SlurmNode:
         return step
 
     async def run_helper(self, program: Program) -> int:
-        """Run a program through the agent, outside any container, and return its exit status."""
+        """Run a program on the node, outside any container, and return its exit status."""
         number = await self._call_agent(
             "start_helper", program.argv, program.env, str(program.log_path.absolute())
         )
@@ -243,7 +243,7 @@ class SlurmLauncher:
         await self._shut_down_if_isolated()
 
     async def _shut_down_if_isolated(self) -> None:
-        """Shut down the driver's node if it is cut off from Slurm and all other nodes.
+        """Kill the run's steps on the driver's node if that node reaches neither Slurm nor any other node.
 
         Slurm will restart the job elsewhere.
         """

@@ -1,7 +1,7 @@
 """Slurm job steps: srun's command line and environment, and a `Process` handle for a running step.
 
-Steps overlap, and each gets all of the job's resources on its node, so no step waits for another. The run
-assigns GPUs itself (rule L3 in `base`). Signal and exit status behavior is that of Slurm 22.05.
+Each step gets all of the job's resources on its node (`--overlap`), so no step waits for another. Libra, not
+Slurm, assigns GPUs to programs. The handling of signals and exit statuses follows Slurm 22.05.
 """
 
 import asyncio
@@ -153,7 +153,7 @@ async def next_record(srun: ManagedProcess) -> dict[str, Any] | None:
 
 
 class SlurmStep:
-    """A handle to a Slurm step, whose local srun runs `executor.system.launchers.task` on a node."""
+    """A handle to a program that runs as a Slurm step, controlled through a local srun process."""
 
     def __init__(self, job_id: str, srun: ManagedProcess) -> None:
         self.name, self.log_path = srun.name, srun.log_path

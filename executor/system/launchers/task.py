@@ -1,10 +1,11 @@
 """A wrapper that runs a program inside a Slurm step and reliably reports its exit status.
 
-Run it as `python -m executor.system.launchers.task GPUS ARGV...`. srun's own status is 0 if the node dies
-(seen with Slurm 22.05), so the wrapper writes JSON lines to stdout: `{"step": ID}` once it can handle
-signals, and `{"status": N}` once the program and its descendants have exited. These travel over srun's
-connection, so they do not depend on a file system being up to date. The program's output goes to stderr, with
-the values of secret-named variables redacted.
+Run it as `python -m executor.system.launchers.task GPUS ARGV...`. It is needed because srun exits with 0 if
+the node dies (seen with Slurm 22.05).
+
+The wrapper writes two JSON lines to stdout: `{"step": ID, "pid": PID}` once it can handle signals, and
+`{"status": N}` once the program and its descendants have exited. Using stdout avoids stale reads from a
+shared file system. The program's own output goes to stderr, with secrets from the environment redacted.
 """
 
 import json
@@ -67,7 +68,7 @@ def main(gpus: str, *argv: str) -> int:
     """Run the program on the given GPUs and return its exit status.
 
     Args:
-        gpus: A JSON list of GPU indices (rule L3 in `executor.system.launchers.base`).
+        gpus: A JSON list of indices into the GPUs that Slurm makes visible to this step.
     """
     devices, prefix = device_env(json.loads(gpus), os.environ), os.environ.pop(ENV_PREFIX, "")
     os.environ.update(devices | {prefix + name: value for name, value in devices.items()})

@@ -1,8 +1,8 @@
-"""A watchdog, run by each node's agent, that requeues a Slurm job if its batch node fails.
+"""A watchdog on every node that requeues a Slurm job if the node running its batch script fails.
 
-`sbatch --no-kill` lets a job survive the loss of rollout nodes, but also of its batch node. Slurm 22.05 then
-removes that node, and the others sit idle until the time limit. The watchdog queries Slurm only while the
-driver is silent, and acts only after Slurm has removed the node.
+`sbatch --no-kill` lets a job survive the loss of rollout nodes, but also of this batch node, which runs the
+driver. Slurm 22.05 then removes that node, and the others sit idle until the time limit. The watchdog queries
+Slurm only while the driver is silent, and acts only after Slurm has removed the node.
 """
 
 import contextlib
@@ -38,10 +38,11 @@ class Watchdog:
                 self.look()
 
     def look(self) -> None:
-        """Check once whether the batch node is lost, and requeue the job if so.
+        """Check once whether Slurm has dropped the driver's node from the job, and if so requeue the job.
 
-        Nodes act after staggered delays, so that the job is requeued only once. Raises UserError if a Slurm
-        command fails.
+        A job that forbids requeuing is cancelled instead. Each node's watchdog waits a different number of
+        checks before acting, so that the job is requeued only once. Raises UserError if a Slurm command
+        fails.
         """
         heard, self.heard = self.heard, False
         nodes = [] if heard else self._running_on()
