@@ -41,7 +41,8 @@ _NOTABLE_LOSS: Final = 0.01
 class Change:
     """A plan transition, or a loan of rollout GPUs to the trainer until their return.
 
-    Changes count as one unless a train step ends between them with no change in progress.
+    Changes in quick succession count as one. A new one can begin only after a train step has ended with no
+    change in progress.
     """
 
     began_s: float
@@ -112,12 +113,12 @@ def judge(
     evidence: Sequence[CompletedTrajectory],
     on_progress: Callable[[float], None] | None,
 ) -> Verdict:
-    """Measure the time saved by each plan change by rerunning with planning disabled from that point.
-
-    At most `max_twins` reruns are made, and the last covers all remaining changes.
+    """Measure the time that each plan change saved, by rerunning without it and all later changes.
 
     Args:
         driver: The driver of the finished run.
+        max_twins: The maximum number of reruns. The last rerun measures all remaining changes together.
+        evidence: The trajectory history that the run started with.
     """
     judged = changes[:max_twins]
     num_steps = driver.view.trainer.version

@@ -1,7 +1,7 @@
-"""Warns when a simulation extrapolates beyond the sizes on which its costs were calibrated.
+"""Warns when a simulation extrapolates beyond the workload on which its costs were calibrated.
 
-Calibration stores the range of each size, such as tokens per step. The simulation's mean is compared with
-that range.
+Calibration stores the range of several sizes, such as tokens per step and prompt length. The simulation's
+mean of each size is compared with that range.
 """
 
 from array import array
@@ -47,7 +47,7 @@ class SizeWatch:
         self._degrees: set[int] = set()
 
     def on_step(self, step: Step) -> None:
-        """Record the sizes in one controller step's event."""
+        """Record any turn lengths, batch size or TP size in the event that the controller just handled."""
         match event := step.event:
             case ev.TurnFinished():
                 self._turns.extend([*(getattr(event, name) for name in TURN), True])
@@ -61,7 +61,7 @@ class SizeWatch:
                 pass
 
     def warnings(self) -> list[str]:
-        """Return warnings for simulated workload and TP sizes that the calibration run did not cover."""
+        """Return warnings for token counts, batch sizes and TP sizes that calibration did not cover."""
         cost, speculation = self._experiment.cost, self._experiment.heterogeneous_rollout.engine.speculation
         turns, steps = np.reshape(self._turns, (-1, len(TURN) + 1)), np.reshape(self._steps, (-1, 2))
         found = outside(
@@ -79,13 +79,13 @@ class SizeWatch:
 def plan_warnings(
     resolved: Resolved, plan: Plan, sizes: TrajectorySizes, settings: Mapping[str, Any] | None = None
 ) -> list[str]:
-    """Simulate a few steps of a plan, and return warnings for sizes outside the calibrated ranges.
+    """Return warnings if a plan's workload is outside the range on which the costs were calibrated.
 
-    This is for predictions that simulate no turns themselves. Nothing runs unless the costs were calibrated
-    on a run.
+    An analytic prediction has no turns to measure, so a few steps of the plan are simulated. Nothing runs if
+    the costs were not calibrated on a run.
 
     Args:
-        settings: Config overrides, as for `StepSimulator`.
+        settings: Config overrides, by dotted key.
     """
     experiment = resolved.experiment
     if not experiment.cost.fitted_sizes:
@@ -99,7 +99,11 @@ def plan_warnings(
 
 
 def outside(seen: Mapping[str, Sequence[float]], sizes: Sizes) -> list[str]:
-    """Return one warning listing every size whose mean is outside its range in `seen`, or []."""
+    """Return one warning listing the workload statistics whose means are out of range, or [].
+
+    Args:
+        seen: Each statistic's (min, max) during calibration. Means may exceed it by the factor `_MARGIN`.
+    """
     parts: list[str] = []
     for name, (values, weights) in sizes.items():
         least, most = seen.get(name, (0, np.inf))
@@ -114,11 +118,11 @@ def outside(seen: Mapping[str, Sequence[float]], sizes: Sizes) -> list[str]:
 
 
 def sizes_from(turns: Any, steps: Any, draft_tokens: int) -> Sizes:
-    """Compute weighted samples of each workload size from a run's turns and train steps.
+    """Compute the values and weights of workload statistics, such as prompt length and batch size.
 
     Args:
-        turns: Rows with the `TURN` columns and whether the turn finished.
-        steps: Rows of trajectory count and token count.
+        turns: One row per turn, with the `TURN` columns and whether the turn finished.
+        steps: One row per train step, with its trajectory count and token count.
     """
     replica_id, started_s, ended_s, prompt_tokens, output_tokens, is_finished = turns.T
     changes = np.repeat([1, -1], len(turns))

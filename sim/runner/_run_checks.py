@@ -35,7 +35,7 @@ class RunCheck:
     """Observes the workload during a simulation, then warns of differences from the config.
 
     Args:
-        keeps_prefixes: Collect data in `prefixes` for the run's shared-prefix file.
+        keeps_prefixes: Also collect the prompt prefixes that trajectories share, for the run's record.
     """
 
     def __init__(self, resolved: Resolved, source: WorkloadSource, *, keeps_prefixes: bool) -> None:
@@ -52,18 +52,21 @@ class RunCheck:
             self._sizes = SizeWatch(resolved.experiment)
 
     def observing(self, record: Callable[[Step], None]) -> Callable[[Step], None]:
-        """Wrap the `record` callback to also track workload sizes, if costs were calibrated on a run."""
+        """Wrap the `record` callback to also collect turn and batch sizes, if the costs were calibrated.
+
+        The sizes reveal whether the run extrapolates beyond its calibration.
+        """
         return both(record, self._sizes.on_step if self._sizes else None)
 
     def note(self, chunk: Chunk) -> None:
-        """Record the group sizes and shared prefixes of a workload chunk."""
+        """Record the group sizes and shared prompt prefixes of newly loaded trajectories."""
         self._group_sizes.update(chunk.group_size.tolist())
         self._num_groups += len(set(chunk.group_id.tolist()))
         if self._keeps_prefixes:
             self.prefixes.add(chunk)
 
     def explained(self, problem: str) -> str:
-        """Prefix a run's failure message with any group size mismatch that may have caused it."""
+        """Prefix a failure message with a possible cause, if the groups' sizes differ from `n_samples`."""
         groups = self._groups() if problem and self._resolved.experiment.training else ()
         return "; ".join([*groups, problem])
 
@@ -99,7 +102,6 @@ class RunCheck:
         )
 
     def _custom_choose_batch_location(self) -> str:
-        """Return the source location of a user-defined `choose_batch`, or ""."""
         policy = self._resolved.policies["training"].entry.policy
         return place_of(getattr(policy, "choose_batch", None))
 

@@ -48,9 +48,9 @@ def _unsupported_settings(resolved: Resolved) -> Iterator[tuple[str, str]]:
 
 
 def _filters_groups(resolved: Resolved) -> bool:
-    """Return whether the verl job replaces filtered-out groups with new ones.
+    """Return whether the verl job generates new prompt groups to replace those that it filters out.
 
-    Such a job never has all of a step's groups in flight at once.
+    Such a job never has a whole batch in flight, so its concurrency may be below the batch size.
     """
     # Imported lazily, because it loads the verl config reader.
     from libra._frameworks.hosted_experiment import played_job

@@ -68,7 +68,7 @@ def make_driver(
 ) -> SimDriver:
     """Build a driver that runs the experiment's policies on the simulated backend `world`.
 
-    Policies can request oracle access to the episodes that the driver will generate.
+    Oracle policies can request the true future output lengths and tool latencies.
 
     Args:
         learnt: The trajectory history that the policies start with, which also records new trajectories.

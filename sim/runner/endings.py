@@ -14,8 +14,8 @@ FINISHED: frozenset[str] = frozenset({EndReason.COMPLETED.value, EndReason.STEPS
 def ending_problem(reason: EndReason, view: ClusterView, *, training: bool, max_sim_s: float) -> str:
     """Return what went wrong with a run and how to fix it, or "" if it finished with usable results.
 
-    A run cut off by `time_limit` has metrics, but for a different amount of work than the runs it is compared
-    with. A run that dropped every trajectory has none.
+    A run cut off by the time limit is unusable, because it did less work than the runs it is compared with.
+    So is a run that dropped every trajectory.
     """
     if reason is EndReason.STALLED:
         return stall_message(view)

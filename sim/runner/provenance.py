@@ -30,7 +30,8 @@ class Provenance:
 def provenance(warn: Callable[[str], None] = lambda warning: None) -> Provenance:
     """Return the git commit and source hash of the running code.
 
-    If the source files changed since import, warn and return a hash that matches neither version.
+    If the source files were edited after import, warn and return a hash that matches neither the old nor the
+    new code.
     """
     commit, dirty = git_state(PACKAGES)
     digest = code_hash(PACKAGES)

@@ -76,8 +76,8 @@ def simulate(
 
     Args:
         world: A simulated backend to use instead of the one from `build_world`.
-        keep_stalled: Keep the record of a run that fails, stalls or drops every trajectory. If false, nothing
-            is kept, and the last two cases raise UserError. A run cut off at `sim.max_sim_s` is always kept.
+        keep_stalled: Keep the record of a run that fails, stalls or drops every trajectory. If false, such a
+            run raises an error and leaves no record. A run cut off at `sim.max_sim_s` is always kept.
         on_problem: Called with the reason why a kept run is unfinished (`sim.runner.endings`).
         on_note: Called with other messages for the user.
         evidence: Trajectory history for the policies, replacing the experiment's. No history is then written.
@@ -86,7 +86,8 @@ def simulate(
 
     Raises:
         BusyError: If another process is writing the directory.
-        UserError: For a problem that the user can fix.
+        UserError: For a problem that the user can fix, including a stalled or fully dropped run that is not
+            kept.
         PolicyError: If a policy fails.
         InvariantViolation: If a policy breaks an invariant.
     """
@@ -212,7 +213,10 @@ def _samples(resolved: Resolved, writer: RunWriter, driver: SimDriver) -> Sample
 
 
 def _inactive_policy_warnings(resolved: Resolved, driver: SimDriver) -> list[str]:
-    """Return warnings for policies that report never acting, and for unreachable policy code."""
+    """Return warnings for policies that never acted, and for policy code that is never called.
+
+    Misspelt overrides and handlers of ignored events are such code.
+    """
     unreached: list[str] = []
     for policy in driver.controller.policies:
         unreached += misspelt_overrides(policy)
@@ -225,7 +229,7 @@ def _inactive_policy_warnings(resolved: Resolved, driver: SimDriver) -> list[str
 
 
 def priced_by(resolved: Resolved) -> str:
-    """Return the source of each TP size's rollout step times, as one line for the manifest."""
+    """Return a line for the manifest that names the data behind each TP size's rollout cost model."""
     costs = resolved.experiment.rollout_costs()
     return "; ".join(f"tp {tp}: {cost.source}" for tp, cost in sorted(costs.items()))
 

@@ -31,8 +31,8 @@ _MAX_CONSECUTIVE_MISSES: Final = 2
 failure is not conclusive, because two nodes may beat three.
 """
 _EXPECTED_NUM_SEARCHES: Final = 8
-"""The approximate cost of finding all alternatives, including short runs on smaller clusters, as a multiple
-of one reduced search's steps.
+"""The approximate cost of finding all alternatives, as a multiple of the steps simulated for one. This
+includes the short runs on smaller clusters.
 """
 _AHEAD: Final = {1: "1 batch ahead", 2: "2 batches ahead"}
 _PLAIN_FILE: Final = "choice_plain.yaml"
@@ -65,8 +65,8 @@ class Chooser:
     Each search uses a quarter of the candidates and skips the longest round.
 
     Attributes:
-        checked: The trial runner that ranked the original job's setups.
-        notes: Why an alternative is missing, and what else limits the job.
+        checked: The simulation runner that ranked the original job's setups.
+        notes: Messages for the user on missing alternatives and on the job's other bottlenecks.
     """
 
     checked: SameData
@@ -90,9 +90,11 @@ class Chooser:
         return [each for each in (plain, *ahead, fewer, *others) if each is not None]
 
     def _asynchronous(self, winner: Choice) -> tuple[list[Choice], Sequence[Choice | None]]:
-        """Return the alternatives that run rollout 1 or 2 batches ahead, and variants of the fastest.
+        """Search for alternatives in which rollout runs 1 or 2 batches ahead of training.
 
-        The variants use fewer GPUs or more tool slots.
+        Returns:
+            Those alternatives, and a second list of follow-up alternatives with fewer GPUs or more tool
+                slots.
         """
         limits = [each for each in _AHEAD if each != winner.space.given.experiment.batches_ahead]
         found = together(*(partial(self._search_batches_ahead, winner, each) for each in limits))
@@ -122,10 +124,10 @@ class Chooser:
             return None
 
     def _on_fewer_gpus(self, parent: Choice, file: str) -> Choice | None:
-        """Find the smallest cluster that retains `KEPT_SHARE` of the parent's throughput, or None.
+        """Find a setup on the fewest GPUs that keeps `KEPT_SHARE` of the throughput of `parent`, or None.
 
-        Short runs screen the sizes downwards. Full searches then go upwards until one passes on held-out
-        seeds.
+        Short runs first screen ever smaller clusters. The promising clusters are then searched in full,
+        smallest first, until one passes on held-out seeds.
         """
         experiment = parent.space.given.experiment
         prefix = f"{parent.name}, " if parent.changes else ""
@@ -153,7 +155,10 @@ class Chooser:
         return None
 
     def _screen_cluster(self, parent: Choice, changes: Mapping[str, Any]) -> str:
-        """Screen a smaller cluster with short runs, and return why it fails, or "" if it passes."""
+        """Check with short runs whether a smaller cluster nearly matches the throughput of `parent`.
+
+        Returns why the cluster falls short, or "" if it passes.
+        """
         first, size = self._rounds(parent.space)[0], f"on {num_gpus_of(changes)} GPUs"
         try:
             space = self._space(changes)
@@ -172,9 +177,10 @@ class Chooser:
         return f"{size}, a first round keeps {100 * best / whole:.0f} % of it"
 
     def _with_more_slots(self, parents: Sequence[Choice]) -> Choice | None:
-        """Search again with more tool slots for the first parent that waits for slots.
+        """Search again with a higher tool concurrency limit (more slots), or return None.
 
-        If no parent does, add a note on the time spent in tools and return None.
+        The search starts from the first setup in `parents` that waits for slots. If none waits, a note on the
+        time spent in tools is added instead.
         """
         if "straggler_slot_wait_share" not in parents[0].confirmed.measurements[0].metrics:
             self.notes.append(
@@ -198,9 +204,9 @@ class Chooser:
         return None
 
     def _best(self, name: str, file: str, parent: Choice, changes: Mapping[str, Any]) -> Choice:
-        """Return the best setup of the modified job, starting from setups like the parent's.
+        """Search the job with `changes` applied, starting from the setup in `parent`, and return the best.
 
-        Raises UserError if the search or its confirmation fails.
+        Raises UserError if the search fails, or its best setup fails on a held-out seed.
         """
         space = self._space(changes)
         is_brief = parent.setup.sync == space.sync_modes[0]  # No other sync mode helped the parent.
@@ -230,10 +236,10 @@ class Chooser:
 
 
 def _setups_like(parent: Choice, space: Space) -> list[Setup]:
-    """Return a starting setup with the parent's optimizations, or [] if none is valid.
+    """Adapt the setup in `parent` to another search space, and return it in a list, or [] if invalid.
 
-    The parent's placement is reused. On a different cluster, the cost model's best placement of the same kind
-    (colocated or disaggregated) replaces it.
+    The optimizations and GPU placement are kept. If the cluster differs, the best predicted placement of the
+    same kind (colocated or disaggregated) is used instead.
     """
     setup, plan = parent.setup, parent.setup.plan
     if space.given.experiment.cluster != parent.space.given.experiment.cluster:

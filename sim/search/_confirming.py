@@ -30,7 +30,7 @@ class Confirmed:
 
     @property
     def rates(self) -> list[float]:
-        """The throughput on each seed."""
+        """The trained tokens per second on each seed."""
         return [throughput([each]) for each in self.measurements]
 
     @property

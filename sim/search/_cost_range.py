@@ -44,7 +44,10 @@ class GainRange:
 
     @property
     def margin_percent(self) -> float:
-        """The gain in percent that must be exceeded for the range to exclude 0."""
+        """The uncertainty margin: the distance from the estimated gain to the range's low end, in percent.
+
+        Only a gain above this margin has a range that excludes 0.
+        """
         return 100 * expm1(self.costs.log_gain - log(1 + self.low_percent / 100))
 
     def content(self) -> dict[str, Any]:
@@ -72,13 +75,13 @@ class GainRange:
 
 
 def gain_range(baseline: Confirmed, arm: Confirmed, trials: Trials, few: FreshSeeds) -> GainRange | None:
-    """Estimate the range of `arm`'s gain over `baseline` under varied costs and workloads.
+    """Estimate how the gain of setup `arm` over `baseline` varies with simulator costs and workload.
 
-    Returns None if a run with a raised cost fails.
+    Each uncertain cost is raised in turn. Returns None if such a run, or the unmodified reference run, fails.
 
     Args:
-        trials: The runner for the extra simulations. It may merge turns, since only ratios matter.
-        few: Their seeds and steps. Detecting a change in the gain takes fewer than measuring the gain.
+        trials: The runner for the extra simulations. It may be approximate, since only ratios matter.
+        few: The seeds and steps to simulate. Fewer are needed than for measuring the gain itself.
     """
     ratio, jobs = arm.rate / baseline.rate, [_job(each) for each in (baseline, arm)]
     notable = notable_in_any(
@@ -136,7 +139,7 @@ def _varied(
 
 
 def _effects(setup: Confirmed, trials: Trials, few: FreshSeeds, notable: Collection[str]) -> list[Effect]:
-    """Measure how raising each uncertain cost changes throughput. Return [] if any run fails."""
+    """Measure how raising each uncertain simulator cost changes throughput. Return [] if a run fails."""
     moves = moves_of(_job(setup).experiment, notable)
     changes = {"": {}} | {f"{cost.name} raised": settings for cost, settings in moves}
     unmoved, *moved = together(*(partial(_varied, setup, trials, few, *each) for each in changes.items()))

@@ -26,7 +26,8 @@ AS_GIVEN: Final = "as given"
 class GivenSetup(Setup):
     """The user's original setup, as a search candidate.
 
-    Its fields are only descriptive, so it keeps settings that no other candidate can express.
+    It runs with the user's own config, and its fields only describe that config. It can therefore have
+    settings that no generated candidate has.
     """
 
     __slots__ = ()
@@ -66,7 +67,13 @@ def given_settings(given: Resolved) -> dict[str, Any]:
 
 
 def is_static(given: Resolved, keep: Collection[str]) -> bool:
-    """Return whether the experiment avoids all optimizations that a static search would disable."""
+    """Return whether the experiment qualifies for a `--static` search.
+
+    It must not replan or use any optimization that such a search disables.
+
+    Args:
+        keep: The settings that the search leaves unchanged.
+    """
     kept = {KEEPABLE[name] for name in kept_settings(given, keep)}
     return _mechanisms(given) <= kept and not given.experiment.global_resource_planner.enabled
 

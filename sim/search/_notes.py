@@ -37,9 +37,9 @@ def search_notes(space: Space) -> list[str]:
 
 
 def _mixed_sources(space: Space) -> list[str]:
-    """Return a note if the TP sizes' step times have different sources, such as calibrated and not.
+    """Return a note if TP sizes are modelled differently, for example if only some are calibrated.
 
-    Each setup is modelled independently, so this can bias the ranking.
+    Such differences can bias the ranking of setups.
     """
     experiment = space.given.experiment
     tp_sizes = sorted({plan.rollout_tp[0] for plan in (*space.splits, *space.colocations)})

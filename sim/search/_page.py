@@ -1,7 +1,7 @@
 """Builds a search's HTML report.
 
-The top of the page shows the job, the winner, its main cause and caveat, the alternatives and the launch
-command.
+The top of the page shows the job, the winning setup, the main cause of its gain, caveats, alternatives and
+the launch command.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -44,7 +44,8 @@ def sections(
     """Return the report's HTML sections, and add its plots to `files`.
 
     Args:
-        found: The `confirmation` entry of `search.json`.
+        found: The search's results (`confirmation` in `search.json`).
+        answer: The paragraphs that describe the winner.
     """
     unit, (head, *rows) = ranking
     # Earlier releases stored no alternatives.

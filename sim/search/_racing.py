@@ -1,6 +1,6 @@
 """Ranks a job's candidate setups with fast simulations, then confirms the best with exact ones.
 
-The fast simulations merge each trajectory's turns, if that is safe.
+If it is safe, the fast simulations approximate each trajectory by fewer, longer turns (merged turns).
 """
 
 from collections.abc import Sequence
@@ -33,10 +33,10 @@ _TIE_BREAK_SEED_OFFSET: Final = 2_000
 
 
 def merged_turns_of(space: Space) -> int:
-    """Return how many turns to merge each trajectory into for faster ranking runs, or 0 for no merging.
+    """Return how many turns to condense each trajectory to for faster simulation, or 0 to keep all.
 
-    Merging saves little on few turns. It is incorrect if anything counts or observes individual tool calls: a
-    rate limit, injected faults or a user-defined policy.
+    All turns are kept if there are few, since little time would be saved. They are also kept if a rate limit,
+    injected faults or a user-defined policy may depend on individual tool calls.
     """
     given = space.given
     slots, faults = episode_slots(given.experiment.workload), given.private["sim"].faults.slow_tool
@@ -49,9 +49,10 @@ def merged_turns_of(space: Space) -> int:
 
 
 def ranking_trials(space: Space, trials: Trials, first: Round) -> Trials:
-    """Return the trial runner for ranking, which merges turns for speed if that is safe.
+    """Return the simulation runner for ranking setups.
 
-    A resumed search that started without merging continues without it.
+    If it is safe, the runner condenses trajectories to fewer turns for speed. A resumed search that started
+    with all turns keeps them.
     """
     (setup,), merging = space.first(1), replace(trials, merged_turns=merged_turns_of(space))
     trial = Trial(str(setup), space.settings(setup), first.num_steps, first.seed)
@@ -62,8 +63,8 @@ class Raced(NamedTuple):
     """The result of ranking setups and confirming the best one.
 
     Attributes:
-        confirmed: The best setup's results on held-out seeds, without merged turns.
-        checked: The trial runner that ran the rounds.
+        confirmed: The best setup's results from exact simulations on held-out seeds.
+        checked: The simulation runner that did the ranking.
     """
 
     standings: Standings[Setup]
@@ -76,9 +77,9 @@ class Race:
     """A successive-halving search over one job's setups, plus confirmation of the best one.
 
     Attributes:
-        name: The name of the alternative being searched, or "" for the main search.
-        also: Initial setups, in addition to the step time model's.
-        is_brief: Skip the final checks of the winner, as in `sim.search.halving.search`.
+        name: The name of the job variant being searched, or "" for the main search.
+        also: Extra setups to try in the first round.
+        is_brief: Whether to skip retrying the winner without optimizations and with other weight sync modes.
     """
 
     space: Space
@@ -90,7 +91,13 @@ class Race:
     is_brief: bool = False
 
     def run(self, checked: SameData) -> Raced:
-        """Rank the setups and confirm the best, repeating without merged turns if they inflated its score.
+        """Rank the setups, and confirm the best on held-out seeds.
+
+        The ranking may condense trajectories to fewer turns for speed. If this overstated the best setup's
+        throughput, the ranking is repeated with all turns.
+
+        Args:
+            checked: The simulation runner for the ranking.
 
         Raises:
             UserError: If every setup fails.

@@ -94,7 +94,7 @@ def _job_lines(space: Space, winner: Setup) -> list[str]:
 
 
 def _policies(space: Space, winner: Setup) -> str:
-    """Describe the winner's trainer layout, router and admission policy, which its label omits."""
+    """Return a sentence naming the winning setup's trainer layout, router and admission policy."""
     resolved = space.resolved(winner)
     router = resolved.policies["routing"].entry.kind
     if router == "load_balance":
@@ -124,10 +124,11 @@ def rates_of(standings: Standings, setup: Setup) -> list[float]:
 def ranking_table(
     setups: Sequence[tuple[object, Sequence[float]]], *, relative: bool = False
 ) -> list[list[str]]:
-    """Return table rows with each setup's throughput in each round.
+    """Return table rows with each setup's throughput in each search round.
 
     Args:
-        relative: Show percentages of each round's best, because throughputs with merged turns are inexact.
+        relative: Show percentages of each round's best, for approximate simulations whose absolute
+            throughputs are inexact.
     """
     best = [max((rates[n] for _, rates in setups if len(rates) > n), default=0.0) for n in range(3)]
     rows = [["setup", "round 1", "round 2", "round 3"]]
@@ -150,12 +151,13 @@ def confirm(
 ) -> dict[str, Any]:
     """Compare the winner's throughput with the baseline's, and return the gain and a verdict.
 
-    The key `gain` holds the comparison without the verdict, which depends on `margin`.
+    In the result, `comparison` is the full text, and `gain` omits the verdict.
 
     Args:
         baseline: The baseline's display name.
-        margin: The gain in percent that model uncertainty could explain.
-        copies: A warning, if every seed produced the same run. The seeds then count as one.
+        given: The baseline's result on each seed.
+        margin: The gain in percent that model uncertainty could explain. It affects only the verdict.
+        copies: The warning to show if all seeds gave identical runs, which then count as one sample.
     """
     rates = np.array([throughput([each]) for each in best])
     done = int(min(each.metrics["num_train_steps"] for each in best))
@@ -199,7 +201,10 @@ def _without_gain(text: str) -> dict[str, str]:
 
 
 def _warnings(given: Sequence[Measurement], best: Sequence[Measurement], notes: Sequence[str]) -> list[str]:
-    """Return the winner's warnings not already in `notes`, and any on extrapolated baseline costs."""
+    """Return the warnings of the winner's runs (`best`), except those already in `notes`.
+
+    The baseline (`given`) contributes only its warnings about extrapolated costs.
+    """
     of_baseline = [f"as given: {line}" for line in given[0].warnings if line.startswith(OUTSIDE)]
     of_winner = warnings_of_seeds([each.warnings for each in best])
     return [*of_baseline, *(f"the winner: {line}" for line in of_winner if line not in notes)]

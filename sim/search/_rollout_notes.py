@@ -7,7 +7,9 @@ from sim.search.setups import SPECULATION, kept_settings
 
 
 def rollout_notes(given: Resolved, *, may_speculate: bool = True) -> list[str]:
-    """Return caveats on speculative decoding and FP8, including what the executor would reject.
+    """Return caveats about the search's simulation of speculative decoding and FP8.
+
+    They state the assumptions, and the settings that a real run would reject.
 
     Raises:
         UserError: If the search would try MTP on a model without an MTP head.

@@ -15,9 +15,10 @@ _REFUSED: Final = "num_refused_prompts"
 
 @dataclass(frozen=True, slots=True)
 class SameData:
-    """A trial runner that disqualifies setups that do not train on the baseline's data.
+    """A simulation runner that disqualifies setups that do not train on the baseline's data.
 
-    A trial fails if it rejects more trajectories as too long, or its training data is more biased.
+    A trial fails if it rejects more overlong trajectories than the baseline. It also fails if its training
+    data is more biased, such as towards short samples, unless `allows_other_data` is set.
 
     Attributes:
         given: The baseline's label and settings.

@@ -69,7 +69,10 @@ def space_of(document: Document, args: SearchOptions) -> Space:
 
 
 def begun_search(document: Document, args: SearchOptions) -> Begun:
-    """Load the config defaults that the search being resumed was started with, if any."""
+    """Load the config defaults that an existing search started with, so that it resumes unchanged.
+
+    A new search gets the current defaults.
+    """
     return (
         Begun() if args.fresh else Begun.read(_folder_of(document, args) / TRIALS, _without_sweep(document))
     )
@@ -80,8 +83,11 @@ def prepared_search(
 ) -> tuple[Document, Space]:
     """Fill in the experiment's unspecified settings and build its search space.
 
-    Returns the original config, which identifies the search's directory, and the space. Raises UserError for
-    invalid input.
+    Returns:
+        The config before filling in, by which a resumed search is recognized, and the space.
+
+    Raises:
+        UserError: If the input is invalid.
     """
     begun = begun_search(document, args)
     original = begun.identified(_without_sweep(document), frees_trainer=True)

@@ -25,10 +25,10 @@ class Runner(Protocol):
 def prefer_simplest(
     space: Space, trials: Runner, standings: Standings[Setup], rounds: Sequence[Round]
 ) -> None:
-    """Rank first the simplest setup that ties with the fastest one.
+    """Rank first the setup with the fewest optimizations among those about as fast as the best.
 
-    To find more ties, also simulate the best setup without optimizations, and the simplest tied setup with
-    each of its optimizations disabled in turn.
+    Simpler candidates are simulated first: the best setup without optimizations, and then the simplest tied
+    setup with each of its optimizations disabled in turn.
     """
     leader = standings.ranking()[0]
 

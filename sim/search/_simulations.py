@@ -53,7 +53,7 @@ class Simulations:
         return self.owner_of(name) in self._errors
 
     def owner_of(self, name: str) -> str:
-        """Return the name under which a simulation's result is stored, which differs for a duplicate."""
+        """Return the name of the simulation that stores this one's result: itself or an equivalent one."""
         return self._owners.get(name, name)
 
     def error_of(self, name: str) -> str:

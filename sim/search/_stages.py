@@ -142,7 +142,8 @@ class Stages:
         """Search for alternatives to the winning setup, and write their experiment files.
 
         Args:
-            steady: The seeds and steps for the alternatives. The winner and the baseline are rerun on them.
+            steady: The seeds and run length for comparing the alternatives. If these differ from the search's
+                own, the winner and the baseline are rerun.
         """
         given, winner, fresh = found.given, found.winner, self.fresh
         if steady != fresh:
@@ -201,7 +202,6 @@ class Stages:
 
 
 def _no_gain_message(found: Found, baseline: str) -> str:
-    """Return the message that no candidate beat the user's original setup."""
     standings, leader, _ = found.raced
     change = 100 * (leader.rate / found.given.rate - 1)
     nearest = "failed on a fresh seed" if leader.error else f"has {change:+z.1f} %"

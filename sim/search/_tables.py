@@ -45,7 +45,8 @@ def causes_line(changes: Sequence[Row]) -> str:
 def main_cause(changes: Sequence[Row]) -> str:
     """Return a sentence on the main cause of the winner's gain, or "" if there is none.
 
-    The cause is Libra's defaults if they limited the baseline, or else the change with the largest gain.
+    If Libra's default settings slowed the baseline, the sentence names those. Otherwise it names the config
+    change with the largest gain.
     """
     lifted = [row for row in changes if row["lifts_default"] and row["gain_percent"] >= MARGIN_PERCENT]
     if lifted:
@@ -122,7 +123,7 @@ def launch_line(launch: Mapping[str, str], directory: Path) -> str:
 def detailed_lines(confirmation: Row, directory: Path) -> list[str]:
     """Format the config changes, alternative setups and launch command as lines of text.
 
-    Results from earlier releases contain none of these.
+    Missing parts are skipped, since earlier releases did not store them.
     """
     lines: list[str] = []
     if len(changes := confirmation.get("changes", ())) > 1:
@@ -161,5 +162,8 @@ def _percent(value: float, digits: int) -> str:
 
 
 def _format_interval(row: Row, low: str, high: str) -> str:
-    """Format a gain interval, clamped at -100 %, which an interval from very few seeds can exceed."""
+    """Format a confidence interval for a gain, raising an impossible low end to -100 %.
+
+    Such a low end can occur with very few seeds.
+    """
     return f"{max(-100, row[low]):+z.0f} to {row[high]:+z.0f} %" if low in row else ""

@@ -23,10 +23,10 @@ TRAINABLE_FILE: Final = "trainable.yaml"
 def first_trainable(
     space: Space, ranking: Sequence[Setup], trials: Trials, fresh: FreshSeeds
 ) -> tuple[Setup | None, str]:
-    """Return the best setup that the real executor can train, or None, and a sentence about it.
+    """Find the best setup that the real executor supports, if it does not support the winner.
 
-    Returns `(None, "")` if the winner, `ranking[0]`, is itself trainable, or if the job uses another
-    framework's cost profile.
+    Returns the setup, or None, and a message for the user. The result is `(None, "")` if the winner
+    (`ranking[0]`) is supported, or if the job models another framework's costs.
     """
     obstacle = _obstacle(space, ranking[0])
     if obstacle is None or obstacle.key == PROFILE:
@@ -51,10 +51,10 @@ def best_trainable(
 
 
 def launch_of(space: Space, winner: Setup, trainable: Setup | None) -> dict[str, str]:
-    """Return launch instructions: train the best trainable setup, or else simulate the winner.
+    """Return instructions for training with the best supported setup, or else simulating the winner.
 
-    `file` is relative to the search's directory, which may move. `{}` in `sentence` is a placeholder for its
-    path.
+    The key `file` is the experiment file's name. The key `sentence` is the text, with `{}` for the file's
+    path. The path is filled in later, because the user may move the search's directory.
     """
     given, simulating = space.given, "To simulate the winner, run `libra run {}`."
     training = f"`libra executor {'submit' if given.experiment.cluster.num_nodes > 1 else 'run'} {{}}`"

@@ -42,7 +42,7 @@ class Scope:
 class VariedSpace(Space):
     """The search space of a job with config overrides applied.
 
-    The overrides are part of each setup's settings, so they also determine its trials' names.
+    Each setup's settings include the overrides, so its results are stored apart from the original job's.
     """
 
     def __init__(self, document: Document, changes: Mapping[str, Any], scope: Scope) -> None:

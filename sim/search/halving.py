@@ -3,9 +3,9 @@
 Many setups run a few train steps, and the best run more, on a new seed each round. All setups in a round
 train on the same trajectories.
 
-The step time model proposes half of the first round. The other half is chosen in waves among the best setups'
-neighbours, by the gain that the same change brought earlier. Waves do not depend on the number of workers, so
-every backend finds the same winner.
+The planner's step time model proposes half of the first round. The other half is added in batches (waves) of
+setups that differ from the best ones by one change. Changes that helped earlier are preferred. Waves do not
+depend on the number of workers, so every backend finds the same winner.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -70,7 +70,7 @@ class Round:
 def rounds_of(num_candidates: int, num_steps: int, staleness: int, seed: int) -> list[Round]:
     """Return the three rounds of successive halving, each with fewer setups and more steps.
 
-    Even the first round lasts two cycles of the staleness bound, if `num_steps` allows.
+    Even the first round has at least `2 * (staleness + 1)` steps, if `num_steps` allows.
     """
     shortest = min(num_steps, max(_MIN_STEPS, 2 * (staleness + 1)))
     return [
@@ -156,9 +156,9 @@ def search(
     """Run successive halving and return the standings, with the winner ranked first.
 
     Args:
-        also: Initial setups, in addition to the step time model's.
-        on_batch: Called with the round's index and the standings before each batch.
-        is_brief: Skip the final trials of the winner without optimizations and with other weight sync modes.
+        also: Extra setups to try in the first round.
+        on_batch: Called with the round's index and the standings before each batch of simulations.
+        is_brief: Skip retrying the winner without optimizations and with other weight sync modes.
 
     Raises:
         UserError: If no setup can run.
@@ -223,10 +223,14 @@ def climb(space: _Space[_Setup], trials: _Trials, standings: Standings[_Setup], 
 def _next_wave(
     space: _Space[_Setup], standings: Standings[_Setup], gains: dict[str, float], size: int, *, repeats: bool
 ) -> dict[_Setup, tuple[str, _Setup]]:
-    """Pick the most promising untried neighbours, each mapped to its change name and parent setup.
+    """Pick up to `size` promising new setups, each one change away from a tried setup.
 
     Args:
+        gains: The throughput ratio observed for each tried change.
         repeats: Also allow changes that were already tried on other setups.
+
+    Returns:
+        For each new setup, the name of its change and the setup that it derives from.
     """
     options = [
         (standings.score(parent) * gains.get(change, _UNTRIED_GAIN), change, parent, setup)

@@ -33,11 +33,11 @@ def layouts_on(num_gpus: int, model: StepModel) -> list[TrainLayout]:
 
 
 def for_streaming(layouts: Sequence[TrainLayout], tp: int) -> TrainLayout:
-    """Pick the trainer layout for streaming training whose DP rank best matches a replica of TP `tp`.
+    """Pick a trainer layout for streaming training whose DP ranks have about `tp` GPUs each.
 
-    This is the first layout with the largest rank of at most `tp` GPUs, or else with the smallest rank. A
-    larger rank must wait for several replicas, and a smaller one is slower on a step's last, longest
-    trajectory.
+    The first layout of the largest rank size up to `tp` is chosen, or else of the smallest rank size. A rank
+    larger than a rollout replica (`tp` GPUs) must wait for several replicas. A smaller rank is slower on a
+    step's last, longest trajectory.
     """
     sizes = {layout.num_gpus // layout.dp for layout in layouts}
     size = max((each for each in sizes if each <= tp), default=min(sizes))
@@ -74,7 +74,7 @@ def lent_replicas(plan: Plan, model: StepModel) -> tuple[int, ...]:
 
 
 def ranked(plans: Iterable[Plan], model: StepModel) -> list[Plan]:
-    """Sort plans by predicted step time, breaking ties in favour of the most rollout slack."""
+    """Sort plans by predicted step time, fastest first, breaking ties by the shorter rollout time."""
 
     def seconds(plan: Plan) -> tuple[float, float]:
         found = model.predict(plan)
@@ -84,7 +84,10 @@ def ranked(plans: Iterable[Plan], model: StepModel) -> list[Plan]:
 
 
 def adjacent(plan: Plan, plans: Iterable[Plan]) -> Iterator[tuple[str, Plan]]:
-    """Yield the nearest plans with a larger or smaller trainer or top TP size, each with its direction."""
+    """Yield (label, plan) for the nearest plans with more or fewer trainer GPUs, or higher or lower TP.
+
+    Only the largest rollout TP size of each plan is compared.
+    """
     tp, gpus = plan.rollout_tp[0], plan.train_gpus
     sides: dict[str, list[Plan]] = {"more training": [], "less training": [], "more TP": [], "less TP": []}
     for other in plans:

@@ -128,10 +128,10 @@ class Setup:
 def kept_settings(resolved: Resolved, asked: Collection[str]) -> frozenset[str]:
     """Return the names of the settings that the search must not vary.
 
-    Besides those in `asked`, these are:
+    Besides those that the caller lists in `asked`, these are:
 
-    - An admission policy that selects trajectories itself.
-    - Speculative decoding whose acceptance rate or costs are unknown.
+    - The admission policy, if it is neither the default nor `kv_aware`, since it may select trajectories.
+    - Speculative decoding and group drafts, if unsupported or of unknown acceptance rate or cost.
     - Prompt sharing, if it is on by default or impossible.
     - Sandbox prewarming, if the job cannot use it.
     - In a verl job, everything that verl cannot do.
@@ -186,7 +186,7 @@ def untried_drafts(resolved: Resolved) -> str:
 def _may_start_ahead(resolved: Resolved, kept: Collection[str]) -> bool:
     """Return whether the search may enable sandbox prewarming, which needs spare sandbox capacity.
 
-    A fixed concurrency limit is treated as a sandbox limit.
+    If the user fixed the concurrency limit (in `kept`), that limit is assumed to cap the sandboxes too.
     """
     ahead = resolved.experiment.start_ahead
     in_order = getattr(resolved.policies["admission"].entry.policy, "admits_in_order", False)
@@ -198,7 +198,10 @@ def _may_start_ahead(resolved: Resolved, kept: Collection[str]) -> bool:
 
 
 def untried_start_ahead(resolved: Resolved) -> str:
-    """Return a note if evaluations prevent trying sandbox prewarming (`start_ahead`), or ""."""
+    """Return a note if the search skips sandbox prewarming because no sandbox is left for evaluation.
+
+    Otherwise return "".
+    """
     if not lacks_evaluation_room(resolved.experiment, resolved.executor.evaluation):
         return ""
     return (
@@ -219,7 +222,9 @@ def sync_modes(given: Resolved, kept: Collection[str]) -> tuple[str, ...]:
 
 
 def sync_setting(mode: str, document: Document, given: Resolved) -> dict[str, str]:
-    """Return the override that sets the weight sync mode, under the config key that `document` uses.
+    """Return the config override that sets the weight sync mode, or {} if none is needed.
+
+    The mode has two equivalent config keys, so the override uses the one in `document`.
 
     Args:
         given: The resolved form of `document`.
@@ -234,6 +239,7 @@ def settings_of(setup: Setup, given: Resolved, kept: Collection[str], *, static:
     """Return the config overrides, by dotted key, that apply a setup to the experiment.
 
     Args:
+        kept: The settings to leave at the user's values.
         static: Also disable the Global Resource Planner.
     """
     document = given.document
@@ -276,9 +282,10 @@ def _plans_micro_batch(given: Resolved) -> bool:
 
 
 def same_trajectories(given: Resolved) -> dict[str, Any]:
-    """Return the override that makes all setups train on the same trajectories.
+    """Return the config override that makes all setups train on the same trajectories.
 
-    It is empty if the admission policy has no `beyond_last_step` option.
+    It stops the admission policy from starting groups that no remaining step can train on. It is empty if the
+    policy lacks that option.
     """
     has_it = any(field.name == "beyond_last_step" for field in fields(given.policies["admission"].config))
     return {f"{_ADMISSION}.beyond_last_step": False} if has_it else {}
@@ -287,7 +294,7 @@ def same_trajectories(given: Resolved) -> dict[str, Any]:
 def _router(setup: Setup, given: Resolved) -> dict[str, Any]:
     """Return the router's config section for a setup.
 
-    The load balancer's queue limit equals the concurrency limit, so that only the latter binds.
+    The load balancer's queue limit is set to the concurrency limit, so that it adds no limit of its own.
     """
     if PACE in setup.mechanisms:
         return {"scheduler_type": "libra.methods.pace:PaceRouter"}
@@ -304,7 +311,10 @@ def _router(setup: Setup, given: Resolved) -> dict[str, Any]:
 
 
 def _planner(given: Resolved, *, is_off: bool) -> dict[str, Any]:
-    """Return overrides that disable the planner, or make it start from the setup's GPU split."""
+    """Return config overrides that stop an enabled planner from replacing the initial GPU split.
+
+    With `is_off`, they disable the planner entirely.
+    """
     planner = given.experiment.global_resource_planner
     if not planner.enabled:
         return {}

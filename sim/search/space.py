@@ -148,8 +148,8 @@ class Space:
     def trial_steps(self) -> int:
         """The number of train steps worth simulating.
 
-        This is the job's `total_steps`, or only a few if that was derived from the size of the workload
-        table.
+        This is the job's `total_steps`. If Libra derived `total_steps` to cover a whole workload table, only
+        a few steps are used.
         """
         experiment = self.given.experiment
         if origin_at(self.document, "total_steps") != FROM_TABLE:
@@ -195,7 +195,7 @@ class Space:
         return settings | sync_setting(setup.sync, self.document, self.given)
 
     def setup(self, plan: Plan, *, colocated: bool, mechanisms: Collection[Mechanism] = ()) -> Setup:
-        """Build a setup for a plan, with the highest concurrency that staleness and KV cache allow."""
+        """Build a setup for a plan, with as much concurrency as the staleness bound and KV cache allow."""
         limit = float(self._most)
         if colocated:
             layouts, tp = self._whole_layouts, plan.rollout_tp[0]
@@ -235,7 +235,9 @@ class Space:
                 yield change, replace(plan, attention_dp=tuple(changed))
 
     def first(self, count: int) -> list[Setup]:
-        """Return up to `count` initial candidates, taking the best predicted from each family in turn.
+        """Return up to `count` initial candidate setups, chosen by predicted step time.
+
+        They are taken in turn from each kind of setup in `FAMILIES`, such as colocated or disaggregated.
 
         Raises:
             UserError: If no candidate is valid for the experiment.
@@ -312,9 +314,9 @@ class Space:
         return setup
 
     def allows(self, setup: Setup) -> bool:
-        """Return whether the setup gives a valid config that breaks no additional executor rule.
+        """Return whether the setup gives a valid config that meets the requirements of a real run.
 
-        Rules that the original experiment already breaks are ignored.
+        Requirements that the original experiment already violates are ignored.
         """
         if setup not in self._refusals:
             try:

@@ -41,7 +41,7 @@ class Trials:
 
     Attributes:
         on_trial: Called for each trial when it ends or is found in the cache.
-        merged_turns: The `sim.merged_turns` of every trial; 0 keeps all turns.
+        merged_turns: The number of turns to condense each trajectory to, for speed. 0 keeps all turns.
     """
 
     document: Document
@@ -83,7 +83,8 @@ class Trials:
     def cell(self, trial: Trial) -> Cell:
         """Build the simulation config (sweep cell) for a trial.
 
-        If the workload drifts, a shorter run gets fewer prompts, so that it still covers the whole drift.
+        If the workload changes over the job (`drift`), a shorter run gets fewer prompts, so that it still
+        sees the whole change.
         """
         experiment = self.given.experiment
         settings = {**trial.settings, "total_steps": trial.num_steps, "seed": trial.seed}
@@ -125,12 +126,14 @@ def opened_trials(
     warn: Callable[[str], None] = lambda warning: None,
     known_by: Document | None = None,
 ) -> Iterator[Trials]:
-    """Yield a trial runner that starts, resumes or replaces the trials in `directory`.
-
-    Raises UserError if that is not possible.
+    """Open a search's simulation directory, and yield a runner that stores its results there.
 
     Args:
-        known_by: The config that identifies the search, before Libra filled in any settings.
+        fresh: Replace existing results instead of resuming.
+        known_by: The config before Libra filled in settings, used to recognize a resumed search.
+
+    Raises:
+        UserError: If the directory cannot be started or resumed.
     """
     # The cells are not known in advance. A placeholder that never finishes prevents resuming with changed
     # code unless the user allows it.

@@ -1,8 +1,8 @@
 """Generates a workload of any length by resampling a trajectory history.
 
-A history stores only each trajectory's totals, without turns or groups. Routers exploit the similarity of
-samples from one prompt, so trajectories with equal initial prompt lengths are regrouped. Output tokens, tool
-results and waits are spread evenly over the turns.
+A history stores only each trajectory's totals, without turns or prompt groups. Output tokens, tool results
+and waits are therefore spread evenly over the turns. Groups are rebuilt from trajectories with equal prompt
+lengths, because routers exploit the similarity of a prompt's samples.
 """
 
 from dataclasses import replace
@@ -19,16 +19,18 @@ from libra.workloads.table import Chunk, Floats, Ints
 class DrawnSource:
     """A workload source that resamples trajectories from a history, deterministically for a seed.
 
-    Each pass uses every trajectory once, except a remainder that fills no group. This is sampling without
-    replacement, so the mean length stays close to the history's.
+    Each pass over the history uses every trajectory once, except a remainder too small for a group. The mean
+    length therefore stays close to the history's.
 
     Args:
-        n_samples: The group size.
+        sizes: The history of past trajectories.
+        n_samples: The number of samples per prompt group.
         least: Stop after the pass that reaches this many trajectories, or never if None.
-        starts_s: The environment startup part of each entry's waiting time. None spreads it over the turns.
-        groups: Fixed history indices for every pass, shaped [groups, samples]. None draws them.
-        kept_share: The fraction of groups that survive reward filtering. The others get equal rewards.
-        has_parts: Use the separate startup and reward times in `sizes`, as needed to simulate slot limits.
+        starts_s: Each trajectory's environment startup time. None spreads that time over the turns.
+        groups: Fixed history indices for every pass, shaped [groups, samples]. None draws them at random.
+        kept_share: The fraction of groups that survive reward filtering. The others get all-equal rewards.
+        has_parts: Keep startup and reward times separate from tool time, as needed to simulate limits on
+            their concurrency.
     """
 
     supply = Supply.PULL
@@ -131,7 +133,10 @@ def _expand_to_chunk(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, fir
 
 
 def _with_start_and_reward_times(chunk: Chunk, sizes: TrajectorySizes, rows: Ints) -> Chunk:
-    """Set each trajectory's startup and reward times, and spread its other waits over its tool calls."""
+    """Return `chunk`'s trajectories with the startup, tool and reward times of history entries `rows`.
+
+    Tool time is spread evenly over a trajectory's tool calls.
+    """
     num_calls, in_tools_s = sizes.num_turns[rows] - 1, sizes.in_tools_s[rows]
     latency_s = np.repeat(in_tools_s / np.maximum(num_calls, 1), num_calls + 1)
     latency_s[chunk.first_turn[1:] - 1] = sizes.reward_s[rows] + in_tools_s * (num_calls == 0)

@@ -51,7 +51,10 @@ class StepSimulator:
         self._settings = {**(settings or {}), **_SETTINGS}
 
     def __call__(self, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int) -> tuple[float, ...]:
-        """Simulate each plan and return its mean step time in seconds, or infinity if it cannot finish."""
+        """Simulate each plan and return its mean step time in seconds, or infinity if it cannot finish.
+
+        The mean excludes the warm-up steps. `sizes` is the trajectory history to resample.
+        """
         return tuple([self._step_s(plan, sizes, num_steps) for plan in plans])
 
     @cached_property

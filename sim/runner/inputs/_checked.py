@@ -24,8 +24,8 @@ class Findings:
     """The metadata and warnings from checking a job before simulation.
 
     Attributes:
-        marks: The manifest's `job` entry: which values Libra chose, and which features exist only in
-            simulation.
+        marks: Which config values Libra chose, and which features exist only in simulation. The run's
+            manifest stores this under `job`.
     """
 
     marks: dict[str, Any]

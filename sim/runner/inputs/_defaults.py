@@ -25,10 +25,11 @@ from sim.runner.inputs._hosted import hosted_notes
 
 
 class Demand:
-    """Estimates the peak number of in-flight trajectories that a run would have without a limit.
+    """Estimates a run's peak number of in-flight trajectories if it had no concurrency limit.
 
     Attributes:
-        observer: A callback for every controller step if requests arrive on their own schedule, or else None.
+        observer: A callback that must be called on every controller step. It is None unless the workload has
+            its own arrival times.
     """
 
     def __init__(self, experiment: ExperimentConfig, supply: Supply, view: Callable[[], ClusterView]) -> None:
