@@ -1,4 +1,4 @@
-"""A cache of generated workload chunks, which the simulations of a sweep or search often reuse."""
+"""A cache of generated trajectory batches, since a sweep or search generates the same batches often."""
 
 from collections.abc import Callable, Hashable
 from dataclasses import fields, replace
@@ -14,7 +14,7 @@ _MAX_TURNS: Final = 1_000_000
 
 
 class ChunkCache:
-    """An LRU cache of workload chunks, bounded by the number of chunks and their total turns."""
+    """An LRU cache of trajectory batches (`Chunk`), bounded by their number and their total turns."""
 
     def __init__(self) -> None:
         self._chunks: dict[Hashable, Chunk] = {}

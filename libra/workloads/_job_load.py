@@ -42,9 +42,9 @@ class EpisodeSlots:
         return self.calls_per_s is not None or any(each is not None and each < in_flight for each in limits)
 
     def num_starts(self, num_nodes: int) -> int | None:
-        """Return the maximum concurrent sandbox starts, or None if unlimited.
+        """Return how many sandboxes may start at once on `num_nodes` nodes, or None if unlimited.
 
-        If there is a per-node limit, the job-wide limit does not apply.
+        The per-node tool call limit applies if it is set, and otherwise the job-wide one.
         """
         if not self.limits_starts:
             return None

@@ -55,15 +55,16 @@ def seconds_of(table: Table, column: str, unit: str | None) -> Floats:
 def read_arrivals(
     table: Table, column: str, given: str | None, assumed: str = "s"
 ) -> tuple[Floats, list[str]]:
-    """Return a column's arrival times in seconds, and notes on how their unit was chosen.
+    """Return a column's arrival times in seconds, and a note if their unit is uncertain.
 
-    There is a note only if the unit was assumed, or if `given` overrides the unit in the column's name.
+    The unit is uncertain if it was assumed, or if it contradicts the column's name.
 
     Args:
-        given: The unit that the user configured, if any.
+        given: The time unit that the user configured, if any.
+        assumed: The unit to use if `given` is None.
 
     Raises:
-        UserError: If the column's name or values contradict the `assumed` unit.
+        UserError: If the column's name or values contradict the assumed unit.
     """
     if table.has_dates(column):
         return seconds_of(table, column, given), []
@@ -128,7 +129,7 @@ def with_durations_in_seconds(table: Table) -> tuple[Table, list[str]]:
 
 
 def rebased(arrival_s: Floats, notes: list[str]) -> Floats:
-    """Shift arrival times to start at 0, unless the first arrival is within the first second."""
+    """Shift arrival times to start at 0 if the first is later than 1 s, and record that in `notes`."""
     first_s = float(np.min(arrival_s))
     if first_s <= _LATE_START_S:
         return arrival_s

@@ -9,7 +9,7 @@ from libra.workloads.table import Ints, Prefix
 
 
 class BlockHashes:
-    """An index of a trace's `hash_ids` column, for finding the prefixes that prompts share.
+    """An index for finding shared prompt prefixes from a trace's per-block token hashes (`hash_ids`).
 
     Raises:
         UserError: If most rows have too many or too few blocks for their prompt length.
@@ -35,17 +35,17 @@ class BlockHashes:
             )
 
     def common_blocks(self, row: int, other: int) -> int:
-        """Return how many leading blocks two rows have in common."""
+        """Return how many leading token blocks the prompts of two trace rows have in common."""
         mine, theirs = self._hashes_of(row), self._hashes_of(other)
         length = min(len(mine), len(theirs))
         differing = np.flatnonzero(mine[:length] != theirs[:length])
         return int(differing[0]) if len(differing) else length
 
     def link(self, row: int, chain: int) -> Prefix:
-        """Add a request to the index, and return the prefix that it shares with earlier requests.
+        """Index the request at `row`, and return the prompt prefix that it shares with earlier requests.
 
         Args:
-            chain: The id by which later prefixes will refer to this request's tokens.
+            chain: The request's id, by which later requests' prefixes will refer to it.
         """
         ids = self._hashes_of(row)
         parts: list[tuple[int, int]] = []

@@ -1,7 +1,7 @@
 """Summary statistics for workloads, and validation of a trace before it is used in a run.
 
 An unusable trace raises the same `UserError` as a run would. Missing values that a run would fill in are
-listed in `problems`.
+listed in `TraceSummary.problems`.
 """
 
 from collections.abc import Iterable, Mapping

@@ -23,12 +23,15 @@ _KEYS.remove("slots")  # A training job sets `workload.slots` directly.
 
 
 def under_simulated(message: str) -> str:
-    """Rewrite `workload.<key>` as `workload.simulated.<key>` in a message or config key."""
+    """Rewrite `workload.<key>` as `workload.simulated.<key>` in a message or config key.
+
+    A training job's config nests its simulated workload under that path.
+    """
     return re.sub(rf"(?<![\w/.-])workload\.(?=({'|'.join(_KEYS)})\b)", "workload.simulated.", message)
 
 
 def keys_under_simulated(error: UserError) -> UserError:
-    """Return the error with each `workload.<key>` rewritten as `workload.simulated.<key>`."""
+    """Return a nested simulated workload's error with its config keys under `workload.simulated`."""
     return changed(
         error, lambda part: replace(part, path=under_simulated(part.path)) if isinstance(part, Key) else part
     )

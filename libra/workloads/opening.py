@@ -135,7 +135,7 @@ def _regrouped(trace: WorkloadSource, n_samples: int) -> WorkloadSource:
 
 
 def trace_of(source: WorkloadSource) -> WorkloadSource:
-    """Unwrap a source's truncation, epoch, regrouping and sampling layers to get the base source."""
+    """Return the trace reader or generator beneath any wrappers that truncate, regroup or sample it."""
     while isinstance(source, LimitedSource | RegroupedSource | SampledSource):
         source = source.trace
     return source
@@ -156,10 +156,14 @@ def _recorded_turns(trace: WorkloadSource) -> list[Chunk] | list[TurnData]:
 
 
 def known_turns(source: WorkloadSource) -> tuple[Ints, Floats, str] | None:
-    """Return the per-turn output tokens and tool latencies of a trace, or of a sample of a preset.
+    """Return a workload's per-turn output tokens and tool latencies, without consuming the source.
 
-    The third item is a phrase that describes the sample, if any. Return None for an empty source, or for any
-    other source class, which only the run itself may read.
+    A trace is read whole, and a synthetic workload is sampled. Sources of other classes are left for the run
+    to read.
+
+    Returns:
+        The two arrays and a phrase describing the sample ("" for a trace), or None for an empty or
+            unsupported source.
     """
     trace = trace_of(source)
     if isinstance(trace, SyntheticSource):
@@ -177,12 +181,12 @@ def known_turns(source: WorkloadSource) -> tuple[Ints, Floats, str] | None:
 
 
 class NamingSource:
-    """A wrapper around a workload source that reports each chunk's ids and lengths to callbacks.
+    """A workload source wrapper that reports each batch of trajectories (chunk) to callbacks.
 
     Args:
-        on_names: Called with a chunk's (trajectory id, dataset id) pairs.
-        on_chunk: Called with each chunk from the wrapped source.
-        on_lengths: Called with those chunks' (trajectory id, output tokens) pairs.
+        on_names: Called with the (trajectory id, id in the dataset) pairs.
+        on_chunk: Called with the chunk itself.
+        on_lengths: Called with the (trajectory id, total output tokens) pairs.
     """
 
     def __init__(
@@ -197,7 +201,7 @@ class NamingSource:
         self._on_names, self._on_chunk, self._on_lengths = on_names, on_chunk, on_lengths
 
     def next_chunk(self) -> Chunk | None:
-        """Return the wrapped source's next chunk, after calling the callbacks."""
+        """Return the next batch of trajectories after reporting it to the callbacks, or None at the end."""
         chunk = self.source.next_chunk()
         if chunk is None:
             return None
@@ -207,7 +211,7 @@ class NamingSource:
         return self.named(chunk)
 
     def named(self, chunk: Chunk) -> Chunk:
-        """Pass the chunk's (trajectory id, dataset id) pairs to `on_names`, and return the chunk."""
+        """Report each trajectory's id and its id in the dataset to the `on_names` callback, and return `chunk`."""
         self._on_names(zip(chunk.trajectory_id.tolist(), chunk.source_id, strict=False))
         return chunk
 
@@ -220,7 +224,7 @@ def workload_notes(source: WorkloadSource) -> list[str]:
 
 
 def workload_warnings(source: WorkloadSource) -> list[str]:
-    """Return warnings about data invented or lost while reading a trace. Every result must show them."""
+    """Return warnings about data invented or lost while reading a trace, to be shown with every result."""
     trace = trace_of(source)
     return list(trace.warnings) if isinstance(trace, TurnTableSource) else []
 
@@ -228,8 +232,8 @@ def workload_warnings(source: WorkloadSource) -> list[str]:
 def workload_files(config: WorkloadConfig, *, base_dir: Path) -> list[Path]:
     """Return the input files that determine a workload's simulated trajectories.
 
-    The list is empty for a preset, which counts as code, and for a real environment without a `simulated`
-    workload.
+    The list is empty for a preset, which is part of Libra's code, and for a real environment without a
+    `simulated` workload.
     """
     match config:
         case EnvironmentWorkload() if config.simulated is not None:

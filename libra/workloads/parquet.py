@@ -3,10 +3,11 @@
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Parquet storage for workloads, shared by the simulator and the real executor.
 
-Only scheduler-independent columns are stored. `RunSource` reads back exactly what `write_chunks` wrote: the
-same values (including NaN), chunk boundaries (one row group per chunk) and tool names. Columns are named
-after the fields of `Chunk` and read by name, so extra columns are allowed. The files contain no timestamps,
-so equal workloads give identical bytes.
+Only columns that do not depend on scheduling are stored. `RunSource` reads back exactly what `write_chunks`
+wrote: the same values (including NaN), tool names and batches of trajectories (one row group per `Chunk`).
+
+Columns are named after the fields of `Chunk` and read by name, so extra columns are allowed. The files
+contain no timestamps, so equal workloads give identical bytes.
 """
 
 import json
@@ -68,7 +69,7 @@ class RunWorkload:
     """Number of passes over the trace, each in the same order."""
     regroup: bool = True
     """Whether a run with a trainer resizes recorded groups to `n_samples`, by splitting them or padding them
-    with copies; false lets the batch size vary.
+    with copies; false lets the batch size vary. Groups that replay arrival times are never resized.
     """
     order: Literal["file", "sample"] = "file"
     """The order of groups: `file` keeps the recorded order, and `sample`
@@ -148,7 +149,7 @@ class RunSource:
         self._next = 0
 
     def next_chunk(self) -> Chunk | None:
-        """Return the next stored chunk, or None at the end."""
+        """Return the next stored batch of trajectories, or None at the end."""
         if self._next == self._turns.num_row_groups:
             return None
         fields: dict[str, Any] = {}

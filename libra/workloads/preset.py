@@ -90,13 +90,13 @@ class Distribution:
         return np.where(values > median, median * (values / median) ** tail_weight, values)
 
     def mean(self, tail_weight: float = 1.0) -> float:
-        """Return the mean, with the upper tail rescaled by `tail_weight`, using the midpoint rule."""
+        """Return the mean, computed by the midpoint rule, with the upper tail rescaled by `tail_weight`."""
         return float(self.tailed(_latent_grid(), tail_weight).mean())
 
     def scale_for(self, means: Floats, *, tail_weight: float, ceiling: float) -> Floats:
-        """Return, for each target in `means`, the factor f that gives min(f * value, ceiling) that mean.
+        """Return the scale factor that gives this distribution each target mean, after capping at `ceiling`.
 
-        Each target must be well below `ceiling`.
+        Each factor f solves mean(min(f * value, ceiling)) = target. Targets must be well below `ceiling`.
         """
         values = self.tailed(_latent_grid(), tail_weight)
         # The largest factor brings all but the smallest values to the ceiling.
@@ -122,8 +122,8 @@ class ToolSpec:
 
     Attributes:
         mix: The fraction of non-final turns that call this tool.
-        output_median_weight, output_sigma: The parameters of the log-normal weight that sets a calling turn's
-            fraction of the trajectory's output tokens.
+        output_median_weight, output_sigma: The median and sigma of a log-normal weight for turns that call
+            this tool. A trajectory's output tokens are split among its turns by weight.
         failure, timeout: The rates of these outcomes. All other calls succeed.
         latency_s: The latency of calls that do not time out. A timeout takes `timeout_s`.
     """
@@ -143,19 +143,17 @@ class ToolSpec:
 class Preset:
     """The statistical parameters from which synthetic trajectories of one task family are generated.
 
-    Each quantity is derived from a standard normal latent variable.
+    Each quantity is derived from a standard normal variable, its latent.
 
     Attributes:
         turns_output_correlation: The correlation between the latents for a trajectory's turn count and output
             tokens.
         group_correlation: The fraction of each latent's variance shared by the samples of a prompt.
-        payload_correlation: The fraction of the tool result size latent's variance shared by a trajectory's
-            calls.
-        failure_lengthens: The ratio of typical remaining output after a failed call to that after a
-            successful call, minus 1, among non-final calls of one tool.
+        payload_correlation: The same fraction for the result sizes of one trajectory's tool calls.
+        failure_lengthens: How much more output typically remains after a failed call than after a successful
+            call of the same tool (0.5 means 50 % more). Final calls are excluded.
         tools: The tools. The last one ends the episode.
-        published_drift: The mean output tokens per trajectory at the start and end of a run, if the source
-            reports them.
+        published_drift: The mean output tokens per trajectory at the start and end of training, if published.
         call_latency_factors: Latency multipliers for a trajectory's first, second and later tool calls. The
             last one applies to all remaining calls.
     """

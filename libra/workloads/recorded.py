@@ -58,9 +58,10 @@ _TURNS = [
 
 
 def record_folder(directory: Path) -> Path:
-    """Return the folder with a run's record: `directory` itself, or the run's only attempt.
+    """Return the folder with a run's recorded tables: `directory` itself, or its only attempt folder.
 
-    Attempts are not merged, because a resumed run repeats the prompts after its checkpoint.
+    A real run writes one attempt folder each time it starts or resumes. Attempts are not merged, because a
+    resumed run repeats the prompts after its checkpoint.
 
     Raises:
         UserError: If the run has several attempts or pipelines.
@@ -82,10 +83,10 @@ def record_folder(directory: Path) -> Path:
 
 
 def is_recorded_run(directory: Path) -> bool:
-    """Return whether the directory contains a run record, rather than output of `write_chunks`.
+    """Return whether the directory contains a run's event log, rather than an exported workload.
 
     Raises:
-        UserError: If the run has several attempts or pipelines.
+        UserError: If it contains several records, from restarts or from several pipelines.
     """
     return (record_folder(directory) / "events.parquet").is_file() and not (directory / "workload").is_dir()
 
@@ -97,9 +98,10 @@ def num_finished(record: Path) -> int:
 
 
 def _lost_prefix_warning(turns: Any, trajectories: Any) -> str:
-    """Return a warning if the run hit cross-group cached prefixes that a replay would lose, or "".
+    """Return a warning if a replay would miss prefix cache hits that the recorded run had, or "".
 
-    Tokens that were cached for every sample of a group, even the first, must have come from another group.
+    A replay loses the prefixes shared between groups. These are detected as tokens that were cached for every
+    sample of a group, even the first.
     """
     firsts = turns[(turns["turn"] == 0) & (turns["output_tokens"] > 0)]
     firsts = firsts.merge(trajectories[["trajectory_id", "group_id"]], on="trajectory_id")
@@ -117,9 +119,11 @@ def _lost_prefix_warning(turns: Any, trajectories: Any) -> str:
 class RecordedSource:
     """A workload source that replays the completed trajectories of a recorded run.
 
-    Trajectories keep their lengths, tools and outcomes, and are pulled or pushed as in that run. Dropped and
-    unfinished trajectories are omitted and counted in `notes`. Multiple attempts at a turn are merged, using
-    the first prompt and the sum of the outputs. Missing information is filled in as follows:
+    Trajectories keep their lengths, tools and outcomes. As in the recorded run, they either arrive at fixed
+    times or are fetched on demand. Dropped and unfinished trajectories are omitted and counted in `notes`. A
+    turn that took several attempts gets the first attempt's prompt and the sum of the outputs.
+
+    Missing information is filled in as follows:
 
     - A group's samples share the shortest of their first prompts, unless the run stored its shared prefixes.
     - A prompt shares the previous turn's whole context, up to its own length, unless an agent rewrote it.
@@ -162,10 +166,10 @@ class RecordedSource:
         self.supply = Supply(supply.column("supply").drop_null()[0].as_py())
 
     def pace(self, *, has_trainer: bool) -> None:
-        """Switch a recorded verl job to supplying prompts on demand, if a trainer is simulated.
+        """Let a simulated trainer fetch a recorded verl job's prompts on demand, ignoring their arrival times.
 
-        Its recorded arrival times only show when verl was ready for more prompts. Other records are
-        unaffected.
+        Those times only show when verl was ready for more prompts. The job's warnings are added to `notes`.
+        Records of other jobs are unaffected.
         """
         if not (self._directory / HOST_JOB_FILE).is_file():
             return
@@ -178,7 +182,10 @@ class RecordedSource:
             )
 
     def group_steps(self) -> dict[int, int]:
-        """Return each group's train step or, for a verl job, the weight version that finished the group."""
+        """Map each group id to the step that trained the group, or return {} if no steps were recorded.
+
+        For a verl job, the step is the latest weight version that generated any of the group's tokens.
+        """
         is_hosted = (self._directory / HOST_JOB_FILE).is_file()
         column = "version_last" if is_hosted else "train_step"
         rows = self._read("trajectories", ["group_id", column])
@@ -189,7 +196,7 @@ class RecordedSource:
         return steps.where(steps >= 0, steps.max()).astype(int).to_dict()
 
     def next_chunk(self) -> Chunk | None:
-        """Return the next chunk of groups, in trajectory id order, or None at the end."""
+        """Return the next batch of groups, in trajectory id order, or None at the end."""
         groups = self._groups[self._next : self._next + GROUPS_PER_CHUNK]
         if not len(groups):
             return None
@@ -244,7 +251,10 @@ class RecordedSource:
         )
 
     def _omission_notes(self, trajectories: Any, ended: Any) -> list[str]:
-        """Return notes on the omitted trajectories, with a caveat if they are likely the longest."""
+        """Return notes on the unfinished and dropped trajectories, which the replay omits.
+
+        A caveat is added if the dropped trajectories are likely to be the longest.
+        """
         dropped = trajectories["place"].isin([Place.DROPPED.value, Place.SKIPPED.value])
         notes: list[str] = []
         if count := (~ended & ~dropped).sum():
@@ -278,7 +288,10 @@ class RecordedSource:
         return self._read("trajectories", ["data_source"])["data_source"].astype(object).fillna("")
 
     def _source_ids(self, trajectory_ids: Any) -> list[str]:
-        """Return the recorded dataset ids, or the trajectory ids for older records and real runs."""
+        """Return each trajectory's id in the dataset, falling back to its trajectory id.
+
+        Older records and real runs store no dataset ids.
+        """
         names: list[str | None] = [None] * len(trajectory_ids)
         path = self._directory / "trajectories.parquet"
         if "source_id" in pq.read_schema(path).names:

@@ -1,6 +1,7 @@
 """Request traces as workloads. Each request is a single-turn trajectory with its own arrival time.
 
-Shared prefixes are derived exactly from `hash_ids`, or else estimated by `link_prefixes`.
+Shared prompt prefixes are known exactly if the trace has block hashes (`hash_ids`). Otherwise, they are
+estimated from its counts of reused blocks.
 """
 
 from bisect import bisect_left, insort
@@ -180,12 +181,16 @@ def read_requests(table: Table) -> tuple[Floats, Ints, Ints, list[str]]:
 def link_prefixes(
     table: Table, prompt: Ints, output: Ints, block_tokens: int, notes: list[str]
 ) -> list[Prefix]:
-    """Estimate the prefix that each request shares with earlier ones, from `reused_prefix_blocks`.
+    """Estimate the prompt prefix that each request shares with earlier requests.
 
-    That column gives the number n of leading blocks seen before, but not in which request. The parent is
-    assumed to be the latest request with n + 1 blocks (a conversation's previous prompt, whose last block was
-    partial), or else the latest of the shortest requests with at least n blocks. Links are transitive, so all
-    requests with one system prompt resolve to the same origin. Without the column, all prefixes are empty.
+    The `reused_prefix_blocks` column says that a prompt's first n token blocks were seen before, but not in
+    which request. That request is guessed, in order of preference:
+
+    1. The latest request with n + 1 blocks, like a conversation's previous prompt with a partial last block.
+    2. The latest of the shortest requests with at least n blocks.
+
+    Sharing is transitive, so all requests with one system prompt resolve to the same origin. Without the
+    column, all prefixes are empty.
     """
     num = len(prompt)
     if "reused_prefix_blocks" not in table.columns:
@@ -219,7 +224,11 @@ def link_prefixes(
 
 
 def _prefix_from_parent(inherited: Prefix, parent: int, tokens: int) -> Prefix:
-    """Return the first `tokens` tokens of request `parent`: its inherited prefix, then its own tokens."""
+    """Return the prefix of a request that reuses the first `tokens` tokens of the earlier request `parent`.
+
+    Args:
+        inherited: The prefix that `parent` itself reuses.
+    """
     parts: list[tuple[int, int]] = []
     for chain, length in inherited:
         take = min(length, tokens)

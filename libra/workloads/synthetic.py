@@ -1,8 +1,9 @@
-"""Generation of synthetic trajectories from a preset, in chunks, at about a microsecond per turn.
+"""Generation of synthetic trajectories from a preset, at about a microsecond per turn.
 
-Each chunk has its own random streams, so it is independent of earlier chunks. A prompt keeps its properties
-across epochs. A trajectory's outputs sum to its sampled length, within one token per turn, unless the context
-limit truncates it. Each turn's prompt is the previous prompt plus its output and tool result.
+Trajectories are generated in batches (chunks), each with independent random number generators. A prompt keeps
+its properties across epochs. Each turn's prompt is the previous prompt plus its output and tool result.
+
+A trajectory's outputs sum to its sampled length, within one token per turn, unless a limit truncates it.
 """
 
 import math
@@ -31,7 +32,7 @@ _SUCCESS, _FAILURE, _TIMEOUT = (TOOL_STATUS_CODES.index(name) for name in ("succ
 
 @dataclass(frozen=True)
 class Turns:
-    """The per-turn columns of a workload `Chunk`, plus the offset of each trajectory's first turn."""
+    """The per-turn arrays of a batch of trajectories, with the same fields as in `Chunk`."""
 
     first_turn: Ints
     prompt_tokens: Ints
@@ -99,7 +100,10 @@ def draw_turns(
 def _split_output(
     preset: Preset, rng: np.random.Generator, tool: Ints, output: Ints, first: Ints, owner: Ints
 ) -> tuple[Ints, Ints]:
-    """Split each trajectory's output among its turns, and return each turn's and the remaining tokens."""
+    """Split each trajectory's output tokens among its turns.
+
+    Return each turn's output tokens, and the tokens that its trajectory still generates afterwards.
+    """
     sigma = np.array([spec.output_sigma for spec in preset.tools])
     scale = np.array([spec.output_median_weight for spec in preset.tools])
     weight = scale[tool] * np.exp(sigma[tool] * rng.standard_normal(len(tool)))
@@ -142,7 +146,10 @@ def _statuses(
 
 
 def _truncate_to_context(turns: Turns, max_context_tokens: int) -> Turns:
-    """Truncate trajectories at the context limit, moving each episode-ending call to the last kept turn."""
+    """Truncate trajectories at the context limit.
+
+    A trajectory's final tool call (reward or submission) moves to its last remaining turn.
+    """
     fits: npt.NDArray[np.bool_] = turns.prompt_tokens + turns.output_tokens <= max_context_tokens
     if fits.all():
         return turns
@@ -170,9 +177,9 @@ def _truncate_to_context(turns: Turns, max_context_tokens: int) -> Turns:
 
 
 def _with_prefix_tokens(turns: Turns) -> Turns:
-    """Fill in `prefix_tokens` with the previous turn's context length.
+    """Set each turn's `prefix_tokens` to the previous turn's prompt plus output length.
 
-    A first turn gets its whole prompt, which the group shares.
+    For a first turn, use the whole prompt, since all samples of a group share it.
     """
     prefix = np.empty_like(turns.prompt_tokens)
     prefix[1:] = (turns.prompt_tokens + turns.output_tokens)[:-1]
@@ -208,7 +215,7 @@ _LARGEST_FACTOR = 1000
 class Drift:
     """A linear change in output lengths or tool behavior from a run's first group to its last.
 
-    The means approximately account for truncation by the token limits.
+    The configured mean lengths are approximate targets for the output after truncation by the token limits.
     """
 
     from_mean_tokens: float | None = None
@@ -328,8 +335,8 @@ class SyntheticSource:
     """A workload source that generates seeded trajectories from a preset, in groups of `n_samples`.
 
     Args:
-        trained_groups: The number of groups that the run trains on, which is the default span of
-            `config.drift`.
+        trained_groups: The number of groups that the run trains on. By default, `config.drift` (a gradual
+            change in lengths or tool behavior) spans these groups.
         episode: The episode limits of the training job being simulated.
 
     Attributes:
@@ -364,7 +371,7 @@ class SyntheticSource:
 
     @property
     def num_chunks(self) -> int:
-        """The total number of chunks over all epochs."""
+        """The total number of trajectory batches (chunks) over all epochs."""
         return self._num_blocks * self._config.num_epochs
 
     def next_chunk(self) -> Chunk | None:
@@ -375,7 +382,7 @@ class SyntheticSource:
         return self.chunk(self._next - 1)
 
     def chunk(self, index: int) -> Chunk:
-        """Return the chunk at `index`, in [0, `num_chunks`). The result does not depend on earlier calls."""
+        """Return the batch of trajectories at `index`, in [0, `num_chunks`), independently of earlier calls."""
         key = self._config, self._seed, self._n_samples, self.drift_groups, self.episode, self._redraw, index
         return _CHUNKS.get(key, partial(self._draw, index))
 
@@ -419,7 +426,7 @@ class SyntheticSource:
     def episode_notes(self) -> list[str]:
         """Return notes on how much output the training job's episode limits truncate.
 
-        The sample is the last chunk, where drift is largest.
+        The estimate uses the last batch of trajectories, whose lengths have drifted the most.
         """
         if self.episode is None:
             return []
@@ -429,7 +436,11 @@ class SyntheticSource:
         return [f"in a sample of the preset, {note}" for note in notes]
 
     def redrawn(self, group_id: int, draw: int) -> Chunk:
-        """Resample the chunk that contains `group_id`: the same prompts, with new trajectories per `draw`."""
+        """Generate new trajectories for the prompts of the batch that contains `group_id`.
+
+        Args:
+            draw: The resampling count. Each value gives different trajectories.
+        """
         epoch, position = divmod(group_id, self._config.num_prompts)
         index = epoch * self._num_blocks + position // GROUPS_PER_CHUNK
         if group_id > self._groups(index)[0][-1]:  # The epoch's short block came earlier.
@@ -446,7 +457,7 @@ class SyntheticSource:
         return [NormalDist().cdf(latent) for latent in latents[: self._config.num_prompts].tolist()]
 
     def _groups(self, index: int) -> tuple[Ints, Ints, int]:
-        """Return a chunk's group ids, its prompt ids and the index of its block of prompts."""
+        """Return the group ids and prompt ids of batch `index`, and the number of its block of 64 prompts."""
         epoch, position = divmod(index, self._num_blocks)
         if epoch != self._order[0]:
             rng = stream(self._seed, "workload.order", epoch)
@@ -471,7 +482,10 @@ class SyntheticSource:
         return rng.standard_normal((GROUPS_PER_CHUNK, _NUM_LATENTS))
 
     def _latents(self, index: int, shared: Floats) -> Floats:
-        """Return per-trajectory latent variables, correlated within groups, as [groups * n_samples, 5]."""
+        """Return each trajectory's five standard normal variables, with shape [groups * n_samples, 5].
+
+        Each mixes its prompt's row of `shared` with independent noise, which correlates a group's samples.
+        """
         rho = self._config.group_correlation
         rho = self._preset.group_correlation if rho is None else rho
         own = stream(self._seed, "workload.sample", index, *self._redraw).standard_normal(
@@ -480,7 +494,7 @@ class SyntheticSource:
         return math.sqrt(rho) * np.repeat(shared, self._n_samples, axis=0) + math.sqrt(1 - rho) * own
 
     def _reward_threshold(self) -> float:
-        """Return the standard normal value below which a trajectory is rewarded."""
+        """Return the z-score of the reward probability. A standard normal draw below it earns a reward."""
         chance = self._config.reward_probability
         chance = self._preset.reward_probability if chance is None else chance
         if chance in (0.0, 1.0):
@@ -509,7 +523,7 @@ class SyntheticSource:
         )
 
     def _progress(self, group_id: Ints) -> Floats:
-        """Return each group's progress through the drift, from 0 at the first group to 1 at the last."""
+        """Return how far the workload's gradual drift has advanced at each group, from 0 to 1."""
         return np.minimum(group_id / max(1, self.drift_groups - 1), 1.0)
 
     def _scale(self, group_id: Ints) -> Floats:
@@ -561,5 +575,4 @@ def _drift_scales(config: PresetWorkload, preset: Preset) -> Floats | None:
 
 
 def _tokens(values: Floats) -> Ints:
-    """Round values to integers of at least 1."""
     return np.maximum(np.rint(values), 1).astype(np.int64)

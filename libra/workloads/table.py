@@ -1,11 +1,11 @@
 """The columnar data types that describe a workload independently of any scheduling decision.
 
 The columns give the trajectories, their prompt and output lengths, and their tool outcomes and latencies.
-They are identical for all policies in a comparison. Policies never see them directly, only the resulting
-events as they occur.
+They are identical for all policies in a comparison. Policies see only the resulting events, never the
+columns.
 
-A workload is delivered in chunks (`WorkloadSource.next_chunk`), so a run of a million trajectories keeps only
-those in flight in memory. Chunk boundaries depend only on the source, never on the consumer.
+A workload is read in batches of trajectories (`Chunk`), so a run of a million trajectories keeps only those
+in flight in memory. Batch boundaries depend only on the source, never on the consumer.
 """
 
 from dataclasses import dataclass
@@ -35,16 +35,17 @@ trajectory's own chain.
 class Chunk:
     """A batch of whole trajectory groups from a workload, stored as columns.
 
-    The fields before `first_turn` and the last two have one entry per trajectory. Those from `prompt_tokens`
-    to `payload_tokens` have one per turn.
+    The columns from `prompt_tokens` to `payload_tokens` have one entry per turn. The others, except
+    `first_turn` and `tool_names`, have one per trajectory.
 
     Attributes:
         trajectory_id: An increasing id, unique within the run.
         group_size: The number of samples in the group.
-        arrival_s: The earliest start time, or 0 if prompts are pulled on demand.
+        arrival_s: The earliest start time, or 0 if prompts are fetched on demand.
         start_latency_s: The environment's startup time.
         reward: The reward, or NaN if unknown.
         source_id: The trajectory's id in the dataset.
+        prefix: The leading prompt tokens shared with other trajectories, as (origin id, token count) pairs.
         first_turn: Offsets, such that trajectory i has the turns `first_turn[i]:first_turn[i + 1]`.
         prompt_tokens: The length of the turn's whole prompt.
         output_tokens: The number of tokens to generate, at least 1.
@@ -53,8 +54,9 @@ class Chunk:
         tool: The tool called after the turn, as an index into `tool_names`. The last turn's call ends the
             episode (reward computation or submission), and its latency elapses before the trajectory
             finishes.
-        tool_latency_s, tool_status, payload_tokens: That call's latency, outcome (an index into
-            `TOOL_STATUS_CODES`) and result size.
+        tool_latency_s: The tool call's latency.
+        tool_status: The tool call's outcome, as an index into `TOOL_STATUS_CODES`.
+        payload_tokens: The size of the tool result.
         forked_tokens: The tokens trained on in addition to the final context. None means all zeros.
         data_source: The prompt's dataset or environment, or None if unknown.
     """
@@ -110,7 +112,7 @@ class TurnData:
 
 
 class WorkloadSource(Protocol):
-    """A single-pass, ordered stream of a workload's trajectories, delivered in chunks."""
+    """A single-pass reader that returns a workload's trajectories in order, one batch (`Chunk`) at a time."""
 
     supply: Supply
 

@@ -1,14 +1,11 @@
 """The workload reader for turn tables, which are agent traces with one row per turn.
 
-Tasks and rewards come from the same file, or from a second table with one row per trajectory. Every turn is
-replayed once per repetition. Missing values are filled in by these rules and counted in `notes`:
+Tasks and rewards come from the same file, or from a second table with one row per trajectory. Missing values
+are filled in by these rules, and reported in notes:
 
 - Tool latency defaults to 0 s, the outcome to success, and the result size to the growth of the next prompt.
 - An output of 0 tokens counts as 1, because every turn generates at least one token.
-- Without `shared_tokens`, a prompt shorter than the previous context is considered rewritten. A shortfall of
-  up to 2 tokens is estimation error, so the whole prompt is shared. Otherwise, if it is at least as long as
-  the previous prompt, that prompt is shared (output such as reasoning was dropped). If shorter, the
-  trajectory's first prompt is shared (compaction).
+- Without a `shared_tokens` column, the prefix reused from the previous turn is inferred from the lengths.
 - If a trajectory's turns have different rewards, the last nonzero reward is used.
 - A prompt is identified by its id and, if present, its data source.
 - A group's samples share the shortest of their first prompts.
@@ -65,15 +62,15 @@ _ROUNDING_TOKENS = 2
 
 @dataclass(frozen=True)
 class TurnColumns:
-    """The per-turn columns of a whole trace, sorted by trajectory (first appearance) and then by turn.
+    """The per-turn arrays of a whole trace, with trajectories in file order and their turns in sequence.
 
-    Other columns are as in `Chunk`, except that `prefix_tokens` is 0 for first turns.
+    Fields not listed here are as in `Chunk`, except that `prefix_tokens` is 0 for first turns.
 
     Attributes:
         names: Each trajectory's id in the file.
-        first_turn: The offset of each trajectory's first turn, followed by the total.
+        first_turn: Offsets, such that trajectory i has the turns `first_turn[i]:first_turn[i + 1]`.
         rows: Each turn's row in the file.
-        notes: How often each rule for missing values was applied.
+        notes: Messages that count the missing values filled in.
     """
 
     names: tuple[str, ...]
@@ -96,7 +93,7 @@ def read_columns(
     """Parse a table with one row per turn into sorted columns, filling in missing values.
 
     Args:
-        shared_tokens: Each row's leading tokens known to match the previous prompt, or -1 (see `Trace`).
+        shared_tokens: For each row, how many leading tokens match the previous prompt, or -1 if unknown.
 
     Raises:
         UserError: If a cell is invalid, or a turn is duplicated or missing.
@@ -179,7 +176,16 @@ def _order(table: Table) -> tuple[tuple[str, ...], Ints, Ints]:
 def _prefixes(
     prompt: Ints, output: Ints, first_turn: Ints, is_first: npt.NDArray[np.bool_], notes: list[str]
 ) -> Ints:
-    """Estimate how many leading tokens each prompt shares with the previous context (0 for first turns)."""
+    """Estimate how many leading tokens each prompt shares with the previous turn (0 for first turns).
+
+    The first matching rule applies:
+
+    1. A prompt at least as long as the previous prompt plus output shares all of that context. A shortfall of
+       up to 2 tokens counts as rounding error.
+    2. A prompt at least as long as the previous prompt shares that prompt (output such as reasoning was
+       dropped).
+    3. A shorter prompt was compacted, and shares the trajectory's first prompt.
+    """
     previous = np.concatenate([[0], prompt[:-1]])
     context = np.concatenate([[0], (prompt + output)[:-1]])
     opening = np.repeat(prompt[first_turn[:-1]], np.diff(first_turn))
@@ -289,6 +295,7 @@ def read_facts(
     Args:
         beside: A per-trajectory table for columns that `table` lacks. If None, look for one in the same
             folder.
+        by_source: Whether to also look for data sources in that table.
     """
     own = _TrajectoryColumns(table, turns)
     other = facts_beside(table.path) if beside is None else beside
@@ -327,7 +334,11 @@ class _TrajectoryColumns:
         self._rows = turns.rows[turns.first_turn[:-1]]
 
     def text(self, names: tuple[str, ...]) -> Sequence[str] | None:
-        """Return each trajectory's first-turn value of the first existing column in `names`, or None."""
+        """Return one value per trajectory, from its first turn, or None if the column is missing.
+
+        Args:
+            names: The column's possible names, in order of preference.
+        """
         name = self._table.first_of(*names)
         if name is None:
             return None
@@ -336,7 +347,10 @@ class _TrajectoryColumns:
         return [texts[code] for code in firsts]
 
     def rewards(self, notes: list[str]) -> Floats | None:
-        """Return each trajectory's last nonzero reward, 0 if all are zero, or NaN if it has none."""
+        """Return each trajectory's last nonzero reward, or None if the table has no reward column.
+
+        The reward is 0 if all of a trajectory's rewards are zero, and NaN if all are missing.
+        """
         name = self._table.first_of(*REWARD_COLUMNS)
         if name is None:
             return None
@@ -459,7 +473,7 @@ class TurnTableWorkload:
     """Number of passes over the trace, each with the same order and lengths."""
     regroup: bool = True
     """Whether a run with a trainer resizes recorded groups to `n_samples`, by splitting them or padding them
-    with copies; false lets the batch size vary.
+    with copies; false lets the batch size vary. Groups that replay arrival times are never resized.
     """
     tidy: bool = True
     """Whether to [clean up a trainer's rollout dump](formats.md#untidy-dumps), such as by removing duplicate
@@ -504,7 +518,8 @@ def _copies_note(prompt_id: Ints, n_samples: int) -> list[str]:
 class TurnTableSource:
     """A workload source that yields the trajectory groups of a trace with one row per turn.
 
-    Trajectories arrive at their `arrival_s` if the table has that column, and are otherwise pulled on demand.
+    Trajectories arrive at their `arrival_s` if the table has that column, and are otherwise fetched on
+    demand.
 
     Args:
         trace: The parsed file, if it has already been read.
@@ -512,7 +527,7 @@ class TurnTableSource:
 
     Attributes:
         notes: Messages about values that were filled in.
-        warnings: Caveats that every result must show.
+        warnings: Caveats about the trace, to be shown with every result.
         format: The name of the file's format.
         labels: The file's own name for each column that was read.
     """
@@ -608,7 +623,10 @@ class TurnTableSource:
         return without_surplus(trace, rollouts, turns.rows, turns.first_turn)
 
     def _fit_to_run(self, config: TurnTableWorkload, n_samples: int, trained_groups: int | None) -> None:
-        """Note which recorded steps the run uses, and repeat inferred groups if the run needs more."""
+        """Add notes on how much of the trace the run replays, and lengthen a trace that is too short.
+
+        Only a trace without prompt ids is lengthened, by repeating its groups.
+        """
         if trained_groups and self._steps is not None and self.supply is Supply.PULL:
             self.notes += share_notes(
                 self._steps[[each[0] for each in self._groups]], trained_groups, config.order
@@ -621,10 +639,10 @@ class TurnTableSource:
             )
 
     def _form_groups(self, n_samples: int) -> None:
-        """Group consecutive rollouts, for a trace without prompt ids.
+        """Form groups of `n_samples` consecutive rollouts, for a trace without prompt ids.
 
-        Filling a group with copies of one rollout would give every replica the same lengths, hiding the
-        imbalance that a router should fix.
+        The alternative, copying each rollout `n_samples` times, would give every replica the same lengths and
+        hide the load imbalance that a router should fix.
         """
         steps = np.zeros_like(self._facts.prompt_id) if self._steps is None else self._steps
         if self._facts.data_source is None:
@@ -639,7 +657,7 @@ class TurnTableSource:
         )
 
     def _repeat_groups(self, n_samples: int) -> None:
-        """Repeat the groups of a trace without prompt ids until there are as many groups as rollouts."""
+        """Lengthen a trace without prompt ids by repeating its groups, up to one group per recorded rollout."""
         groups, num_rollouts = self._groups, int(self.recorded_sizes().sum())
         if len(groups) < num_rollouts:
             self._groups = (groups * n_samples)[:num_rollouts]
@@ -656,7 +674,7 @@ class TurnTableSource:
         return np.array([len(group) for group in self._groups], dtype=np.int64)
 
     def recorded_sizes(self) -> Ints:
-        """Return the size of each group as recorded, among the first `limit` trajectories.
+        """Return the size of each group as recorded, among the first `config.limit` trajectories.
 
         A prompt forms a separate group in each train step.
         """
@@ -667,7 +685,8 @@ class TurnTableSource:
     def step_size(self) -> int:
         """Return the typical number of trajectories per recorded train step, or 0 if there are no steps.
 
-        If the recorded steps are not training batches, use the median.
+        This is the most common count, or the largest if `config.tidy` is false. If the trace lists rollouts
+        by when they finished rather than by training batch, it is the median.
         """
         sizes = np.sort(self._step_sizes())
         if not len(sizes):
@@ -688,7 +707,7 @@ class TurnTableSource:
         return self._turns.names
 
     def turn_data(self) -> TurnData:
-        """Return the whole trace's columns for statistics, with each trajectory once, in its recorded group."""
+        """Return the whole trace's columns for statistics, before any trajectory is copied or regrouped."""
         turns, facts = self._turns, self._facts
         num = len(turns.names)
         return TurnData(
@@ -716,7 +735,10 @@ class TurnTableSource:
         return chunk
 
     def _group_ids(self, by_step: bool) -> Ints:
-        """Return each trajectory's recorded group id, ordered by step (if `by_step`), then by first row."""
+        """Return each trajectory's recorded group id.
+
+        If `by_step`, a prompt forms a separate group in each train step, and ids increase with the step.
+        """
         prompt_id = self._facts.prompt_id if self._own_groups is None else self._own_groups
         if not by_step or self._steps is None:
             return prompt_id

@@ -32,7 +32,10 @@ class EpisodeLimits:
                 raise ValueError(f"{each.name} must be at least 1, or null for no limit, got {value}")
 
     def room_tokens(self, turns: Chunk | TurnData, prompt: Ints) -> Ints:
-        """Return each turn's output tokens capped by these limits, or 0 for a turn that cannot start."""
+        """Return each turn's output tokens, capped by these limits.
+
+        The result is 0 for a turn past `max_turns`, or for a non-first turn whose prompt is too long.
+        """
         starts = turns.first_turn[:-1]
         position = np.arange(len(prompt)) - np.repeat(starts, np.diff(turns.first_turn))
         room = turns.output_tokens.copy()

@@ -1,4 +1,4 @@
-"""Detection of groups with all-equal rewards, which have zero advantage and are skipped in training."""
+"""Detection of groups with all-equal rewards, which have zero advantage, so the executor's trainer skips them."""
 
 from collections.abc import Sequence
 from math import isnan
@@ -26,9 +26,10 @@ def in_equal_groups(chunk: Chunk) -> NDArray[np.bool_]:
 
 
 def computed_share(source: WorkloadSource, most: int) -> float:
-    """Return the fraction of tokens in groups with unequal rewards, which the trainer does not skip.
+    """Return the fraction of training tokens left after skipping groups whose rewards are all equal.
 
-    Only about the first `most` trajectories are read.
+    Args:
+        most: The approximate number of trajectories to read from `source`.
     """
     count = computed = total = 0
     while count < most and (chunk := source.next_chunk()) is not None:
@@ -41,7 +42,11 @@ def computed_share(source: WorkloadSource, most: int) -> float:
 
 
 def unequal_share(source: WorkloadSource, most: int) -> float:
-    """Return the fraction of trajectories in groups with unequal rewards, among about the first `most`."""
+    """Return the fraction of trajectories in groups whose rewards are not all equal.
+
+    Args:
+        most: The approximate number of trajectories to read from `source`.
+    """
     count = unequal = 0
     while count < most and (chunk := source.next_chunk()) is not None:
         unequal += int((~in_equal_groups(chunk)).sum())

@@ -17,8 +17,8 @@ from libra.workloads.table import Chunk, Ints, WorkloadSource
 _GROUPS_PER_CHUNK = 64
 _STEP_NUMBER = re.compile(r"\d+([.,]0*)?")
 _FIRST_EXTERNAL_CHAIN_ID = 1 << 40
-"""The first id for shared prefixes that come from trajectories that are not replayed. It exceeds the ids of
-any epoch.
+"""The first id for shared prefixes whose original trajectory is not replayed. It exceeds the trajectory ids
+of every epoch.
 """
 
 
@@ -94,12 +94,13 @@ def sampled_groups(
     steps: Ints | None = None,
     trained_groups: int | None = None,
 ) -> list[list[int]]:
-    """Return a trace's groups in a random order, sampled without replacement.
+    """Return a trace's groups, as lists of rows, in a random order (sampled without replacement).
 
-    Every prompt's first group precedes any prompt's second group, and so on. If the run needs only some of
-    the recorded steps, whole steps are sampled instead, spread across the recorded job.
+    No prompt appears again until all the others have appeared. If the run needs only some of the recorded
+    train steps, whole steps are sampled instead, spread across the recorded job.
 
     Args:
+        recorded: The rows of each recorded group.
         prompt_id, steps: Each row's prompt id and train step.
         played: A function that turns a recorded group's shuffled rows into the groups to replay.
     """
@@ -130,7 +131,9 @@ def size_range(sizes: Ints) -> str:
 
 
 class RegroupedSource:
-    """A workload source that splits or pads a trace's groups to `n_samples`, assigning new ids.
+    """A workload source that resizes a trace's groups to `n_samples`, assigning new ids.
+
+    Large groups are split, and small ones are padded with copies.
 
     Args:
         sizes: The original group sizes.
@@ -225,7 +228,6 @@ class SampledSource:
 
 
 def _concat_chunks(chunks: list[Chunk]) -> Chunk:
-    """Concatenate a run's chunks into one."""
     columns: dict[str, Any] = {}
     for name in (field.name for field in fields(Chunk)):
         if isinstance(getattr(chunks[0], name), np.ndarray):
@@ -240,7 +242,10 @@ def _concat_chunks(chunks: list[Chunk]) -> Chunk:
 
 
 def _renumbered(chunk: Chunk, sizes: list[int]) -> Chunk:
-    """Assign increasing ids to a whole run with the given group `sizes`, preserving shared prefixes."""
+    """Renumber trajectories and groups from 0, and update the shared prefixes that refer to them.
+
+    `chunk` must contain the whole run, as consecutive groups of the given `sizes`.
+    """
     ids, group_ids = np.arange(chunk.num_trajectories), np.repeat(np.arange(len(sizes)), sizes)
     chains = dict(zip(chunk.trajectory_id.tolist(), ids.tolist(), strict=True))
     chains |= zip((-1 - chunk.group_id).tolist(), (-1 - group_ids).tolist(), strict=True)

@@ -1,6 +1,7 @@
 """Truncation of trajectories at a workload's token limits, and repetition of a trace over epochs.
 
-A trajectory ends with the first turn that reaches a limit, and its episode-ending call moves to that turn.
+A trajectory ends with the first turn that reaches a limit. Its final tool call (reward or submission) moves
+to that turn.
 """
 
 from collections.abc import Iterator
@@ -43,7 +44,7 @@ def token_limits(limits: Limits) -> dict[str, int]:
 
 
 def chunks_of(source: WorkloadSource) -> Iterator[Chunk]:
-    """Yield the chunks that are left in a source, without advancing it."""
+    """Yield a source's remaining batches of trajectories, without advancing the source."""
     return iter(copy(source).next_chunk, None)
 
 
@@ -69,7 +70,12 @@ def _truncated_lengths(
 
 
 def _kept_turn_indices(turns: Chunk | TurnData, output: Ints) -> tuple[Ints, Ints]:
-    """Return the first-turn offsets after truncation, and the index of each remaining turn's tool call."""
+    """Compute the indices needed to remove the turns whose truncated `output` is 0.
+
+    Returns:
+        Each trajectory's new first-turn offset, and the old index of each remaining turn's tool call. The
+            last remaining turn gets the trajectory's final call.
+    """
     starts, keep = turns.first_turn[:-1], output > 0
     num_kept = np.add.reduceat(keep.astype(np.int64), starts)
     call = np.arange(len(output))
@@ -88,9 +94,9 @@ def turns_within(
 
 
 def truncated(chunk: Chunk, limits: Limits, episode: EpisodeLimits | None = None) -> Chunk:
-    """Return the chunk with its trajectories truncated to the limits.
+    """Return a batch of trajectories truncated to the workload's `limits` and the job's `episode` limits.
 
-    A first prompt that fills the context is shortened to leave one output token.
+    A first prompt that fills `limits.max_context_tokens` is shortened to leave one output token.
     """
     if not ((token_limits(limits) or episode) and chunk.num_trajectories):
         return chunk
@@ -141,7 +147,10 @@ def truncation_notes(trace: list[Chunk] | list[TurnData], limits: Limits) -> lis
 
 
 def episode_notes(trace: list[Chunk] | list[TurnData], limits: Limits, episode: EpisodeLimits) -> list[str]:
-    """Return a note on how much a training job's episode limits truncate beyond the workload's limits."""
+    """Return a note on how much output the training job's episode limits truncate, if any.
+
+    Output that the workload's own `limits` already truncate is not counted.
+    """
     num_trajectories = num_cut = num_tokens = num_lost = 0
     for turns in trace:
         whole = _truncated_lengths(turns, limits)[1]
@@ -160,10 +169,10 @@ def episode_notes(trace: list[Chunk] | list[TurnData], limits: Limits, episode: 
 
 
 class LimitedSource:
-    """A workload source that replays a trace `num_epochs` times, truncated to its token limits.
+    """A workload source that replays a trace `num_epochs` times, truncated to the token limits.
 
-    Each epoch has new trajectory and group ids, and shares no prefixes with other epochs. Its arrivals start
-    one mean inter-arrival time after the previous epoch's.
+    Each epoch has new trajectory and group ids, and shares no prefixes with other epochs. The gap between two
+    epochs is the trace's mean inter-arrival time.
 
     Attributes:
         trace: The underlying source, which must not have been read yet.

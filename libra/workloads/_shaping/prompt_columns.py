@@ -1,11 +1,13 @@
 # pyarrow has no type stubs, so the type checker cannot infer the types of its results.
 # pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
-"""Lookup of the dataset columns that policies request through `prompt_columns`.
+"""Lookup of the per-prompt dataset columns that a policy requests in its `prompt_columns`.
 
-`TrajectoryArrived` carries the values. A preset provides `source` and `difficulty`. A turn table provides its
-own columns and those of its trajectories table, except columns that reveal rollout outcomes. A recorded run
-provides the columns that its policies requested.
+Policies receive the values in `TrajectoryArrived` events. The available columns depend on the workload:
+
+- A synthetic preset has `source` and `difficulty`.
+- A trace has the columns of its files, except those that reveal rollout outcomes.
+- A recorded run has the columns that its policies requested.
 """
 
 import json
@@ -113,7 +115,10 @@ def workload_columns(
 def _turn_table_columns(
     config: TurnTableWorkload, names: Sequence[str], base_dir: Path
 ) -> tuple[list[int], Columns]:
-    """Return a turn table's prompt ids and columns, using the first row of one trajectory per prompt."""
+    """Return a trace's prompt ids, and each prompt's values for the columns in `names`.
+
+    A prompt's values come from the first row of one of its trajectories.
+    """
     source = TurnTableSource(config, seed=0, n_samples=1, base_dir=base_dir)
     own_names = [config.columns.get(name) or source.labels.get(name, name) for name in _OUTCOMES]
     for name in names:

@@ -73,7 +73,10 @@ def surplus(rollouts: Rollouts) -> tuple[npt.NDArray[np.bool_], list[str]]:
 
 
 def _batch_size(steps: _Steps) -> int:
-    """Infer the batch size as the smallest common step size, ignoring the possibly incomplete last step."""
+    """Infer the batch size as the smallest rollout count that at least 25 % of the train steps have.
+
+    Fall back to the most common count. The last step is ignored, because it may be incomplete.
+    """
     sizes = np.array([len(rows) for rows in steps.values()])
     sizes = sizes[:-1] if len(sizes) > 1 else sizes
     values, counts = np.unique(sizes, return_counts=True)
@@ -87,7 +90,7 @@ def _oversized(steps: _Steps) -> Iterator[tuple[int, Ints, int]]:
 
 
 def _without_repeats(steps: _Steps, rollouts: Rollouts) -> _Steps:
-    """Return the steps in which all or the last rows were logged again, with the duplicates removed."""
+    """Find train steps in which some rollouts were logged twice, and return their deduplicated rows."""
     changed: _Steps = {}
     for step, rows, size in _oversized(steps):
         kept, done = [rows[:size]], size
@@ -112,9 +115,9 @@ def _num_repeated(before: Ints, after: Ints) -> int:
 
 
 def _without_rewritten(steps: _Steps, rollouts: Rollouts) -> _Steps:
-    """Return the steps that were generated again after a resume, keeping only their last batch.
+    """Find train steps that a resumed job generated again, and return the rows of each one's last batch.
 
-    In such a step, the last rows form a whole batch that includes the prompts of all earlier rows.
+    Such a step ends with a whole batch that includes the prompts of all its earlier rows.
     """
     prompts = rollouts.prompts
     changed: _Steps = {}
@@ -131,7 +134,7 @@ def _without_rewritten(steps: _Steps, rollouts: Rollouts) -> _Steps:
 
 
 def _without_reused(steps: _Steps, rollouts: Rollouts) -> _Steps:
-    """Return the steps that repeat the previous step's rollouts, each mapped to no rows.
+    """Find train steps that repeat the previous step's rollouts, and map each to an empty row array.
 
     If all steps are identical, the table is assumed to be synthetic and nothing is returned.
     """
@@ -146,10 +149,10 @@ def _without_reused(steps: _Steps, rollouts: Rollouts) -> _Steps:
 
 
 def _without_validation(steps: _Steps, rollouts: Rollouts) -> _Steps:
-    """Return the steps that contain validation rollouts, with those rollouts removed.
+    """Find train steps that contain validation rollouts, and return each one's remaining rows.
 
-    Validation shows as the same prompts at the end of several steps, either after the training batch or
-    instead of it.
+    Validation is recognized by a fixed set of prompts that ends several steps, either after the training
+    batch or in its place.
     """
     prompts = rollouts.prompts
     if prompts is None:

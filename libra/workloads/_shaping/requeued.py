@@ -1,7 +1,6 @@
 """Resampling of groups that a policy has requeued with `RequeueGroup`.
 
-A preset generates new trajectories for the same prompt. A trace has no alternatives, so the group is replayed
-as recorded.
+A synthetic workload generates new trajectories for the same prompt. A trace replays the group as recorded.
 """
 
 from collections.abc import Container
@@ -27,7 +26,7 @@ def sample_again(source: WorkloadSource, chunk: Chunk, group_id: int, draw: int)
 
 
 def group_of(chunk: Chunk, group_id: int) -> Chunk:
-    """Extract one group from a chunk, as a separate chunk."""
+    """Extract one group from a batch of trajectories, as a separate batch."""
     rows: list[int] = np.flatnonzero(chunk.group_id == group_id).tolist()
     members = slice(rows[0], rows[-1] + 1)
     first_turn = chunk.first_turn[members.start : members.stop + 1]
@@ -43,7 +42,7 @@ def group_of(chunk: Chunk, group_id: int) -> Chunk:
 
 
 class Resampler:
-    """A supplier of trajectories for requeued groups, which tracks each group's chunk and requeue count."""
+    """A supplier of trajectories for groups that a policy requeues, which counts each group's requeues."""
 
     def __init__(self, source: WorkloadSource) -> None:
         self._source = source
@@ -52,12 +51,15 @@ class Resampler:
         self._newest: Chunk | None = None
 
     def keep(self, chunk: Chunk) -> None:
-        """Store the source's latest chunk, so that its groups can be requeued later."""
+        """Store the source's latest batch of trajectories, so that its groups can be requeued later."""
         self._chunks.update(dict.fromkeys(chunk.group_id.tolist(), chunk))
         self._newest = chunk
 
     def keep_only(self, group_ids: Container[int]) -> None:
-        """Forget all groups except `group_ids` and those of the newest chunk, which may not have arrived yet."""
+        """Forget the stored groups that are not in `group_ids`.
+
+        The most recently stored batch is kept too, because its groups may not have entered the run yet.
+        """
         self._chunks = {
             key: chunk for key, chunk in self._chunks.items() if key in group_ids or chunk is self._newest
         }

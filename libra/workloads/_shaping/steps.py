@@ -17,11 +17,11 @@ def num_played(steps: Ints, trained_groups: int | None) -> int | None:
 
 
 def sampled_turns(steps: Ints, count: int, rng: np.random.Generator) -> Ints:
-    """Sample a replay order for the recorded train steps, and return each group's position in it.
+    """Sample a replay order for the recorded train steps, and return the position of each group's step.
 
-    One step is sampled from each of `count` equal segments of the job. These come first, in chronological
-    order, so a run sees both early and late lengths, and its history comes from earlier steps. The other
-    steps follow, in case more are needed.
+    One step is sampled from each of `count` equal segments of the job, so that a short run sees both early
+    and late lengths. These steps come first, in chronological order, so that policies learn only from earlier
+    steps. The rest follow, in case more are needed.
     """
     ranks = np.unique(steps, return_inverse=True)[1]
     num_steps = int(ranks.max()) + 1

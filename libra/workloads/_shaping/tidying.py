@@ -38,7 +38,7 @@ def without_surplus(trace: Trace, rollouts: Rollouts, rows: Ints, first_turn: In
 
 
 def filled_step_sizes(steps: Ints, groups: Ints) -> Ints:
-    """Return the rollout count of each train step, counting short groups at the most common group size."""
+    """Return each train step's rollout count, as if undersized groups were padded to the most common size."""
     _, first, sizes = np.unique(groups, return_index=True, return_counts=True)
     filled = np.maximum(sizes, np.bincount(sizes).argmax())
     totals = np.bincount(steps[first], weights=filled).astype(np.int64)

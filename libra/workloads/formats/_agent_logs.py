@@ -142,9 +142,9 @@ def from_responses(record: _Json, *, keeps_usage: bool = True) -> _Json:
     Assistant messages in the input count as part of the prompt.
 
     Args:
-        keeps_usage: Whether to preserve token usage by removing each item's `type`. Messages with a `type`
-            are merged again when read, which drops every message's `usage` and `is_demo`. False is only
-            needed to replay old run records.
+        keeps_usage: Whether the recorded token counts are preserved. False, which is only needed to replay
+            old run records, leaves each item's `type` in place. The messages are then merged again when read,
+            and lose their `usage` and `is_demo`.
     """
     request = _at(record, "responses_create_params") or record
     response = _at(record, "response") or record
@@ -302,9 +302,9 @@ def _digests(session: str, messages: list[Any]) -> list[bytes]:
 
 
 def _extend(chain: _Conversation, record: _Json, given: list[Any], *, is_request: bool) -> None:
-    """Append a log row's new messages to a conversation.
+    """Append the messages in `given` that the conversation `chain` does not have yet.
 
-    The first new message is usually the response to the previous request.
+    The first new message usually repeats the response to the previous request, and is merged into it.
     """
     new = [dict(each) for each in given[chain.num_given :]]
     if chain.has_reply:

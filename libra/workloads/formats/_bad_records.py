@@ -1,4 +1,4 @@
-"""Tolerance for malformed cells and records: a few are skipped and reported, but many reject the file."""
+"""Error tolerance for traces: a few malformed records are skipped and reported, but many are an error."""
 
 import re
 from typing import Final
@@ -29,7 +29,15 @@ class Faults:
         self._first = self._first or error
 
     def excused(self, total: int, what: str) -> list[str]:
-        """Return a summary line if there were errors, but raise the first if they exceed 5 % of `total`."""
+        """Return a warning that summarizes the parse errors, if any.
+
+        Args:
+            total: The number of records read.
+            what: The problem, in words.
+
+        Raises:
+            UserError: The first error, if more than 5 % of the records failed.
+        """
         if self._first is None:
             return []
         if self.count > _MAX_ERROR_FRACTION * total:
@@ -69,7 +77,11 @@ def _is_non_numeric(table: Table, name: str) -> npt.NDArray[np.bool_]:
 
 
 def _clean_rewards(table: Table) -> tuple[Table, list[str]]:
-    """Blank out reward cells that denote a missing value, and other non-numeric ones if there are few."""
+    """Blank out non-numeric reward cells, and return the table and notes.
+
+    Words such as `null` or `n/a` are always accepted. Other text raises `UserError` if it fills over 5 % of
+    rows.
+    """
     name = table.first_of(*REWARD_COLUMNS)
     if name is None or _reward_error(table, name) is None:
         return table, []

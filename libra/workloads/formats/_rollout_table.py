@@ -53,15 +53,15 @@ def _spellings(ours: str, names: Collection[str]) -> list[str]:
 
 
 def has_column(ours: str, names: Collection[str]) -> bool:
-    """Return whether `names` includes Libra's column `ours` or one of its synonyms."""
+    """Return whether `names` includes the standard trace column name `ours` or one of its synonyms."""
     return bool(_spellings(ours, names))
 
 
 def synonyms_in(file: TableFile, mapping: Mapping[str, str]) -> dict[str, str]:
-    """Match Libra's columns that `mapping` does not cover to their synonyms in the file.
+    """Map standard trace column names to their synonyms in the file, skipping those already in `mapping`.
 
     Raises:
-        UserError: If several of the file's columns could be the same length or prompt id column.
+        UserError: If several of the file's columns match one token count column, or the prompt id.
     """
     taken = {folded(name) for name in mapping.values()}
     names = [name for name in file.names if folded(name) not in taken]
@@ -83,7 +83,7 @@ def synonyms_in(file: TableFile, mapping: Mapping[str, str]) -> dict[str, str]:
 
 
 def require_meaning(file: TableFile, table: Table, mapping: Mapping[str, str]) -> None:
-    """Raise `UserError` if a token count column is missing, or an unread column looks like a prompt id."""
+    """Raise `UserError` if a token count column is missing, or the prompt id may be under an unknown name."""
     has_prompts = table.first_of(*TASK_COLUMNS) is not None
     if has_prompts and table.has(*TOKEN_COLUMNS):
         return
@@ -97,9 +97,9 @@ def require_meaning(file: TableFile, table: Table, mapping: Mapping[str, str]) -
 
 
 def _guesses(table: Table, spare: Table) -> dict[str, str]:
-    """Guess which unused columns in `spare` are the missing ones, based on their values.
+    """Guess from their values which unrecognized columns (`spare`) are the prompt id and token counts.
 
-    A prompt's samples have the same prompt length but different output lengths.
+    The guess relies on a prompt's samples having the same prompt length but different output lengths.
     """
     names = {name: spare.codes(name)[1] for name in spare.columns}
     counts = [name for name in names if _is_count(spare, name) and "total" not in folded(name)]
@@ -144,10 +144,10 @@ def _ambiguity_error(file: TableFile, what: str, mapping: Mapping[str, str]) -> 
 
 
 def as_turns(file: TableFile, table: Table, mapping: Mapping[str, str]) -> tuple[Table, list[str]]:
-    """Convert a table of rollouts to single-turn trajectories, and return it with any notes.
+    """Convert a table with one row per rollout to single-turn trajectories, and return the table and notes.
 
     Raises:
-        UserError: If an id is blank, or the rows may be turns rather than rollouts.
+        UserError: If an id is blank, or repeated ids suggest that the rows are turns.
     """
     if task := table.first_of(*TASK_COLUMNS):
         table.codes(task, required=True)  # Blanks from merged spreadsheet cells would split groups.
@@ -183,9 +183,10 @@ def _prompts(table: Table, task: str) -> Ints:
 
 
 def _reject_if_turns(file: TableFile, table: Table, ids: Ints, mapping: Mapping[str, str]) -> None:
-    """Raise `UserError` if rows with a repeated trajectory id may be turns rather than rollouts.
+    """Raise `UserError` if repeated trajectory ids suggest that the rows are turns rather than rollouts.
 
-    Repeats are allowed if the id just numbers a prompt's samples, so that the rows have equal prompt lengths.
+    An id may just number each prompt's samples. Repeats are therefore allowed if rows with the same prompt
+    and id have equal prompt lengths.
     """
     if task := table.first_of(*TASK_COLUMNS):
         ids = _pairs(ids, _prompts(table, task))
