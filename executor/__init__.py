@@ -1,4 +1,4 @@
-"""The executor, which runs an experiment on real vLLM engines and a Megatron trainer.
+"""The executor, which runs an experiment on real vLLM engines and a Megatron or FSDP trainer.
 
 `executor.run` and `executor.train` start a run from Python, and `executor.reopen` opens an existing one. They
 are imported lazily, to keep importing the package fast. Start reading the code at `executor.runtime.attempt`.
@@ -37,8 +37,8 @@ if not TYPE_CHECKING:  # Otherwise a type checker would accept any attribute.
 class _Package(ModuleType):
     """A module type that stops `import executor.run` from overwriting the `run` function.
 
-    Earlier releases had a module of that name. The function carries that module's attributes, for
-    compatibility.
+    In earlier releases `executor.run` was a module. To keep old code working, the function also exposes that
+    module's attributes.
     """
 
     def __setattr__(self, name: str, value: Any) -> None:

@@ -1,4 +1,7 @@
-"""Config validation for training runs, and compatibility re-exports of the `executor:` classes."""
+"""Config validation for real training runs.
+
+The config classes of the `executor:` block are re-exported, because earlier releases defined them here.
+"""
 
 from libra.config._executor.block import CheckpointConfig as CheckpointConfig
 from libra.config._executor.block import EvaluationConfig as EvaluationConfig

@@ -38,16 +38,17 @@ def sweep_staleness(
     jobs: int | None = None,
     fresh: bool = False,
 ) -> StalenessResult:
-    """Simulate a job under various asynchrony limits, and return its throughput against staleness.
+    """Simulate a job at several staleness limits, to show how throughput trades off against staleness.
 
-    If the job sets a `max_concurrent_rollouts` that restricts it, that limit is kept. Otherwise the limit
-    grows with `ahead`.
+    `max_concurrent_rollouts` is scaled with `ahead`, unless the job explicitly sets it low enough to limit
+    rollout.
 
     Args:
         experiment: The job, as in `run`.
-        ahead: The values of `max_batches_ahead`, which is how far rollout may run ahead of training.
-        ages: The values of the staleness bound `max_head_offpolicyness`, with None for no limit. Combinations
-            with a bound below `ahead` are skipped.
+        ahead: The values to try for `max_batches_ahead`, the number of batches that rollout may run ahead of
+            training.
+        ages: The values to try for the staleness bound `max_head_offpolicyness`, in train steps, with None
+            for no limit. Combinations with a bound below `ahead` are skipped.
         steps: The number of train steps. The default is 24, or fewer if the workload has too few prompts.
         seeds: The number of seeds, or a list of them.
         set: Config overrides by dotted key, like `--set`.
@@ -104,9 +105,10 @@ def _checked_ages(values: object) -> list[int]:
 
 
 def _pairs(ahead: Sequence[float], ages: Sequence[int], sync_interval: int) -> list[Limits]:
-    """Return the feasible combinations of batches ahead and staleness bound.
+    """Return the feasible pairs of `max_batches_ahead` and staleness bound to simulate.
 
-    Zero batches ahead appears only once, because every sample is then on-policy under any bound.
+    If rollout may not run ahead of training, every sample is on-policy under any bound, so that case gets
+    only one pair.
     """
     pairs = [Limits(0, 0)] if 0 in ahead else []
     pairs += [Limits(batches, age) for batches in ahead for age in ages if 0 < batches <= age]
@@ -120,9 +122,10 @@ def _pairs(ahead: Sequence[float], ages: Sequence[int], sync_interval: int) -> l
 
 
 def _affordable_steps(job: Resolved, most_ahead: float) -> int:
-    """Return how many train steps to simulate, leaving enough prompts for rollout to run ahead.
+    """Return how many train steps to simulate, keeping `most_ahead` batches of prompts in reserve.
 
-    Without spare prompts, the last steps would wait for stragglers under any limits.
+    Without spare prompts, rollout could not run ahead of training in the last steps, which would then wait
+    for stragglers.
     """
     batch_size, spare = job.experiment.batch_size, ceil(most_ahead)
     source, count = opened_workload(job), 0

@@ -88,7 +88,10 @@ def check_level(record: str) -> None:
 
 
 def _num_jobs(jobs: int | None, backend: ChosenBackend) -> int:
-    """Validate `jobs` and return the number of parallel simulations, or 0 for a cluster's default."""
+    """Validate `jobs` and return the number of simulations to run in parallel.
+
+    If `jobs` is None, return 1 locally, and 0 on Slurm or Ray to select that backend's default.
+    """
     if jobs is None:
         return 1 if backend.kind == "local" else 0
     if not isinstance(jobs, Integral) or jobs < 1:
@@ -435,7 +438,10 @@ def compare(
 
 
 def _folder(out: str | Path | None) -> tuple[Path, Path | None]:
-    """Return the output folder, and the same path again if it is temporary, or else None."""
+    """Return the output folder and the folder to delete later.
+
+    If `out` is given, the result is `(out, None)`. Otherwise both are the same new temporary folder.
+    """
     if out is not None:
         return Path(out), None
     temporary = Path(tempfile.mkdtemp(prefix="libra-"))

@@ -71,7 +71,10 @@ def _load(args: argparse.Namespace) -> ResolvedFleet:
 
 
 def _load_plan(args: argparse.Namespace) -> tuple[FleetPlan, Path] | None:
-    """Return the fleet's launch plan and run folder, or print the config and return None."""
+    """Return the fleet's launch plan and run folder.
+
+    With `--show-config`, print the config and return None instead.
+    """
     fleet = _load(args)
     if args.show_config:
         print(fleet.shown())

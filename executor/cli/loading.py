@@ -77,7 +77,7 @@ def _resumed_run_config(document: Document, args: argparse.Namespace) -> dict[st
 
 
 def _missing_dataset_warnings(document: Document) -> Iterator[str]:
-    """Yield a warning if no dataset is set, so that nobody unknowingly trains on toy tasks."""
+    """Yield a warning if the run would train on generated toy tasks because no dataset is set."""
     kind = value_at(document, f"{TASKS}.kind")
     for row in VARIABLES.values():
         if (row.workload, row.keys) == (kind, _DATA) and not value_at(document, _DATA):

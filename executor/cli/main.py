@@ -55,7 +55,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _use_submitted_files(args: argparse.Namespace) -> None:
-    """With `--as-submitted`, make this process and its children use the files copied at submission.
+    """With `--as-submitted`, read config and user code from the copies that `submit` saved.
+
+    Child processes read the same copies.
 
     Raises:
         UserError: If the folder of copies does not exist.

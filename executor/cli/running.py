@@ -116,7 +116,7 @@ def _run(args: argparse.Namespace) -> int:
 def prepare_driver(root: Path, job: Job | None, hang_timeout_s: float) -> None:
     """Raise the open-file limit, and start a watchdog that kills this process if it hangs.
 
-    Each in-flight turn needs a connection, and shells often allow only 1,024.
+    Each in-flight generation request needs a socket, and shells often allow only 1,024 open files.
     """
     allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(allowed, min(most, _OPEN_FILES)), most))
@@ -150,7 +150,7 @@ def job_to_run_in(plan: RunPlan, allocation: Allocation | None, root: Path | Non
 
 
 def no_time(*_: object) -> None:
-    """Raise UserError on SIGUSR1, Slurm's time limit warning, if the run has not yet started."""
+    """Handle Slurm's time limit warning (SIGUSR1) during startup by raising UserError."""
     raise UserError(
         "the job's time limit is near before the run began; give it more time than sbatch's --signal"
     )
@@ -190,7 +190,8 @@ async def _run_supervised(
 def go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> None:
     """Requeue the Slurm job so that the run resumes in a new allocation.
 
-    This applies only to a batch job that has requeues left and has not been cancelled.
+    A job is not requeued if it is interactive, was cancelled, or has used up `max_requeues` without a new
+    checkpoint.
     """
     num_requeues = job.num_requeues if job else 0
     try:
@@ -222,7 +223,7 @@ def go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> No
 
 
 def host_of(plan: RunPlan, folder: RunFolder) -> Host:
-    """Return the callbacks that describe this machine, code version and config for the run manifest."""
+    """Return callbacks that supply the machine, code version and config for the run's `manifest.json`."""
     clock = HostClock()
     commit, dirty = git_state(SOURCES)
     packages = package_versions((*RECORDED_PACKAGES, *PACKAGES))
@@ -265,9 +266,9 @@ def _tell(ending: Ending, first_error: str, root: Path, error_file: Path | None 
 
 
 def _find_job_with_retries(job: Job) -> Job | None:
-    """Fetch the job's current state, retrying while Slurm is unreachable.
+    """Fetch the Slurm job's current state, retrying while Slurm is unreachable.
 
-    The driver's network may be down, and a job that simply exits is not requeued.
+    This node's network may be down for a while. Giving up at once would end the job without requeueing it.
 
     Raises:
         UserError: If Slurm is still unreachable after `_SLURM_RETRY_TIMEOUT_S`.

@@ -10,10 +10,11 @@ from sim.sweeps.grid import Cell, Grid
 
 
 def add_cost_ranges(output: Output, grid: Grid, backend: Backend) -> None:
-    """Rerun a sweep with uncertain costs raised, to give a range for each conclusive difference.
+    """Rerun part of a sweep with each uncertain cost raised, to see how much its results could change.
 
-    `sweep.cost_range` controls whether this happens. Nothing is rerun while any simulation is missing. May
-    raise UserError.
+    The reruns give a range for each difference from the baseline that is significant or too close to call.
+    `sweep.cost_range` controls whether they run. They need at least two seeds, a time or rate metric, and no
+    missing simulation. May raise UserError.
     """
     wanted = grid.config.cost_range
     if wanted == "never" or len(grid.seeds) < 2 or not grid.baseline or not is_timed(grid.config.metric):

@@ -111,7 +111,7 @@ def given_job(
     planner: Policy | None,
     training: Policy | None,
 ) -> Job:
-    """Build a job from the arguments of `sim.run` or `sim.check`, and print what Libra chose.
+    """Build a job from `sim.run` or `sim.check` arguments, and print notes on auto-filled settings.
 
     Raises:
         UserError: If the job is invalid.

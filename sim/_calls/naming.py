@@ -47,7 +47,8 @@ def baseline_arm(baseline: Any, arms: Iterable[object]) -> str | None:
     """Return the name of a sweep's baseline variant, which may be given as a policy or as a name.
 
     Args:
-        arms: The policies to compare, as one list, mapping or None per policy role.
+        arms: The `policies`, `admissions`, `planners` and `trainings` arguments of `sim.sweep`. The baseline
+            is looked up in the first that is not None.
 
     Raises:
         UserError: If no name can be derived from `baseline`.

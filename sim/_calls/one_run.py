@@ -11,7 +11,10 @@ from sim.runner.simulation import simulate
 from sim.sweeps._removable import check_removable
 
 _MAX_COUNTERFACTUAL_RUNS: Final = 4
-"""The limit on counterfactual reruns, each of which takes as long as the run itself."""
+"""The maximum number of reruns that measure the gain from reallocating GPUs during a run.
+
+Each rerun takes as long as the run itself.
+"""
 
 
 def simulate_into(

@@ -197,7 +197,10 @@ class _Check:
         self._simulate(name, self._resolved({}))
 
     def try_start_ahead(self) -> None:
-        """Warn if a custom admission policy claims `admits_in_order` but fails with sandbox prewarming."""
+        """Warn if a user's admission policy fails with sandbox prewarming (`start_ahead`).
+
+        Only a policy that declares support for prewarming, through `admits_in_order`, is tested.
+        """
         given = self._resolved({})
         admission = given.policies["admission"].entry
         if not admission.is_own or not getattr(admission.policy, "admits_in_order", False):
@@ -299,7 +302,10 @@ def _shared_state(entries: list[PolicyEntry]) -> dict[str, object]:
 
 
 def _find_global_rng_user(classes: list[type[Any]]) -> str:
-    """Return the name and source location of the first method that uses `random` or `numpy.random`."""
+    """Return the name and source location of the first method that uses `random` or `numpy.random`.
+
+    If none is found, return "a policy".
+    """
     for cls in classes:
         for method in filter(inspect.isfunction, vars(cls).values()):
             names = _names_in(method.__code__)

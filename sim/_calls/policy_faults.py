@@ -46,7 +46,7 @@ class Disturbing(Recovery):
         self._rng = rng
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """Apply the normal recovery, then occasionally abort a turn or drop a trajectory at random."""
+        """Handle failures as `Recovery` does, then occasionally abort a random turn or drop a trajectory."""
         yield from super().on_event(now, event, view)
         if not isinstance(event, ev.TurnFinished | ev.ToolReturned | ev.TrajectoryFinished):
             return
@@ -61,7 +61,10 @@ class Disturbing(Recovery):
 
 
 class Checkpoint:
-    """An in-memory checkpoint of the policy state and finished groups after train step `version`."""
+    """An in-memory checkpoint taken after train step `version`, for testing that policies can resume.
+
+    It contains the policies' state and the IDs of the finished prompt groups.
+    """
 
     def __init__(self, version: int) -> None:
         self.version = version
@@ -73,7 +76,7 @@ class Checkpoint:
 class Watch:
     """A simulation observer that logs controller steps, takes a checkpoint and detects endless loops.
 
-    It raises PolicyError if a policy renews its timers endlessly.
+    It raises PolicyError if a policy keeps setting timers while the run makes no progress.
     """
 
     def __init__(self, resolved: Resolved, checkpoint: Checkpoint, *, resumes: bool) -> None:
@@ -115,9 +118,10 @@ class Watch:
                 checkpoint.state, checkpoint.is_taken = state, True
 
     def _check_timers(self, step: Step) -> None:
-        """Raise PolicyError after too many events, or too many consecutive timers without progress.
+        """Raise PolicyError if the simulation appears to be stuck in a loop.
 
-        A timer counts if it fires while nothing else is in flight, or while no time passes.
+        The signs are too many events in total, or too many timers in a row that fire while the cluster is
+        idle or the clock stands still.
         """
         if isinstance(step.event, ev.TimerFired):
             is_idle = self._driver.controller.is_at_rest() or step.now_s == self.steps[-2].now_s
@@ -134,7 +138,10 @@ class Watch:
             )
 
     def endless_timers(self) -> str:
-        """Return an error message about the last timer that a policy renewed, or "" if there is none."""
+        """Return an error message that blames a stuck run on the policy that keeps setting timers.
+
+        Return "" if no policy has set a timer in response to another timer.
+        """
         for step in reversed(self.steps):
             for action, policy in zip(step.actions, step.policies, strict=True):
                 if isinstance(action, SetTimer) and isinstance(step.event, ev.TimerFired):
@@ -157,7 +164,7 @@ def _unordered(stored: object) -> object:
 
 
 class Remaining:
-    """A workload wrapper that skips the groups that were finished before a checkpoint."""
+    """A workload wrapper for a resumed run, which skips prompt groups finished before the checkpoint."""
 
     def __init__(self, workload: WorkloadSource, checkpoint: Checkpoint) -> None:
         self.supply = workload.supply
@@ -169,5 +176,5 @@ class Remaining:
         )
 
     def next_chunk(self) -> Chunk | None:
-        """Return the next unfinished group, or None if there are no more."""
+        """Return the trajectories of the next unfinished prompt group, or None if no group is left."""
         return next(self._groups, None)

@@ -33,7 +33,7 @@ def warn_of_sweep(result: SweepResult, failed: Sequence[CellResult]) -> None:
 
 
 def warn_if_resumed(name: str, result: RecordedRun) -> None:
-    """Warn the API's caller if a training run was resumed, so that its record omits earlier steps."""
+    """Warn if a real run was resumed from a checkpoint, because its metrics then omit earlier steps."""
     if result.manifest.get("world") != "executor" or not result.is_full:
         return
     first = next(result.record.steps(), None)

@@ -53,7 +53,10 @@ def add_arguments(verbs: Any) -> None:
 
 
 def acceptance(args: argparse.Namespace) -> int:
-    """Print the tokens per decode step at each draft length, and output the matching config settings."""
+    """Print how many tokens speculative decoding would yield per step, for each draft length.
+
+    The config settings that model this acceptance are printed too, or written to `--out`.
+    """
     if args.limit < 1:
         raise UserError(f"--limit {args.limit}: too small; give 1 or more")
     if args.out:

@@ -25,7 +25,7 @@ _NO_SHARE = "-"
 _SAMPLES = 16
 """The default number of trajectories per prompt, as published in arXiv 2606.03077."""
 _PROMPTS = 64
-"""The default prompt count, which runs in minutes and gives a standard error of half a point."""
+"""The default prompt count, which runs in minutes with a standard error of 0.5 percentage points."""
 _PRESET_ONLY = ("samples", "prompts", "coupling", "failure_lengthens", "seed")
 
 

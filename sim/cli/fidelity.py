@@ -85,7 +85,11 @@ def _calibrate_run(args: argparse.Namespace) -> int:
 
 
 def _reject_unused_options(args: argparse.Namespace, flag: str = "--transfer-from") -> None:
-    """Raise UserError if an engine option is given with `flag`, which would silently ignore it."""
+    """Raise UserError if options such as `--tp` or `--model` are combined with `flag`.
+
+    `--transfer-from` and `--run` take the engine's settings from their input, so those options would be
+    silently ignored.
+    """
     settings = {each.name: each.default for each in fields(Target) if each.default is not MISSING}
     defaults: dict[str, Any] = {**settings, "tp": 1, "engine": "vllm", "model": None, "engine_version": None}
     defaults |= {"concurrency": 0, "hold_out_half": False, "engine_from": None}

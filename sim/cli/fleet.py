@@ -123,7 +123,8 @@ def _resolve(document: Document) -> ResolvedFleet:
 def _input_notes(resolved: ResolvedFleet) -> Iterator[str]:
     """Yield notes on each pipeline's workload assumptions and concurrency limits.
 
-    The concurrency notes are skipped for the fluid rollout model, which has its own warnings.
+    The concurrency notes are skipped if rollout is modelled as a rate (`fluid`), since that model has its own
+    warnings.
     """
     for name, pipeline in resolved.pipelines.items():
         own = pipeline.resolved
@@ -142,7 +143,11 @@ def _check_output_directory(directory: Path, fresh: bool) -> None:
 
 
 def _run(resolved: ResolvedFleet, directory: Path, fresh: bool) -> tuple[FleetFigures, str, list[str]]:
-    """Simulate a fleet, save it, and return its metrics, any reason it did not finish, and warnings."""
+    """Simulate a fleet of pipelines once, and save the results in `directory`.
+
+    Returns:
+        The metrics, the reason the run did not finish ("" if it did), and the warnings.
+    """
     from sim.fleet.report import write_page
 
     clock, record = HostClock(), FleetRecord()

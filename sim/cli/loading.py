@@ -17,8 +17,8 @@ def gather(args: argparse.Namespace, *, priced_only: bool = False) -> tuple[Docu
     """Return the config with environment variables and `--set` applied, and notes for the user.
 
     Args:
-        priced_only: Of the executor's variables, read only those that earlier releases simulated. This is for
-            resuming their sweeps (see `apply_settings`).
+        priced_only: Whether to skip the executor's environment variables that the simulator does not model.
+            This is needed to resume a sweep from an earlier release, which did not read them.
 
     Raises:
         UserError: If the file or an override is invalid.
@@ -54,10 +54,10 @@ def load(args: argparse.Namespace) -> Document:
 
 
 def load_both(args: argparse.Namespace, *, finds_split: bool = False) -> tuple[Document, Document]:
-    """Return two copies of the experiment config, with its unset values filled in.
+    """Load the experiment config, fill in its unset values, and return two equal, independent copies.
 
     Args:
-        finds_split: Whether a search or plan will choose the number of training GPUs.
+        finds_split: Whether the `search` or `plan` command will choose the number of training GPUs.
     """
     document, notes = gather(args)
     say([*notes, *complete(document, frees_trainer=finds_split)])

@@ -92,7 +92,7 @@ def sweep(args: argparse.Namespace) -> int:
 def _apply_variant_options(document: Document, args: argparse.Namespace) -> None:
     """Apply `--policy`, `--admission`, `--planner`, `--training` and `--seeds` to the sweep config.
 
-    A program that builds `args` itself may omit any of them.
+    Options that are missing from `args` are ignored, since scripts may build `args` by hand.
     """
     policies, admissions, planners, trainings, seeds = (
         getattr(args, name, None) for name in ("policy", "admission", "planner", "training", "seeds")
@@ -121,17 +121,17 @@ def _apply_variant_options(document: Document, args: argparse.Namespace) -> None
 
 
 def _with_flags(part: Part) -> Part:
-    """Replace Python argument names with CLI flags in one part of an error from `put_sweep`."""
+    """Reword part of an error message for the command line, such as `policies=` to `--policy`."""
     if not isinstance(part, str | Place):
         return part
     return _ARGUMENT.sub(lambda found: "--policy" if found[1] == "polic" else f"--{found[1]}", str(part))
 
 
 def _quickstart(given: Path, out: Path | None) -> Path:
-    """Redirect the example name `quickstart` to `quickstart_methods`, and return other paths as is.
+    """Return the job to sweep, replacing the example name `quickstart` with `quickstart_methods`.
 
-    The original example, which compares routers, is still used if the user has edited a copy of it, or if
-    `out` contains its sweep.
+    `quickstart`, which compares routers, is kept if the user has edited a copy of it, or if `out` already
+    contains its sweep.
     """
     if given != Path("quickstart") or find_experiment(given).read_bytes() != _ROUTERS.read_bytes():
         return given
@@ -145,7 +145,7 @@ def backend_for(args: argparse.Namespace, document: Document, inputs: Inputs) ->
     """Return the local, Slurm or Ray backend on which to run the simulations.
 
     Args:
-        inputs: The inputs that remote workers verify.
+        inputs: Hashes of the code and input files, with which remote workers detect changes.
 
     Raises:
         UserError: If the simulations cannot run on that backend.

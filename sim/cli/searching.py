@@ -17,7 +17,7 @@ from sim.search.setups import KEEPABLE, keepable_name
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the `search` command's own options, other than those for the experiment and backend."""
+    """Add the options that are specific to the `search` command."""
     add = parser.add_argument
     add("--out", type=Path, metavar="DIR", help="output folder (default: runs/NAME-search)")
     add(

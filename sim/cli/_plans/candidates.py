@@ -1,6 +1,6 @@
 """Selection of the GPU allocation plans that the `plan` command simulates.
 
-Unless the user gives a count, a budget of simulated turns limits their number.
+Unless `--simulate` sets the number of plans, it is limited by a budget on the total simulated agent turns.
 """
 
 from collections.abc import Iterable
@@ -24,20 +24,23 @@ The analytical model's error is smaller than this.
 
 
 def affordable_plans(problem: Problem, sizes: TrajectorySizes, *, colocates: bool) -> int:
-    """Return how many disaggregated plans the simulation budget allows, besides the configured plan.
+    """Return how many candidate plans to simulate by default, within a budget of simulated agent turns.
 
-    With `colocates`, the budget must also cover the same number of colocated plans.
+    The count covers only disaggregated plans, and excludes the plan in the user's config.
+
+    Args:
+        colocates: Whether an equal number of colocated plans must also fit the budget.
     """
     num_plans = int(_TURN_BUDGET / turns_of_a_plan(problem, sizes)) - 1
     return max(0, min(DEFAULT_PLANS, num_plans // 2 if colocates else num_plans))
 
 
 def colocated_candidates(problem: Problem, sizes: TrajectorySizes, count: int) -> dict[Plan, Prediction]:
-    """Return up to `count` colocated plans to simulate: the predicted best, then one per other kind.
+    """Return up to `count` varied colocated plans to simulate, starting with the predicted fastest.
 
-    A kind is a rollout TP size, combined with whether the trainer uses all GPUs or only some. The analytical
-    model ranks plans of one kind well, but is too optimistic about a trainer on only some GPUs. Trainers on
-    all GPUs therefore come first.
+    Plans are grouped by rollout TP size and by whether the trainer uses all GPUs. Only the best of each group
+    is considered, because the analytical model ranks plans well within a group. Among the runners-up,
+    trainers on all GPUs come first, because the model is too optimistic about smaller trainers.
     """
     best = best_shared(problem, sizes)
     if best is None:
@@ -53,7 +56,11 @@ def colocated_candidates(problem: Problem, sizes: TrajectorySizes, count: int) -
 
 
 def promising(timed: Iterable[tuple[Plan, float]], best_s: float) -> list[Plan]:
-    """Return the plans whose predicted step time is close enough to `best_s` to be worth simulating."""
+    """Return the plans worth simulating: those predicted within `_MAX_SLOWDOWN_RATIO` times `best_s`.
+
+    Args:
+        timed: Each plan with its predicted step time in seconds.
+    """
     return [plan for plan, step_s in timed if step_s <= _MAX_SLOWDOWN_RATIO * best_s]
 
 

@@ -24,7 +24,7 @@ class Option:
     """A named GPU allocation plan and its predicted times, shown as one row of the `plan` table.
 
     Attributes:
-        further: The config overrides that the plan needs in addition to `plan_settings`.
+        further: Extra config overrides that the plan needs, such as `colocate`.
     """
 
     name: str
@@ -46,8 +46,8 @@ class Option:
 def best_split(problem: Problem, sizes: TrajectorySizes, num_best: int) -> Solution | UserError:
     """Return the best disaggregated GPU allocation, or the error that explains why none fits.
 
-    Trainer parallel sizes chosen for colocation may leave no GPUs for rollout. If nothing fits, the search is
-    therefore retried without them.
+    The trainer's configured TP, PP, DP and EP sizes may take up every GPU, as in a colocated job. So if
+    nothing fits, the search is retried with those sizes left free.
     """
     try:
         return solve(problem, sizes, num_best=num_best)
@@ -62,9 +62,9 @@ def best_split(problem: Problem, sizes: TrajectorySizes, num_best: int) -> Solut
 
 
 def split_settings(document: Document, resolved: Resolved) -> dict[str, Any]:
-    """Return the overrides that make a colocated job disaggregated but keep its weight sync mode.
+    """Return the config overrides that turn a colocated job into a disaggregated one.
 
-    The default sync mode depends on `colocate`.
+    They preserve the job's weight sync mode, whose default would otherwise change with `colocate`.
     """
     return {"colocate": False, **sync_setting(resolved.experiment.cost.sync.mode, document, resolved)}
 
@@ -72,7 +72,10 @@ def split_settings(document: Document, resolved: Resolved) -> dict[str, Any]:
 def colocated_options(
     problem: Problem, sizes: TrajectorySizes, current: Plan | None, name: str
 ) -> list[Option]:
-    """Return the best colocated plan and the `current` plan, which is labelled `name`."""
+    """Return table rows for the best colocated plan and for the job's `current` plan, if any.
+
+    The row of `current` is labelled `name`. If `current` is also the best plan, it appears only once.
+    """
     shared, found = {"colocate": True}, best_shared(problem, sizes)
     options = [] if found is None or found[0] == current else [Option("best colocated", *found, shared)]
     if current is not None:

@@ -57,7 +57,7 @@ _NOTABLE_GAIN: Final = 1.03
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the `plan` command's own options, other than those for the experiment."""
+    """Add the options that are specific to the `plan` command."""
     add = parser.add_argument
     add(
         "--gpus",
@@ -159,8 +159,11 @@ def _may_colocate(resolved: Resolved) -> bool:
 def _load(args: argparse.Namespace, held: Notes) -> Job:
     """Load the job, leaving the trainer's size for the planner to choose.
 
-    If the job has no GPU placement, its cluster is enlarged to `--gpus`, since no placement may fit
-    otherwise.
+    If the config leaves the training or rollout GPUs unset, the cluster is first enlarged to `--gpus`,
+    because the job may not fit the configured cluster.
+
+    Args:
+        held: Collects notes to print later.
     """
     document, notes = gather(args)
     cluster = cluster_of(document)
@@ -181,9 +184,9 @@ def _cluster(problem: Problem) -> dict[str, Any]:
 
 
 def _with_plan_applied(resolved: Resolved, problem: Problem, best: Option) -> Resolved:
-    """Return the job with the best plan applied, or unchanged if that config is invalid.
+    """Return the job with the best plan applied, or the original job if the result would be invalid.
 
-    The settings for lending GPUs to the trainer can conflict with the plan, for example.
+    For example, the plan may conflict with the job's settings for lending rollout GPUs to the trainer.
     """
     document = ready_for_plan(resolved.document)
     apply_overrides(document, _cluster(problem) | best.settings, PLANNED)
@@ -194,7 +197,7 @@ def _with_plan_applied(resolved: Resolved, problem: Problem, best: Option) -> Re
 
 
 def _is_configured(resolved: Resolved) -> bool:
-    """Return whether the user's config, and not Libra, sets the training and rollout GPU allocation."""
+    """Return whether the user's config explicitly sets both the training GPUs and the rollout replicas."""
     paths = (("train_gpus",), ("heterogeneous_rollout", "instances"))
     return PLANNED not in map(resolved.document.origin, paths)
 
@@ -210,7 +213,8 @@ def _plan_split(
     """Compare the best disaggregated plan with the configured one, and print the result.
 
     Args:
-        given: The problem with the engines' parallel layouts as configured.
+        problem: The planning problem, with the best data-parallel attention layouts for the replicas.
+        given: The same problem with the configured layouts, used to predict the `current` plan.
 
     Returns:
         The chosen option and the content for `--json`.
@@ -292,7 +296,7 @@ def _plan_colocated(
 
 
 def _has_layouts_of(plan: Plan, problem: Problem) -> bool:
-    """Return whether `problem` assumes the same attention DP layout for replicas as `plan`."""
+    """Return whether `plan` and `problem` agree on how the replicas use data-parallel attention."""
     return replace(plan, attention_dp=problem.model.attention_dp) == plan
 
 
@@ -353,7 +357,10 @@ def _fits_in_memory(problem: Problem, current: Plan) -> bool:
 
 
 def _sizes(history: Path | None, resolved: Resolved) -> tuple[TrajectorySizes, list[str]]:
-    """Return the trajectory lengths to plan for, and notes about their workload."""
+    """Return the trajectory lengths to plan for, and notes on their source.
+
+    The lengths come from the recorded run `history` if given, or else from the job's workload.
+    """
     if history is not None:
         recorded = RecordedSource(last_attempt(history))
         return sizes_of(recorded), recorded.notes

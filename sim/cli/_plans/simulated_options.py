@@ -22,11 +22,13 @@ def fastest_simulated(
     options: list[Option],
     content: dict[str, Any],
 ) -> Option:
-    """Simulate `options` and up to `count` more colocated plans, print the times, and return the best.
+    """Return the plan that simulates fastest, among `options` and up to `count` more colocated plans.
+
+    The simulated step times are printed.
 
     Args:
-        content: The content for `--json`. It supplies the disaggregated option's simulated step time, and is
-            updated with the times of all options.
+        content: The dict for the `--json` output, to which the times are added. A disaggregated option is not
+            simulated again, and its time is read from this dict.
 
     Raises:
         UserError: If no plan completes its simulation.

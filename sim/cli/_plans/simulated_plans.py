@@ -32,9 +32,11 @@ def simulate_best(
 ) -> tuple[Plan, dict[str, Any]]:
     """Simulate the solver's best plans and the `current` one, and print their step times.
 
+    The predicted best plan wins unless another simulates faster by more than `evaluate_min_gain_ratio`. A
+    run's planner makes the same choice if `evaluate_turns` is set.
+
     Returns:
-        The winning plan, which a run that plans with `evaluate_turns` would also choose, and all results for
-            the JSON output.
+        The winning plan, and all results as a dict for the JSON output.
     """
     cluster = {
         "cluster.num_nodes": problem.num_nodes,
