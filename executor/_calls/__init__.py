@@ -1,1 +1,1 @@
-"""The implementation of `executor.run` and `executor.train`, which turn Python objects into job files."""
+"""The implementation of `executor.run` and `executor.train`, which start training jobs from Python."""

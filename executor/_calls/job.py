@@ -13,9 +13,14 @@ from libra.config._trl.table import GRPO
 
 
 class Job:
-    """Builds a training job's files in memory from TRL-style arguments. Invalid input raises UserError.
+    """A builder of a training job's config, data and code files from TRL-style arguments.
 
-    `as_yaml` fills `files` and `notes`. `values` contains the TRL settings.
+    Invalid input raises UserError.
+
+    Attributes:
+        files: The file contents by name, filled by `as_yaml`.
+        notes: Messages for the user, filled by `as_yaml`.
+        values: The TRL settings.
     """
 
     def __init__(self, model: str, trl: Mapping[str, Any]) -> None:
@@ -27,7 +32,7 @@ class Job:
             check_tokenizer(self._trl.tokenizer, model)
 
     def add_tasks(self, data: Any, reward: Any, eval_data: Any) -> None:
-        """Set the data and rewards. Each may be None if it was passed under its TRL name."""
+        """Set the data and rewards. Pass None for any given as a TRL argument, such as `train_dataset`."""
         self._tasks = data, reward, eval_data
 
     def as_yaml(
@@ -37,7 +42,7 @@ class Job:
 
         Args:
             own: Libra config keys, which override TRL's settings.
-            algorithm: The `advantage` and `loss` choices.
+            algorithm: The function or built-in name to use for `advantage` and for `loss`.
         """
         model = JobModel(self._model, None, peft_config, self.values.get("model_init_kwargs"))
         chosen = {f"{GRPO}{role}": each for role, each in algorithm.items() if each is not None}

@@ -1,4 +1,4 @@
-"""Pickling of the caller's functions into job files, so that the caller's script never runs twice."""
+"""Pickling of user functions, so that a training job can load them without rerunning the user's script."""
 
 import keyword
 import math
@@ -27,10 +27,12 @@ def reward_key(
     *,
     as_in_trl: bool = False,
 ) -> str | dict[str, float]:
-    """Pickle the reward functions into `files`, and return the value of the job's `reward` key.
+    """Pickle the reward functions, and return the value of the job's `reward` config key.
 
     Args:
         weights: TRL's `reward_weights`.
+        files: Receives the generated files, by name.
+        notes: Receives messages for the user.
         by_class: Name a callable object after its class, as TRL does.
         as_in_trl: Use TRL's calling convention if a function's signature is ambiguous.
     """

@@ -1,4 +1,4 @@
-"""Row-by-row writing of the caller's dataset to a job file. Streams are read only as far as needed."""
+"""Row-by-row writing of a user's dataset as JSON Lines. Streaming datasets are read only as far as needed."""
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
@@ -24,7 +24,7 @@ class WrittenRows:
     """The result of writing a dataset as JSON Lines.
 
     Attributes:
-        is_cut: Whether the stream was truncated.
+        is_cut: Whether a streaming dataset was cut off at the row limit.
         converted: The columns whose values change in a JSON round trip.
     """
 
@@ -38,8 +38,8 @@ def stream_limit(num_prompts: int | None, num_stored: int) -> int:
 
     Args:
         num_prompts: The number of prompts to train on, or None if all rows are needed.
-        num_stored: The row count that a resumed run started with. The run keeps these rows, because
-            checkpoints identify prompts by position.
+        num_stored: The number of rows saved when the run first started, or 0 for a new run. A resumed run
+            needs the same rows, because checkpoints identify prompts by position.
     """
     if num_prompts is None:
         return max(_MAX_STREAM_ROWS, num_stored)

@@ -1,4 +1,4 @@
-"""Rewording of job errors in terms of `executor.train`'s arguments, as callers never see the job files."""
+"""Rewording of errors in terms of `executor.train`'s arguments, as callers never see the generated config."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -29,14 +29,13 @@ _OTHER_MODEL: Final = (
 
 @dataclass(frozen=True)
 class JobWording:
-    """An error formatter that replaces job files and config keys with `executor.train` arguments.
+    """An error formatter that replaces generated files and config keys with `executor.train` arguments.
 
     Attributes:
-        folder: The folder of the job files.
-        given: The config keys set by arguments, with those arguments as origins.
+        folder: The folder of the generated files.
+        given: Config trees that record which argument set each key.
         trl_names: Returns a hint with the TRL names of the given keys.
-        is_other_copy: Whether the job's saved copy of the model differs from the one that the resumed run
-            started with.
+        is_other_copy: Whether the saved model differs from the one that the resumed run started with.
     """
 
     folder: Path

@@ -16,7 +16,7 @@ _BACKUP_FOLDER: Final = ".earlier"
 
 
 class JobFolder:
-    """A context manager that stages a job's files in `draft` before they are moved to `path`.
+    """A context manager that stages a job's config and data in a `draft` folder, to be moved to `path`.
 
     If an exception occurs before the run in `root` has started, the previous files are restored and new
     folders are removed. An OSError is re-raised as UserError.
@@ -48,9 +48,9 @@ class JobFolder:
             raise UserError(f"out: {self.path} cannot be written ({why}); name another folder") from error
 
     def _has_begun(self) -> bool:
-        """Return whether the run has started, judging by its state file or a new run's attempt folders.
+        """Return whether the run has started since this object was created.
 
-        A run continues even if it cannot write its state.
+        A run continues even if it cannot write its state file, so a new run's record folders count too.
         """
         has_attempts = self.root in self._created and any(self.root.glob(f"{ATTEMPTS}/*"))
         return has_attempts or RunState.read(self.root) != self._state
@@ -72,7 +72,7 @@ class JobFolder:
             self._installed.append(name)
 
     def keep_if_new(self) -> None:
-        """Install the staged files permanently, unless the job folder or run folder already existed."""
+        """Move the staged files into place without rollback, unless the job or run folder already existed."""
         if self.path in self._created and self.root in self._created:
             self.install()
             self._installed = []

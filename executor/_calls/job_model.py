@@ -31,7 +31,7 @@ class _Start(NamedTuple):
 
     Attributes:
         path: The copy's folder.
-        trained: The folder name that a copy with the run's final weights would have.
+        trained: The hash-based folder name of the model after training, used to recognize a repeated call.
     """
 
     path: Path
@@ -39,7 +39,7 @@ class _Start(NamedTuple):
 
 
 _STARTS: Final = weakref.WeakKeyDictionary[Any, _Start]()
-"""The starting copy of each model that received a run's final weights, so that repeating the call finds that run."""
+"""The pre-training copy of each in-memory model that was trained, so that a repeated call finds the same run."""
 
 
 class JobModel:
@@ -48,7 +48,7 @@ class JobModel:
     Attributes:
         name: A hub id or folder, or empty for an in-memory model.
         lora: The `LoraConfig` fields, or None.
-        loading: The unprocessed part of TRL's `model_init_kwargs`.
+        loading: The entries of TRL's `model_init_kwargs` still to be converted to Libra settings.
         notes: Messages for the user.
     """
 
@@ -114,7 +114,7 @@ class JobModel:
         return values
 
     def check_keys(self, keys: Mapping[str, Any]) -> None:
-        """Raise UserError if the config `keys` conflict with an in-memory model's adapter or frozen weights."""
+        """Raise UserError if the config `keys` would train other weights than the in-memory model has unfrozen."""
         if self._loaded is None:
             return
         of_lora = [key for key in keys if "lora" in key.split(".")]
@@ -161,21 +161,18 @@ class JobModel:
         return f"model-{hashlib.sha256(content.encode()).hexdigest()[:_NAME_DIGITS]}"
 
     def remove_earlier_copies(self) -> None:
-        """Delete the model copies that earlier calls saved in the job folder, if the model is in memory."""
+        """Delete the copies of other models that earlier calls saved, if this call's model is in memory."""
         if self._loaded and self._copy:
             for each in self._copy.parent.glob("model-" + "[0-9a-f]" * _NAME_DIGITS):
                 if each != self._copy:
                     shutil.rmtree(each, ignore_errors=True)
 
     def is_other_copy(self, first: str | None) -> bool:
-        """Return whether the job's saved model copy differs from `first`, the resumed run's initial model."""
+        """Return whether this call saved a different model than the one at `first`, where the run started."""
         return self._copy is not None and first not in (None, str(self._copy))
 
     def explain(self, error: str) -> str:
-        """Return an empty hint for any error, since plain text has no structured parts to explain.
-
-        Libra itself uses `JobWriter.wording` instead.
-        """
+        """Return "". This method is kept for compatibility, and `JobWriter.wording` explains errors instead."""
         return ""
 
     def out_of_the_way(self) -> AbstractContextManager[None]:
@@ -183,9 +180,9 @@ class JobModel:
         return self._loaded.off_the_gpus() if self._loaded else nullcontext()
 
     def take_result(self, final: Path | None) -> str:
-        """Load the trained weights from `final` into the in-memory model, and return a status message or "".
+        """Load the trained weights into the in-memory model, if any, and return a status message or "".
 
-        `final` is None if the run is unfinished.
+        `final` is the trained model's folder, or None if the run is unfinished.
         """
         if self._loaded is None or self._copy is None:
             return ""

@@ -1,4 +1,4 @@
-"""Conversion of `executor.train`'s arguments into job files."""
+"""Conversion of `executor.train`'s arguments into a job's config, data and code files."""
 
 import json
 import os
@@ -37,7 +37,9 @@ _MANY_ROWS: Final = 2**40
 
 
 class JobWriter:
-    """Writes the job files for one `executor.train` call. Invalid input raises UserError.
+    """A writer of the config, data and code files for one `executor.train` call.
+
+    Invalid input raises UserError.
 
     Args:
         own: Libra config keys, which override TRL's settings.
@@ -81,7 +83,7 @@ class JobWriter:
         self._translated: dict[str, Any] = {}
 
     def add_tasks(self, data: Any, reward: Any, eval_data: Any) -> None:
-        """Add the data and rewards to the job. Each may be None if it was passed under its TRL name."""
+        """Add the data and rewards. Pass None for any given as a TRL argument, such as `train_dataset`."""
         given = {"data": data, "reward": reward, "eval_data": eval_data}
         for theirs, own in _OWN_NAMES.items():
             if self._trl.tasks[theirs] is not None:
@@ -260,9 +262,9 @@ class JobWriter:
             raise UserError(f"set=: {key}: {error}; {fix}") from None
 
     def wording(self, given: Document) -> JobWording:
-        """Return the formatter that rewords this job's errors in terms of the call's arguments.
+        """Return the formatter that rewords this job's errors in terms of `executor.train`'s arguments.
 
-        `given` contains the keys set by arguments other than `set`, with their origins.
+        `given` records which config keys were set by which argument, other than `set`.
         """
         is_other_copy = self._model.is_other_copy(self._first_model)
         return JobWording(self._folder.path, (given, self._own), self._trl_names, is_other_copy)
@@ -278,16 +280,13 @@ class JobWriter:
         return f" (TRL's names: {', '.join(names)})" if names else ""
 
     def in_callers_terms(self, message: str, given: Document) -> str:
-        """Return the error message unchanged, since plain text has no structured parts to reword.
-
-        Libra itself uses `wording` instead.
-        """
+        """Return `message` unchanged. This method is kept for compatibility, and `wording` rewords errors instead."""
         return self.wording(given)(UserError(message))
 
     def origin_of(self, message: str) -> str:
         """Return a hint listing the TRL names of the config keys that appear in an error message.
 
-        Libra itself uses `wording` instead.
+        This method is kept for compatibility.
         """
         return self._trl_names(word.strip(":;,()") for word in message.split())
 
@@ -305,7 +304,10 @@ def _data_path(argument: str, data: str | os.PathLike[str]) -> str:
 
 
 def _uses_trl_conventions(config: dict[str, Any] | None) -> bool:
-    """Return whether a stored run uses TRL's conventions, which any TRL argument enabled in earlier releases."""
+    """Return whether a stored run's config uses TRL's defaults.
+
+    Earlier releases enabled these defaults for any TRL argument, and a resumed run must keep them.
+    """
     document = Document(config or {})
     tasks = value_at(document, _TASKS.rstrip(".")) or {}
     return value_at(document, f"{GRPO}convention") == "trl" and tasks.get("chat", True) is None

@@ -106,7 +106,9 @@ def adapted_layers(model: Any) -> dict[str, Any]:
 
 
 def with_layers(values: dict[str, Any], model: Any, layers: dict[str, Any], argument: str) -> dict[str, Any]:
-    """Return the `LoraConfig` fields with peft's layer selectors replaced by explicit `target_modules`.
+    """Return the `LoraConfig` fields `values`, with `target_modules` listing the adapted `layers` by name.
+
+    Other fields that select layers, such as `exclude_modules`, are dropped.
 
     Raises:
         UserError: Unless each target is adapted in every decoder block, as Libra requires.

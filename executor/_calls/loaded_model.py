@@ -19,7 +19,10 @@ _UNHASHED_FIELDS: Final = ("transformers_version", "use_cache", "architectures",
 _NUM_PROBED_TOKENS: Final = 16
 _TOLERANCE_IN_FLOAT32: Final = 0.01
 _TOLERANCE: Final = 0.25
-"""The maximum mean log-prob difference, as after a weight sync. It allows for rounding on another device."""
+"""The maximum mean log-prob difference between a 16-bit model and its saved copy.
+
+As in the check after a weight sync, it allows for rounding on another device.
+"""
 
 
 class LoadedModel:
@@ -62,7 +65,10 @@ class LoadedModel:
 
     @property
     def has_stored_adapter(self) -> bool:
-        """Whether `save` writes a LoRA adapter. The trainer initializes an untrained one from the run's seed."""
+        """Whether `save` writes a LoRA adapter.
+
+        An untrained adapter is not saved, because the trainer initializes one from the run's seed.
+        """
         return self.adapter is not None and not self.adapter.is_new
 
     def digest(self) -> str:

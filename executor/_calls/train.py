@@ -264,7 +264,10 @@ def _check_folder_name(argument: str, name: Any) -> None:
 
 
 def _folders(out: str | os.PathLike[str], output_dir: Any) -> tuple[Path, Path]:
-    """Return the requested output folder and the run folder, which may be its `run` subfolder."""
+    """Return the requested output folder and the run folder.
+
+    The run uses a `run` subfolder if TRL's `output_dir` already contains other files.
+    """
     if output_dir is not None:
         _check_folder_name("output_dir", output_dir)
     if output_dir and out is not _OUT and out is not None:
@@ -285,7 +288,7 @@ def _keys_from_arguments(document: Document) -> dict[str, Any]:
 
 
 def _checked_job_file(root: Path, backend: str) -> Path:
-    """Return the job file's path, or raise UserError if a job cannot be written and started there."""
+    """Return the path of the job's YAML config, or raise UserError if a run cannot start in `root`."""
     if backend == "slurm":
         require_slurm()
     file = job_file_of(root)
@@ -298,7 +301,10 @@ def _checked_job_file(root: Path, backend: str) -> Path:
 
 
 def _start(folder: JobFolder, given: Iterable[str], backend: str, *, fresh: bool) -> TrainedRun:
-    """Install the job's files, then run or submit the job. `given` lists the keys set by arguments."""
+    """Move the job's staged files into place, then run or submit the job.
+
+    `given` lists config keys that environment variables must not override.
+    """
     root = folder.root
     trained = TrainedRun(root, job_file_of(root))
     folder.install()

@@ -32,12 +32,13 @@ _ACTIVE: Final = ("queued", "starting", "running", "saving")
 class TrainedRun(RecordedRun):
     """A handle to a training run and its results, whether or not it has finished.
 
-    `steps` and `evaluations` cover the whole run. The tables, `summary` and plots that simulated runs also
-    have cover only the last attempt (start or resume). Earlier ones are in `attempts`.
+    A run has one attempt for its first start and one for each resume. `steps` and `evaluations` cover all
+    attempts. The other tables, `summary` and the plots cover only the last attempt. Use `attempts` for
+    earlier ones.
 
     Attributes:
         folder: The results folder.
-        job: The experiment file, which every command accepts.
+        job: The experiment's YAML file, which every CLI command accepts.
     """
 
     folder: Path
@@ -64,7 +65,7 @@ class TrainedRun(RecordedRun):
 
     @property
     def warnings(self) -> list[str]:
-        """The warnings issued after the preflight checks, plus one if train steps are missing."""
+        """The warnings issued after the preflight checks, plus one if the run has not completed all its steps."""
         state = RunState.read(self.folder)
         missing = f"the run has made only {state.step} of its {state.total_steps} steps"
         return [missing] * (state.step < state.total_steps) + kept_warnings(self.folder)

@@ -47,10 +47,10 @@ class TrlArguments:
 
     Attributes:
         values: The `GRPOConfig` settings.
-        tasks: The datasets and rewards, by TRL name.
+        tasks: The `train_dataset`, `reward_funcs` and `eval_dataset` arguments.
         tokenizer: The given tokenizer, or None.
-        is_trls: Whether TRL's defaults apply, because the call has `GRPOTrainer` arguments or TRL algorithm
-            settings.
+        is_trls: Whether TRL's defaults replace Libra's. They do if `args`, `train_dataset`, `reward_funcs` or
+            a TRL algorithm setting is given.
     """
 
     def __init__(self, keywords: Mapping[str, Any]) -> None:
@@ -71,7 +71,7 @@ class TrlArguments:
         self._read_generation_kwargs()
 
     def _read_generation_kwargs(self) -> None:
-        """Move supported `generation_kwargs` into `values`, leaving unsupported ones to be rejected later."""
+        """Convert supported `generation_kwargs` to regular TRL settings. The rest stay, to be rejected later."""
         if not isinstance(entries := self.values.get("generation_kwargs"), dict):
             return
         idle = {"do_sample": True, "temperature": self.values.get("temperature", 1.0)}
@@ -85,7 +85,10 @@ class TrlArguments:
 
 
 def config_values(args: Any) -> dict[str, Any]:
-    """Return a `GRPOConfig`, mapping or namespace as a dict, omitting a `GRPOConfig`'s irrelevant defaults."""
+    """Return a `GRPOConfig`, mapping or namespace as a dict.
+
+    `GRPOConfig` fields are omitted if they have their default value and Libra does not read them.
+    """
     if isinstance(args, Namespace | SimpleNamespace):
         args = vars(args)
     if args is None or isinstance(args, Mapping):

@@ -1,4 +1,4 @@
-"""The `images` command, which builds an `r2e_gym` job's container images and tests each reference fix."""
+"""The `images` command, which builds an `r2e_gym` job's container images and tests each task's known solution."""
 
 import argparse
 import asyncio

@@ -18,9 +18,9 @@ from libra.system.slurm import commands
 
 
 def why_plan_only(resolved: Resolved) -> str:
-    """Return why `check` can validate only the settings on this machine, or "" for a full check.
+    """Return what this machine lacks to check more than the job's settings, or "" for a full check.
 
-    The result is always "" on a machine that would run or submit the job.
+    A machine that could run or submit the job always gets the full check.
     """
     return _lacking(resolved) if _runs_on_another_machine(resolved) else ""
 
@@ -41,7 +41,7 @@ def dry_run_lines(reason: str) -> list[str]:
     """Return the lines that list the checks which `submit --dry-run` skips.
 
     Args:
-        reason: The result of `why_script_only`.
+        reason: Why this machine cannot check the model and vLLM, or "".
     """
     lines = [
         "skipped: Slurm's acceptance of the script, shared folders, disk space, prompts, plug-ins and vLLM's options"
@@ -65,7 +65,10 @@ def summary_of(verdicts: Sequence[Verdict]) -> str:
 
 
 def plan_verdicts(plan: planning.RunPlan, reason: str) -> list[Verdict]:
-    """Run the checks that need only the settings, and list the skipped ones. Failures raise UserError."""
+    """Run the checks that need only the settings, and list the skipped ones. Failures raise UserError.
+
+    `reason` says why checks are skipped.
+    """
     verdicts = [trainer_fit(plan), host_fit(plan), *check_settings(plan)]
     if local_source(plan.resolved) is None:
         unseen = (

@@ -36,7 +36,7 @@ _QUEUE_S: Final = 24 * 3600.0
 
 
 def selftest(args: argparse.Namespace) -> int:
-    """Run the self-test and return its exit status: 0 if no check failed, or 1 if any did.
+    """Run the self-test and return its exit status: 1 if a check failed, 130 if interrupted, or else 0.
 
     Raises:
         UserError: If the setup is invalid, before any check has run.
@@ -153,9 +153,9 @@ def _with_unfinished_checks(rows: Sequence[Row], names: Sequence[str], cause: st
 
 
 def _conclude(site: Site, rows: Sequence[Row], packed: Sequence[Row] | None) -> int:
-    """Print the results, archive the rows in `packed`, and return the exit status.
+    """Print the self-test's results, write the archive for bug reports, and return the exit status.
 
-    `packed` is None if the Slurm job already wrote the archive.
+    `packed` contains the results to archive, or is None if the Slurm job already wrote the archive.
     """
     folder = site.folder
     print(f"\n{report.table(rows)}", flush=True)

@@ -141,7 +141,7 @@ def notes_of(plan: RunPlan, verdicts: Iterable[Verdict]) -> list[str]:
 
 
 def before_allocation(plan: RunPlan, text: str) -> list[Verdict]:
-    """Check that Slurm would accept the batch script `text`, and mark the node checks as skipped."""
+    """Check that Slurm would accept the batch script `text`. Report checks that need nodes as skipped."""
     later = Verdict(
         "nodes",
         "skipped",

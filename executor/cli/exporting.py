@@ -70,14 +70,17 @@ def export(args: argparse.Namespace) -> int:
 
 
 def _run_settings(checkpoint: Path) -> dict[str, Any]:
-    """Return the `executor` config of the checkpoint's run, or {} if the checkpoint was copied elsewhere."""
+    """Return the `executor` config of the checkpoint's run, or {} if the checkpoint is outside a run folder."""
     with suppress(OSError, ValueError, LookupError, TypeError):
         return json.loads((checkpoint.absolute().parents[2] / RUN_FILE).read_bytes())["config"]["executor"]
     return {}
 
 
 def _find_checkpoint(run: Path, step: int | None) -> Path:
-    """Return the trainer's checkpoint folder for `step` (default: latest). `run` may be a single checkpoint."""
+    """Return the trainer's checkpoint folder for `step` (default: latest).
+
+    `run` is the folder of a run or of one checkpoint.
+    """
     if (run / "trainer").is_dir():
         found = {read_facts(run / "trainer")["version"]: run}
     else:
@@ -95,7 +98,7 @@ def _find_checkpoint(run: Path, step: int | None) -> Path:
 def _start_model(checkpoint: Path) -> Path:
     """Return the folder with the initial model's config and tokenizer.
 
-    It is inside the checkpoint or, for checkpoint format 1, wherever the trainer last read them.
+    Checkpoints contain these files, except in format 1, for which the run's recorded model path is used.
     """
     folders = [checkpoint / MODEL_FILES]
     with suppress(OSError, ValueError, LookupError, TypeError):

@@ -1,8 +1,8 @@
-"""Setup of the Global Resource Planner for a training job.
+"""Setup of the Global Resource Planner, which divides a job's GPUs between training and rollout.
 
-Plans change the trainer only with `runtime_reconfigure_training`. Settings that could never be applied, or
-that model another machine or model, are rejected at startup. The search (`executor.runtime.world.solving`)
-simulates candidate plans in a `python -m sim evaluate` subprocess.
+Startup rejects planner settings that could never be applied, or that describe other hardware or another
+model. The planner may change the trainer only if `runtime_reconfigure_training` is set. Its search
+(`executor.runtime.world.solving`) simulates candidate plans in a `python -m sim evaluate` subprocess.
 """
 
 import json
@@ -88,9 +88,14 @@ _SIZES: Final = (*(f"train_{name}_size" for name in ("tp", "pp", "cp", "dp", "ep
 def with_initial_split(resolved: Resolved, resumes: Path | None) -> Resolved:
     """Return the config with the planner's initial split of GPUs between training and rollout.
 
-    This applies `initial_allocation_strategy: grp`. A run resumed from `resumes` keeps its split, unless its
-    GPUs have changed. If planning is impossible, keep the configured split, or raise UserError if `grp` was
-    set explicitly.
+    The config is unchanged unless the planner is enabled with `initial_allocation_strategy: grp`.
+
+    Args:
+        resumes: The folder of a run being resumed. That run keeps its split unless its GPUs changed.
+
+    Raises:
+        UserError: If `grp` is set explicitly but planning is impossible. If `grp` is just the default, the
+            configured split is kept.
     """
     planner = resolved.experiment.global_resource_planner
     if not (planner.enabled and planner.initial_allocation_strategy == "grp"):
@@ -122,7 +127,7 @@ def _why_no_initial_plan(resolved: Resolved) -> str:
 def _with_stored_split(resolved: Resolved, stored: Document) -> Resolved:
     """Return the config with the resumed run's GPU split and trainer layout.
 
-    Explicitly configured sizes take precedence, because a checkpoint loads under any layout.
+    Trainer parallel sizes that the user sets take precedence, because a checkpoint loads under any layout.
     """
     document, trainer, unset = resolved.document.copy(), resolved.experiment.trainer, TrainerLayoutConfig()
     open_sizes = [f"trainer.{name}" for name in _SIZES if getattr(trainer, name) == getattr(unset, name)]
@@ -166,9 +171,10 @@ def real_solver(
 
 
 def _check_cost_model(resolved: Resolved, shape: ModelShape, installed: Installed | None) -> None:
-    """Raise UserError if the cost model is configured for a different device type or model.
+    """Raise UserError if the planner's cost model is set up for another device type or model than the job's.
 
-    Costs are looked up by catalogue names that nothing else in a training job depends on.
+    Only predictions depend on the hardware and model that the config selects, so a mismatch would go
+    unnoticed.
     """
     experiment = resolved.experiment
     on_cpu = installed is not None and installed.device is Device.CPU
@@ -198,7 +204,7 @@ def planning_note(resolved: Resolved) -> str:
 
 
 def _missing_settings(resolved: Resolved) -> Iterator[str]:
-    """Yield hints on the settings still needed for a cluster swap or GPU lending to take effect."""
+    """Yield hints on settings that are missing for moving or lending GPUs between rollout and training."""
     planner = resolved.experiment.global_resource_planner
 
     swaps = (

@@ -17,7 +17,7 @@ from libra.config.resolve import Resolved
 from libra.workloads.environment import EnvironmentWorkload, episode_slots, prompt_limit
 
 _FILTERED_FRACTION: Final = 0.9
-"""The fraction of groups that dynamic sampling may drop before a replayed workload starts repeating."""
+"""The fraction of prompt groups that dynamic sampling may drop before a replayed workload starts repeating."""
 
 
 class Tasks(NamedTuple):

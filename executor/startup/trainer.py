@@ -37,13 +37,14 @@ def resolve_trainer(
     planned: tuple[int, ...] = (),
     num_gpus: int = 0,
 ) -> TrainerConfig:
-    """Return the trainer config with unset parallel sizes and memory settings filled in.
+    """Return the trainer config `own` with unset parallel sizes and memory settings filled in.
 
-    They are chosen as in the simulator, but for the actual model. Invalid settings raise UserError.
+    The values are chosen by the simulator's rules, for the model being trained. Invalid settings raise
+    UserError.
 
     Args:
-        planned: A parallel layout (`libra.core.events.LAYOUT`) that overrides the experiment's.
-        num_gpus: Overrides only the trainer's GPU count.
+        planned: Parallel sizes, ordered as in `libra.core.events.LAYOUT`, that override the experiment's.
+        num_gpus: Overrides the trainer's GPU count, unless `planned` is given.
     """
     return plan_trainer(own, experiment, shape, planned, num_gpus)[0]
 
@@ -56,9 +57,9 @@ def plan_trainer(
     num_gpus: int = 0,
     gpu_gib: float = 0.0,
 ) -> tuple[TrainerConfig, MemoryPlan]:
-    """Return the completed trainer config, as `resolve_trainer` does, together with its memory plan.
+    """Return the trainer config `own` with unset values filled in, and its GPU memory plan.
 
-    `gpu_gib` overrides the GPU memory of `hardware_config`.
+    A nonzero `gpu_gib` overrides the memory per GPU. Other arguments are as in `resolve_trainer`.
     """
     memory = _memory_plan(experiment, shape, planned, num_gpus, gpu_gib)
     layout, longest = memory.layout, experiment.heterogeneous_rollout.max_model_len

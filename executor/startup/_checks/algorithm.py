@@ -22,7 +22,8 @@ _NEEDS_GPU: Final = re.compile(r"cuda|nvidia|triton", re.IGNORECASE)
 def try_plugins(plan: RunPlan) -> list[Verdict]:
     """Test a custom advantage estimator and loss on a small batch, raising UserError on failure.
 
-    The test runs on the CPU, in the trainer's Python interpreter.
+    The test runs on the CPU, in the trainer's Python interpreter. A failure that may be due to the missing
+    GPU is only a warning.
     """
     grpo, limit_s = plan.trainer.grpo, plan.config.engines.startup_timeout_s
     if grpo.advantage in ESTIMATORS and grpo.loss in LOSSES:
@@ -60,7 +61,7 @@ def try_plugins(plan: RunPlan) -> list[Verdict]:
 
 
 def check_loss(plan: RunPlan) -> list[Verdict]:
-    """Warn if a built-in loss is equivalent to the default, or lacks TRL's MoE load-balancing term."""
+    """Warn if the loss has the same gradient as the default loss, or lacks TRL's MoE load-balancing term."""
     grpo, lacks = plan.trainer.grpo, list[Verdict]()
     if grpo.convention == "trl" and plan.shape.num_experts:
         lacks.append(

@@ -86,7 +86,7 @@ def ask_vllm(plan: RunPlan) -> list[Verdict]:
 def engine_commands(plan: RunPlan) -> list[EngineCommand]:
     """Return the vLLM launch command for each kind of rollout replica in the run.
 
-    If the config forces a later change of GPU plan, that plan's replicas are included.
+    Replicas that the planner's `force_*` settings will start later are included.
     """
     assert plan.installed is not None
     commands: list[EngineCommand] = []
@@ -116,9 +116,9 @@ def _argv_without_each_setting(argv: Sequence[str], extra_args: Sequence[str]) -
 
 
 def _dry_run(plan: RunPlan, commands: Sequence[EngineCommand]) -> dict[str, Any] | None:
-    """Dry-run the commands in vLLM and return the rejection's details, or None if all are accepted.
+    """Have vLLM validate the launch commands, and return the rejection's details, or None if all pass.
 
-    If `_dry_start` gives no result, the dict has only `error`.
+    If validation crashes or times out, the dict has only the key `error`.
     """
     config, gpu = plan.config.engines, find_gpu(plan.resolved.experiment.hardware_config)
     question = {

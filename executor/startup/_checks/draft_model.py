@@ -14,7 +14,7 @@ from libra.cost.serving._speculation import KEY, SpeculationConfig
 def check_draft(
     speculation: SpeculationConfig, model: Model, folder: Path, max_model_len: int, *, on_paper: bool
 ) -> None:
-    """Raise UserError unless the speculative decoding draft is compatible with the model in `folder`.
+    """Raise UserError unless speculative decoding's draft model suits the target model in `folder`.
 
     Args:
         on_paper: Tolerate missing files, which may be on another machine.

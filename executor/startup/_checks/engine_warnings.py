@@ -23,7 +23,7 @@ def check_engine_settings(plan: RunPlan) -> list[Verdict]:
 
 
 def _ignored_layers(plan: RunPlan) -> list[str]:
-    """Warn if vLLM may feed an EAGLE-3 draft hidden states from layers it was not trained on."""
+    """Warn if vLLM may give an EAGLE-3 draft model the hidden states of the wrong target layers."""
     speculation, installed = plan.resolved.experiment.heterogeneous_rollout.engine.speculation, plan.installed
     file = Path(speculation.draft_model, "config.json")
     if not (speculation.enabled and speculation.draft_model and file.is_file()):
@@ -42,9 +42,9 @@ def _ignored_layers(plan: RunPlan) -> list[str]:
 
 
 def _check_precision(plan: RunPlan) -> list[Verdict]:
-    """Warn if casting float32 trainer weights to bfloat16 engines would lose small updates.
+    """Warn if casting float32 trainer weights to the engines' bfloat16 would lose small updates.
 
-    A bfloat16 trainer rounds them without bias.
+    A bfloat16 trainer avoids this problem, because it rounds updates without bias.
     """
     trainer = plan.trainer
     is_coarser = trainer.dtype == "float32" != plan.engine_dtype

@@ -27,8 +27,9 @@ GPU_PROCESS_GIB: Final = 3.0
 """The assumed host memory of a trainer rank or engine worker with the CUDA libraries loaded."""
 _EXPORT_FILE_GIB: Final = 4e9 / GIB
 _ESTIMATE_ERROR: Final = 0.3
-"""The fraction of estimated activation and workspace memory by which a rank may exceed its GPU with only a
-warning.
+"""The assumed relative error of the estimated activation and workspace memory.
+
+A rank that exceeds its GPU's memory by less than this margin gets only a warning.
 """
 _SINFO_TIMEOUT_S: Final = 10.0
 
@@ -54,8 +55,8 @@ def engine_gib_in_a_step(plan: RunPlan) -> float:
 def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
     """Check that a trainer rank fits in GPU memory, and raise UserError if it clearly does not.
 
-    If `gpu_gib` is 0, use the hardware catalogue's value. Config validation has already checked the engines'
-    fit with the cost model.
+    `gpu_gib` is the memory per GPU, or 0 for the configured GPU type's. Engine memory is checked earlier,
+    during config validation.
     """
     plan = plan.on_gpus_of(gpu_gib)
     memory, named = plan.memory, plan.resolved.experiment.trainer_pool.gpu
@@ -134,7 +135,7 @@ def check_host_memory(plan: RunPlan, node_id: NodeId, name: str, available_gib: 
 def host_fit(plan: RunPlan) -> Verdict:
     """Raise UserError if the most loaded node needs more host memory than Slurm would allocate.
 
-    This needs no allocation.
+    This check can run before the job is submitted. It is skipped if the nodes' memory is unknown.
     """
     node_id = max(plan.layout.used_nodes, key=lambda node: sum(host_parts_gib(plan, node).values()))
     parts = host_parts_gib(plan, node_id)
@@ -149,7 +150,10 @@ def host_fit(plan: RunPlan) -> Verdict:
 
 
 def host_parts_gib(plan: RunPlan, node_id: NodeId) -> dict[str, float]:
-    """Return a node's estimated peak host memory by component, including all tensors in a CPU run."""
+    """Return a node's estimated peak host memory by component.
+
+    In a run without GPUs, this includes all trainer and engine tensors.
+    """
     ranks, engines = plan.layout.train_gpus[node_id], plan.most_replicas(node_id)
     state = _state_gib(plan, _layout(plan), ranks, exports=node_id == min(plan.layout.ranks))
     if plan.layout.on_gpus:
@@ -178,7 +182,7 @@ def lendable_gpus(plan: RunPlan, node_id: NodeId) -> int:
 def _state_gib(plan: RunPlan, layout: TrainLayout, ranks: int, *, exports: bool) -> dict[str, float]:
     """Return the host memory that `ranks` trainer ranks need for offloading, checkpoints and weight sync.
 
-    `exports` means that they include rank 0, which writes the weight files.
+    Set `exports` if these ranks include rank 0, which writes the weight files.
     """
     memory, weight_bytes = train_memory(_model(plan), layout), footprint_of(layout).number_bytes
     colocated, params_gib = plan.layout.colocated, _model(plan).trained_params / GIB
@@ -236,7 +240,10 @@ def _layout(plan: RunPlan) -> TrainLayout:
 def _suggest_layout(
     plan: RunPlan, gpu_gib: float, accepts: Callable[[TrainLayout], bool] = lambda layout: True
 ) -> str:
-    """Suggest a trainer layout that fits, possibly on GPUs unused by rollout, or return ""."""
+    """Suggest a trainer parallel layout that fits in memory, or return "".
+
+    The layout may add GPUs that rollout does not use.
+    """
     experiment = plan.resolved.experiment
     pool = experiment.trainer_pool
     pool = replace(pool, gpu=replace(pool.gpu, memory_gib=gpu_gib or pool.gpu.memory_gib))

@@ -1,8 +1,8 @@
 """Preflight checks for a training job. Each failure raises a one-line UserError.
 
-`check`, `submit` and `run` test disk, memory, external engines and prompt lengths. On the allocated nodes,
-`check` tests files, ports, GPUs, the trainer's kernels and a collective. `run` skips the last two, because
-trainer startup repeats them.
+The `check`, `submit` and `run` commands test disk, memory, external engines and prompt lengths. On the
+allocated nodes, `check` and `run` test files, ports and GPUs. Only `check` tests the trainer's kernels and an
+all-reduce, since a run does so when its trainer starts.
 """
 
 import asyncio
@@ -78,8 +78,8 @@ def check_inputs(plan: RunPlan, *, own_process: bool = False) -> None:
     """Check the configured addresses and the prompts, then download the model if needed.
 
     Args:
-        own_process: Whether Libra has this process to itself, so that no other code needs transformers' model
-            classes.
+        own_process: Whether only Libra runs in this process, so that importing transformers' model classes
+            can be skipped.
 
     Raises:
         UserError: If a check fails.
@@ -122,7 +122,7 @@ def download_model(plan: RunPlan) -> None:
 
 
 def check_pricing(plan: RunPlan) -> list[Verdict]:
-    """Warn if the cost model used by routers and reports describes a different model."""
+    """Warn if the cost model used by routers and reports describes another model than the one being trained."""
     found = price_mismatch(
         plan.resolved.experiment.model_arch_config, plan.shape.priced, str(plan.model_path)
     )
@@ -241,7 +241,7 @@ async def _check_engine_health(engine: "EngineHttp") -> None:
 async def check_logprobs_mode(endpoints: Sequence[str], timeout_s: float, key: str = "") -> None:
     """Raise UserError unless the external engines report processed (post-temperature) log-probs.
 
-    In that mode, a forced token has log-prob 0.
+    The test request allows only one token, whose processed log-prob must be 0.
     """
     from executor.engines._http.client import EngineClient, new_session  # Deferred, as it loads aiohttp.
     from executor.engines._http.wire import GenerateRequest
@@ -318,7 +318,7 @@ Facts: TypeAlias = Mapping[Node, Mapping[str, Any]]
 _MAX_BUSY_FRACTION: Final = 0.1
 """The maximum fraction of a GPU's memory that other processes may be using.
 
-The limit may be lower, because vLLM starts only if its own fraction is free.
+A lower limit applies if vLLM needs more of the memory to be free at startup.
 """
 
 
@@ -382,9 +382,9 @@ def _check_shared_memory(plan: RunPlan, used: Mapping[NodeId, Node], facts: Fact
 
 
 def _check_forced(forced: RunPlan, facts: Facts) -> None:
-    """Check that the GPU plan forced by the config fits in the smallest node's host memory.
+    """Check that the GPU allocation imposed by the planner's `force_*` settings fits in host memory.
 
-    The nodes that the plan will get are not yet known.
+    The node with the least memory is assumed, because the actual nodes are not yet known.
     """
     node = min(facts, key=lambda node: facts[node]["memory_gib"])
     try:
@@ -526,7 +526,7 @@ async def check_collective(
         num_gpus: The GPU count of each participating node. Defaults to all that the run may use.
         out: The run folder, beside which failure logs are kept. Defaults to a temporary folder.
         logs: A folder that keeps the logs even on success.
-        times_links: Also measure link bandwidth, and write NCCL logs to that folder.
+        times_links: Also measure link bandwidth, and write NCCL logs to `logs`.
     """
     counts = num_gpus or dict.fromkeys(launcher.nodes, _gpus_needed(plan))
     nodes, on_gpus = list(counts), plan.layout.on_gpus

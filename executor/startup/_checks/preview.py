@@ -45,8 +45,8 @@ _SHOWN_CHARACTERS: Final = 60
 class TaskPreview:
     """One task's rendered prompt, and the rewards of its reference answer and of an empty response.
 
-    `response` is the best-scoring format of that answer. An unknown reward is None, and `fault` gives the
-    reason.
+    `response` is the reference answer in the best-scoring format tried. A reward is None if scoring failed,
+    and `fault` gives the reason.
     """
 
     place: str
@@ -60,7 +60,7 @@ class TaskPreview:
 
     @property
     def is_paid(self) -> bool:
-        """Whether the reference answer scores higher than an empty response."""
+        """Whether the reference answer got a reward, and it exceeds any reward of an empty response."""
         return self.reward is not None and (self.empty_reward is None or self.reward > self.empty_reward)
 
     def rewards(self) -> str:
@@ -148,7 +148,10 @@ class Previewer:
     async def _score_against_empty(
         self, rewards: WeightedRewards, index: int, response: str, found: TaskPreview
     ) -> tuple[float | None, float | None]:
-        """Score `response` in a group filled with empty responses, and return its reward and an empty one's."""
+        """Return the rewards of `response` and of an empty response, for rewards that score a whole group.
+
+        All other responses in the group are empty.
+        """
         task, group = self._trial.environment.tasks[index], list[Completion]()
         try:
             for text in (response, ""):

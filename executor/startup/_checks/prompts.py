@@ -17,15 +17,15 @@ _LOG: Final = logging.getLogger(__name__)
 NUM_PROMPTS_LOOKED_AT: Final = 256
 _NUM_SLOW_RESETS: Final = 8
 _NUM_AGENTS: Final = 3
-"""The number of agent programs to start. A data row does not predict an agent's prompt length."""
+"""The number of agent programs started to check prompts. It is small, since data rows do not predict prompt
+length.
+"""
 
 
 def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
-    """Warn about overlong prompts and tasks that fail to start. Raise UserError if none is usable.
+    """Warn about overlong prompts and tasks that fail to start. Raise UserError if no task is usable.
 
-    Tokenizing a large dataset takes minutes, so the first tasks are used to measure the chat template's
-    overhead. Since a token has at least one byte, later tasks are tokenized only if they have enough bytes to
-    be too long, or a new sequence of roles.
+    Tokenizing a large dataset takes minutes, so prompts that are certain to fit are mostly skipped.
     """
     if tokens is None:
         return
@@ -89,9 +89,9 @@ class _PromptScan:
     Attributes:
         too_long: Overlong prompts' token counts, by task index.
         faults: Why each failed task did not start.
-        warnings: Each warning's first location.
+        warnings: Where in the data each warning first occurred.
         oversized: The tasks too large to tokenize.
-        cramped: The lengths of prompts that leave fewer than `room` tokens.
+        cramped: The lengths of prompts that leave fewer than `room` tokens for the response.
     """
 
     def __init__(self, trial: Trial, tokens: ChatTokens, limit: int, room: int = 1) -> None:
@@ -104,6 +104,8 @@ class _PromptScan:
         self.num_opened = 0
 
     async def look(self) -> None:
+        # The first tasks measure the chat template's overhead. A token has at least one byte, so a later task
+        # is tokenized only if it has enough bytes to be too long, or a new sequence of roles.
         added_tokens = 0
         shapes: set[tuple[object, ...]] = set()
         environment = self._trial.environment

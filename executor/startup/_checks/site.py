@@ -26,7 +26,7 @@ _CONTAINER_START_TIMEOUT_S: Final = 1800.0
 def installed_vllm(resolved: Resolved, find_vllm: Callable[..., Installed]) -> Installed:
     """Detect the engines' vLLM installation, or raise UserError.
 
-    If it is in a container that cannot start here, return a placeholder without a version.
+    If vLLM is in a container that cannot start on this host, return a placeholder without a version.
     """
     config, site = resolved.private["executor"], resolved.private["slurm"]
     python, job_id = config.engines.python, os.environ.get("SLURM_JOB_ID")
@@ -60,13 +60,13 @@ def device_mismatch(resolved: Resolved, installed: Installed | None) -> str:
 
 
 def check_device(resolved: Resolved, installed: Installed | None) -> None:
-    """Raise UserError if a new job explicitly specifies a GPU but would train on CPUs."""
+    """Raise UserError if the config explicitly specifies a GPU type but the installed vLLM is a CPU build."""
     if value_at(resolved.document, "hardware_config") and (line := device_mismatch(resolved, installed)):
         raise UserError(line, key="hardware_config")
 
 
 async def check_mounts(site: SlurmConfig, nodes: Sequence[Node], paths: Sequence[str]) -> None:
-    """Raise UserError unless the container starts on every node and can see Libra and `paths`."""
+    """Raise UserError unless the job's container starts on every node and can read Libra's code and `paths`."""
     libra = Path(import_path().partition(os.pathsep)[0]) / "libra"
     with tempfile.TemporaryDirectory() as logs:
         looks = (_container_access_error(node, [str(libra), *paths], Path(logs, node.name)) for node in nodes)

@@ -24,14 +24,14 @@ _ONE_LENGTH: Final = Origin("the fastest single length, since vLLM before 0.32 t
 
 
 def with_lengths_for(resolved: Resolved, installed: Installed | None, model: Model) -> Resolved:
-    """Return the config with one draft length for all batch sizes, if the installed vLLM requires that.
+    """Return the config with a single speculative draft length, if the installed vLLM requires that.
 
-    Before 0.32, vLLM cannot capture a trained draft's CUDA graphs for several lengths, because it sizes them
-    by subtracting the longest length from each other one.
+    Before 0.32, vLLM cannot capture a draft model's CUDA graphs if the draft length varies with batch size.
+    The length that is predicted to be fastest is chosen.
 
     Raises:
         UserError: If several lengths are configured for a dense model. Most other models use vLLM's older
-            model runner, which supports them.
+            model runner, which supports several.
     """
     engine = resolved.experiment.heterogeneous_rollout.engine
     speculation, most = engine.speculation, engine.max_num_seqs
@@ -39,6 +39,7 @@ def with_lengths_for(resolved: Resolved, installed: Installed | None, model: Mod
         return resolved
     if installed is None or installed.device is Device.CPU or drafts_fully(installed):
         return resolved
+    # Before 0.32, vLLM sizes the draft's CUDA graphs by subtracting the longest length from each other one.
     longest = max(1, min(speculation.longest, engine.max_num_batched_tokens // most - 1))
     if rows := speculation.num_speculative_tokens_per_batch_size:
         is_dense = not any(layer.ffn.num_experts or layer.mixer.kind == "linear" for layer, _ in model.kinds)
@@ -60,7 +61,10 @@ def with_lengths_for(resolved: Resolved, installed: Installed | None, model: Mod
 
 
 def _draining_s(experiment: ExperimentConfig) -> float:
-    """Return the predicted time per token, summed over the batch sizes of the replicas as they drain."""
+    """Return the predicted time per token, summed over all replicas and batch sizes up to the usual load.
+
+    Replicas pass through these batch sizes as their requests finish.
+    """
     rollout = experiment.heterogeneous_rollout
     sizes, context_tokens = rollout.tp_list(), rollout.engine.speculation.acceptance.context_tokens
     usual = max(1, experiment.max_concurrent_rollouts // len(sizes))
@@ -87,9 +91,9 @@ def engine_of(experiment: ExperimentConfig, tp: int) -> EngineConfig:
 
 
 def described(experiment: ExperimentConfig, document: Document | None = None) -> list[str]:
-    """Return the `check` output lines that show the speculative draft lengths for each TP size.
+    """Return the `check` command's lines that show the speculative draft lengths for each TP size.
 
-    `document` is used to report how they were chosen.
+    The raw config `document` is used to report how the lengths were chosen.
     """
     rollout = experiment.heterogeneous_rollout
     speculation = rollout.engine.speculation

@@ -15,7 +15,7 @@ from libra.system.slurm.commands import ask, on_cluster
 
 
 def cluster_hosts(options: Sequence[str] = ()) -> dict[str, str]:
-    """Return each node's short host name, by node name, for the Slurm cluster that `options` select.
+    """Map each Slurm node's name to its short host name. The sbatch `options` select the cluster.
 
     Raises:
         UserError: If `sinfo` fails.
