@@ -1,4 +1,4 @@
-"""Selects Megatron or FSDP for the model, and handles the choice's effects on engines and checkpoints."""
+"""Selects Megatron or FSDP for the model, builds the matching vLLM flags, and checks compatibility."""
 
 from pathlib import Path
 

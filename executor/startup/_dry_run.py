@@ -49,7 +49,8 @@ def local_source(resolved: Resolved) -> ModelSource | None:
 def model_on_paper(resolved: Resolved) -> tuple[ModelSource, ModelShape]:
     """Return the model's location and architecture without needing its weights.
 
-    The architecture comes from a local `config.json`, else the model catalogue, else `model_arch_config`.
+    The architecture comes from a local `config.json`, else Libra's list of known models, else the
+    `model_arch_config` setting.
 
     Raises:
         UserError: If the model is unknown or unsupported.
@@ -71,7 +72,7 @@ def model_on_paper(resolved: Resolved) -> tuple[ModelSource, ModelShape]:
 
 
 def _shape_of(model: Model, max_length_tokens: int, fsdp: bool) -> ModelShape:
-    """Build a `ModelShape` from a cost model entry, with placeholders for values that no plan uses."""
+    """Convert the cost model's `Model` to a `ModelShape`, with dummy values for fields that planning ignores."""
     check_trainable(model, fsdp=fsdp)
     if fsdp:
         return layered_shape(model, max_length_tokens)
@@ -86,6 +87,8 @@ def _shape_of(model: Model, max_length_tokens: int, fsdp: bool) -> ModelShape:
 
 def tasks_on_paper(resolved: Resolved) -> Tasks:
     """Return placeholder tasks for a dry run, without loading data or user code.
+
+    With `executor.playback`, the real tasks are loaded instead.
 
     Raises:
         UserError: If a built-in environment's settings are invalid.

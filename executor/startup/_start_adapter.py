@@ -91,10 +91,11 @@ def _check_shapes(shapes: dict[str, tuple[int, ...]], folder: Path, model: Path,
 
 
 def start_folder(model: Path, lora: LoraConfig | None, below: Path) -> Path:
-    """Return the base model folder for the trainer and engines, with the LoRA adapter's tokenizer if any.
+    """Return the base model folder that the trainer and engines load.
 
-    If needed, the folder is built from symlinks under `below`. It omits adapter files, because loaders would
-    apply an adapter found next to the weights.
+    This is `model`, unless the initial LoRA adapter has its own tokenizer or `model` contains adapter files.
+    Then a folder of symlinks is built under `below`, with the adapter's tokenizer. It omits adapter files,
+    which loaders would apply automatically.
     """
     if not (lora and lora.adapter_path):
         return model

@@ -1,4 +1,7 @@
-"""Copies a job's config files and user code at submission, for `libra.system._usercode.submitted`."""
+"""Copies a job's config files and user code at submission, so that later edits do not affect the job.
+
+The job reads the copies through `libra.system._usercode.submitted`.
+"""
 
 import shutil
 from collections.abc import Iterator, Sequence
@@ -52,7 +55,7 @@ def _user_code_files(plans: Sequence[RunPlan]) -> set[Path]:
 
 
 def _sources(value: Any, place: KeyPath) -> Iterator[tuple[KeyPath, str]]:
-    """Yield (key path, source) for each string in a config tree that looks like `source:name`."""
+    """Yield (key path, file or module) for each config string like `file.py:name` or `module:name`."""
     if isinstance(value, dict | list):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
             yield from _sources(item, (*place, key))

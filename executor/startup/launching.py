@@ -1,6 +1,6 @@
-"""Creates a run's process launcher and engine launcher.
+"""Creates a run's process launcher (local or Slurm) and the launcher of its vLLM engines.
 
-The `static` launcher works like `local`, but uses existing engines instead of starting them.
+With `launcher: static`, processes run locally, and the run connects to existing engines.
 """
 
 import contextlib

@@ -75,7 +75,8 @@ class RunLayout:
     Attributes:
         train_gpus: The number of trainer GPUs on each node.
         on_gpus: False if CPU processes emulate the GPUs, in which case no devices are assigned.
-        colocated: Whether the replicas, except the `dedicated` ones, share the trainer's GPUs.
+        colocated: Whether replicas share the trainer's GPUs.
+        dedicated: The replicas that still have their own GPUs in a colocated run.
     """
 
     gpus_per_node: int
@@ -96,9 +97,9 @@ class RunLayout:
         return any(replica.paused_cache_bytes is not None for replica in self.replicas)
 
     def with_paused_cache(self, cache_bytes: int | None) -> "RunLayout":
-        """Return a copy in which colocated replicas keep a KV cache of this size during train steps.
+        """Return a copy in which replicas on the trainer's GPUs keep a KV cache of this size during training.
 
-        With None, they sleep and release their memory instead.
+        If `cache_bytes` is None, those replicas release their GPU memory during train steps instead.
         """
         replicas = tuple(
             each if each.replica_id in self.dedicated else replace(each, paused_cache_bytes=cache_bytes)
@@ -124,7 +125,7 @@ class RunLayout:
 
     @property
     def colocated_ranks(self) -> dict[ReplicaId, range]:
-        """The trainer ranks that share each colocated replica's GPUs, in the order of its TP workers."""
+        """For each replica on the trainer's GPUs, the trainer ranks on the same GPUs, in TP rank order."""
         ranks, first = dict[ReplicaId, range](), 0
         for replica in sorted(self.replicas, key=lambda replica: replica.node_id):
             if replica.replica_id not in self.dedicated:
@@ -157,9 +158,9 @@ class RunPlan:
         environment_kind: The RL environment's name in the experiment config.
         trainer: The trainer config, with `train_dp_size` filled in.
         installed: The vLLM installation, or None for externally started engines.
-        solve: The solver for GPU allocation plans, or None if none is needed.
+        solve: The function that searches for a GPU allocation, or None if the resource planner is disabled.
         repo_id: The Hub id, if `model_path` is a Hub snapshot.
-        memory_plan: The memory settings that `trainer` and `layout` initially follow.
+        memory_plan: The GPU memory budget from which the initial `trainer` and `layout` were derived.
         gpu_gib: The detected memory per GPU if less than `hardware_config` specifies, otherwise 0.
     """
 
@@ -234,7 +235,7 @@ class RunPlan:
     def most_replicas(self, node_id: NodeId) -> list[int]:
         """Return the TP sizes of the largest set of engines that the run may start on a node at once.
 
-        With dynamic reconfiguration, the planner may choose one engine per GPU.
+        If the resource planner can reconfigure the run, this may be one engine per rollout GPU.
         """
         planner = self.resolved.experiment.global_resource_planner
         if self.installed is None:
@@ -254,15 +255,20 @@ class RunPlan:
         return StoredPlan(train_layout(self.trainer).numbers, tuple(sizes))
 
     def trainer_under(self, layout: tuple[int, ...] = (), num_gpus: int = 0) -> TrainerConfig:
-        """Return the trainer config for a parallelism layout or GPU count, or raise `UserError`.
+        """Return the trainer config for another parallelism layout or GPU count, or raise `UserError`.
 
-        Both default to the configured values.
+        Args:
+            layout: The parallel sizes and micro-batch size. Empty means as configured.
+            num_gpus: The number of trainer GPUs. 0 means as configured.
         """
         own, experiment = _configured_trainer(self.resolved), self.resolved.experiment
         return plan_trainer(own, experiment, self.shape, layout, num_gpus, self.gpu_gib)[0]
 
     def on_gpus_of(self, gpu_gib: float) -> "RunPlan":
-        """Replan memory if the actual GPUs are smaller than configured, keeping the parallel sizes.
+        """Return the plan adapted to GPUs with `gpu_gib` of memory, keeping the parallel sizes.
+
+        The plan changes only if `trainer.plan_memory` is set and the GPUs are over 5% smaller than
+        configured.
 
         Raises:
             UserError: If the run does not fit.
@@ -282,10 +288,10 @@ class RunPlan:
         return smaller.with_split(trainer, [replica.tp for replica in self.replicas])
 
     def with_split(self, trainer: TrainerConfig, tp_list: Sequence[int]) -> "RunPlan":
-        """Return a copy with this trainer and these replica TP sizes, leaving `resolved` unchanged.
+        """Return a copy with this trainer and these replica TP sizes. The experiment config is not updated.
 
         Raises:
-            UserError: If they do not fit the model or the cluster.
+            UserError: If the sizes do not fit the model or the cluster.
         """
         check_engine_tp(tp_list, as_served(self.shape.priced, self.resolved.experiment))
         layout = _layout(
@@ -298,10 +304,10 @@ class RunPlan:
         return dataclasses.replace(self, trainer=trainer, layout=layout, memory=memory)
 
     def as_in_force(self, root: Path) -> "RunPlan":
-        """Return a copy with the GPU allocation that the run in `root` last used, for resuming.
+        """Return the plan for resuming the run in `root`, with the GPU allocation that the run last used.
 
-        If the configured trainer layout has since been edited, the new layout is applied to the stored GPU
-        count.
+        If the user has since edited the trainer's parallel sizes, the new sizes apply, on the same number of
+        GPUs. The plan is unchanged if the resource planner is disabled.
 
         Raises:
             UserError: If the stored allocation does not fit this experiment.
@@ -323,9 +329,9 @@ class RunPlan:
             ) from None
 
     def as_forced(self) -> "RunPlan | None":
-        """Return a copy with the GPU allocation that the planner's `force_*` settings impose.
+        """Return a copy with the GPU allocation set by the `global_resource_planner.force_*` config keys.
 
-        The result is None if no allocation is forced, or it is already active.
+        The result is None if they are unset, or if the plan already has that allocation.
 
         Raises:
             UserError: If the forced allocation cannot be applied.
@@ -350,7 +356,10 @@ class RunPlan:
 
     @property
     def engines(self) -> EnginesConfig:
-        """The engine config with the extra vLLM flags the run needs, e.g. for temperature-scaled log-probs."""
+        """The engine config plus the vLLM flags that the run needs, such as those for LoRA.
+
+        The flags also make vLLM report log-probs at the sampling temperature.
+        """
         given = self.config.engines
         added: tuple[str, ...] = PROCESSED_LOGPROBS if self.config.sampling.temperature != 1 else ()
         if self.config.trainer.routing_replay:
@@ -373,10 +382,13 @@ class RunPlan:
         return share_beside_trainer(share, gpu_gib, resident_gib)
 
     def check_caches(self, share: float | None = None) -> list[str]:
-        """Check the engines' KV caches against vLLM's limits, and return warnings or raise `UserError`.
+        """Check that each engine would have enough KV cache to start, and return any warnings.
 
         Args:
             share: The engines' fraction of GPU memory. Defaults to the planned fraction.
+
+        Raises:
+            UserError: If an engine certainly could not start.
         """
         if self.installed is None or not self.layout.on_gpus:
             return []
@@ -389,7 +401,10 @@ class RunPlan:
 
     @property
     def engine_dtype(self) -> str:
-        """The engines' weight precision. With `auto`, vLLM serves even float32 models in half precision."""
+        """The engines' weight precision: `float32` if explicitly configured, otherwise `bfloat16`.
+
+        With `dtype: auto`, vLLM serves even float32 models in half precision.
+        """
         return "float32" if self.config.engines.dtype == "float32" else "bfloat16"
 
 
@@ -397,7 +412,7 @@ def make_plan(resolved: Resolved, resumes: Path | None = None, *, on_paper: bool
     """Validate an experiment and build its launch plan, or raise `UserError`.
 
     Hub weights are downloaded later, by `executor.startup._checks.preflight.check_inputs`. On resume, the
-    plan's `resolved` keeps the initial GPU allocation, while its trainer and replicas use the latest one.
+    trainer and replicas get the run's latest GPU allocation, while the plan's config keeps the initial one.
 
     Args:
         resumes: The folder of the run to resume. Its checkpoints pin the Hub model's commit.

@@ -18,14 +18,17 @@ RECOVERED = ".recovered"
 
 
 def journals_in(attempts: Path) -> dict[str, Path]:
-    """Return the write-ahead journals of a run's live or killed attempts, by attempt name."""
+    """Return the write-ahead event logs in a run's `attempts` folder, by attempt name.
+
+    An attempt is one start or resume of the run. Only running or killed attempts have such a log.
+    """
     return {path.stem.removeprefix("."): path for path in sorted(attempts.glob(".*.journal"))}
 
 
 def recovered_record(name: str, journal: Path) -> Path:
-    """Return the cache path for the run record rebuilt from a write-ahead journal.
+    """Return where to cache the run record that is rebuilt from an attempt's write-ahead event log.
 
-    The path includes the journal's size, so it changes when the journal grows.
+    The path includes the log's size, so a log that has grown gets a new path.
     """
     return journal.parent / RECOVERED / f"{name}-{journal.stat().st_size}" / name
 
@@ -52,9 +55,9 @@ def attempts_of(directory: Path) -> list[Path]:
 
 
 def _explain_missing_record(directory: Path) -> str:
-    """Return an error message that explains why a run has no recorded attempt.
+    """Return an error message that explains why a run has no recorded results yet.
 
-    A killed driver leaves its last phase on disk, so only the `status` command can tell if the run is alive.
+    The status file of a killed run still looks alive, so the message refers the user to the `status` command.
     """
     status = f"`python -m executor status {shlex.quote(str(directory))}`"
     try:

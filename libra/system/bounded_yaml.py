@@ -28,7 +28,6 @@ class _Loader(yaml.SafeLoader):
         self._measures: dict[yaml.Node, tuple[int, int]] = {}  # (number of values, height)
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
-        """Compose the next node, enforcing the limits on depth and alias expansion."""
         event: Any = cast(Any, self).peek_event()
         self._check_depth(1, event)
         self._depth += 1

@@ -34,7 +34,6 @@ class _Loader(ExtensionFileLoader):
         self._source = str(source)
 
     def exec_module(self, module: ModuleType) -> None:
-        """Execute the module and set its `__file__` to the source file."""
         super().exec_module(module)
         module.__file__ = self._source
 

@@ -66,7 +66,7 @@ def wait_until_free(path: Path) -> None:
 
 @contextmanager
 def in_use(path: Path) -> Generator[None, None, None]:
-    """Hold a shared lock on a file to mark it as in use by this process."""
+    """Hold a shared lock on a file to mark it as in use, unless the file is already locked exclusively."""
     file = os.open(path, os.O_RDONLY)
     try:
         _flock(file, fcntl.LOCK_SH)

@@ -57,7 +57,11 @@ def load_class(name: str) -> type[Any]:
 
 
 def is_as_imported(name: str, digest: str) -> bool:
-    """Return whether importing class `name` in a new process is known to give code with this digest."""
+    """Return whether the class `name` had this code hash when Libra first imported it.
+
+    If so, another process can import the class by name. The result is False if any of its user modules was
+    already loaded before that import.
+    """
     return _import_time_digests.get(name) == digest
 
 
@@ -73,9 +77,10 @@ def _classes_in(module: ModuleType) -> str:
 
 
 def described(error: BaseException, module: str, otherwise: str = "") -> str:
-    """Format an exception as `ExcType: msg (file:line)`.
+    """Format an exception as `ExcType: msg (file:line)`, preferably at its innermost frame in `module`.
 
-    The location is the innermost frame in `module`, falling back to `otherwise`, then to the innermost frame.
+    Args:
+        otherwise: The location to show if no frame is in `module`. Defaults to the innermost frame.
     """
     lines = str(error).splitlines()
     text = f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__

@@ -31,7 +31,9 @@ MAIN: Final = frozenset({"__main__", "__mp_main__"})
 copied_modules: Final[set[str]] = set()
 """The names of user modules that this process received in a pickle, and so need not import."""
 _legacy_digests: Final[dict[str, str]] = {}
-"""Maps current digests to those of releases up to 0.5, which hashed all of a module's functions if it used `eval`."""
+"""Maps current code hashes to those of releases up to 0.5, which hashed all functions of a module that used
+`eval`.
+"""
 _ATOMS: Final = (type(None), bool, int, float, complex, str, type(...), range)
 _GENERATED_ATTRIBUTES: Final = re.compile(
     r"_abc_\w+|__(dict|weakref|module|doc|annotat\w+|dataclass_\w+|pydantic_\w+|slots|slotnames|signature"
@@ -47,11 +49,11 @@ class Code:
     """The hash and the dependencies of a user's class or function.
 
     Attributes:
-        modules: The user modules that it uses.
+        modules: The user modules that the code uses.
         imported: The user modules imported inside function bodies.
-        classes: The user classes that it uses.
-        names: The names that it looks up, and those of the library classes that it uses.
-        reads: The hashed globals, by the `id` of their module's `__dict__`.
+        classes: The user classes that the code uses.
+        names: The global and attribute names in the code, plus the names of the library classes it uses.
+        reads: The global variables included in the hash, grouped by the `id` of their module's `__dict__`.
     """
 
     digest: str
@@ -63,7 +65,7 @@ class Code:
 
 
 def code_of(root: Any) -> Code:
-    """Compute the hash and dependencies of a loaded object. For a class, include its config class."""
+    """Compute the hash and dependencies of a loaded object, including a class's `config` dataclass."""
     code, has_closed_eval = _hash_code(root, opens_every_eval=False)
     if has_closed_eval and code.digest not in _legacy_digests:
         _legacy_digests[code.digest] = _hash_code(root, opens_every_eval=True)[0].digest
@@ -71,12 +73,19 @@ def code_of(root: Any) -> Code:
 
 
 def all_digests(digest: str) -> list[str]:
-    """Return a code digest, followed by the digest from releases up to 0.5 if that differs."""
+    """Return `digest`, plus the hash that Libra 0.5 and earlier gave the same code, if different."""
     return list(dict.fromkeys([digest, _legacy_digests.get(digest, digest)]))
 
 
 def _hash_code(root: Any, *, opens_every_eval: bool) -> tuple[Code, bool]:
-    """Return the hash and dependencies of `root`, and whether it calls `eval` with explicit globals."""
+    """Return the hash and dependencies of `root`, and whether an `eval` call was treated as isolated.
+
+    An `eval` with explicit globals is isolated: it cannot read its module's globals, so it adds none to the
+    hash.
+
+    Args:
+        opens_every_eval: Treat no `eval` as isolated, to reproduce the hashes of releases up to 0.5.
+    """
     inner = innermost(root)
     home = inner.__module__ if inspect.isfunction(inner) else "__main__"
     pending: list[Any] = [root]
@@ -158,7 +167,10 @@ class _Walk:
         return parts_of(item, is_own=self._is_user_module(kind.__module__))
 
     def unread_members(self) -> list[Any]:
-        """Return unhashed globals that the code may access via a module-valued variable or a dynamic name."""
+        """Return (name, value) for the globals that the code may read indirectly and that are not yet hashed.
+
+        Code reads a global indirectly through a variable that holds its module, or by a computed name.
+        """
         found: list[Any] = []
         for key, scope in self._open.items():
             for name in sorted(scope.keys() - self.reads.get(key, {}).keys()):
@@ -212,7 +224,12 @@ class _Walk:
         return ["function", text, function.__defaults__, function.__kwdefaults__, vars(function), cells, used]
 
     def _globals(self, code: CodeType, scope: dict[str, Any], names: list[str]) -> Iterator[Any]:
-        """Yield the globals and imports that the code uses, including module attributes in `names`."""
+        """Yield the global variables and imported user modules that the code uses.
+
+        Args:
+            names: The attribute names that the code may look up. Matching members of user modules are yielded
+                too.
+        """
         instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
         for i, instruction in enumerate(instructions):
             name = instruction.argval
@@ -252,10 +269,10 @@ class _Walk:
             yield from self._dynamic_members(members)
 
     def _dynamic_members(self, scope: dict[str, Any]) -> list[Any]:
-        """Return all functions in a namespace that is accessed dynamically.
+        """Return all functions of a module that the code accesses by computed name, as with `getattr`.
 
-        Its data is hashed later, by `unread_members`. A notebook's globals also contain results, so for
-        `__main__` only the data that the code mentions by name is hashed.
+        The module's data is also marked for hashing. In a notebook or script, whose globals include results,
+        only data that the code mentions by name is hashed.
         """
         self._open[id(scope)] = scope
         if scope.get("__name__") not in MAIN:
@@ -285,9 +302,10 @@ class _Walk:
 
 
 def _has_explicit_globals(instructions: list[dis.Instruction]) -> bool:
-    """Return whether the `eval` that the bytecode starts with is called with explicit globals.
+    """Return whether an `eval` call passes its own globals: two or more arguments, and no literal None.
 
-    The call must have at least two arguments, and no literal None among them.
+    Args:
+        instructions: The bytecode, starting at the instruction that loads `eval`.
     """
     spans = [_span(each) for each in instructions]
     calls = (i for i, each in enumerate(instructions) if each.opname == "CALL" and spans[i][0] == spans[0][0])

@@ -38,7 +38,9 @@ _loaded: dict[str, _Loaded] = {}
 def reload_edited(*arguments: object) -> None:
     """Unload edited user modules, so that their next import reads the new source.
 
-    Modules used by a class in `arguments` stay loaded, and their edits only cause a warning.
+    Args:
+        arguments: The arguments of a Libra API call. A class among them cannot be reloaded, so its modules
+            stay loaded and edits to them only cause a warning.
     """
     held: set[str] = set()
     for cls in dict.fromkeys(_classes(arguments, 0)):
@@ -140,7 +142,6 @@ def _read(file: Path) -> bytes | None:
 
 
 def _imports(source: bytes, package: str | None) -> Iterator[str]:
-    """Yield the names of all modules that the source may import."""
     for level, name in imports_in(source):
         with suppress(ImportError):
             yield resolve_name("." * level + name, package)

@@ -1,7 +1,7 @@
 """Loads user code that is specified as `file.py:name` or `package.module:name`.
 
-This module uses only the standard library, because the agents' fork server runs it by path, possibly in
-another Python environment.
+This module uses only the standard library, because the fork server that starts users' agents runs it by path,
+possibly in another Python environment.
 """
 
 import dataclasses
@@ -44,7 +44,7 @@ def module_name(source: str) -> str:
 
 
 def source_of(members: dict[str, Any]) -> str:
-    """Return the file path or module name from which to load a module, given its `__dict__`."""
+    """Return the file path or module name by which another process can load a module, given its `__dict__`."""
     file = str(members.get("__file__"))
     return file if is_file(file) and not members.get("__package__") else members["__name__"]
 
@@ -61,10 +61,11 @@ def config_class(cls: type[Any]) -> type[Any] | None:
 def load_module(source: str, shadows: bool = False) -> ModuleType:
     """Import a module by name or file path, once per process, and propagate any error from its code.
 
-    A file's folder is added to `sys.path`, so that it can import its siblings.
+    A file's folder is added to `sys.path`, so that the file can import its siblings.
 
     Args:
-        shadows: Put the folder before installed packages, if the file is loaded under its own name.
+        shadows: Put that folder first on `sys.path`. Ignored if the file cannot use its stem as its module
+            name.
     """
     name = module_name(source)
     if not is_file(source) or name in sys.modules:

@@ -1,8 +1,8 @@
 # pyright: standard
 """Pickles user code with cloudpickle, so that the copy behaves like the original.
 
-Code from a notebook or script is always pickled by value. Code from a module is pickled by value on request,
-and otherwise by reference.
+Code from a notebook or script is always pickled by value. Code from a module is pickled by reference, unless
+the caller passes that module to `dumps`.
 """
 
 import copy
@@ -46,11 +46,15 @@ class Call:
 def dumps(
     content: tuple[list[Any], Any], codes: Sequence[Code], modules: Sequence[ModuleType]
 ) -> tuple[bytes, str]:
-    """Pickle user code, and return the bytes and the class name of the first torch model in it, or "".
+    """Pickle user classes or functions for another process.
 
     Args:
-        content: The objects that `codes` describes, and any extra payload.
+        content: The objects to pickle, and any other data to store with them.
+        codes: The hash and dependencies of each object.
         modules: The modules to pickle by value.
+
+    Returns:
+        The pickle, and the class name of the first torch model in it, or "".
 
     Raises:
         PicklingError: If an object cannot be pickled. The message names its variable if possible.
@@ -76,7 +80,7 @@ def loads(pickled: bytes) -> Any:
 
 
 def with_hints(content: Any, hints: Sequence[tuple[Any, dict[str, Any]]]) -> Any:
-    """Set resolved type annotations on unpickled dataclasses and constructors, and return `content`."""
+    """Apply each (class or constructor, type hints) pair during unpickling, and return `content` unchanged."""
     for owner, types in hints:
         for name in inspect.get_annotations(owner):
             owner.__annotations__[name] = types[name]
@@ -86,9 +90,9 @@ def with_hints(content: Any, hints: Sequence[tuple[Any, dict[str, Any]]]) -> Any
 
 
 class _Pickler(cloudpickle.Pickler):
-    """A pickler that keeps the globals of a copied module shared with its functions.
+    """A pickler that copies user modules, so that each copy's functions still share its global variables.
 
-    Globals that cannot be copied, such as clients, locks and models, are imported by the receiver instead.
+    Globals that cannot be copied, such as API clients, locks and models, are imported on unpickling instead.
     """
 
     def __init__(self, file: io.BytesIO, codes: Sequence[Code], modules: Sequence[ModuleType]) -> None:
@@ -115,7 +119,10 @@ class _Pickler(cloudpickle.Pickler):
                     yield cls.__init__, get_type_hints(cls.__init__, include_extras=True)
 
     def persistent_id(self, obj: Any) -> Any:
-        """Return (source, name, digest) for a global that the receiver must import, otherwise None."""
+        """Return (module source, variable name, hash) if `obj` is an uncopyable global, otherwise None.
+
+        Unpickling imports such a global from its module.
+        """
         return self._imported.get(id(obj))
 
     def reducer_override(self, obj: Any) -> Any:
@@ -162,7 +169,10 @@ class _Pickler(cloudpickle.Pickler):
         return build, arguments, state, *rest
 
     def _empty_module_for(self, scope: dict[str, Any]) -> Call | None:
-        """Return a deferred empty module to hold copies of these globals, or None if they are not copied."""
+        """Return a placeholder that unpickles as an empty module, to be filled with the globals in `scope`.
+
+        The result is None if their module is not pickled by value.
+        """
         name = scope.get("__name__", "")
         is_copy = name in copied_modules and getattr(sys.modules.get(name), "__dict__", None) is not scope
         if is_copy or id(scope) in self._scopes:
@@ -173,7 +183,7 @@ class _Pickler(cloudpickle.Pickler):
         return {name: value for code in self._codes for name, value in code.reads.get(id(scope), {}).items()}
 
     def _choose_imports(self, scope: dict[str, Any], members: dict[str, Any]) -> None:
-        """Mark the globals that cannot be copied, so that the receiver imports them from their module."""
+        """Mark the globals that cannot be copied, so that unpickling imports them from their module."""
         for name, value in members.items():
             is_code = isinstance(value, FunctionType | type | ModuleType)
             if not is_code and id(value) not in self._imported and not can_copy(value):
@@ -201,7 +211,8 @@ def cached(function: Any, parameters: dict[str, Any]) -> Any:
 def _new_model(kind: Any, config: Any) -> Any:
     """Create an uninitialized transformers model for unpickling.
 
-    The base constructor is run once to register the class. Otherwise the model would return no hidden states.
+    The base constructor first runs on a throwaway instance, because it registers the class with transformers.
+    An unregistered model returns no hidden states.
     """
     sys.modules["transformers.modeling_utils"].PreTrainedModel.__init__(
         kind.__new__(kind), copy.deepcopy(config)
@@ -210,7 +221,7 @@ def _new_model(kind: Any, config: Any) -> Any:
 
 
 def _variable_holding(target: Any, objects: list[Any], codes: Sequence[Code]) -> str:
-    """Return an error prefix naming the variable that holds `target`, like `logger.file: `, or ""."""
+    """Return the user's variable that holds `target`, as an error prefix like `logger.file: `, or ""."""
     queue = deque(("self", each) for each in objects)
     for code in codes:
         queue += [each for scope in code.reads.values() for each in scope.items()]

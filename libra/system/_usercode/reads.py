@@ -1,8 +1,10 @@
 """Tracks which of the user's files a block of code reads, using an audit hook on `open`.
 
-The hook misses files opened by native code, so workload readers also declare their files
-(`sim.sweeps.grid.file_digests`), and paths in a policy's settings count as read. Imported modules are hashed
-separately, as loaded code, but a Python file that user code reads or runs by path is an ordinary input.
+The hook misses files opened by native code. To cover those, workload readers declare their files
+(`sim.sweeps.grid.file_digests`), and paths in a policy's settings count as read.
+
+Imported modules are not tracked here, since they are hashed as code. A Python file that user code reads or
+runs by path is tracked.
 """
 
 import hashlib
@@ -39,7 +41,10 @@ class Reads:
     named: dict[str, _FileSignature] = field(default_factory=dict[str, _FileSignature])
 
     def files(self) -> list[str]:
-        """Return the absolute paths of the user files that were read but not written, or were missing."""
+        """Return the absolute paths of the user's files that the code read and never wrote.
+
+        Files that the code tried to open but that do not exist are included.
+        """
         unchanged = {path: stamp for path, stamp in self.named.items() if stamp == _file_signature(path)}
         return [
             path
@@ -48,7 +53,10 @@ class Reads:
         ]
 
     def add_named(self, texts: Iterable[object]) -> None:
-        """Record each value that is the path of an existing file as read, unless the file is later written."""
+        """Count any existing file paths in `texts` as read, since native code opens files undetected.
+
+        A file that is later written does not count.
+        """
         for text in texts:
             if isinstance(text, str) and "\0" not in text and (stamp := _file_signature(text)):
                 self.named[os.path.abspath(text)] = stamp
@@ -73,7 +81,10 @@ def watching_reads() -> Generator[Reads]:
 
 
 def is_unchanged(path: str, digest: str, folder: Path) -> bool:
-    """Return whether a file still has this digest, searching under `folder` if its project has moved."""
+    """Return whether a file still has this SHA-256 digest.
+
+    If the file is gone, its project may have moved, so each trailing part of `path` is tried under `folder`.
+    """
     if os.path.exists(path) or not digest:
         return digest_of(path) == digest
     parts = Path(path).parts
@@ -122,7 +133,7 @@ def _on_audit(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _is_run_by_path() -> bool:
-    """Return whether a Python file is being opened as an input, rather than by Libra or an import."""
+    """Return whether the `open` being audited comes from code other than Libra, an import or a traceback."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     while frame is not None and frame.f_code.co_name not in _LOADERS:
         package = str(frame.f_globals.get("__name__")).partition(".")[0]

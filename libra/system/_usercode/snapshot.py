@@ -1,7 +1,8 @@
-"""Snapshots of user code, which are hashed, simulated, sent to jobs and compared on resume.
+"""Snapshots of the user's classes and functions as loaded in memory: their hashes and pickled copies.
 
-To restore a snapshot, another process first imports the user's modules, so that they behave like ordinary
-modules. If their code or values differ from the snapshot, it uses the pickled copies instead.
+Snapshots carry user code to simulations and jobs, and reveal code changes on resume. Another process restores
+one by importing the user's modules, so that they behave normally. If the imported code or values differ from
+the snapshot, it uses the pickled copies instead.
 """
 
 import pickle
@@ -32,13 +33,13 @@ class Snapshot:
     """User classes or functions that were pickled together, so that shared objects stay shared.
 
     Attributes:
-        modules: The names of the user modules that they use.
+        modules: The names of the user modules that the objects use.
         sources: The file path or name from which to load each module.
-        by_import: A pickle that imports those modules, or empty if unavailable.
-        expected: The digests that loading `by_import` must produce.
-        by_value: A pickle that contains copies of the modules, or empty if pickling failed.
+        by_import: A pickle of the objects that refers to those modules by name, or empty if unavailable.
+        expected: The code hashes that the objects must have when loaded from `by_import`.
+        by_value: A pickle of the objects with copies of the modules, or empty if pickling failed.
         problem: Why `by_value` could not be created.
-        model: The class name of a copied torch model.
+        model: The class name of a torch model in `by_value`, or "".
         python: The Python minor version that wrote the pickles, or "" if unknown.
     """
 
@@ -68,7 +69,7 @@ class Snapshot:
         return Call(_restored, (asdict(self), index))
 
     def restore(self) -> list[Any]:
-        """Return the captured objects, by import if their code is unchanged, otherwise from the copies.
+        """Return the captured objects, importing them if their code is unchanged, else unpickling copies.
 
         Raises:
             UserError: If neither way works. A corrupt pickle may raise any exception.
@@ -151,9 +152,9 @@ def pickled(function: Any) -> tuple[bytes, str]:
 
 
 def identity(function: Any) -> tuple[str, str]:
-    """Return the fingerprint of a function or class, and the `file:line` of its definition if known.
+    """Return the code hash of a function or class, and the `file:line` of its definition if known.
 
-    A restored object keeps the fingerprint from when it was captured.
+    An object restored from a snapshot keeps the hash stored in that snapshot.
     """
     digest = _captured[id(function)][1] if id(function) in _captured else code_of(function).digest
     inner = innermost(function)
@@ -168,9 +169,9 @@ def is_older(stored: object) -> bool:
 
 
 def differs(stored: object, current: object) -> bool:
-    """Return whether a stored setting or code digest differs from the current one.
+    """Return whether a setting or code hash that a run stored differs from its current value.
 
-    Function digests from earlier releases are not comparable, and count as unchanged.
+    A function's hash in an earlier release's format cannot be compared, so it counts as unchanged.
     """
     if is_older(stored) or is_older(current):
         return stored != current and is_older(current)
@@ -206,7 +207,10 @@ def texts_in(file: Path) -> Iterator[str]:
 
 
 def _restored(fields: dict[str, Any], index: int) -> Any:
-    """Rebuild a `Snapshot` from its fields and restore one object. Stored jobs call this by name."""
+    """Rebuild a `Snapshot` from its fields and return its object at `index`.
+
+    Saved pickles refer to this function by name, so do not rename it.
+    """
     snapshot = Snapshot(**fields)
     found = snapshot.restore()[index]
     _captured[id(found)] = found, snapshot.digests[index]

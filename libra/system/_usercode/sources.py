@@ -1,7 +1,7 @@
-"""Finds user source files, and hashes those that the driver never imports.
+"""Finds the user's source files, and hashes code by its source text if it cannot be imported.
 
-The driver cannot import agents, which run in another environment, or losses, which need torch. Their hashes
-ignore comments and formatting.
+A run's main process cannot import agents, which run in another Python environment, or loss functions, which
+need torch. The hashes ignore comments and formatting.
 """
 
 import ast
@@ -69,7 +69,10 @@ def files_behind(sources: Collection[str], *more_folders: Path) -> set[Path]:
 
 
 def source_digests(names: Iterable[str], *more_folders: Path) -> dict[str, str | None]:
-    """Hash the source files that each `file.py:name` or `module:name` depends on, by file name."""
+    """Hash the user files that each `file.py:name` or `module:name` may import.
+
+    The keys are labels such as "the code in agent.py".
+    """
     by_name: dict[str, list[bytes]] = {}
     for file in files_behind([name.rpartition(":")[0] for name in names if ":" in name], *more_folders):
         if code := _code(file):

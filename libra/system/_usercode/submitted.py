@@ -32,7 +32,10 @@ def as_submitted(path: Path) -> Path:
 
 
 def settings_file(path: Path) -> Path:
-    """Register a config file to be copied at job submission, and return the path to read it from."""
+    """Return the path from which to read a config file: its submission-time copy in a job, else `path`.
+
+    The file is also recorded, so that a later job submission copies it.
+    """
     settings_read.add(path.absolute())
     return as_submitted(path)
 

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Decomposes the values that user code reads for hashing, and tests whether they can be pickled."""
+"""Helpers for the data that user code refers to: splitting it into hashable parts, and testing if it pickles."""
 
 import os
 import pickle
@@ -61,7 +61,10 @@ def can_copy(value: Any) -> bool:
 
 
 def process_name(item: Any) -> tuple[str, str] | None:
-    """Return (module, name) if `item` is a per-process global such as `os.environ`, otherwise None."""
+    """Return (module, name) if `item` is `os.environ` or a global random generator, otherwise None.
+
+    Each process has its own such objects, so they are never copied.
+    """
     for module, name in _PER_PROCESS_OBJECTS:
         if module in sys.modules and item is getattr(sys.modules[module], name, _PER_PROCESS_OBJECTS):
             return module, name
@@ -99,7 +102,10 @@ def _reduced(reduced: Any) -> list[Any]:
 
 
 def _is_client(item: Any) -> bool:
-    """Return whether a library object is uncopyable, like an API client, and not just a container."""
+    """Return whether a library object cannot be copied, as with an API client.
+
+    Containers and callables without a torch model never count, since they only hold the user's values.
+    """
     is_holder = (callable(item) and not _models_of(item)) or isinstance(item, Collection | SimpleNamespace)
     return hasattr(item, "__dict__") and not is_holder and not can_copy(item)
 
@@ -109,9 +115,9 @@ def _models_of(item: Any) -> list[tuple[str, Any]]:
 
 
 def _public_settings(client: Any) -> list[tuple[str, Any]]:
-    """Return the attributes of a client or transformers pipeline that are stable enough to hash.
+    """Return the attributes of an API client or transformers pipeline that are stable enough to hash.
 
-    A client's private pools change with use, as do a pipeline's tokenizer and counters.
+    A client's connection pools and a pipeline's tokenizer and counters are left out, as they change with use.
     """
     public = [(name, value) for name, value in sorted(vars(client).items()) if not name.startswith("_")]
     if models := _models_of(client):

@@ -1,1 +1,4 @@
-"""Slurm commands and site options shared by the simulator and the executor, which manages job steps."""
+"""Slurm commands and site options shared by the simulator and the executor.
+
+Job steps (`srun`) are handled in the executor.
+"""

@@ -1,4 +1,4 @@
-"""Tracks which Slurm cluster a job was sent to, since clients cannot find it without `--clusters`."""
+"""Records which Slurm cluster a job was sent to, since later commands need it as `--clusters`."""
 
 import os
 from collections.abc import Sequence

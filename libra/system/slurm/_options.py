@@ -80,12 +80,15 @@ def option_values(options: Sequence[str], *names: str) -> list[str]:
 
 
 def names_gpu(name: str, value: str) -> bool:
-    """Return whether the option is a resource list, such as `--gres`, with a full or partial GPU."""
+    """Return whether a `--gres` or `--tres-per-task` option requests a GPU or a share of one (MPS, shard)."""
     return name in _RESOURCE_LIST_OPTIONS and any(map(_GPU_ENTRY.match, value.split(",")))
 
 
 def for_sbatch(options: Sequence[str]) -> list[str]:
-    """Return the options without pyxis container options, which would leave the driver without `srun`."""
+    """Return the options without those of the pyxis container plugin.
+
+    They would put the batch script itself in a container, where `srun` is unavailable.
+    """
     return [option for option in options if not _CONTAINER_OPTION.match(option)]
 
 

@@ -58,7 +58,7 @@ class PendingReasons:
         """Report why a job is pending, unless that reason was already reported.
 
         Raises:
-            NeverStarts: If the reason is permanent.
+            NeverStarts: If waiting cannot remove the reason, and the job has only one partition.
             UserError: If Slurm does not respond.
         """
         if reason in ("None", "") or (job_id, reason) in self._seen:

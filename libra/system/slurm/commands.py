@@ -78,8 +78,8 @@ def ask(
 def _environment(program: str, without: Collection[str]) -> dict[str, str]:
     """Return the environment for a Slurm command.
 
-    Except for sbatch, drop the user's filter variables, which would hide jobs and steps, and request Unix
-    times.
+    Commands other than sbatch get Unix timestamps, and lose the user's filter variables (such as `SQUEUE_*`),
+    which would hide jobs and steps.
     """
     own = {name: value for name, value in os.environ.items() if name not in without}  # noqa: TID251
     if program == "sbatch":  # sbatch passes its environment on to the job.

@@ -45,8 +45,8 @@ class SlurmConfig:
     addresses: dict[str, str] = field(default_factory=dict[str, str])
     """The address to listen on for each node name, overriding Slurm's NodeAddr."""
     checkpoint_margin_s: int = 900
-    """How long before the time limit a run starts to finish its step, save a checkpoint and requeue. It is
-    capped at a quarter of `time`.
+    """The number of seconds before the time limit at which a run is told to finish its step, save a
+    checkpoint and requeue. It is capped at a quarter of `time`.
     """
     max_requeues: int = 3
     """The maximum number of consecutive automatic requeues without a new checkpoint. 0 disables requeueing."""

@@ -16,7 +16,7 @@ _GPU_INDICES = re.compile(r"gpu[^(,]*\(IDX:([\d,-]+)\)")
 
 @dataclass(frozen=True, slots=True)
 class NodeShare:
-    """A job's per-node GPU allocation on a set of nodes, written in Slurm's notation (`gpu[01-04]`)."""
+    """The number of GPUs that a job has on each of `nodes`, a Slurm host list such as `gpu[01-04]`."""
 
     nodes: str
     num_gpus: int

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Saves a DataFrame to a file, because experiments, sweeps and job files refer to data by path."""
+"""Saves a DataFrame to a file, because experiment and sweep configs refer to data only by path."""
 
 import hashlib
 import os

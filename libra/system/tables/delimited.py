@@ -108,7 +108,7 @@ class Delimited:
 
 
 class _Lines:
-    """A line iterator that records reaching EOF, so that the CSV reader can detect an unclosed quote."""
+    """A line iterator that records reaching EOF. A CSV row returned after EOF has an unclosed quote."""
 
     def __init__(self, lines: Iterable[str]) -> None:
         self._lines = lines

@@ -120,8 +120,9 @@ class TableFile:
         Args:
             columns: Maps output names to column names or dotted paths in the file. Missing columns are
                 skipped. None reads all columns.
-            limit: The maximum number of rows to read.
-            row_filter: Creates a new filter for each pass over the file.
+            limit: The maximum number of rows to read, before filtering.
+            row_filter: A factory for the function that selects the rows to keep. It is called again if
+                reading restarts with the slower CSV parser.
         """
         seen = dict.fromkeys(self.names)
         layout = self._layout
@@ -154,9 +155,11 @@ class TableFile:
         row_filter: Callable[[], RowFilter] | None,
         find_lines: Callable[[], Sequence[int]] | None = None,
     ) -> Table:
-        """Filter and concatenate batches into a `Table`.
+        """Filter and concatenate batches of rows into a `Table`.
 
-        If `find_lines` is given, the batches' row numbers index the line numbers that it returns.
+        Args:
+            seen: All column names in the file.
+            find_lines: Returns each row's line number, for batches that carry only row indices.
         """
         keep = row_filter() if row_filter else None
         kept: list[_Batch] = []
@@ -189,7 +192,7 @@ class TableFile:
     def _record_batches(
         self, columns: Mapping[str, str] | None, limit: int | None, seen: dict[str, None]
     ) -> Iterator[_Batch]:
-        """Yield the file's JSON objects as columnar batches, and add their keys to `seen`."""
+        """Yield the file's records in batches of Arrow columns, and add every key found to `seen`."""
         for numbers, records in _batched(islice(self.values(), limit)):
             for number, record in zip(numbers, records, strict=True):
                 if not isinstance(record, dict):

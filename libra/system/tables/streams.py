@@ -70,7 +70,7 @@ class Stream:
 
     @contextmanager
     def text(self) -> Generator[TextIO]:
-        """Open the file as text, preserving line endings and escaping invalid bytes for `not_utf8`."""
+        """Open the file as text, keeping line endings, and keeping invalid bytes as surrogate escapes."""
         with (
             _content(self.path, self.gzipped, self.member) as file,
             io.TextIOWrapper(file, self.encoding, errors="surrogateescape", newline="") as text,

@@ -120,7 +120,8 @@ class Table:
     """Rows read from a data file, with typed column accessors that report the location of bad cells.
 
     Attributes:
-        lines: The line on which each row ends, or the row's number if `unit` is not "line".
+        lines: Each row's position in the file: its last line, or its row or record number.
+        unit: What `lines` counts: "line", "row" or "record".
         labels: The original name of each renamed column.
         unused: The file's columns that were not read.
         decimal_comma: Whether numbers may be written like 0,5.
@@ -177,7 +178,11 @@ class Table:
         return 0 < self.num_rows == self._cells.array(name).null_count
 
     def require(self, *names: str, otherwise: Text = "") -> None:
-        """Raise `UserError` if a column is missing, suggesting a similarly named column to rename."""
+        """Raise `UserError` if a column is missing, suggesting a similarly named column to rename.
+
+        Args:
+            otherwise: An alternative fix to add to the message.
+        """
         for name in names:
             if name not in self.columns:
                 present = [*self.columns, *self.unused]
@@ -207,7 +212,11 @@ class Table:
         return texts, codes
 
     def floats(self, name: str, *, required: bool, minimum: float = 0.0) -> Floats:
-        """Return a column as floats. Empty cells become NaN, or raise `UserError` if `required`."""
+        """Return a column as floats, with NaN for empty cells.
+
+        Raises:
+            UserError: If a cell is not a finite number, is below `minimum`, or is empty although `required`.
+        """
         values, empty = self._numbers(name)
         wrong = ~np.isfinite(values) & ~empty
         try:
