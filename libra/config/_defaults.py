@@ -19,7 +19,7 @@ def with_defaults(document: Document, *, runs: bool) -> Document:
     """Return the config with the defaults that depend on other settings filled in.
 
     Args:
-        runs: Whether the config is for the executor.
+        runs: Whether the config is for a real run rather than a simulation.
 
     Raises:
         UserError: If the settings are invalid.

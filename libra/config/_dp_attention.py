@@ -1,7 +1,7 @@
 """Selection of plain TP or data-parallel attention for each rollout replica size, before planning.
 
-A planning problem allows one layout per replica size. The layout that generates a step's trajectories fastest
-is chosen, assuming identical replicas on half of the GPUs (all of them under colocation).
+The planner accepts only one layout per size, so the layout that generates a batch fastest is chosen. The
+comparison assumes identical replicas on half of the GPUs, or on all of them under colocation.
 """
 
 from collections.abc import Iterator, Mapping
@@ -34,7 +34,10 @@ Layouts = Mapping[int, list[ReplicaCost]]
 
 
 def layouts_of(resolved: Resolved, problem: Problem) -> Layouts:
-    """Return the candidate TP and DP-attention layouts per replica size, or {} if the job fixes them."""
+    """Return cost models for the TP and DP-attention layouts that each replica size may use.
+
+    The result is empty if the job's model or settings rule out choosing DP attention.
+    """
     if not _may_choose_dp(resolved, problem):
         return {}
     sizes = {cost.tp for cost in problem.replicas}
@@ -46,7 +49,10 @@ def layouts_of(resolved: Resolved, problem: Problem) -> Layouts:
 
 
 def with_best_layouts(resolved: Resolved, problem: Problem, sizes: TrajectorySizes) -> Problem:
-    """Return the problem with the fastest parallel layout for each replica size, unless the job fixes it."""
+    """Return the planner's input with the faster of TP and DP attention for each replica size.
+
+    The input is unchanged if the job's model or settings rule out that choice.
+    """
     layouts = layouts_of(resolved, problem)
     share = 1.0 if resolved.experiment.colocate else 0.5
 
@@ -69,8 +75,8 @@ def with_best_layouts(resolved: Resolved, problem: Problem, sizes: TrajectorySiz
 def _may_choose_dp(resolved: Resolved, problem: Problem) -> bool:
     """Return whether the planner may choose data-parallel attention for this job.
 
-    The job must serve an MoE model on GPUs, leave its replica sizes unspecified and have no incompatible
-    setting.
+    The job must serve an MoE model on GPUs and leave its replica sizes to the planner. Some settings, such as
+    KV transfer or calibrated rollout costs, also rule it out.
     """
     experiment = resolved.experiment
     if not problem.model.num_experts or problem.constraints.named_tp or is_cpu(problem.gpu):

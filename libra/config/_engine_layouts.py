@@ -35,7 +35,10 @@ def spreads_experts(model: Model, num_gpus: int) -> bool:
 
 
 def spread_sizes(model: Model, gpus_per_node: int) -> Iterator[int]:
-    """Yield the engine GPU counts that divide the experts evenly and either divide or fill whole nodes."""
+    """Yield the engine sizes, in GPUs, over which the model's experts divide evenly.
+
+    Each size is a divisor or a multiple of `gpus_per_node`.
+    """
     for size in range(2, model.num_experts + model.redundant_experts + 1):
         if spreads_experts(model, size) and (gpus_per_node % size == 0 or size % gpus_per_node == 0):
             yield size
@@ -47,10 +50,10 @@ def wide_sizes(gpus_per_node: int, num_nodes: int) -> list[int]:
 
 
 def block_tokens(model: Model, tp: int, block_size: int) -> int:
-    """Return the effective KV cache block size, in tokens, for a requested `block_size` and TP size.
+    """Return the KV cache block size, in tokens, that vLLM uses if asked for `block_size`.
 
-    vLLM enlarges blocks until one layer's KV block is large enough for a recurrent layer's state
-    (`_align_hybrid_block_size`, 0.26 to 0.36).
+    For a model with recurrent layers, vLLM 0.26 to 0.36 enlarges blocks until one layer's block can store a
+    recurrent state (`_align_hybrid_block_size`).
     """
     mixers = [layer.mixer for layer, _ in model.kinds if layer.mixer.has_own_cache]
     rank_tp = model.rank_tp(tp)

@@ -11,7 +11,10 @@ from libra.system._usercode.loading import located
 
 
 def policy_fields(role: Role, named: object, folder: Path) -> dict[str, Field[Any]]:
-    """Return the config fields of policy `named`, or of the role's default policy if none is given."""
+    """Return the config fields of the policy called `named`, or else of the role's default policy.
+
+    An unknown policy has no fields.
+    """
     kind = located(str(named or DEFAULT_KINDS[role]), folder)
     try:
         config = find_policy(role, "load_balance" if kind in ROUTER_ALIASES else kind).config

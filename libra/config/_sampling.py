@@ -11,7 +11,7 @@ _SECTIONS: Final = ("workload", "workload.simulated")
 
 
 def sample_trace(document: Document) -> None:
-    """Set `order: sample` in place on `turns` and `run` workloads that specify no order.
+    """Make a recorded workload default to random sampling (`order: sample`), editing the config in place.
 
     A trace that is replayed on real engines keeps its order, so that the real run matches the simulation.
     """
@@ -22,7 +22,7 @@ def sample_trace(document: Document) -> None:
 
 
 def keep_file_order(document: Document) -> None:
-    """Remove the `order: sample` default that `sample_trace` added, in place."""
+    """Restore a trace's file order by removing the `order: sample` default that sweeps add to the config."""
     for section in _SECTIONS:
         if origin_at(document, f"{section}.order") == _ORIGIN:
             del value_at(document, section)["order"]

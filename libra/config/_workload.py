@@ -43,20 +43,21 @@ def workload_of(
 
 
 def episode_limits(experiment: ExperimentConfig) -> EpisodeLimits | None:
-    """Return `workload.limits` if the workload runs real environments, or otherwise None."""
+    """Return the episode limits (`workload.limits`), or None unless the workload's kind is `environment`."""
     workload = experiment.workload
     return workload.limits if isinstance(workload, EnvironmentWorkload) else None
 
 
 def own_preset(kind: Any) -> str | None:
-    """Return the name of the workload preset that models this task kind, or None."""
+    """Return the name of the synthetic workload preset for an environment such as `r2e_gym`, or None."""
     return _PREBUILT_PRESETS.get(kind, kind) if kind in preset_names() else None
 
 
 def preset_for_episodes(experiment: ExperimentConfig) -> PresetWorkload | None:
-    """Return the workload preset to simulate in place of the experiment's real environment.
+    """Return the synthetic workload preset to simulate in place of the experiment's real environment.
 
-    Return None if `workload.simulated` is set, the task has no preset, or its prompts do not fit the context.
+    Return None if the user chose a workload in `workload.simulated`, or if no preset applies. A preset
+    applies only if its prompts fit in `max_model_len`.
     """
     workload, context_tokens = experiment.workload, experiment.heterogeneous_rollout.max_model_len
     if not isinstance(workload, EnvironmentWorkload) or workload.simulated is not None:
@@ -71,12 +72,14 @@ def preset_for_episodes(experiment: ExperimentConfig) -> PresetWorkload | None:
 
 
 def preset_context(name: str, context_tokens: int, *, has_limits: bool) -> int | None:
-    """Return the `max_context_tokens` for a workload preset that is simulated in place of real episodes.
+    """Return the `max_context_tokens` for simulating the preset `name` in place of real episodes.
+
+    None means that no override is needed: `workload.limits` truncates the episodes, and the preset's own
+    context or the default context is long enough.
 
     Args:
         context_tokens: The job's `max_model_len`.
-        has_limits: Whether `workload.limits` already truncates episodes at that length. If so, None is
-            returned unless the length exceeds both the preset's context and the default.
+        has_limits: Whether the job has `workload.limits`.
     """
     usual = max(load_preset(name).max_context_tokens, DEFAULT_CONTEXT)
     return None if has_limits and context_tokens <= usual else context_tokens
@@ -88,7 +91,10 @@ def opened_workload(resolved: Resolved) -> WorkloadSource:
 
 
 def has_single_turns(resolved: Resolved) -> bool:
-    """Return whether the workload's first trajectories are all single-turn, or False if unknown before a run."""
+    """Return whether the workload is single-turn, judging by its first trajectories.
+
+    Return False if the workload cannot be opened without running it.
+    """
     try:
         chunk = opened_workload(resolved).next_chunk()
     except UserError:
@@ -97,7 +103,7 @@ def has_single_turns(resolved: Resolved) -> bool:
 
 
 def start_latencies(source: WorkloadSource) -> Floats:
-    """Return each trajectory's environment startup time in seconds, in the order of `sizes_of`."""
+    """Return the environment startup times, in seconds, of the first `MAX_HISTORY` trajectories."""
     found: list[float] = []
     while len(found) < MAX_HISTORY and (chunk := source.next_chunk()) is not None:
         found += chunk.start_latency_s.tolist()
@@ -110,9 +116,10 @@ def filters_groups(experiment: ExperimentConfig) -> bool:
 
 
 def kept_share(resolved: Resolved, source: WorkloadSource | None = None) -> float:
-    """Return the fraction of groups that dynamic sampling keeps, or 1 if unknown before a run.
+    """Return the fraction of groups that dynamic sampling keeps because their rewards differ.
 
-    `source` defaults to the experiment's workload.
+    Return 1 if dynamic sampling or the planner's `counts_all_work` is off, or if only a run can supply the
+    rewards. `source` defaults to the experiment's workload.
     """
     experiment = resolved.experiment
     if not (filters_groups(experiment) and experiment.global_resource_planner.counts_all_work):
@@ -124,9 +131,9 @@ def kept_share(resolved: Resolved, source: WorkloadSource | None = None) -> floa
 
 
 def trained_share(resolved: Resolved, source: WorkloadSource | None = None) -> float:
-    """Return the fraction of tokens trained on after skipping groups whose rewards are all equal.
+    """Return the fraction of tokens left to train on if the trainer skips groups with equal rewards.
 
-    `source` defaults to the experiment's workload.
+    Return 1 if the trainer skips none. `source` defaults to the experiment's workload.
     """
     # Under dynamic sampling, no group with equal rewards reaches the trainer.
     if not resolved.experiment.cost.train.skip_equal_rewards or filters_groups(resolved.experiment):
@@ -135,9 +142,10 @@ def trained_share(resolved: Resolved, source: WorkloadSource | None = None) -> f
 
 
 def with_mean_skipping(resolved: Resolved, source: WorkloadSource | None = None) -> Resolved:
-    """Return the experiment with `skip_equal_rewards` replaced by an average factor on train step time.
+    """Return the experiment with `skip_equal_rewards` approximated by uniformly shorter train steps.
 
-    This is for performance models that do not see rewards.
+    Step time is scaled by the fraction of tokens that are not skipped. This is for performance models that do
+    not see rewards.
     """
     if (share := trained_share(resolved, source)) == 1:
         return resolved

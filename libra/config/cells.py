@@ -74,13 +74,14 @@ def value_name(value: Any) -> str:
 
 
 def select_cell(document: Document, cell: str) -> list[str]:
-    """Apply the overrides and optional seed of one sweep combination to the config, in place.
+    """Edit the config in place to run one combination of a sweep's axis values.
 
     Args:
-        cell: A percent-encoded `axis=point,...,seed=0`, or the path of a folder with that name.
+        cell: The combination as a percent-encoded `axis=point,...,seed=0`, or the path of a folder with that
+            name. The seed is optional.
 
     Returns:
-        The keys that the selected policies inherit from the base experiment's policies.
+        The keys of the policy settings that were carried over from the base experiment.
 
     Raises:
         UserError: If `cell` is not in the sweep.

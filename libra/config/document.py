@@ -261,9 +261,10 @@ class _Builder:
 
 
 def _is_section(place: KeyPath) -> bool:
-    """Return whether dotted keys at this key path expand into nested sections.
+    """Return whether a key such as `a.b` means nested sections at the key path `place`.
 
-    They do not in sweep axes or among user-defined names.
+    This is true only at the top level and in known sections, so that sweep axes and user-chosen names keep
+    their dots.
     """
     return not place or _SECTIONS.fullmatch(".".join(map(str, place))) is not None
 
@@ -292,7 +293,9 @@ def _first_line(error: yaml.YAMLError) -> str:
 def locate_files(tree: Tree, document: Document) -> None:
     """Resolve the paths of the GPU, model, draft model and calibration files in `tree`, in place.
 
-    `tree` is a copy of the tree of `document`, which is not modified.
+    Args:
+        tree: A copy of `document.tree`.
+        document: The loaded config, which records the file that set each path. It is not modified.
     """
     _read_gpu(tree, document)
     _locate_model(tree, document)

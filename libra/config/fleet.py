@@ -2,13 +2,14 @@
 
     fleet = load_fleet(Path("experiments/fleet/two_pipelines.yaml"), {"sim": SimConfig})
     for pipeline in fleet.pipelines.values():
-        pipeline.spec       # what the pool registers
+        pipeline.spec       # its GPUs and TP sizes
         pipeline.resolved   # its experiment, resolved like any other
 
-A pipeline's GPU lists override the GPU counts in its experiment file, and counts in the fleet file must agree
-with the lists. TP sizes come from the experiment, unless `rollout_tp` is set. `fleet.dual` expands to two
-pipelines of one experiment. Every pipeline must pass the registration and topology checks. A run records
-`ResolvedFleet.tree()`, which loads as the same fleet.
+Each pipeline lists its trainer and rollout GPUs. These lists override the GPU counts in its experiment file.
+Any counts in the fleet file must agree with them. TP sizes come from the experiment, unless `rollout_tp` is set.
+
+`fleet.dual` is shorthand for two pipelines that run the same experiment. Every pipeline's GPU assignment is
+validated. A run saves `ResolvedFleet.tree()`, which loads as the same fleet.
 """
 
 import os
@@ -71,8 +72,8 @@ class PipelineSection:
     same size.
     """
     set: dict[str, Any] = field(default_factory=dict[str, Any])
-    """Overrides that are merged into the experiment as if it were a `base_config`. A seed set here is used
-    unchanged.
+    """Settings that override those of the pipeline's experiment, merged by the same rules as for
+    `base_config`. A seed set here is used unchanged.
     """
 
     def __post_init__(self) -> None:
@@ -203,7 +204,7 @@ class ResolvedPipeline:
     """One validated pipeline of a fleet (several pipelines that share a GPU pool).
 
     Attributes:
-        spec: The pipeline's registration with the pool.
+        spec: The pipeline's GPUs, TP sizes and share of the pool.
         resolved: The pipeline's experiment, with the GPU counts of `spec`.
     """
 
@@ -231,7 +232,9 @@ def resolve_pipeline(
 ) -> ResolvedPipeline:
     """Validate the fleet's pipeline `name`, and resolve its experiment for its assigned GPUs.
 
-    `blocks` and `stored` are passed to `job_of`.
+    Args:
+        blocks: The dataclasses of extra config sections to read, such as `sim`.
+        stored: The saved config of the run being resumed, if any.
 
     Raises:
         UserError: If the pipeline is invalid.
@@ -262,9 +265,10 @@ def resolve_pipeline(
 
 
 def move_costs(experiment: ExperimentConfig, tp: int, drain_s: float) -> MoveCosts:
-    """Return the predicted times to drain and sleep, and to wake, a rollout engine of `tp` GPUs.
+    """Predict how long a rollout engine of `tp` GPUs takes to release its GPUs and to wake again.
 
-    The engine discards its weights when it sleeps and loads the latest when it wakes.
+    Releasing includes `drain_s` for in-flight turns and discards the weights. Waking loads the latest
+    weights.
     """
     sync = experiment.sync_cost()
     transitions = TransitionCost(sync, experiment.cost.transition)
@@ -282,10 +286,10 @@ def registration_error(refused: RegistrationRefused, name: str, document: Docume
 
 
 def experiment_document(document: Document, place: KeyPath, given: Experiment) -> tuple[Document, Document]:
-    """Load the experiment of the fleet section at `place`, and apply the section's `set` overrides.
+    """Load the experiment of the pipeline defined at key path `place`, and apply its `set` overrides.
 
     Returns:
-        The merged experiment, and the part that the fleet file itself specifies (all of it, if inline).
+        The merged experiment config, and only those settings that are written in the fleet file.
 
     Raises:
         UserError: If the experiment cannot be loaded.
@@ -350,9 +354,10 @@ def _register(
     tp_configs: Mapping[str, int],
     costs: MoveCosts | None = None,
 ) -> PipelineSpec:
-    """Validate a pipeline's GPU assignment and return its spec.
+    """Validate a pipeline's GPU assignment and return its `PipelineSpec`.
 
-    If `train` is omitted, the pipeline has no trainer. A `train` that specifies no GPU is rejected.
+    A pipeline that omits the `train` GPU list has no trainer. A `train` value that specifies no GPU is
+    rejected.
     """
     mappings = {"actor_infer": share.rollout, "actor_train": share.train}
     if section.train == ():
@@ -401,11 +406,11 @@ def _check_streaming(resolved: Resolved, spec: PipelineSpec) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _ExperimentAdapter:
-    """Writes a pipeline's GPU counts, name and seed into its experiment config.
+    """An editor that writes a pipeline's GPU counts, name and seed into its experiment config.
 
     Attributes:
-        own: The experiment settings given in the fleet file. Their GPU counts must match the pipeline's GPU
-            lists, and their name and seed take precedence.
+        own: The experiment settings written in the fleet file. A name or seed there is kept, and a GPU count
+            there must match the pipeline's GPUs.
     """
 
     experiment: Document
@@ -432,7 +437,11 @@ class _ExperimentAdapter:
         fill(self.experiment, {PLANS_MEMORY: False})
 
     def _set(self, dotted: str, value: Any, field: str) -> None:
-        """Set a key derived from the pipeline's GPU list `field`, rejecting a conflict with the fleet file."""
+        """Set the experiment's key `dotted`, raising `UserError` if the fleet file gives another value.
+
+        Args:
+            field: The pipeline's GPU list (`train` or `rollout`) from which the value is derived.
+        """
         given = self._own(dotted)
         if given is not None and given != value:
             raise UserError(
@@ -508,7 +517,7 @@ class ResolvedFleet:
 
     Attributes:
         pipelines: The pipelines by id, in file order.
-        private: The validated program-specific sections, as in `Resolved`.
+        private: The extra config sections that the caller asked to validate, by name.
     """
 
     config: FleetDocument
@@ -523,7 +532,7 @@ class ResolvedFleet:
 
     @property
     def specs(self) -> tuple[PipelineSpec, ...]:
-        """The specs with which the pipelines register with the GPU pool."""
+        """Each pipeline's GPUs, TP sizes and share of the GPU pool."""
         return tuple(pipeline.spec for pipeline in self.pipelines.values())
 
     def tree(self) -> Tree:
@@ -588,8 +597,8 @@ def resolve_fleet(
     """Validate a fleet config (pipelines that share a GPU pool) and resolve each pipeline's experiment.
 
     Args:
-        blocks: The program-specific sections to read from each experiment, as in `resolve`.
-        own_blocks: Such sections to read from the fleet file itself.
+        blocks: The dataclasses of extra sections, such as `sim`, to read from each experiment.
+        own_blocks: The dataclasses of extra sections to read from the fleet file itself.
         variables: Replaces `os.environ`, which is read only for `fleet.dual`.
         stored: Returns the stored config of a resumed run, given the fleet and pipeline names.
 
@@ -633,7 +642,7 @@ def _reject_experiment_keys(document: Document) -> None:
 
 
 def _allocator(given: Mapping[str, Any], document: Document) -> dict[str, Any]:
-    """Validate the `fleet.allocator` section against its kind's config, and return it with defaults."""
+    """Validate the GPU allocator's options in `fleet.allocator`, and return them with defaults added."""
     place = ("fleet", "allocator")
     own = dict(given)
     kind = own.pop("kind", DEFAULT_ALLOCATOR)

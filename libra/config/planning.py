@@ -34,9 +34,13 @@ have `PLANNED`.
 
 
 def problem_of(resolved: Resolved, abilities: TrainerAbilities | None = None, num_gpus: int = 0) -> Problem:
-    """Build the resource planner's input for an experiment, with arguments as in `planning_problem`.
+    """Build the resource planner's input for an experiment.
 
-    Trainer settings that an earlier plan chose are left open, so that the next plan may change them.
+    Trainer settings that an earlier plan chose are reset, so that the next plan may change them.
+
+    Args:
+        abilities: What the trainer supports, or None for the simulated trainer.
+        num_gpus: Overrides the cluster size, unless 0.
     """
     experiment, router = resolved.experiment, resolved.policies["routing"].config
     problem = planning_problem(experiment, router, abilities, num_gpus)
@@ -46,12 +50,11 @@ def problem_of(resolved: Resolved, abilities: TrainerAbilities | None = None, nu
 def solver_of(
     resolved: Resolved, abilities: TrainerAbilities | None = None, evaluate: Evaluator | None = None
 ) -> Solve | None:
-    """Return the function that executes a run's `SolvePlan` actions, or None if the planner is disabled.
+    """Return the function that computes resource plans during a run, or None if the planner is disabled.
 
     Args:
-        abilities: As in `problem_of`.
-        evaluate: Simulates candidate plans if the experiment has a budget for that. None if the backend
-            cannot.
+        abilities: What the trainer supports, or None for the simulated trainer.
+        evaluate: Simulates candidate plans, if available and the planner's `evaluate_turns` budget is set.
     """
     experiment = resolved.experiment
     if not experiment.global_resource_planner.enabled:
@@ -64,9 +67,12 @@ def solver_of(
 def with_initial_plan(resolved: Resolved, evaluate: Evaluator | None = None) -> Resolved:
     """Return the experiment with the planner's best trainer/rollout GPU split applied.
 
-    The experiment is unchanged unless the planner is enabled with `initial_allocation_strategy: grp`. The new
-    settings get the origin `planned`, and the strategy becomes `configured` so that the split is chosen only
-    once. `evaluate` is as in `solver_of`.
+    This requires an enabled planner and `initial_allocation_strategy: grp`. Otherwise the experiment is
+    unchanged. The strategy becomes `configured`, so that the split is chosen only once. The new settings'
+    source is recorded as `planned`.
+
+    Args:
+        evaluate: Simulates candidate plans, if the experiment has a budget for that.
 
     Raises:
         UserError: If planning fails.
@@ -92,9 +98,9 @@ def with_initial_plan(resolved: Resolved, evaluate: Evaluator | None = None) -> 
 
 
 def _without_user_trainer_keys(settings: dict[str, Any], resolved: Resolved) -> dict[str, Any]:
-    """Remove the trainer keys that the user set from a plan's settings.
+    """Return a plan's config overrides without the trainer keys that the user set.
 
-    The plan already respects those values, and skipping them preserves their recorded source.
+    The plan has the same values for these keys, and overwriting them would lose their recorded file and line.
     """
     own = {
         f"trainer.{field.name}" for field in fields(TrainerLayoutConfig) if _is_user_set(field.name, resolved)
@@ -169,7 +175,7 @@ SCHEMA_VERSION: Final = 1
 def request_of(
     experiment: Tree, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int = NUM_STEPS
 ) -> str:
-    """Serialize an experiment (`Resolved.tree()`) and candidate plans as a JSON `sim evaluate` request."""
+    """Build the JSON request that asks `sim evaluate` to simulate candidate plans for an experiment."""
     history = {field.name: getattr(sizes, field.name).tolist() for field in fields(TrajectorySizes)}
     # Startup and reward times matter separately only if `workload.slots` limits concurrency.
     if not experiment["workload"].get("slots"):

@@ -101,10 +101,10 @@ def planning_problem(
 def with_replicas(
     problem: Problem, replicas: tuple[ReplicaCost, ...], experiment: ExperimentConfig, router: Any
 ) -> Problem:
-    """Return the planning problem with `replicas` as its candidate rollout replica types.
+    """Return the planner's input with `replicas` as its candidate rollout replica types.
 
     Raises:
-        UserError: If the router accepts none of them.
+        UserError: If the routing policy's config, `router`, allows none of their TP sizes.
     """
     mixes = _allowed_tp_combinations(
         router, [cost.tp for cost in replicas], experiment.heterogeneous_rollout.enabled
@@ -113,7 +113,7 @@ def with_replicas(
 
 
 def _nodes(experiment: ExperimentConfig, num_gpus: int) -> tuple[int, int]:
-    """Return the node count and GPUs per node, for `num_gpus` or, if that is 0, the configured cluster."""
+    """Return the node count and GPUs per node for `num_gpus` GPUs. 0 means the configured cluster."""
     cluster = experiment.cluster
     if (wanted := num_gpus or cluster.num_gpus) > MAX_GPUS:
         raise UserError(
@@ -168,7 +168,7 @@ def _allowed_tp_combinations(
 def _replicas(
     experiment: ExperimentConfig, gpu: Gpu, model: Model, gpus_per_node: int
 ) -> tuple[ReplicaCost, ...]:
-    """Return the replica cost models for the candidate rollout TP sizes, including those already configured."""
+    """Return a cost model for each rollout TP size that the planner may choose or the experiment uses."""
     rollout, planner = experiment.heterogeneous_rollout, experiment.global_resource_planner
     named = [*planner.allowed_rollout_tp, *planner.rollout_node_tp_pattern, *planner.force_rollout_tp_list]
     if misfit := planner.constraints().misfit(gpus_per_node):
@@ -205,7 +205,6 @@ def _replicas(
 
 
 def _succeeds(attempt: Callable[[], object]) -> bool:
-    """Return whether `attempt()` completes without raising `UserError`."""
     try:
         attempt()
     except UserError:

@@ -67,7 +67,7 @@ class Resolved:
     """A validated experiment config and its selected policies.
 
     Attributes:
-        private: The validated program-specific sections that the caller requested, such as `sim`, by name.
+        private: The extra config sections that the caller asked to validate, such as `sim`, by name.
     """
 
     experiment: ExperimentConfig
@@ -78,7 +78,10 @@ class Resolved:
 
     @property
     def executor(self) -> ExecutorConfig:
-        """The `executor` settings for a real run. A simulation also has them, but does not store them."""
+        """The `executor` settings for a real run.
+
+        A simulation can read them, but omits them from its saved config.
+        """
         return self.private.get("executor", self._executor)
 
     @property
@@ -130,15 +133,15 @@ class Resolved:
         ]
 
     def build_policies(self, given: Mapping[str, object] | None = None) -> list[Policy]:
-        """Instantiate the policies, each with its own random stream.
+        """Instantiate the policies, each with its own random number generator.
 
         Args:
-            given: The backend's dependencies for policy constructors (`libra.policies.base.GIVEN`). Cost
-                models are added here.
+            given: Constructor arguments that policies may request, by name (`libra.policies.base.GIVEN`). The
+                cost models need not be included.
 
         Raises:
             PolicyError: If a constructor fails.
-            UserError: If a policy needs an unavailable dependency.
+            UserError: If a policy requests an unavailable argument.
         """
         experiment = self.experiment
         cost_models: dict[str, object] = {
@@ -165,7 +168,11 @@ class Resolved:
         return [*built.values(), *([StartAhead(limits)] if limits else [])]
 
     def check_policies(self, given: Collection[str] = ()) -> None:
-        """Raise `UserError` if a policy needs a backend-specific dependency that is not named in `given`."""
+        """Raise `UserError` if a policy's constructor requests an argument that this backend cannot supply.
+
+        Args:
+            given: The names of the backend's extra arguments, such as the simulator's `foresight`.
+        """
         for chosen in self.policies.values():
             missing = chosen.entry.asks - GIVEN_EVERYWHERE - frozenset(given)
             if missing:
@@ -175,7 +182,7 @@ class Resolved:
                 )
 
     def asks_for(self, name: str) -> bool:
-        """Return whether any policy's constructor requests the dependency `name` (`libra.policies.base.GIVEN`)."""
+        """Return whether any policy's constructor requests the argument `name` (`libra.policies.base.GIVEN`)."""
         return any(name in chosen.entry.asks for chosen in self.policies.values())
 
     def _build(self, role: Role, chosen: ChosenPolicy, known: Mapping[str, object]) -> Policy:
@@ -204,7 +211,11 @@ class Resolved:
     def build_controller(
         self, given: Mapping[str, object] | None = None, *, debug: bool = False
     ) -> Controller:
-        """Build a controller with new policies, for a run or a replay. `given` is passed to `build_policies`."""
+        """Build a controller with new policy instances, for a run or a replay.
+
+        Args:
+            given: Constructor arguments that policies may request, by name.
+        """
         experiment = self.experiment
         limits = ahead_limits(experiment)
         slots = episode_slots(experiment.workload) or EpisodeSlots()
@@ -221,12 +232,12 @@ class Resolved:
         return Controller(config, self.build_policies(given))
 
     def prompt_columns(self, controller: Controller) -> Callable[[int], str] | None:
-        """Return a lookup from prompt id to the simulated workload's dataset columns that policies need.
+        """Return a function that maps a simulated prompt's id to its dataset columns, as JSON.
 
-        Return None if no policy needs any.
+        Only columns that the controller's policies request are included. Return None if they request none.
 
         Raises:
-            UserError: If the workload cannot supply them.
+            UserError: If the workload lacks a requested column.
         """
         if not (names := controller.prompt_columns):
             return None
@@ -241,12 +252,12 @@ class Resolved:
 def resolve(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
     """Validate a complete config tree and return the experiment with its selected policies.
 
-    The `executor` and `slurm` sections are always validated, so that every program rejects the same values.
-    In the result's config tree, each trainer and weight sync setting appears once
+    The `executor` and `slurm` sections are always validated, so that simulations and real runs reject the
+    same values. Alternative keys for a trainer or weight sync setting are merged into one
     (`libra.config.job.trainer_spec`).
 
     Args:
-        blocks: The program-specific sections to store, with their dataclasses.
+        blocks: The dataclasses of extra sections, such as `sim`, to validate and keep in the result.
 
     Raises:
         UserError: If the config is invalid.
@@ -293,9 +304,9 @@ def _resolved(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
 
 
 def with_plans_as_applied(resolved: Resolved) -> Resolved:
-    """Return the experiment with runtime reconfiguration disabled if a real run could apply no plan.
+    """Turn off runtime reconfiguration if a real run may change neither its trainer nor its engines.
 
-    Plans are then only recorded, and the stored config reflects what the run did.
+    The planner's plans are then only logged, and the saved config reflects what the run did.
     """
     planner = resolved.experiment.global_resource_planner
     if not (planner.enabled and planner.runtime_dynamic_reconfiguration_enabled):
@@ -309,7 +320,7 @@ def with_plans_as_applied(resolved: Resolved) -> Resolved:
 
 
 def _shared_errors(tree: Tree, document: Document) -> list[UserError]:
-    """Return the errors in the rest of a config after a program-specific section has failed validation."""
+    """Return the errors in the common experiment settings, ignoring sections such as `sim` and `executor`."""
     shared = {key: value for key, value in tree.items() if key not in PRIVATE_BLOCKS}
     try:
         locate_files(shared, document)
@@ -331,7 +342,8 @@ def _source_hash(entry: PolicyEntry) -> str:
 def _policy_code_changed(entry: PolicyEntry, recorded: str) -> bool:
     """Return whether a policy's code differs from the recorded hash.
 
-    A matching source hash is also accepted, because the first release used it for user-defined policies too.
+    For compatibility with the first release, a user-defined policy may also match by the hash of its source
+    text.
     """
     if recorded in all_digests(policy_hash(entry)):
         return False
@@ -342,7 +354,7 @@ def _policy_code_changed(entry: PolicyEntry, recorded: str) -> bool:
 
 
 def _without_syncs(experiment: ExperimentConfig, document: Document) -> tuple[ExperimentConfig, Document]:
-    """Raise the sync interval and staleness limits past the end of a run that has no weight sync.
+    """Relax the sync interval and staleness limits so that they never apply in a run without weight sync.
 
     Engines keep their initial weights, so no step may wait for newer weights.
     """

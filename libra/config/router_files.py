@@ -1,9 +1,12 @@
 """Settings for a router's files: its trajectory history, and the load data shared with other routers.
 
-`cmlfq_warm_start_tree` is the history to start from, relative to the experiment file. `cmlfq_tree_path` is
-the history to write. `cmlfq_shared_load_dir` is the folder for load files, which only the executor uses.
-Relative values of the last two are placed in the run's `evidence/` and `logs/` respectively, and absolute
-paths are shared between runs. Any router's config may have these keys.
+Any router's config may have these keys:
+
+- `cmlfq_warm_start_tree`: The history to load, relative to the experiment file.
+- `cmlfq_tree_path`: The history to write, relative to the run's `evidence/`.
+- `cmlfq_shared_load_dir`: The folder for load data in real runs, relative to the run's `logs/`.
+
+Absolute paths let several runs share these files.
 """
 
 from dataclasses import dataclass
@@ -49,7 +52,10 @@ class EvidencePaths:
         return () if self.warm_start is None else read_evidence(self.warm_start)
 
     def stem(self, directory: Path, default: str = "") -> Path | None:
-        """Return the path stem of the history files that a run in `directory` writes, or None if it writes none."""
+        """Return the path, without extension, to which a run in `directory` saves its trajectory history.
+
+        Return None if neither the config nor `default` gives a file name.
+        """
         name = self.tree or default
         return directory / EVIDENCE_FOLDER / name.removesuffix(".json") if name else None
 
@@ -61,7 +67,10 @@ def evidence_paths(config: Any) -> EvidencePaths:
 
 
 def locate_evidence(own: dict[str, Any], section: KeyPath, document: Document) -> None:
-    """Make the warm-start path in a policy's settings absolute, and validate the history output path.
+    """Make a router's trajectory history input path absolute, and validate its output path.
+
+    Args:
+        own: The policy's settings, which are edited in place.
 
     Raises:
         UserError: If the output path is invalid.

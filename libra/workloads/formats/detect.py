@@ -65,7 +65,7 @@ def read_trace(path: Path, kind: Kind | None, options: ReadOptions) -> Trace:
     """Read a trace file or a folder of logs, detecting the format.
 
     Args:
-        kind: The required kind of trace, or None to accept either.
+        kind: Whether the trace must consist of `turns` or `requests`. None accepts either.
 
     Raises:
         UserError: If the trace is invalid or of another kind.
@@ -151,9 +151,9 @@ def _read_columns(
     limit: int | None = None,
     row_filter: Callable[[], RowFilter] | None = None,
 ) -> Table:
-    """Read `columns` from a file, applying the user's column mapping.
+    """Read `columns` from a file, under the names in the user's `mapping` if it has them.
 
-    A mapped column overrides the default names of both that column and its `ALTERNATIVES`.
+    Mapping a column also stops its synonyms (`ALTERNATIVES`) from being read.
     """
     replaced = {name for names in ALTERNATIVES if mapping.keys() & set(names) for name in names}
     defaults = {ours: theirs for ours, theirs in columns.items() if ours not in replaced}
@@ -246,7 +246,7 @@ def _turn_trace(table: Table, options: ReadOptions, earlier: list[str], warnings
 
 
 def _first_trajectories(limit: int) -> Callable[[], RowFilter]:
-    """Return a row filter factory that keeps the first `limit` trajectories.
+    """Return a function that creates a row filter for the first `limit` trajectories.
 
     Their rows may be anywhere, so the whole file is scanned.
     """

@@ -32,8 +32,9 @@ from libra.workloads.formats.trace import TOKEN_COLUMNS, ReadOptions, Trace, che
 def log_files(path: Path) -> list[Path]:
     """Return a folder's log files in natural sort order, or `[path]` for a single file.
 
-    The first of these that exists is used: SWE-agent's `.traj` files or Harbor's `trajectory.json` at any
-    depth; the rollout dumps of a training run; the folder's data files plus Claude Code's subagent logs.
+    Agent logs at any depth are preferred: SWE-agent's `.traj` files, then Harbor's `trajectory.json`. Next
+    come a training run's rollout dumps. The fallback is the folder's own data files and Claude Code's
+    subagent logs.
 
     Raises:
         UserError: If the folder contains several runs.
@@ -78,7 +79,6 @@ def log_format(file: TableFile, options: ReadOptions) -> str | None:
 
 
 def _completion_is_messages(record: Any, options: ReadOptions) -> bool:
-    """Return whether the record's completion is a list of messages."""
     names = [options.columns["output"]] if "output" in options.columns else COMPLETION_FIELDS["output"]
     with suppress(BadMessage):
         return any(stored_messages(value_at(record, name)) for name in names)
@@ -174,7 +174,7 @@ def _readable_records(file: TableFile, unread: Faults) -> Generator[tuple[int, A
 
 
 def _has_row_per_request(record: Any, options: ReadOptions) -> bool:
-    """Return whether the record suggests that its log has one row per request, not per conversation."""
+    """Guess from one record whether its log has a row per LLM request rather than per conversation."""
     return bool(
         _agent_logs.session_of(record) or _agent_logs.reply_of(record, message_list(record, options) or [])
     )

@@ -1,7 +1,7 @@
 """Conversion of a conversation (OpenAI-style messages or a verl rollout dump) into turns.
 
-Each assistant message is a turn. Its prompt is everything before it, and its payload is everything after it
-up to the next assistant message.
+Each assistant message is a turn, whose prompt is everything before that message. The tool results and user
+replies up to the next assistant message are the turn's payload.
 """
 
 import json

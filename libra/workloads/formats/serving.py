@@ -133,9 +133,9 @@ def read_vllm_bench(file: TableFile, options: ReadOptions) -> Trace:
 
 
 class _Conversations:
-    """Groups the Bailian trace's requests into conversations by parent id.
+    """An index that groups a serving trace's requests into conversations by their parent request ids.
 
-    A second request with the same parent starts a new conversation.
+    If two requests continue the same parent, the second starts a new conversation.
     """
 
     def __init__(self) -> None:
@@ -159,7 +159,7 @@ class _Conversations:
 
 
 def first_conversations(limit: int) -> Callable[[], RowFilter]:
-    """Return a row filter factory that keeps the first `limit` conversations of a Bailian trace."""
+    """Return a function that creates a row filter for a Bailian trace's first `limit` conversations."""
 
     def make() -> RowFilter:
         found = _Conversations()
@@ -174,7 +174,7 @@ def first_conversations(limit: int) -> Callable[[], RowFilter]:
 
 
 def as_conversations(trace: Trace) -> Trace:
-    """Join the requests of a Bailian serving trace into multi-turn trajectories.
+    """Join the requests of a Bailian serving trace into one multi-turn trajectory per conversation.
 
     The gap between consecutive requests is used as the user's response time.
     """

@@ -81,7 +81,7 @@ class Trace:
 
     Attributes:
         notes: What the reader assumed or omitted.
-        shared_tokens: Per row, how many leading tokens are known to match the previous turn's prompt, or -1.
+        shared_tokens: Per row, how many leading tokens match the previous turn's prompt, or -1 if unknown.
         openings: Per trajectory, the prefix that its first prompt shares with earlier trajectories.
         groups_by_step: Whether a prompt's trajectories form a separate group in each train step.
         groups: Each trajectory's group number, if the file identifies groups separately from prompts.

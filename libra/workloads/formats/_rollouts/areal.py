@@ -22,7 +22,8 @@ _MERGED_TURNS_REMARK: Final = (
 def read(record: Any, texts: Texts) -> Rollout:
     """Parse one AReaL dump record into a rollout.
 
-    `task_id` identifies the group, so it changes each time a prompt is reused.
+    AReaL assigns a new `task_id` whenever it reuses a prompt, so that id identifies the group, not the
+    prompt.
 
     Raises:
         BadMessage: If the record is malformed.
@@ -63,7 +64,7 @@ class Attempts:
         self._num_earlier = Counter[str]()
 
     def group_of(self, record: Any, task: str) -> str:
-        """Return the next record's group id, starting a new group when the task repeats a `sample_idx`."""
+        """Return the record's group id. A repeated sample index within `task` starts a new group."""
         sample = text_of(value_at(record, "sample_idx"))
         samples = self._samples.setdefault(task, set())
         if sample and sample in samples:

@@ -27,7 +27,7 @@ class _Episode:
     """A recent episode that a later LLM call may continue.
 
     Attributes:
-        stem: The last call's prompt without its final characters.
+        stem: The last call's prompt, minus the end that a chat template may later rewrite.
         ending: The end of that call's completion.
     """
 
@@ -91,9 +91,9 @@ def _completion_tail(completion: str) -> str:
 
 
 def _repeats_completion(prompt: str, episode: _Episode) -> bool:
-    """Return whether `prompt` contains the end of the episode's last completion after the earlier prompt.
+    """Return whether the newly appended part of `prompt` quotes the end of the episode's last completion.
 
-    Very short endings are rejected because they could match by chance.
+    A very short ending does not count, because it could match by chance.
     """
     return len(episode.ending) >= _MIN_ENDING_CHARS and episode.ending in prompt[len(episode.stem) :]
 
@@ -101,7 +101,8 @@ def _repeats_completion(prompt: str, episode: _Episode) -> bool:
 def _extend(episode: Rollout, call: Rollout) -> None:
     """Append an LLM call's turns to an episode.
 
-    The trainer gets one sequence per call, so the previous context also counts as trained tokens.
+    The trainer trains on each call as a separate sequence, so the previous call's tokens are added to the
+    episode's extra training tokens (`forked_tokens`).
     """
     last = episode.turns[-1]
     context = last.prompt_tokens + last.output_tokens

@@ -66,10 +66,10 @@ def message_list(record: Any, options: ReadOptions) -> list[Any] | None:
 
 
 class FieldReader:
-    """Parses log records into rollouts, finding fields by conventional names or the column mapping.
+    """A parser of log records that finds fields by conventional names or the user's column mapping.
 
     Attributes:
-        found: The mapping keys seen in at least one record.
+        found: Libra's names of the fields seen in at least one record.
     """
 
     def __init__(self, form: str, options: ReadOptions, texts: Texts) -> None:
@@ -81,10 +81,10 @@ class FieldReader:
         self.num_joined = 0
 
     def rewritten(self, record: Any) -> Any:
-        """Convert an ATIF or Responses API record to chat messages, leaving other formats unchanged.
+        """Convert an ATIF or Responses API agent log record to chat messages. Other formats pass through.
 
         Raises:
-            BadMessage: If the record does not match the format.
+            BadMessage: If the record does not match the log's format.
         """
         if self._form not in (_agent_logs.ATIF, _agent_logs.RESPONSES):
             return record
@@ -131,7 +131,7 @@ class FieldReader:
         return rollout
 
     def field(self, record: Any, ours: str) -> Any:
-        """Return the value of Libra's field `ours` under its mapped or conventional name, or None."""
+        """Return the record's value for the field that Libra calls `ours`, or None if it is missing."""
         names = [self._options.columns[ours]] if ours in self._options.columns else self._fields[ours]
         for name in names:
             value = value_at(record, name)

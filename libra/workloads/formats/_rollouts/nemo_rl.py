@@ -1,6 +1,6 @@
-"""A reader for NeMo RL's `train_data_stepN.jsonl`.
+"""A reader for NeMo RL's rollout dumps, `train_data_stepN.jsonl`.
 
-`log_batched_dict_as_jsonl` writes each value as a batch of size one.
+NeMo RL's `log_batched_dict_as_jsonl` wraps each value in a one-element list.
 """
 
 from typing import Any, Final
@@ -44,9 +44,10 @@ def _value(record: Any, key: str) -> Any:
 
 
 def _with_tool_names(turns: list[Turn], contents: list[str]) -> list[Turn]:
-    """Fill in each turn's tool name and outcome from the message texts.
+    """Fill in each turn's tool name and outcome from the message texts in `contents`.
 
-    This applies only if `contents` is one prompt followed by alternating model and environment messages.
+    The texts must be a prompt, then alternating model and environment messages. If their count does not fit,
+    the turns are returned unchanged.
     """
     if len(contents) // 2 != len(turns):
         return turns

@@ -94,7 +94,7 @@ def _trained_traces(record: Any) -> list[Any]:
 
 
 def _messages(trace: Any) -> list[Message]:
-    """Return a trace's messages, keeping the assistant role only for those that the model sampled."""
+    """Return an agent's logged messages, relabeling assistant messages that were not sampled as `user`."""
     nodes = items_of(value_at(trace, "nodes"))
     calls = _calls(trace)
     messages = parse_messages([value_at(node, "message") for node in nodes])

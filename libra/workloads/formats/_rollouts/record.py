@@ -24,9 +24,9 @@ class Rollout:
         prompt: A prompt id that is stable across epochs.
         group: The group id. By default, a prompt's rollouts in one step form a group.
         reward: The reward as logged.
-        remarks: The reader's assumptions, each worded to follow a count such as "12 rollouts".
-        continues: Whether this is a further part of the previous rollout.
-        forked_tokens: The tokens trained on in addition to the final context.
+        remarks: Assumptions made in parsing, each worded to complete a note that starts "12 rollouts".
+        continues: Whether these turns belong to the previous rollout, which was logged in several parts.
+        forked_tokens: Extra training tokens, from earlier LLM calls that are trained as separate sequences.
         is_padding: Whether the trainer added this row to fill a batch.
         source: The dataset or environment.
         start_s: The sandbox startup time.
@@ -53,7 +53,10 @@ def identity_of(prompt: object) -> str:
 
 
 def date_groups_by_their_end(rollouts: Sequence[Rollout]) -> None:
-    """Set each rollout's train step to the latest in its group, for trainers whose groups span steps."""
+    """Give all rollouts of a group the latest train step among them.
+
+    This is for frameworks in which a group's rollouts can finish in different steps.
+    """
     last: dict[tuple[str, str, str], int] = {}
     dated = [each for each in rollouts if each.group and each.step.isdecimal()]
     for rollout in dated:

@@ -19,8 +19,11 @@ _NUMBERS: Final = {"f8": "<d", "f4": "<f", "f2": "<e", "i8": "<q", "i4": "<i", "
 def counted_turns(record: Any, of_text: list[Turn]) -> list[Turn] | None:
     """Build a slime sample's turns from its token ids and loss mask, or return None if it has no ids.
 
-    Masked tokens are tool results, except at the start of the response. There, older weights generated them
-    before a partial rollout was resumed.
+    Masked tokens are read as tool results. Masked tokens that start the response are model output instead:
+    older weights generated them before a partial rollout was resumed.
+
+    Args:
+        of_text: The same turns, parsed from the sample's text.
 
     Raises:
         BadMessage: If the lengths are inconsistent.
@@ -43,9 +46,10 @@ def counted_turns(record: Any, of_text: list[Turn]) -> list[Turn] | None:
 
 
 def _unmask_leading_span(spans: list[Span], of_text: list[Turn]) -> list[Span]:
-    """Merge a response's leading masked span with the next span, then split the result into turns.
+    """Relabel the loss-masked tokens that start a response as model output and tool results.
 
-    Only the turns parsed from the text (`of_text`) show whether these spans contain tool results.
+    The mask cannot show whether tools replied within the first two token spans. Those tokens are therefore
+    divided in proportion to `of_text`, the turns parsed from the text.
     """
     later = spans[2:]
     num_turns = max(1, len(of_text) - sum(is_generated for is_generated, _ in later))

@@ -57,6 +57,7 @@ def divided(num_tokens: int, of_text: Sequence[Turn], *, ends_in_reply: bool = T
     """Split `num_tokens` among the turns' outputs and tool results, in proportion to their lengths.
 
     Args:
+        of_text: The turns, with lengths counted from their text.
         ends_in_reply: Whether to include the last turn's tool result.
     """
     parts: list[Span] = []

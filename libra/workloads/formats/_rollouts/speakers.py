@@ -68,11 +68,14 @@ def _replies_by_special_tokens(response: str) -> Iterator[Reply]:
 
 
 def _replies_by_role_names(response: str, speaker: str, *, is_template: bool) -> Iterator[Reply]:
-    """Yield the environment messages delimited by role names whose special tokens were stripped.
+    """Yield the environment's messages in a response that was decoded without special tokens.
+
+    Only bare role names, such as `user`, delimit the messages.
 
     Args:
-        is_template: Whether the prompt ends in such a marker. If so, a role on its own line opens a message
-            even without a closing marker.
+        speaker: The model's role name.
+        is_template: Whether the prompt ends in that role name, which indicates a chat template. If so, a
+            final message that was cut off is also yielded.
     """
     if speaker not in response and "user\n" not in response:  # This test is far cheaper than the patterns.
         return

@@ -47,11 +47,11 @@ def tools_text(record: Any) -> str:
 
 
 class Texts:
-    """Splits logged completions into turns and counts their tokens.
+    """A parser that splits logged completions into turns and counts their tokens.
 
     Attributes:
-        unclear: Text in the last completion that either the model or the environment may have written.
-        last: The last prompt and completion, if each is a single text.
+        unclear: A part of the latest completion that either the model or the environment may have written.
+        last: The latest prompt and completion as text, or None if the completion is not a single message.
     """
 
     def __init__(self, counter: TokenCounter, speakers: Speakers = "output") -> None:
@@ -60,18 +60,18 @@ class Texts:
         self.last: tuple[str, str] | None = None
 
     def turns(self, prompt: Any, completion: Any, preamble: str = "") -> list[Turn]:
-        """Split a completion into turns, treating the whole prompt as input, even its example replies.
+        """Split a completion into turns. Assistant messages within the prompt count as input, not as turns.
 
         Raises:
-            BadMessage: If either is malformed.
+            BadMessage: If the prompt or completion is malformed.
         """
         return turns_of(self.messages(prompt, completion, preamble), self.counter)
 
     def messages(self, prompt: Any, completion: Any, preamble: str = "") -> list[Message]:
-        """Return the prompt as one message, followed by the completion's messages.
+        """Return `preamble` and the prompt as one message, followed by the completion's messages.
 
         Raises:
-            BadMessage: If either is malformed.
+            BadMessage: If the prompt or completion is malformed.
         """
         self.unclear = ""
         prompt_messages, completion_messages = stored_messages(prompt), stored_messages(completion)

@@ -6,7 +6,7 @@ from libra.workloads.formats._rollouts.record import Rollout
 
 
 class BadTimes:
-    """Zeroes and counts the negative or incomplete durations in one rollout log."""
+    """A filter that zeroes and counts the negative or non-finite durations in a rollout log."""
 
     def __init__(self) -> None:
         self._count = 0

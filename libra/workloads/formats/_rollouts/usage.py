@@ -13,10 +13,13 @@ the recorded count may cover only the last call.
 
 
 def follow_summed_usage(rollout: Rollout, record: Any, *, is_exact: bool) -> None:
-    """Scale the turns' output tokens to the logged total, which includes reasoning absent from the text.
+    """Scale the turns' output token counts so that they sum to the total logged in the record's `usage`.
+
+    That total includes hidden reasoning tokens. A total that is too low for the logged text is ignored.
 
     Args:
-        is_exact: Whether a tokenizer counted the text, in which case a valid total cannot be lower.
+        is_exact: Whether a tokenizer counted the text. Otherwise the total may be somewhat below the
+            estimate.
     """
     recorded, counted = _recorded_tokens(record), sum(turn.output_tokens for turn in rollout.turns)
     if not recorded:
