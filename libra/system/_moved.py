@@ -616,7 +616,10 @@ def current_path(name: str) -> str:
 
 
 def path_before_regrouping(name: str) -> str:
-    """Return a module's original import path, which code digests use so that moving it does not change them."""
+    """Return a module's import path from before it was moved.
+
+    Code hashes use this path, so that moving a module does not change them.
+    """
     name = _SPLIT_OFF.get(name, name)
     return _OLD_PATHS.get(name) or _below(name, _OLD_PATHS)
 

@@ -30,9 +30,10 @@ def plans_other_trainers(resolved: Resolved) -> bool:
 
 
 def forced_plan(resolved: Resolved, current: Plan) -> Plan | None:
-    """Return the plan that the `force_*` settings impose, or None unless they fix trainer and replica sizes.
+    """Return the resource plan that the planner's `force_*` settings dictate, or None if there is none.
 
-    If several trainer layouts qualify, the first is used. Call `check_plan_exists` first.
+    The settings must fix the sizes of both the trainer and the rollout replicas. If several trainer layouts
+    qualify, the first is used. Call `check_plan_exists` first.
     """
     planner = resolved.experiment.global_resource_planner
     if not (
@@ -53,7 +54,7 @@ def forced_plan(resolved: Resolved, current: Plan) -> Plan | None:
 def check_plan_exists(resolved: Resolved, layout: tuple[int, ...]) -> None:
     """Raise UserError if the planner is enabled but has no feasible plan for this initial trainer layout.
 
-    The error names the setting that fixed the trainer's size, and how to let that size change.
+    If a forced trainer size is the cause, the error names that setting and how to fix it.
     """
     abilities = abilities_of_trainer(resolved, layout)
     experiment = resolved.experiment
@@ -104,7 +105,7 @@ def check_engines_can_change(resolved: Resolved) -> None:
 
 
 def check_gpus_to_lend(resolved: Resolved) -> None:
-    """Raise UserError if the minimum number of rollout GPUs during lending leaves no GPU for training."""
+    """Raise UserError if the GPUs reserved for rollout (`elastic_hybrid_min_rollout_gpus`) leave none to train."""
     experiment = resolved.experiment
     planner = experiment.global_resource_planner
     key = "global_resource_planner.elastic_hybrid_min_rollout_gpus"

@@ -1,10 +1,10 @@
 """The validation rules that decide whether the real executor can run a job.
 
 The executor rejects a job at the first violation. A simulation continues and lists all violations in its
-result. The planner and the search never recommend a setup with a violation that another setup avoids.
+result. The planner and the config search never recommend a setup with an avoidable violation.
 
-Checks that need the executor's machine or code are left to it: model files, task data and combinations of
-task settings, vLLM's version and command line, and node memory.
+The executor alone checks what needs its machine or code: model files, task data and combinations of task
+settings, vLLM's version and command line, and node memory.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -68,13 +68,13 @@ def obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError
     The checks use the simulated model and assume no particular vLLM version.
 
     Args:
-        given: Capabilities that policies may request even though a real run lacks them.
+        given: Simulator-only policy inputs to allow anyway, such as knowledge of the future.
     """
     return _collect_errors([*_input_rules(resolved), *_offline_rules(resolved, given)])
 
 
 def setup_obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError]:
-    """Return the errors that would stop a real run even if the job specified a model and tasks."""
+    """Return the config errors that would stop a real run, ignoring a missing model, tasks or trainer."""
     return _collect_errors(_offline_rules(resolved, given))
 
 
@@ -106,7 +106,10 @@ def _collect_errors(rules: Iterable[Rule]) -> list[UserError]:
 
 
 def _offline_rules(resolved: Resolved, given: Collection[str]) -> Iterator[Rule]:
-    """Yield the setup checks, using the same placeholder model and vLLM as `executor check --plan-only`."""
+    """Yield the config checks that can run without the real model files or an installed vLLM.
+
+    They use the same placeholders as `executor check --plan-only`.
+    """
     experiment = resolved.experiment
     model = find_model(experiment.model_arch_config)
     installed = vllm_on_paper(resolved) if abilities_of(resolved.executor.launcher).starts_engines else None
@@ -177,9 +180,9 @@ def _model_and_engine_rules(resolved: Resolved, model: Model, installed: Install
 
 
 def _check_sync_and_trainer(resolved: Resolved) -> None:
-    """Raise UserError if the weight sync mode or trainer exists only in the simulator.
+    """Raise UserError if the weight sync mode or trainer implementation exists only in the simulator.
 
-    Simulation-only jobs default to host sync without stating it, so the resolved mode is filled in first.
+    This includes the `host` sync mode that simulation-only jobs get by default.
     """
     document = resolved.document.copy()
     fill(document, {SYNC_MODE: resolved.experiment.cost.sync.mode}, DEFAULT)
@@ -197,8 +200,9 @@ def _check_sync_waiver(resolved: Resolved) -> None:
 def faults(resolved: Resolved) -> list[UserError]:
     """Return the config errors that make a simulation misleading, because the job could not really run.
 
-    A job with a model path is meant for the executor and gets all checks. One that models Libra's trainer
-    gets the setup checks. Any other may describe another framework, so only its vLLM settings are checked.
+    A job with a model path gets all of the executor's checks. A job that only simulates Libra's trainer skips
+    the checks for tasks and training GPUs. Any other job may describe another RL framework, so only its vLLM
+    settings are checked.
     """
     if resolved.executor.model_path:
         return obstacles(resolved, [_FORESIGHT])
@@ -210,7 +214,7 @@ def faults(resolved: Resolved) -> list[UserError]:
 def refusal_warnings(errors: list[UserError]) -> list[str]:
     """Format each error as a warning that the executor would reject the job.
 
-    File locations are omitted, so that identical jobs have identical records.
+    The warnings are saved with the run. They omit file locations, so that identical jobs save identical text.
     """
     return [
         f"{_REJECTION_PREFIX}: {changed(each, lambda part: '' if isinstance(part, Place) else part)}"
@@ -222,7 +226,7 @@ def simulated_only(resolved: Resolved, errors: list[UserError]) -> list[str]:
     """Return short reasons why the job can only be simulated, not trained for real.
 
     Args:
-        errors: The result of `faults`.
+        errors: The job's config errors, from `faults`.
     """
     cost = resolved.experiment.cost
     reasons = [each.key or "see the warnings" for each in errors if each.key not in (SYNC_MODE, PROFILE)]

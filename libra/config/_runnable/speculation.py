@@ -21,8 +21,8 @@ from libra.cost.serving._speculation import KEY, SpeculationConfig
 
 _EXTRA_ARGS: Final = "executor.engines.extra_args"
 _FULL_SUPPORT_VERSION: Final = (0, 32)
-"""The first vLLM release with full speculative decoding support: every method can vary its drafts by batch
-size on a GPU, and a step is truncated at a stop string.
+"""The first vLLM release with full speculative decoding support. Every method can vary its draft length by
+batch size on a GPU, and drafted tokens after a stop string are discarded.
 """
 _INEXACT: Final = re.compile(
     r"""rejection.sample.method["':= ]+(?!standard|block)(\w+)|(synthetic).acceptance"""
@@ -30,12 +30,18 @@ _INEXACT: Final = re.compile(
 
 
 def proposer_of(installed: Installed) -> Literal["ngram", "ngram_gpu"]:
-    """Return the n-gram draft proposer that behaves in this vLLM build as the simulator models it."""
+    """Return the n-gram speculative decoding method to use with this vLLM build.
+
+    Only this method behaves as the simulator models it.
+    """
     return "ngram_gpu" if drafts_fully(installed) and installed.device is Device.CUDA else "ngram"
 
 
 def drafts_fully(installed: Installed) -> bool:
-    """Return whether this vLLM is recent enough for full speculative decoding support, or of unknown version."""
+    """Return whether this vLLM has all the speculative decoding features that Libra uses.
+
+    An unknown version is assumed to have them.
+    """
     return (installed.release or _FULL_SUPPORT_VERSION) >= _FULL_SUPPORT_VERSION
 
 

@@ -8,7 +8,10 @@ from libra.workloads.environment import EnvironmentWorkload
 
 
 def check_tasks(resolved: Resolved) -> None:
-    """Raise UserError unless the job has real tasks or, in playback mode, trajectory lengths to replay."""
+    """Raise UserError if the job has no tasks to train on.
+
+    With `executor.playback`, which replays a simulated workload, the job needs trajectory lengths instead.
+    """
     workload = resolved.experiment.workload
     if not resolved.executor.playback and not isinstance(workload, EnvironmentWorkload):
         raise UserError(

@@ -61,7 +61,7 @@ def check_routing_replay(config: TrainerConfig, model: Model) -> None:
 def check_group_size(grpo: GrpoConfig, group_size: int) -> None:
     """Raise UserError if prompt groups are too small for the advantage estimator.
 
-    A custom estimator's file path must already be resolved.
+    If `grpo.advantage` refers to a user's file, the caller must have made its path absolute.
     """
     if group_size < 2 and traits_of(grpo.advantage).skips_equal_rewards:
         raise UserError(

@@ -31,12 +31,12 @@ class Installed:
     """The version and capabilities of the vLLM installed in a Python environment.
 
     Attributes:
-        has_scale_out_flag: Whether the token-in, token-out routes need `--enable-scale-out`. Otherwise they
-            are always on.
-        packs_at_init: Whether NCCL weight transfer takes the bucket size at initialization rather than with
+        has_scale_out_flag: Whether the HTTP routes that take and return token ids need `--enable-scale-out`.
+            Otherwise they are always on.
+        packs_at_init: Whether NCCL weight transfer takes its buffer size at initialization rather than with
             each update.
-        checks_shared_memory: Whether it fails to start if /dev/shm cannot fit one of its message queues.
-        lacks_fp8_weights: Whether it lacks the `FP8_WEIGHTS` quantization method.
+        checks_shared_memory: Whether vLLM fails to start if /dev/shm cannot fit one of its message queues.
+        lacks_fp8_weights: Whether vLLM lacks the `FP8_WEIGHTS` quantization method.
     """
 
     package: str

@@ -55,7 +55,7 @@ _ENABLED: Final = "global_resource_planner.enabled"
 def document_of(experiment: Experiment, overrides: Mapping[str, Any] | None, seed: int | None) -> Document:
     """Load an experiment's config, apply the overrides and fill in omitted settings.
 
-    Libra itself passes `given_document` to `job_of` instead.
+    This is kept for compatibility. Libra itself calls `given_document` and `job_of`.
     """
     document = given_document(experiment, overrides, seed)
     say(complete(document))
@@ -91,9 +91,9 @@ def given_document(experiment: Experiment, overrides: Mapping[str, Any] | None, 
 
 
 def with_python_names(message: str) -> str:
-    """Return the message unchanged, since a plain string has no structured option names to reword.
+    """Return `message` unchanged. This no-op is kept for compatibility.
 
-    Libra itself uses `worded_for_python`.
+    To reword errors for Python callers, use `worded_for_python`, which needs a structured `UserError`.
     """
     return message
 
@@ -161,7 +161,7 @@ def put_policies(document: Document, roles: Mapping[Role, Policy | None], config
 
 
 def _assigned_settings(document: Document, role: Role) -> dict[str, Any]:
-    """Return the settings of this role's policy that were overridden with `set=`."""
+    """Return the settings of this role's policy that came from the Python API's `set=` argument."""
     section = value_at(document, section_key(role))
     return {
         name: value
@@ -180,7 +180,12 @@ def _check_misplaced_settings(document: Document, policy: Policy) -> None:
 
 
 def _check_settings_of_arms(role: Role, points: Mapping[str, Mapping[str, Any]], keys: Iterable[str]) -> None:
-    """Raise UserError if a top-level key in `keys` is really a setting of a custom policy in the sweep."""
+    """Raise UserError if a custom policy's setting was mistakenly given as a top-level experiment key.
+
+    Args:
+        points: The config overrides of each sweep variant.
+        keys: The top-level keys to check.
+    """
     unknown = _unknown_keys(keys)
     if not unknown:
         return
@@ -294,7 +299,11 @@ def _points(role: Role, arms: Arms) -> dict[str, dict[str, Any]]:
 
 
 def _check_unpaired_settings(before: object, policy: object, role: Role, argument: str) -> None:
-    """Raise UserError if a policy list has a class and its settings as two entries instead of one pair."""
+    """Raise UserError if a list of policies has `Class, settings` instead of the tuple `(Class, settings)`.
+
+    Args:
+        before: The list entry that precedes `policy`.
+    """
     if not (isinstance(before, type) and isinstance(policy, Mapping)) or kind_key(role) in policy:
         return
     # The settings of a built-in policy are a valid sweep variant on their own.
@@ -317,8 +326,8 @@ def _arm_name(role: Role, policy: Policy | None, overrides: Mapping[str, Any]) -
 def _overrides(role: Role, policy: Policy | None, config: Any, argument: str) -> dict[str, Any]:
     """Return the config overrides that select a policy for this role.
 
-    None selects the default policy, or no planner. A named method (a preset of settings) may replace a
-    router.
+    If `policy` is None, they select the role's default, or disable planning. For routing, `policy` may also
+    be the name of a preset of settings.
     """
     if role == "routing" and (method := method_settings(policy)) is not None:
         if config:
@@ -381,7 +390,11 @@ def scheduling_of(policy: Policy, config: Any) -> dict[str, Any]:
 
 
 def _name_of(policy: type[Any]) -> str:
-    """Return a policy class's built-in name, or else `module:Class`, which must resolve to this same class."""
+    """Return a policy class's built-in name, or else `module:Class`.
+
+    Raises:
+        UserError: If importing `module:Class` would not give this same class.
+    """
     for entry in BUILT_IN.values():
         if entry.policy is policy:
             return entry.kind

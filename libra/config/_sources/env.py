@@ -59,8 +59,8 @@ class _Readers:
     Attributes:
         workload: The `kind` of the task environment.
         router: The names of the router's settings.
-        is_real_job: Whether this is a training job, for which the simulator reads executor settings too.
-        priced_only: Limit the simulator to the executor settings that it models.
+        is_real_job: Whether this is a training job, for which the simulator also reads `executor` settings.
+        priced_only: Whether the simulator skips the `executor` settings that it does not model.
     """
 
     program: Program
@@ -87,9 +87,9 @@ class _Readers:
 def configure(
     document: Document, sets: Sequence[str], program: Program, variables: Mapping[str, str] | None = None
 ) -> list[str]:
-    """Apply environment variables and `--set`, and make the cost model use the model being trained.
+    """Apply environment variables and `--set`, and default the simulated model to the trained model.
 
-    Libra itself uses `apply_settings` and `job_of` instead.
+    This is kept for compatibility. Libra itself calls `apply_settings` and `job_of`.
     """
     notes = apply_settings(document, sets, program, variables, priced_only=True)
     default_to_hub_model(document)
@@ -111,8 +111,8 @@ def apply_settings(
 
     Args:
         variables: Replaces `os.environ`.
-        priced_only: Make the simulator read only the executor variables that it models, for sweeps begun by
-            an earlier release.
+        priced_only: Make the simulator ignore variables for executor settings that it does not model. Sweeps
+            begun by an earlier release need this.
 
     Raises:
         UserError: If a variable or assignment is invalid.
@@ -160,7 +160,7 @@ def _find_unsupported(name: str) -> Refusal | None:
 
 
 def _matches(name: str, pattern: str) -> bool:
-    """Match a name against a shell pattern, without compiling the many patterns that are plain names."""
+    """Return whether `name` matches a shell pattern. Plain names are compared directly, for speed."""
     return name == pattern if pattern.isidentifier() else fnmatchcase(name, pattern)
 
 
@@ -177,7 +177,10 @@ def _readers(
 
 
 def _check_unsupported_variable(name: str, readers: _Readers) -> Iterator[str]:
-    """Yield a warning or raise UserError for an unsupported variable, unless it belongs to another workload."""
+    """Yield a warning or raise UserError for an unknown or unsupported environment variable.
+
+    A variable that only another workload would read is ignored.
+    """
     refusal = _find_unsupported(name)
     if refusal is None:
         nearest = difflib.get_close_matches(name, VARIABLES, n=1, cutoff=0.0)[0]
@@ -201,7 +204,7 @@ def _value(row: Variable, text: str) -> Any:
 
 
 def _drop_other_routers_settings(document: Document, readers: _Readers) -> None:
-    """If the router is overridden, remove the settings that only the config file's router accepts."""
+    """Remove the config file's router settings that the router chosen by an override does not accept."""
     for name in router_defaults(document).keys() - readers.router - {"scheduler_type"}:
         if value_at(document, f"{ROUTER}.{name}") is not None:
             del value_at(document, ROUTER)[name]
@@ -218,7 +221,10 @@ def _apply(document: Document, values: Mapping[str, Any], readers: _Readers) -> 
 
 
 def _sync_linked_keys(document: Document, rows: Sequence[Variable]) -> None:
-    """For a variable that sets several keys, copy a `--set` of its first key to the others to avoid conflicts."""
+    """Keep config keys equal if one environment variable sets them all.
+
+    If `--set` overrides the variable's first key, the new value is copied to its other keys.
+    """
     for row in rows:
         first, _, others = row.keys.partition(" ")
         for key in others.split():
@@ -227,9 +233,10 @@ def _sync_linked_keys(document: Document, rows: Sequence[Variable]) -> None:
 
 
 def _set_arch_from_model_path(document: Document, path: str, readers: _Readers) -> None:
-    """Point `model_arch_config` at the model in `MODEL_PATH`, so that the cost model matches what runs.
+    """Set the simulated model (`model_arch_config`) to the model given by `$MODEL_PATH`.
 
-    The model's catalogue name is preferred, because measurements are looked up by name.
+    If the model is in Libra's cost catalogue, its name there is used, because measurements are looked up by
+    name. Explicit overrides are kept, and so is the model of a CPU run, unless `$MODEL_PATH` is an MoE model.
     """
     key = "model_arch_config"
     is_overridden = (
@@ -266,7 +273,8 @@ def _has_experts(path: str) -> bool:
 def _check_tp_lists(document: Document) -> None:
     """Raise UserError if rollout TP sizes from environment variables do not fit the cluster.
 
-    Later checks would blame the file's cluster settings, or fail only at the planner's first search.
+    Without this early check, the error would wrongly point at the config file, or appear only when the
+    planner first runs.
     """
     for row, trainer in ((INITIAL_TP_LIST, "train_gpus"), (FORCED_TP_LIST, f"{PLANNER}.force_train_gpus")):
         if origin_at(document, row.keys) != row.origin:

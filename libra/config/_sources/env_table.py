@@ -1,7 +1,7 @@
 """The table of environment variables, from which docs/reference/environment.md is generated.
 
-Each row gives the setting that a variable changes and how to parse it. Unsupported variables of the public
-Libra artifact are listed with a reason and an alternative. Variables that identify a process (RANK,
+Each row gives the setting that a variable changes and how to parse it. Variables that only the Libra paper's
+public code supports are listed with a reason and an alternative. Variables that identify a process (RANK,
 MASTER_ADDR, SLURM_*, WANDB_*) belong to other programs and are not listed.
 """
 
@@ -31,13 +31,15 @@ class Kind:
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """A supported environment variable and the config keys that it sets, whose defaults it shares.
+    """A supported environment variable and the config keys that it sets.
+
+    If the variable is unset, the keys' own defaults apply.
 
     Attributes:
         keys: The space-separated dotted keys that receive the value.
-        implies: Settings that the variable needs to take effect. They apply if its value is nonzero and no
-            file or other variable sets them.
-        workload: The only task environment `kind` that reads it, or empty for all.
+        implies: Other settings that the variable needs to take effect. They are applied as defaults if its
+            value is nonzero.
+        workload: The only task environment `kind` that reads the variable, or empty for all.
     """
 
     name: str
@@ -55,7 +57,7 @@ class Variable:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """A group of environment variables that the public Libra artifact reads but this package does not support.
+    """A group of environment variables that the Libra paper's public code reads but this package rejects.
 
     Attributes:
         names: Space-separated shell patterns.

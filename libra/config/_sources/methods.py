@@ -1,4 +1,7 @@
-"""Named presets of settings ("methods") from the benchmark and the search, accepted in place of a router."""
+"""Named presets of config overrides ("methods"), which a user can specify in place of a router.
+
+They are the setups that Libra's benchmark compares and the optional features that its config search tries.
+"""
 
 from copy import deepcopy
 from functools import cache
@@ -31,12 +34,15 @@ def methods_in(path: Path) -> dict[str, dict[str, Any]]:
 
 
 def method_settings(name: object) -> dict[str, Any] | None:
-    """Return the config overrides of a named benchmark method or optional feature, or None if unknown."""
+    """Return the config overrides of the preset called `name`, or None if there is no such preset."""
     return deepcopy(named_methods().get(name)) if isinstance(name, str) else None
 
 
 @cache
 def named_methods() -> dict[str, dict[str, Any]]:
-    """Return the overrides of all benchmark methods and optional features not named like a built-in router."""
+    """Return the config overrides of every preset (benchmark setup or optional feature), by name.
+
+    Presets that share a name with a built-in router are omitted.
+    """
     methods = methods_in(METHODS) | methods_in(LAYOUT_METHODS) | _MECHANISMS
     return {name: settings for name, settings in methods.items() if ("routing", name) not in BUILT_IN}

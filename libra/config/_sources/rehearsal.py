@@ -1,6 +1,6 @@
 """Support for `LIBRA_CPU_SCALE`, which shrinks a GPU experiment to a CPU smoke test.
 
-The test runs the tiny model on the same nodes.
+The test keeps the number of nodes, but runs a tiny model.
 """
 
 from typing import Any, Final, cast

@@ -1,7 +1,7 @@
 """Tables that map the settings of TRL's `GRPOConfig` and peft's `LoraConfig` to Libra's config.
 
-They are used by `executor.train`, `advise`, the hints for unknown keys and the manual. Defaults are those of
-TRL 1.20.
+They are used by `executor.train`, the `advise` command, error hints and the manual. Defaults are those of TRL
+1.20.
 """
 
 from typing import Any, Final, NamedTuple
@@ -186,7 +186,11 @@ LORA_DESCRIBES: Final = (
 
 
 def key_for(name: str) -> str:
-    """Return Libra's config key for a TRL, peft or verl setting (its last dotted part), or "" if none."""
+    """Return Libra's config key for a TRL, peft or verl setting, or "" if there is none.
+
+    Args:
+        name: The setting's name, without any dotted prefix.
+    """
     rows = SETTINGS | LORA
     in_verl = (each.key for each in rows.values() if each.verl.rpartition(".")[2] == name)
     return rows[name].key if name in rows else next(in_verl, "")

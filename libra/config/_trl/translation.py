@@ -62,7 +62,10 @@ _MAPPINGS: Final = ("chat_template_kwargs", "model_init_kwargs", "lr_scheduler_k
 
 
 def chooses_algorithm(given: Mapping[str, Any]) -> bool:
-    """Return whether any given setting configures TRL's algorithm, in which case TRL's defaults apply."""
+    """Return whether any of the given TRL settings configures the training algorithm.
+
+    If so, the job uses TRL's defaults instead of Libra's.
+    """
     return any(
         value is not None and name not in NEUTRAL and not _ignored_reason(name)
         for name, value in given.items()
@@ -108,9 +111,9 @@ class Translation:
                 self._values[name] = value
 
     def _override_count(self, key: str) -> int:
-        """Return the caller's override for a key if it is a positive integer, else 0.
+        """Return the user's override of a Libra config key if it is a positive integer, or else 0.
 
-        Validation reports bad values.
+        Later config validation reports bad values.
         """
         value = self._own.get(key)
         return value if type(value) is int and value > 0 else 0
@@ -217,7 +220,7 @@ class Translation:
             )
 
     def add_only_given(self) -> None:
-        """Translate only the explicitly given non-algorithm (`NEUTRAL`) settings, without TRL's defaults."""
+        """Translate only the given TRL settings that are unrelated to the algorithm, and add no TRL defaults."""
         for name in NEUTRAL:
             if name in SETTINGS and name != "report_to" and self._given.get(name) is not None:
                 self.keys[SETTINGS[name].key] = self._values[name]
@@ -286,7 +289,7 @@ class Translation:
         self._check_remaining_settings()
 
     def _add_batch(self) -> tuple[int, int]:
-        """Translate the batch settings, and return the numbers of optimizer steps and prompts per train step."""
+        """Translate the batch settings, and return (optimizer steps per train step, prompts per train step)."""
         values = self._values
         micro = values["per_device_train_batch_size"] * values["num_processes"]
         accumulation, steps = values["gradient_accumulation_steps"], values["steps_per_generation"]

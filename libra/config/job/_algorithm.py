@@ -45,7 +45,11 @@ def traits_of(name: str) -> Traits:
 
 
 def parsed_source(name: str) -> ast.Module:
-    """Parse the file that defines a user's `source:function`, raising UserError if it is invalid or lacks it."""
+    """Parse the source file of a user's function, specified as `file.py:function` or `module:function`.
+
+    Raises:
+        UserError: If the file is unreadable, is invalid or lacks the function.
+    """
     source, _, function = name.rpartition(":")
     try:
         spec = None if is_file(source) else importlib.util.find_spec(source)

@@ -80,7 +80,7 @@ def shown(value: Any) -> str:
 
 
 def set_default(document: Document, key: str, value: Any, origin: str) -> None:
-    """Set a dotted key if it is absent, unless a parent section is malformed."""
+    """Set a dotted key if it is absent. Do nothing if one of its parents is not a mapping."""
     node: Any = document.tree
     for name in key.split("."):
         if not isinstance(node, dict):

@@ -1,4 +1,4 @@
-"""Parsing and cross-checks of the two async training limits: the staleness bound and the rollout lookahead."""
+"""Checks of the two limits on async training: maximum staleness, and how far rollouts may run ahead."""
 
 from math import ceil, isfinite
 from typing import Any
@@ -11,9 +11,9 @@ from libra.core.errors import UserError
 
 
 def names_no_age_limit(document: Document) -> bool:
-    """Return whether the config disables the staleness bound.
+    """Return whether the config disables the staleness bound (`max_head_offpolicyness`).
 
-    `none` disables it. Null does so only if `max_batches_ahead` is set, and otherwise leaves it unspecified.
+    The string `none` always disables the bound. A YAML null does so only if `max_batches_ahead` is set.
     """
     value = document.tree.get(AGE, 0)
     if isinstance(value, str):
@@ -25,7 +25,7 @@ def read_age_limit(document: Document) -> None:
     """Replace a disabled staleness bound with the sentinel `NO_AGE_LIMIT`, in place.
 
     Raises:
-        UserError: If `max_batches_ahead` is not set.
+        UserError: If `max_batches_ahead` is unset too, so that rollouts could run ahead without limit.
     """
     if not names_no_age_limit(document):
         return
@@ -50,12 +50,14 @@ def given_batches_ahead(document: Document) -> float | None:
 
 
 def least_age_limit(document: Document) -> int:
-    """Return the smallest staleness bound that lets the trainer use all of the `max_batches_ahead` lookahead."""
+    """Return the smallest staleness bound that lets rollouts run `max_batches_ahead` ahead of training."""
     return ceil(given_batches_ahead(document) or 0)
 
 
 def check_work_ahead(experiment: ExperimentConfig, training: Any, document: Document) -> None:
-    """Raise UserError if the rollout lookahead exceeds the staleness bound under `on_stale: wait`.
+    """Raise UserError if rollouts may run further ahead of training than the staleness bound allows.
+
+    This applies only if the trainer waits for stale groups instead of dropping them (`on_stale: wait`).
 
     Args:
         training: The training policy's config.

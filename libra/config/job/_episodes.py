@@ -1,7 +1,7 @@
-"""Derivation of a training job's episode limits, tool concurrency and evaluation load.
+"""Helpers that copy a training job's episode limits, tool concurrency and evaluation load for the simulator.
 
-The simulator cannot import the tasks, so it reads these from `workload.limits`, `.slots` and `.evaluation`,
-which are filled in from the task and `executor` settings.
+The simulator cannot import the task code, so it reads these values from `workload.limits`, `workload.slots`
+and `workload.evaluation`.
 """
 
 from collections.abc import Mapping
@@ -49,7 +49,12 @@ EVALUATION: Final = "workload.evaluation"
 
 
 class _Setting(NamedTuple):
-    """An episode limit's default (0 for unlimited) and the key under `workload.environment` that overrides it."""
+    """One limit on an episode, such as its number of turns.
+
+    Attributes:
+        default: The default limit, or 0 for unlimited.
+        key: The key under `workload.environment` that overrides the default.
+    """
 
     default: int = 0
     key: str = ""
@@ -85,8 +90,10 @@ test checks this table against them.
 def with_episode_limits(document: Document, *, runs: bool) -> Document:
     """Return the config with `workload.limits` set to the turn and token limits of a real run.
 
+    A config saved by a run is changed only if it is about to be executed (`runs`).
+
     Raises:
-        UserError: If the config sets a different value.
+        UserError: If the user set a different value.
     """
     if not _is_derived(document, runs=runs) or document.tree.get("executor") is None:
         return document
@@ -96,10 +103,12 @@ def with_episode_limits(document: Document, *, runs: bool) -> Document:
 
 
 def with_episode_slots(document: Document, *, runs: bool) -> Document:
-    """Return the config with `workload.slots` set to a built-in task's concurrency limits.
+    """Return the config with `workload.slots` set to a built-in task's limits on concurrent tool and reward calls.
+
+    A config saved by a run is changed only if it is about to be executed (`runs`).
 
     Raises:
-        UserError: If the config sets a different value.
+        UserError: If the user set a different value.
     """
     # Any other task's concurrency limits are in its code, so only the user can specify them.
     if not _is_derived(document, runs=runs) or not _is_built_in(document):
@@ -110,10 +119,12 @@ def with_episode_slots(document: Document, *, runs: bool) -> Document:
 
 
 def with_evaluation_load(document: Document, *, runs: bool) -> Document:
-    """Return the config with `workload.evaluation` derived from `executor.evaluation`.
+    """Return the config with the simulator's `workload.evaluation` derived from `executor.evaluation`.
+
+    A config saved by a run is changed only if it is about to be executed (`runs`).
 
     Raises:
-        UserError: If the config sets a different value.
+        UserError: If the user set a different value.
     """
     if not _is_derived(document, runs=runs) or document.tree.get("executor") is None:
         return document
@@ -122,7 +133,7 @@ def with_evaluation_load(document: Document, *, runs: bool) -> Document:
 
 
 def _is_derived(document: Document, *, runs: bool) -> bool:
-    """Return whether the job uses a real task environment whose workload settings should be derived.
+    """Return whether to fill in the simulator's `workload` settings from the job's task environment.
 
     Args:
         runs: Whether the config is for the executor. If not, a stored config is left unchanged for replay.
@@ -153,7 +164,7 @@ def real_limits(document: Document, max_new_tokens: int = 0) -> EpisodeLimits:
     A custom environment's limits are in its code, so only the executor's limits are known.
 
     Args:
-        max_new_tokens: If nonzero, overrides the training value.
+        max_new_tokens: If nonzero, overrides `executor.sampling.max_new_tokens`.
     """
     kind = "cipher" if value_at(document, "workload.environment") is None else _task_setting(document, "kind")
     environment = BUILT_IN.get(str(kind), _Environment())
@@ -175,11 +186,11 @@ def _value(document: Document, setting: _Setting) -> int:
 
 
 class _Task(NamedTuple):
-    """The sources of a built-in task's concurrency limits.
+    """A description of how a built-in task limits its concurrent tool and reward calls.
 
     Attributes:
-        keys: The config key that sets each `EpisodeSlots` field.
-        fixed: The values of the fields that no key sets.
+        keys: The config key of each configurable limit, by `EpisodeSlots` field.
+        fixed: The values of the other fields.
     """
 
     keys: Mapping[str, str]
@@ -187,7 +198,7 @@ class _Task(NamedTuple):
 
 
 def slot_keys(document: Document) -> dict[str, str]:
-    """Return the config key that controls each concurrency limit in `workload.slots`, by field name."""
+    """Return the config key that sets each limit on concurrent tool or reward calls, by the limit's name."""
     if _is_built_in(document):
         return dict(_task(document).keys)
     return {name: f"{SLOTS}.{name}" for name in ("calls", "calls_per_node", "calls_per_s", "rewards")}
@@ -251,7 +262,10 @@ def _real_slots(document: Document) -> EpisodeSlots | None:
 
 
 def _number(document: Document, key: str) -> float | None:
-    """Return the concurrency or rate limit that a key sets, or its default. The executor reports bad values."""
+    """Return the concurrency or rate limit at config key `key`, or the default if it is unset or invalid.
+
+    The executor reports invalid values.
+    """
     if key == PER_NODE:
         cores = _requested_cores(document) or ASSUMED_CORES_PER_GPU * _gpus_per_node(document)
         return given_size(document, key) or max(1, int(SHARE_OF_CORES * cores))

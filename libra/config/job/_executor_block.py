@@ -31,13 +31,16 @@ def executor_settings(document: Document) -> ExecutorConfig:
 
 
 def lacks_sync_waiver(document: Document) -> bool:
-    """Return whether the config sets `executor.weight_sync.mode` to `none` without also setting `required`."""
+    """Return whether the config turns weight sync off without confirming that choice.
+
+    The user confirms `executor.weight_sync.mode: none` with `required: false`.
+    """
     sync = document.section(("executor", "weight_sync")).tree
     return sync.get("mode") == "none" and "required" not in sync
 
 
 def check_executor_keys(document: Document) -> None:
-    """Raise UserError if the `executor:` section is invalid. Libra itself uses `executor_settings`."""
+    """Raise UserError if the `executor:` section is invalid. This wraps `executor_settings` for compatibility."""
     executor_settings(document)
 
 
@@ -73,6 +76,9 @@ def with_shared_settings(own: TrainerConfig, experiment: ExperimentConfig) -> Tr
 
 
 def _startup_timeout_s(experiment: ExperimentConfig, least_s: float) -> float:
-    """Return `least_s` plus time for GPU compilation, loading the weights and pinning optimizer state."""
+    """Return the startup timeout: `least_s` plus allowances for GPU compilation and for the model's size.
+
+    The size allowance covers reading the weights and pinning optimizer state in host memory.
+    """
     compile_s = 0.0 if experiment.hardware_config == "CPU" else _COMPILE_S
     return least_s + compile_s + _LOAD_S_PER_GIB * int(experiment.model.weight_bytes / GIB)

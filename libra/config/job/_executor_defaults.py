@@ -1,6 +1,6 @@
-"""Defaults that match a training job's trainer backend, KV cache and API server to the executor's.
+"""Defaults that make a simulated job use the same trainer backend, KV cache and API server as a real run.
 
-The simulator, the planner and the policies then model the job as it really runs.
+The planner and the policies use these settings too.
 """
 
 from typing import Any, Final, cast
@@ -38,8 +38,8 @@ def with_real_backend(document: Document, *, runs: bool) -> Document:
     """Return the config with `trainer.fsdp` enabled if the job uses LoRA or a model that Megatron cannot train.
 
     Args:
-        runs: Whether the config is for the executor. If not, a stored config ignores the model, so that it
-            replays unchanged.
+        runs: Whether the config is for the executor. If not, a stored config is never switched to FSDP
+            because of its model, so that it replays unchanged.
     """
     if value_at(document, IMPLEMENTATION) != "libra" or value_at(document, _FSDP) not in (None, False):
         return document
@@ -118,9 +118,10 @@ def _knows_bytes_per_token(document: Document, engines: EnginesConfig) -> bool:
 
 
 def with_real_api_server(document: Document, *, runs: bool) -> Document:
-    """Return the config with a default per-token API server overhead that matches the engines' transport.
+    """Return the config with a default for the simulated per-token overhead of vLLM's API server.
 
-    CPU jobs get none, because their step times are fitted to whole runs and already include the server.
+    The overhead depends on whether the engines use vLLM's stock HTTP route or Libra's faster one. CPU jobs
+    get no default, because their fitted step times already include the server.
 
     Args:
         runs: Whether the config is for the executor. If not, a stored config is left unchanged for replay.

@@ -21,15 +21,15 @@ _KEY: Final = "max_count"
 
 
 def has_max_count(document: Document) -> bool:
-    """Return whether a replica count (`max_count`) or the trainer size (`at_least`) depends on the free GPUs."""
+    """Return whether the config sizes the rollout replicas or the trainer by the number of free GPUs."""
     return _is_trainer_size_flexible(document) or any(_KEY in entry for entry in _entries(document))
 
 
 def expand_max_counts(document: Document) -> None:
     """Replace each `max_count` with the number of rollout replicas that fit, in place.
 
-    Earlier entries get GPUs first. Each keeps at least one replica, so that an undersized cluster fails the
-    usual check.
+    Earlier entries get GPUs first. Each entry keeps at least one replica, so that later validation rejects a
+    cluster that is too small. A trainer sized with `at_least` then grows into the remaining GPUs.
 
     Raises:
         UserError: If `max_count` or `at_least` is invalid.
@@ -50,7 +50,10 @@ def expand_max_counts(document: Document) -> None:
 
 
 def least_train_gpus(document: Document) -> int:
-    """Return the configured `train_gpus`, or its `at_least` minimum. Validation reports malformed values."""
+    """Return the trainer's minimum GPU count, given as `train_gpus: N` or `train_gpus: {at_least: N}`.
+
+    A malformed value gives 0, and later validation reports it.
+    """
     return given_size(document, _AT_LEAST_KEY) or given_size(document, "train_gpus")
 
 
@@ -77,7 +80,7 @@ def _grow_trainer(document: Document, free_gpus: int) -> None:
 
 
 def _entries(document: Document) -> list[Tree]:
-    """Return the rollout instance entries that are mappings. Validation reports the others."""
+    """Return the entries of `heterogeneous_rollout.instances`, leaving malformed ones for validation to report."""
     listed = value_at(document, _INSTANCES)
     entries = cast(list[Any], listed) if isinstance(listed, list) else []
     return [cast(Tree, entry) for entry in entries if isinstance(entry, dict)]

@@ -1,6 +1,6 @@
-"""Defaults for Libra's trainer: automatic memory planning and prompt sharing.
+"""Defaults for Libra's trainer: choose memory settings automatically, and process a group's prompt only once.
 
-Earlier runs keep the settings that they ran with.
+Configs saved by earlier runs keep their original settings.
 """
 
 from collections.abc import Mapping
@@ -51,7 +51,7 @@ of 1,024 tokens, which took 17.8 s on an H200 (benchmarks/data/h200/at_88f2e5fa/
 
 
 def with_memory_defaults(document: Document) -> Document:
-    """Return the config with memory planning and prompt sharing defaults, if it uses Libra's trainer.
+    """Return the config with the default memory and compute settings of Libra's trainer, if the job uses it.
 
     Raises:
         UserError: If the executor settings are invalid or conflict with the cost model's.
@@ -84,7 +84,7 @@ def with_memory_defaults(document: Document) -> Document:
 
 
 def _copy_sleeping_engine_memory(document: Document, executor: ExecutorConfig) -> None:
-    """Copy the executor's memory reserve for a sleeping engine to the cost model's settings.
+    """Copy the GPU memory reserved for a sleeping vLLM engine from the executor's settings to the cost model's.
 
     Raises:
         UserError: If the config sets a different value.
@@ -100,7 +100,10 @@ def _copy_sleeping_engine_memory(document: Document, executor: ExecutorConfig) -
 
 
 def _knows_engine_memory(document: Document, executor: ExecutorConfig) -> bool:
-    """Return whether Libra starts the engines and the cost model accounts for all their memory."""
+    """Return whether the cost model can predict the vLLM engines' memory use.
+
+    It cannot for externally started engines, or for unmodeled settings such as `extra_args`.
+    """
     engines = executor.engines
     drafts = value_at(document, "heterogeneous_rollout.engine.speculation.enabled")
     is_plain = not (engines.extra_args or engines.dtype == "float32" or drafts)
@@ -111,9 +114,10 @@ def _knows_engine_memory(document: Document, executor: ExecutorConfig) -> bool:
 
 
 def _may_share_prompts(document: Document, executor: ExecutorConfig) -> bool:
-    """Return whether a group's trajectories can share one training pass over their prompt.
+    """Return whether the trainer can process a prompt once for all trajectories in its group.
 
-    FSDP does not support this, and with routing replay each trajectory has its own experts for the prompt.
+    FSDP does not support this. Neither does MoE routing replay, because each trajectory routes the prompt to
+    its own experts.
     """
     return not (value_at(document, "trainer.fsdp") or executor.trainer.routing_replay)
 
@@ -133,9 +137,9 @@ def _with_legacy_offload(document: Document) -> Document:
 
 
 def without_savings(document: Document, experiment: ExperimentConfig) -> Document | None:
-    """Return a copy of the config without the user's memory-saving settings.
+    """Return a copy of the config without the user's memory-saving settings, such as optimizer offload.
 
-    Return None if there are none to remove, or under version 1 of the memory plan.
+    Return None if there are no such settings, or if the job uses the legacy `memory_plan_version: 1`.
     """
     trainer, rollout = experiment.trainer, experiment.heterogeneous_rollout
     saves = {
@@ -177,10 +181,11 @@ def is_left_to_plan(document: Document, key: str) -> bool:
 
 
 def kept_memory_choices(document: Document, stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the memory settings to carry over when resuming a run that did not record its automatic choices.
+    """Return the memory settings that a resumed job should keep from the earlier run's config, `stored`.
 
-    The job's explicit settings take precedence. The memory plan is not stored, but follows deterministically
-    from these keys and the job's sizes.
+    This is for runs that did not record which settings Libra chose. The job's explicit settings take
+    precedence. Automatic memory planning is deterministic, so these keys and the job's sizes reproduce its
+    result.
     """
     before = Document(dict(stored))
     had_plan = bool(value_at(before, PLANS_MEMORY))

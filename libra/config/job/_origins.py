@@ -40,7 +40,10 @@ def fill(document: Document, settings: Mapping[str, Any], origin: str = CHOSEN) 
 
 
 def given_size(document: Document, key: str, default: int = 0) -> int:
-    """Return the non-negative integer at a config key, or `default`. Validation reports malformed values."""
+    """Return the non-negative integer at a config key, or `default` if the value is missing or malformed.
+
+    Later validation reports malformed values.
+    """
     value = value_at(document, key)
     return value if type(value) is int and value >= 0 else default
 
@@ -63,7 +66,7 @@ def point_origin(document: Document, axis: str, name: str) -> Origin:
 
 
 def stored_choice(label: str) -> Origin:
-    """Rebuild the origin of an automatically chosen config value from the label that a sweep stored."""
+    """Return the `Origin` (source) of a config value that Libra chose, given the label saved with a sweep."""
     return Origin(label, Rank.CHOSEN)
 
 
@@ -84,9 +87,9 @@ def with_choices_named(error: UserError, document: Document) -> UserError:
 
 
 def with_variables_named(error: UserError, document: Document) -> UserError:
-    """Return an error about an environment variable with a hint to unset the variables that conflict with it.
+    """Add a hint to an error caused by conflicting environment variables, saying which variables to unset.
 
-    A shell may still export them from an earlier job.
+    The shell may still export them from an earlier job. Other errors are returned unchanged.
     """
     exported = {path: document.origin(path) for path in document.origins}
     exported = {path: origin for path, origin in exported.items() if origin.rank is Rank.VARIABLE}
@@ -105,7 +108,7 @@ def _with_remark(error: UserError, remark: Text) -> UserError:
 
 
 def two_files_warnings(document: Document) -> list[str]:
-    """Return a warning for each `--set` file path that exists in both the current and the experiment's folder."""
+    """Warn of each ambiguous `--set` path, which exists in both the current folder and the experiment's folder."""
     warnings: list[str] = []
     for path, value in leaves(document.tree, lambda _, value: isinstance(value, dict)):
         if len(document.origin(path).folders) < 2 or not _may_name_file(path, value):

@@ -62,7 +62,7 @@ def check_real_profile(document: Document) -> None:
 
 
 def with_recorded_costs(config: Tree) -> Tree:
-    """Return an earlier release's stored config with the cost model settings that its run used."""
+    """Return a config saved by an earlier release, with newer cost model options set to their old behavior."""
     document = Document(config).copy()
     if value_at(document, "cost.rollout") is not None and _is_unset(config, "cost.rollout.estimates"):
         for key, value in _UNFITTED.items():
@@ -85,7 +85,11 @@ def with_recorded_costs(config: Tree) -> Tree:
 
 
 def _keep_recorded_workload(document: Document, key: str) -> None:
-    """Restore earlier releases' workload defaults: a trace keeps its own groups, and drift spans all prompts."""
+    """Set the workload options that an earlier release's saved config lacks to their old behavior.
+
+    For example, a trace's prompt groups are not resized to `n_samples`, and gradual changes in the workload
+    (`drift`) span all prompts.
+    """
     workload = value_at(document, key)
     if not isinstance(workload, dict):
         return
@@ -100,7 +104,10 @@ def _keep_recorded_workload(document: Document, key: str) -> None:
 
 
 def _exact_match_gpu_spec(hardware: Tree) -> Tree:
-    """Return a GPU spec that inherits measurements and constants only from a catalogue GPU of identical speed."""
+    """Return a custom GPU's spec as earlier releases interpreted it.
+
+    They reused a built-in GPU's measurements and constants only if its speed matched exactly.
+    """
     gpu = find_gpu(hardware)
     twin = catalogue_twin(gpu)
     figures = {key: value for key, value in asdict(gpu).items() if key not in ("base", "architecture")}
@@ -108,7 +115,7 @@ def _exact_match_gpu_spec(hardware: Tree) -> Tree:
 
 
 def _is_unset(tree: Tree, key: str) -> bool:
-    """Return whether a dotted key is absent and no parent section is malformed."""
+    """Return whether a dotted key is absent. Return False if one of its parents is not a mapping."""
     node: Any = tree
     for name in key.split("."):
         if not isinstance(node, dict):

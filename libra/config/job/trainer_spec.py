@@ -1,8 +1,8 @@
-"""Merging of aliased trainer and weight sync settings, so that every program reads the same job.
+"""Merging of the trainer and weight sync settings that can be given under two config keys.
 
-`trainer.*` and `cost.sync.mode` contain the result. The same settings under `executor` are aliases, and
-conflicting values are an error. A training job (`is_real_job`) also gets the executor's defaults and those
-implied by its loss. This runs before validation, which then reports malformed values at their source.
+The canonical keys are `trainer.*` and `cost.sync.mode`, and their aliases are under `executor`. Conflicting
+values of equal precedence are an error. A job for the real executor also gets the executor's defaults and the
+settings that its loss requires. Merging precedes validation, which reports malformed values at their source.
 """
 
 from contextlib import suppress
@@ -37,7 +37,9 @@ PRICED: Final = (
     f"{_EXECUTOR_TRAINER}.micro_batch_size",
     "executor.weight_sync.required",
 )
-"""The `executor` keys that the simulator models. It always reads their environment variables for a training job."""
+"""The `executor` keys that the simulator models. For a training job, the simulator always reads their
+environment variables.
+"""
 
 
 def is_real_job(document: Document) -> bool:
@@ -88,9 +90,9 @@ def unified(document: Document, *, runs: bool) -> Document:
 
 
 def ready_for_plan(document: Document) -> Document:
-    """Return a copy of the config that a resource plan's `trainer` settings can safely override.
+    """Return a copy of the config in which the planner can set `trainer` keys without causing a conflict.
 
-    Aliases are merged and `micro_batch_size` is removed, since they could conflict. No defaults are added.
+    Alias keys are merged into `trainer`, and `micro_batch_size` is removed. No defaults are added.
     """
     document = document.copy()
     rename_aliases(document)
@@ -139,7 +141,8 @@ def _apply_real_defaults(document: Document, executor: ExecutorConfig, runs: boo
 def _derive_from_loss(document: Document, executor: ExecutorConfig) -> None:
     """Derive from the loss whether training needs a reference model and an extra log-prob pass.
 
-    A KL term needs the reference model. Old log-probs need their own pass from the second mini-batch on.
+    A KL term needs the reference model. With several mini-batches, the weights change within a step, so
+    recomputing the old policy's log-probs takes an extra pass.
     """
     grpo = executor.trainer.grpo
     for key, value, cause in (
@@ -186,7 +189,10 @@ def _derive_micro_batch_tokens(document: Document, size: int) -> None:
 
 
 def is_stored(document: Document) -> bool:
-    """Guess from its keys whether this config was saved by a run. Libra itself reads `Document.stored`."""
+    """Guess from its keys whether this config was saved by a run.
+
+    This is kept for compatibility. Prefer `Document.stored`.
+    """
     stored = (
         _REFERENCE,
         "trainer.expert_tensor_parallel_size",
@@ -197,7 +203,7 @@ def is_stored(document: Document) -> bool:
 
 
 def _predates_merging(document: Document) -> bool:
-    """Return whether this config was stored by an early release that did not merge aliased keys."""
+    """Return whether this config was saved before Libra merged `executor.trainer` aliases into `trainer`."""
     return document.stored and value_at(document, IMPLEMENTATION) is None
 
 

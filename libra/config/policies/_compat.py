@@ -1,6 +1,6 @@
 """Compatibility wrappers for earlier releases' API for hashing and pickling policies.
 
-They are built on snapshots, and Libra itself does not use them.
+They delegate to `_snapshots`, and Libra itself does not use them.
 """
 
 import hashlib
@@ -27,9 +27,9 @@ from libra.system._usercode.snapshot import SUFFIX, is_saved
 
 @dataclass(frozen=True, slots=True)
 class PolicyCode:
-    """The digests of a policy's code, and the user modules and classes that it uses.
+    """The hash of a policy's code and data, and the user modules and classes that the policy uses.
 
-    Both digests cover code and data. See `libra.system._usercode.digest.Code`.
+    `digest` and `code_digest` are equal. See `libra.system._usercode.digest.Code`.
     """
 
     digest: str

@@ -1,4 +1,4 @@
-"""Inheritance of unspecified settings when a policy replaces the one in the experiment's config."""
+"""Helpers that let an overriding policy inherit unspecified settings from the policy that it replaces."""
 
 from dataclasses import Field
 from typing import Any
@@ -11,14 +11,14 @@ from libra.policies.registry import ROUTER_ALIASES, Role
 
 
 def inherit_settings(arm: Document, base: Document, *, obeys_names: bool = True) -> list[str]:
-    """Copy unset policy settings from the base config into a variant (`arm`), and return the copied keys.
+    """Copy the policy settings that a sweep variant (`arm`) omits from the base config, and return their keys.
 
-    A setting is inherited only if both policies' configs get it from the same class, because equal names may
-    have different meanings.
+    A setting is copied only if both policies' config classes get it from the same class, since unrelated
+    settings may share a name.
 
     Args:
-        obeys_names: If true, a variant that specifies `load_balance` does not inherit the strategy implied by
-            an alias such as `round_robin`. False only for sweeps begun by an earlier release.
+        obeys_names: Stop an explicit `load_balance` router from inheriting the strategy of a shorthand base
+            router such as `round_robin`. False only for sweeps begun by an earlier release.
     """
     inherited: list[str] = []
     for role in SECTIONS:
@@ -45,7 +45,8 @@ def _settings_of(document: Document, role: Role, *, with_alias: bool = True) -> 
     """Return the settings in a policy role's config section.
 
     Args:
-        with_alias: Include the load balancing strategy that a router alias implies.
+        with_alias: Also include the `load_balance_strategy` implied by a shorthand router name such as
+            `round_robin`.
     """
     section: Any = value_at(document, section_key(role))
     # Validation reports a section that is not a mapping.

@@ -27,9 +27,10 @@ KEPT_RULES: Final = (
 
 
 def with_stored_rules(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a stored config with missing C-MLFQ settings filled in as earlier releases behaved.
+    """Return a run's saved config with missing C-MLFQ router settings set to their earlier behavior.
 
-    The first release spilled only from a full bucket, and had no key for that.
+    For example, the first release sent a trajectory to another bucket of replicas only if its own bucket was
+    full.
     """
     return _with_defaults(
         stored, {_VERSION_MARKER_KEY: False, "cmlfq_predict_start": True, "cmlfq_spill_ratio": None}
@@ -37,9 +38,9 @@ def with_stored_rules(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_fixed_buckets(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a stored config for replay, with C-MLFQ's buckets fixed unless it specifies otherwise.
+    """Return a run's saved config with C-MLFQ's replica groups (buckets) defaulting to fixed TP sizes.
 
-    In releases up to 0.5, the buckets never followed the resource plan.
+    Replays need this, because releases up to 0.5 never adapted the buckets to a new resource plan.
     """
     return _with_defaults(stored, {"cmlfq_buckets_follow_plan": False})
 

@@ -57,7 +57,11 @@ def check_role(entry: PolicyEntry) -> None:
 
 
 def _role_class_names(role: Role, *, with_action: bool) -> set[str]:
-    """Return the class names typical of a policy role: its built-in policies, helpers and required action."""
+    """Return the class names whose use suggests that a policy was written for `role`.
+
+    Args:
+        with_action: Include the action that such a policy must issue, such as `SubmitTurn` for a router.
+    """
     parts = {entry.policy.__name__ for entry in BUILT_IN.values() if entry.role == role}
     parts |= {"routing": {"Placement"}, "planning": {"Splitter", "Split", "splitter"}}.get(role, set[str]())
     if with_action and role in _ESSENTIAL:

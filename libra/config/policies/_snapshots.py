@@ -26,7 +26,10 @@ _ENVIRONMENT: Final = "workload.environment.kind"
 
 
 class CapturedPolicies(Mapping[Any, PolicyEntry]):
-    """A picklable mapping of policies for `Document.policies`. Other processes restore the classes on lookup."""
+    """A picklable mapping of user-defined policies, keyed by (role, name).
+
+    Another process restores the policy classes on first lookup.
+    """
 
     def __init__(self, entries: Mapping[Key, PolicyEntry]) -> None:
         self.snapshot = capture({each.kind: each.policy for each in entries.values()})
@@ -63,7 +66,7 @@ class CapturedPolicies(Mapping[Any, PolicyEntry]):
         return pickle.dumps((Call(saved_entry, arguments), ()))
 
     def file_name(self, key: Key) -> str:
-        """Return a policy's pickle file name, which includes a hash of all the policies captured with it."""
+        """Return the name of a policy's pickle file, which changes if any policy in this mapping changes."""
         together = hashlib.sha256("".join(self._digests.values()).encode()).hexdigest()
         return f"{key[0]}-{together[:12]}{SUFFIX}"
 
@@ -109,9 +112,9 @@ def check_can_travel(snapshot: Snapshot, alternative: str = "") -> None:
 
 
 def move_to_files(document: Document, folder: Path, *, by_hash: bool) -> dict[str, bytes]:
-    """Pickle the config's user-defined classes, and point the config at those files in `folder`.
+    """Pickle the config's user-defined classes, and point the config at the pickle files in `folder`.
 
-    A reference is left unchanged if a new process is known to import the same class from it.
+    Pickling is skipped if a new process is known to import the same classes from their original source.
 
     Args:
         by_hash: Give each version of a class its own file name.
@@ -161,7 +164,10 @@ def spare_copies(document: Document) -> tuple[dict[str, str], dict[str, bytes]]:
 
 
 def _environment(document: Document) -> Snapshot | None:
-    """Snapshot the environment class if this process has loaded it and a fresh import might differ, else None."""
+    """Return a snapshot of the user's task environment class, or None if another process can simply import it.
+
+    A snapshot is needed if the class loaded in this process may differ from its source file.
+    """
     kind = located(str(value_at(document, _ENVIRONMENT)), document.folder_of(tuple(_ENVIRONMENT.split("."))))
     if module_name(kind.rpartition(":")[0]) not in sys.modules:
         return None
@@ -170,10 +176,10 @@ def _environment(document: Document) -> Snapshot | None:
 
 
 def store(entries: Iterable[PolicyEntry], folder: Path) -> list[str]:
-    """Pickle notebook or script policies into a run's folder, and return notes on any failures.
+    """Pickle the policies defined in `__main__` into a run's folder, and return a note for each failure.
 
-    No later process could import them. The manifest stores the policies' hashes rather than this file's,
-    because its bytes differ between processes.
+    A later replay could not import such policies. The pickle's bytes vary between processes, so the run's
+    manifest records the policies' hashes instead of the file's.
     """
     own: dict[Key, PolicyEntry] = {
         (each.role, each.kind): each for each in entries if is_from_main(each.kind)
@@ -200,9 +206,10 @@ def load_stored(folder: Path) -> list[PolicyEntry]:
 
 @cache
 def _restored(snapshot: Snapshot) -> list[Any]:
-    """Restore a snapshot's classes, cached because a sweep worker runs many simulations.
+    """Return a snapshot's classes, cached because a sweep worker runs many simulations.
 
-    Unpicklable classes are looked up by name, since the worker has rerun their script.
+    Classes that could not be pickled are imported by name, which works because the worker has rerun the
+    user's script.
     """
     if snapshot.can_travel:
         return snapshot.restore()

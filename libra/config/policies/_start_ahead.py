@@ -10,7 +10,7 @@ from libra.policies.registry import PolicyEntry
 
 
 def ahead_limits(experiment: ExperimentConfig) -> AheadLimits | None:
-    """Return the limits on live and prewarmed rollout environments, or None if sandbox prewarming is off."""
+    """Return the limits on total and prewarmed task environments, or None if sandbox prewarming is off."""
     config, in_flight = experiment.start_ahead, experiment.max_concurrent_rollouts
     if not config.enabled:
         return None
@@ -30,7 +30,7 @@ def evaluation_limit(experiment: ExperimentConfig) -> int | None:
 
 
 def lacks_evaluation_room(experiment: ExperimentConfig, evaluation: EvaluationConfig) -> bool:
-    """Return whether `start_ahead.max_environments` reserves no environments for periodic evaluations."""
+    """Return whether periodic evaluations are on but get no share of the `start_ahead.max_environments` limit."""
     config = experiment.start_ahead
     evaluates = evaluation.is_on and evaluation.interval_steps > 0
     return evaluates and config.max_environments is not None and not config.evaluation_environments

@@ -1,4 +1,4 @@
-"""A check that a router uses only actions that a verl job supports, shared by the job and its simulation."""
+"""A check that a Libra router can run inside a verl job, used for both real and simulated jobs."""
 
 from collections.abc import Iterator
 from types import FunctionType
@@ -24,10 +24,14 @@ _SHARED_LOOP: Final = "libra.policies.routing.placement"
 
 
 def check_router(entry: PolicyEntry) -> list[str]:
-    """Check that a router can run under verl, and return a warning for each optional action that verl lacks.
+    """Check that a router can run inside verl, which supports only some of Libra's actions.
+
+    Returns:
+        A warning for each unsupported action that the router uses but can work without, such as aborting a
+            turn.
 
     Raises:
-        UserError: If the router uses any other unsupported action.
+        UserError: If the router needs an unsupported action.
     """
     names = set(_names_in_libra(entry.policy)) | (code_of(entry.policy).names if entry.is_own else set[str]())
     if needed := sorted(names & _UNSUPPORTED_ACTIONS):
@@ -42,7 +46,10 @@ def check_router(entry: PolicyEntry) -> list[str]:
 
 
 def _names_in_libra(policy: type[Any]) -> Iterator[str]:
-    """Yield the identifiers referenced by the Libra code that a policy builds on, which `code_of` omits."""
+    """Yield the identifiers used by the built-in Libra classes and functions that a policy is based on.
+
+    This complements `code_of`, which scans only the user's own code.
+    """
     pending: list[Any] = list(policy.__mro__)
     seen: set[object] = set()
     while pending:

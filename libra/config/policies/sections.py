@@ -101,9 +101,10 @@ def _custom_planner_defaults(document: Document) -> dict[str, tuple[Any, str]]:
 
 
 def check_unused_planner(document: Document) -> None:
-    """Raise UserError if the config specifies a planner. Call this only if planning is disabled.
+    """Raise UserError if the config specifies a planner although planning is disabled.
 
-    The built-in planner is allowed with an explicit `enabled: false`, which is how a sweep turns it off.
+    The caller must already know that planning is disabled. The built-in planner with an explicit `enabled:
+    false` is allowed, because sweeps turn it off that way.
     """
     section: Tree = value_at(document, "policies.planning") or {}
     if not section or (section == {"kind": "replan"} and value_at(document, f"{_PLANNER}.enabled") is False):
@@ -117,10 +118,12 @@ def check_unused_planner(document: Document) -> None:
 
 
 def as_recorded(config: Tree, roles: Container[str]) -> Tree:
-    """Return a stored config with the defaults of the release that ran it, so that it replays identically.
+    """Return a run's saved config with the defaults of the release that ran it, so that it replays identically.
 
-    The first release could ignore a planner and had different `cmlfq` defaults. Both early releases had
-    different cost models, which measured step times did not correct.
+    Earlier releases had different cost model, planner and C-MLFQ router defaults.
+
+    Args:
+        roles: The policy roles that actually ran. The first release could ignore a configured planner.
     """
     config = with_fixed_buckets(with_stored_rules(with_recorded_costs(config)))
     if config.get("stream_training") and config.get("colocate"):
