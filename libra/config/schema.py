@@ -130,7 +130,7 @@ class EngineConfig:
         """Adjust replica cost models for the KV cache, CUDA graph and speculative decoding settings.
 
         Args:
-            served: The engines' GPU and model, which are needed for a trained draft model.
+            served: The engines' GPU and model, needed to estimate a speculative draft model's cost.
 
         Raises:
             UserError: If the settings cannot be applied, for example because the cache does not fit.
@@ -180,7 +180,7 @@ DEFAULT_KINDS: Final[dict[str, str]] = {
     "recovery": "give_up_or_restart",
     "routing": "load_balance",
 }
-"""The default policy for each role, used if its config section sets only other fields or none."""
+"""The policy that each role uses if its config section does not select one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -345,8 +345,8 @@ class ExperimentConfig:
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     train_gpus: int = 0
     """Number of training GPUs; 0 runs rollouts only. With `{at_least: N}`, the trainer also takes the GPUs
-    that the replicas leave free, keeping its size a multiple of N and of its TP x PP x CP. It does not grow
-    if its DP size is given or the planner's keys specify its size.
+    that the replicas leave free, keeping its size a multiple of N and of its TP x PP x CP. The trainer takes
+    no extra GPUs if its DP size is given or the planner's keys specify its size.
     """
     trainer: TrainerLayoutConfig = field(default_factory=TrainerLayoutConfig)
     total_steps: int = 100
@@ -565,7 +565,6 @@ class ExperimentConfig:
                 raise ValueError(f"{key}: {error}") from None
 
     def _check_model_fits(self) -> None:
-        """Check that the GPU and model are known, and that the model fits at every replica's TP size."""
         rollout = self.heterogeneous_rollout
         self._check_gpu_and_model_known()
         _ = self.model  # Called first, so that a bad LoRA target is reported under its own key.
@@ -632,8 +631,9 @@ class ExperimentConfig:
 
         Args:
             config: Settings to use instead of `cost.rollout`.
-            further: TP sizes to include besides the initial ones. One cost source must then cover them all.
-            dedicated: In a colocated run, model the replicas that reserve no memory for the trainer.
+            further: Extra TP sizes to include. All sizes are then estimated by the same method, so a
+                calibration is used only if it covers every size.
+            dedicated: In a colocated run, model the replicas that do not share GPUs with the trainer.
 
         Raises:
             UserError: If a replica does not fit or cannot be modeled.
@@ -703,11 +703,11 @@ class ExperimentConfig:
     def train_layout(self) -> TrainLayout:
         """Return the trainer's parallel layout.
 
-        For real training jobs, memory is checked later: by the simulator, or by the executor against the
-        actual model and GPUs.
+        For a real training job, this does not check that the layout fits in GPU memory. The simulator checks
+        that separately, and so does the executor, with the actual model and GPUs.
 
         Raises:
-            UserError: If no layout that `trainer` allows fits.
+            UserError: If the `trainer` settings allow no usable layout.
         """
         return self.memory_plan().layout
 
@@ -746,9 +746,10 @@ class ExperimentConfig:
         )
 
     def require_trainer_fits(self) -> None:
-        """Raise UserError if Libra's own trainer would not fit in GPU memory.
+        """Raise UserError if the trainer would not fit in GPU memory.
 
-        The simulator calls this because `train_layout` skips the check for real training jobs.
+        This applies only to the executor's trainer (`trainer.implementation: libra`), whose memory
+        `train_layout` does not check. The simulator needs the check before it simulates a training job.
         """
         if self.training and self.trainer.implementation == "libra":
             choose_layout(self.running_trainer, self.model, self.trainer_pool, "trainer")
@@ -761,7 +762,7 @@ class ExperimentConfig:
 
     @property
     def running_trainer(self) -> TrainerLayoutConfig:
-        """The effective `trainer` settings, including any optimizer offload planned for colocation.
+        """The `trainer` settings, with optimizer CPU offload turned on if colocation needs it.
 
         Raises UserError if no layout fits.
         """

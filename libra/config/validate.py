@@ -105,9 +105,13 @@ def validate(target: type[T], tree: Any, document: Document, place: KeyPath = ()
 
 
 def take_private(tree: Tree, blocks: Mapping[str, type[Any]], document: Document) -> dict[str, Any]:
-    """Remove the program-specific blocks, such as `sim:`, from `tree` and validate those in `blocks`.
+    """Remove the config blocks that only one program reads, such as `sim:`, from `tree`.
 
-    Returns the validated blocks by name. Raises UserError if one is invalid.
+    Args:
+        blocks: The blocks to validate and return, as a dataclass for each block name.
+
+    Raises:
+        UserError: If one of those blocks is invalid.
     """
     private: dict[str, Any] = {}
     for name in PRIVATE_BLOCKS:
@@ -231,7 +235,6 @@ def _suggested_key(path: KeyPath, known: Sequence[str]) -> str:
 
 
 def _keys_of(section: type[Any], path: str) -> Iterator[str]:
-    """Yield the dotted key path of every leaf setting in a nested config dataclass."""
     for name, kind in get_type_hints(section).items():
         if isinstance(kind, type) and dataclasses.is_dataclass(kind):
             yield from _keys_of(kind, f"{path}.{name}")

@@ -37,11 +37,11 @@ def replica_sizes(cluster: ClusterConfig) -> tuple[list[int], list[int]]:
 
 
 def candidates(document: Document, cluster: ClusterConfig, sizes: Sequence[int]) -> Iterator[Settings]:
-    """Yield candidate GPU placements of the trainer and of replicas with the given TP sizes.
+    """Yield ways to divide the cluster between the trainer and replicas of the given TP sizes.
 
-    Placements with equal-sized replicas come first. Mixed sizes follow, for routers whose buckets need
-    several sizes. Within each group, disaggregated placements precede colocated ones, as far as `colocate`
-    allows either.
+    Placements with equal-sized replicas come first. Mixed sizes follow, because some routers need several TP
+    sizes. In both cases, a trainer on its own GPUs is tried before a colocated one. The user's `colocate`,
+    `train_gpus` and replicas are respected.
     """
     colocate = value_at(document, "colocate")
     if value_at(document, INSTANCES) is not None:
@@ -93,9 +93,10 @@ def _trainer_sizes(document: Document, cluster: ClusterConfig) -> list[int]:
 
 
 def _replicas(kinds: Iterable[tuple[int, ...]], num_gpus: int) -> Iterator[list[dict[str, int]]]:
-    """Yield a replica list that fills `num_gpus` for each set of TP sizes that fits.
+    """Yield one way to fill `num_gpus` with replicas for each combination of TP sizes in `kinds`.
 
-    Each list has one replica of every larger size, and uses the smallest size for the remaining GPUs.
+    Each larger size gets one replica, and the smallest size takes the remaining GPUs. Combinations that do
+    not fit are skipped.
     """
     for smallest, *larger in kinds:
         if (count := (num_gpus - sum(larger)) // smallest) > 0:
@@ -115,10 +116,10 @@ def tried(document: Document, settings: Mapping[str, Any]) -> Resolved:
 
 
 def fitting(document: Document, settings: Mapping[str, Any]) -> Settings:
-    """Check that a placement fits in GPU memory and return its settings.
+    """Check that a GPU placement fits in memory, and return its settings.
 
-    The result lowers `max_num_seqs` if vLLM would have too few cache blocks. Raises UserError if the
-    placement does not fit.
+    The returned settings also lower `max_num_seqs` if vLLM would have too few cache blocks for that many
+    sequences. Raises UserError if the placement does not fit.
     """
     experiment = tried(document, settings).experiment
     experiment.require_trainer_fits()

@@ -55,9 +55,9 @@ class TurnSizes(NamedTuple):
 
     @property
     def roomy_tokens(self) -> int:
-        """A generous context length that fits the prompt and all turns and tool results at their limits.
+        """A generous context length, with room for the prompt and every turn at its token limit.
 
-        The total for tool results is capped.
+        Tool results also count at their limit, up to a fixed total, since few results are that long.
         """
         results = min((self.turns - 1) * self.result_tokens, _ALL_RESULTS_TOKENS)
         return PROMPT_TOKENS + self.turns * self.turn_tokens + results
@@ -70,7 +70,7 @@ class TurnSizes(NamedTuple):
 
 
 def turn_sizes(document: Document) -> TurnSizes | None:
-    """Return the turn and token limits of a job's episodes, or None if they appear to be single-turn."""
+    """Return the turn and token limits of a job's episodes, or None if not known to be multi-turn."""
     kind, limits = str(value_at(document, f"{_TASKS}.kind") or "cipher"), real_limits(document)
     turn_tokens = limits.max_turn_tokens or 0
     if kind == "agent":  # An agent's call limit is only a safeguard, and its calls need not share a context.
@@ -98,10 +98,10 @@ def one_turn_context(document: Document) -> int:
 
 
 def longer_contexts(document: Document) -> list[int]:
-    """Return candidate context lengths for a multi-turn task, longest first.
+    """Return context lengths to try for a multi-turn task, longest first.
 
-    The first is what the task needs, capped by the job's limits. Each further one is half the previous. All
-    are longer than a single-turn context.
+    The first length is what the task needs, capped by the model's, trainer's and task's length limits. It is
+    then halved repeatedly, as long as it exceeds what a single turn needs.
     """
     if (sizes := turn_sizes(document)) is None:
         return []
@@ -138,7 +138,7 @@ def short_context_warnings(document: Document) -> list[str]:
 
 
 def _model_context_limit(document: Document) -> int:
-    """Return the maximum context length of the model being trained."""
+    """Return the trained model's maximum context length, or a guess if its config is unavailable."""
     name, arch_config = (
         str(value_at(document, "executor.model_path")),
         value_at(document, "model_arch_config"),

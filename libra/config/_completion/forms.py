@@ -1,8 +1,8 @@
-"""Config defaults that depend on the job's category, or form.
+"""Config defaults that differ between categories of job, which the code calls forms.
 
-The form depends on whether the job replays recorded rollouts and whether it specifies its replicas. Released
-versions had these defaults, so they must not change. `DEFAULTS` lists them all. Every other value, including
-the simulated workload, follows the same rules for every form.
+A job's category depends on whether it replays recorded rollouts and whether it specifies its replicas.
+`DEFAULTS` lists all the differences, which must stay for compatibility with released versions. All other
+settings, including the simulated workload, have the same defaults in every category.
 """
 
 from contextlib import suppress
@@ -32,7 +32,7 @@ from libra.core.errors import UserError
 
 
 class Form(Enum):
-    """A job's category, which is based on its workload and layout and selects its defaults."""
+    """A category of job, such as replayed rollouts or real training, with its own config defaults."""
 
     TABLE = auto()
     """A job with a trainer whose workload replays a rollout table or a run record."""
@@ -45,14 +45,12 @@ class Form(Enum):
 
 
 class Defaults(NamedTuple):
-    """Flags that select the special defaults for a category of job.
-
-    If a flag is false, its keys keep the schema's defaults.
+    """The config defaults that a category of job uses instead of the schema's, one flag for each.
 
     Attributes:
         on_policy: Use the lowest staleness bound that `max_batches_ahead` and `sync_interval` permit.
         full_concurrency: Allow as many trajectories in flight as the staleness bound permits.
-        table_sizes: Take the group size, batch size, steps and context length from the rollout table.
+        table_sizes: Take the group size, batch size, steps and context length from the replayed rollouts.
         task_context: Use the context length that the task's turns need.
         local_gpus: Use this machine's hardware.
         colocated: Colocate the trainer with the replicas, unless `sync_interval` rules that out.
@@ -92,7 +90,11 @@ def form_of(document: Document, *, is_placed: bool) -> Form:
 
 
 def fill_defaults(document: Document, form: Form, *, is_placed: bool) -> list[str]:
-    """Fill in the defaults for the job's category, in place, and return notes for the user.
+    """Fill in the config defaults that are specific to `form`, and return notes for the user.
+
+    Args:
+        form: The job's category, such as replayed rollouts or real training.
+        is_placed: Whether the config fully specifies its GPU placement.
 
     Raises:
         UserError: If the rollout table or the trained model cannot be read.
@@ -118,7 +120,7 @@ def fill_defaults(document: Document, form: Form, *, is_placed: bool) -> list[st
 
 
 def _task_context(document: Document) -> int:
-    """Return the longest context length that the task can use and that still fits in GPU memory."""
+    """Return the longest useful context length that fits in GPU memory, or else a single turn's."""
     for context in longer_contexts(document):
         trial = document.copy()
         fill(trial, {CONTEXT: context})
@@ -129,7 +131,10 @@ def _task_context(document: Document) -> int:
 
 
 def staleness_warnings(resolved: Resolved) -> list[str]:
-    """Warn if a default staleness bound permits older samples than the job's `max_batches_ahead` needs."""
+    """Warn if the staleness bound that Libra chose makes training more off-policy than requested.
+
+    The requested lag is `max_batches_ahead`, or 0 if that is unset.
+    """
     experiment = resolved.experiment
     bound, asked = experiment.max_head_offpolicyness, ceil(experiment.max_batches_ahead or 0)
     if bound <= asked or not is_chosen(resolved.document, STALENESS):

@@ -1,9 +1,9 @@
 """Turns a partial experiment config into a complete, validated job.
 
-Every command and Python call of the simulator and the executor goes through this module. A front end first
-gathers all user input into a config tree: a file or mapping, environment variables, overrides, policies and
-the sweep point. Defaults are filled in only afterwards, so the job never depends on how a value was supplied.
-No step changes a value that the user set.
+Every command and Python call of the simulator and the executor goes through this module. The caller first
+merges all user input (files, environment variables, overrides, policies and sweep values) into one config
+tree. Defaults are filled in only afterwards, so the job does not depend on how a value was supplied. Values
+that the user set are never changed.
 """
 
 from collections.abc import Callable, Mapping
@@ -39,7 +39,8 @@ class Job:
     """A validated experiment config with all values filled in.
 
     Attributes:
-        document: The complete config tree in the user's own spelling, used to derive variants and files.
+        document: The filled-in config tree, with keys as the user wrote them. Variants of the job and
+            exported files are made from it.
         notes: Messages for the user about what was chosen and assumed.
     """
 
@@ -61,7 +62,7 @@ def job_of(
     The keyword arguments are passed to `complete`.
 
     Args:
-        blocks: The dataclass of each program-specific block, such as `sim:`, that the caller stores.
+        blocks: The caller's own config blocks, such as `sim:`, each with the dataclass that validates it.
 
     Raises:
         UserError: If the config is invalid.
@@ -94,12 +95,13 @@ def complete(
     A config that is already complete is unchanged.
 
     Args:
-        runs: Whether the config is for the executor, which needs no simulated trajectory lengths.
-        frees_trainer: Whether a search or plan will size the trainer. Otherwise, a job with replicas but
-            without `train_gpus` or `colocate` is rollout-only.
+        runs: Whether the config is for a real run, which needs no simulated trajectory lengths.
+        frees_trainer: Whether a search or the planner will choose the trainer's GPU count. If not, a job that
+            lists replicas but sets neither `train_gpus` nor `colocate` gets no trainer.
         has_lengths: Whether the caller supplies trajectory lengths, so that no preset workload is needed.
-        stored: The config of the run being resumed, whose automatic choices are kept.
-        choose_lengths: Fills in `workload.simulated`. Sweeps begun by an earlier release use another rule.
+        stored: The config of the run being resumed, whose automatically chosen values are kept.
+        choose_lengths: The function that fills in `workload.simulated`. Sweeps begun by an earlier release
+            pass that release's rule.
 
     Raises:
         UserError: If the config is invalid.

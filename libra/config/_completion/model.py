@@ -36,12 +36,14 @@ def fill_name(document: Document) -> None:
 
 
 def fill_priced_model(document: Document, stored: Mapping[str, Any] | None, *, runs: bool) -> list[str]:
-    """Default `model_arch_config`, used for cost estimates, to the trained model, and return warnings.
+    """Base cost estimates on the model being trained, unless `model_arch_config` is set.
+
+    Returns warnings for the user.
 
     Args:
         stored: The config of the run being resumed.
-        runs: Whether the config is for the executor, which itself compares `model_arch_config` with the files
-            that it loads and reports an unreadable model.
+        runs: Whether the config is for a real run. If so, warnings and read errors are left to the executor,
+            which checks the model when it loads it.
 
     Raises:
         UserError: If the model cannot be read.
@@ -63,7 +65,10 @@ def fill_priced_model(document: Document, stored: Mapping[str, Any] | None, *, r
 
 
 def _use_approximate_architecture(document: Document) -> bool:
-    """Try to approximate the architecture of a model from an unknown family, and return success."""
+    """Set `model_arch_config` to an approximation of a model whose family Libra does not know.
+
+    Returns False if the model cannot be approximated.
+    """
     name, folder = value_at(document, _MODEL_PATH_KEY), document.folder_of(("executor", "model_path"))
     base = name if is_hub_id(name, folder) else str((folder / name).resolve())
     with suppress(UserError):

@@ -48,7 +48,11 @@ def fill_placement(document: Document) -> None:
 
 
 def _plans(document: Document, first: Settings) -> Iterator[Settings]:
-    """Yield the planner's placements, preferring those planned without memory-saving settings."""
+    """Yield the planner's GPU placements, starting with those that need no memory-saving settings.
+
+    Args:
+        first: Any placement that fits, which makes the config valid enough to plan with.
+    """
     if (reference := without_savings(document, tried(document, first).experiment)) is not None:
         yield from _best_plans(reference, first)
     yield from _best_plans(document, first)
@@ -57,11 +61,11 @@ def _plans(document: Document, first: Settings) -> Iterator[Settings]:
 def _best_plans(document: Document, first: Settings) -> list[Settings]:
     """Return the best disaggregated and best colocated plans that the job allows, fastest first.
 
-    Planning ignores the seed and the router, except for the router's buckets, so that all simulations in a
-    sweep over seeds or routers get the same placement.
+    Planning ignores the seed and the router, so that a sweep over either uses one placement throughout. The
+    exception is a router that requires particular TP sizes.
 
     Args:
-        first: Any placement that fits.
+        first: Any placement that fits, which makes the config valid enough to plan with.
     """
     neutral = document.copy()
     neutral.replace("seed", 0, PLANNED)
@@ -89,7 +93,7 @@ def _best_plans(document: Document, first: Settings) -> list[Settings]:
 
 
 def placement_note(document: Document) -> str:
-    """Return a note for the user that describes the chosen GPU placement and limits.
+    """Return a note that tells the user the chosen GPU placement, staleness and context length.
 
     Raises UserError if the config is invalid.
     """

@@ -1,6 +1,7 @@
-"""Fills in a training job's hardware, its concurrency, and a preset workload for simulating it.
+"""Fills in a training job's hardware, its concurrency limits and its simulated workload.
 
-The preset depends on the task, and never on whether the job specifies its layout.
+The simulated workload is a built-in preset of trajectory lengths. Its choice depends on the task, and never
+on whether the job specifies its GPU placement.
 """
 
 from math import ceil, inf
@@ -65,7 +66,10 @@ def work_ahead(document: Document) -> float:
 
 
 def fill_concurrency(document: Document) -> None:
-    """Default the concurrency and router queue limits to one batch plus the batches allowed ahead."""
+    """Default the concurrency and router queue limits so that they never hold back a trajectory.
+
+    Both allow the current batch plus the batches that rollout may run ahead of training.
+    """
     in_flight = max(1, ceil((work_ahead(document) + 1) * size_of(document, "batch_size")))
     fill(document, {IN_FLIGHT: in_flight})
     if "max_queue_length" in router_defaults(document):
@@ -119,7 +123,7 @@ def fill_smallest_job(document: Document) -> list[str]:
 def share_prompts_on_cpu(document: Document) -> None:
     """Default `trainer.share_prompts` to true if Megatron trains on a CPU.
 
-    This is kept for compatibility with earlier releases. Config completion already does the same.
+    Only code written for earlier releases calls this, since the default is applied anyway.
     """
     keys = ("trainer.share_prompts", "trainer.fsdp", "executor.trainer.routing_replay")
     is_given = any(value_at(document, key) is not None for key in keys)
@@ -129,9 +133,10 @@ def share_prompts_on_cpu(document: Document) -> None:
 
 
 def fill_episode_lengths(document: Document) -> list[str]:
-    """Default `workload.simulated` to a preset for the task, and return notes on the assumptions.
+    """Choose a built-in workload preset to simulate the job's task, unless `workload.simulated` is set.
 
-    The key stays unset if no preset both suits the task and fits the job's context length.
+    Returns notes on what the preset assumes. The key stays unset if no preset both suits the task and fits
+    the job's context length.
 
     Raises:
         UserError: If the `executor` block is invalid.
@@ -152,9 +157,9 @@ def fill_episode_lengths(document: Document) -> list[str]:
 
 
 def task_settings(document: Document, name: str) -> dict[str, Any]:
-    """Return the workload settings for simulating a task with the preset `name`.
+    """Return the workload settings for simulating a task with the built-in preset `name`.
 
-    The job's token limits truncate the preset's turns individually.
+    They include no response limit, because the job's own token limits are applied to each turn.
     """
     trained_groups = _num_trained(document) // max(1, size_of(document, "n_samples"))
     # Allow twice the prompts, because stale groups are dropped and a real dataset never runs out.
@@ -162,7 +167,7 @@ def task_settings(document: Document, name: str) -> dict[str, Any]:
 
 
 def one_turn_settings(document: Document) -> dict[str, Any]:
-    """Return the preset workload settings for simulating a task that appears to be single-turn."""
+    """Return the workload settings for simulating a single-turn task with a built-in preset."""
     return {
         "preset": ONE_TURN_PRESET,
         "num_prompts": max(1, _num_trained(document)),
@@ -194,9 +199,10 @@ def task_preset(document: Document) -> str | None:
 
 
 def _fits(document: Document, name: str) -> bool:
-    """Return whether the preset's prompts fit in the user's context length.
+    """Return whether the prompts of the workload preset `name` fit in the job's context length.
 
-    An automatically chosen length is ignored, because Libra chooses one only for some kinds of job.
+    If Libra chose the context length, every preset fits. Libra chooses it only for some jobs, and that must
+    not affect which preset a task gets.
     """
     context = inf if is_chosen(document, CONTEXT) else given_size(document, CONTEXT, DEFAULT_CONTEXT)
     return context > load_preset(name).first_prompt_tokens.maximum

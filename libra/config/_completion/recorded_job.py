@@ -49,14 +49,14 @@ def fill_from_record(document: Document) -> None:
 
 
 def complete_from_record(document: Document, path: Path, *, fills: bool) -> None:
-    """Fill in unset keys from a recorded job, first rebuilding its record if the job was killed.
+    """Fill in a config's unset keys with the settings of the recorded job at `path`.
 
-    A config with its own `cluster` does not inherit the GPU placement. A config that specifies both its model
-    and its replicas inherits nothing.
+    If that job was killed, its record is rebuilt first. A config that sets `cluster` does not inherit the GPU
+    placement. A config that sets both its model and its replicas inherits nothing.
 
     Args:
-        fills: Whether to copy settings. False for the simulated workload of a training job, which has its
-            own.
+        fills: Whether to copy any settings. Pass False if the record only supplies a training job's simulated
+            workload.
 
     Raises:
         UserError: If the record is unreadable.
@@ -92,7 +92,10 @@ def complete_from_record(document: Document, path: Path, *, fills: bool) -> None
 
 
 def sample_long_record(document: Document) -> None:
-    """Sample trajectories from the whole record if only a few of its steps will be replayed."""
+    """Sample from the whole recorded run if Libra has shortened its replay to a few steps.
+
+    Otherwise, the replay would cover only the start of the run.
+    """
     is_cut = (
         origin_at(document, "total_steps") == FROM_RECORD and value_at(document, "total_steps") == _MAX_STEPS
     )
@@ -101,9 +104,10 @@ def sample_long_record(document: Document) -> None:
 
 
 def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dict[str, Any]:
-    """Return the settings of a recorded verl job, with concurrency rescaled for this experiment.
+    """Convert a recorded verl job's settings to Libra config keys.
 
-    The experiment's GPU and model are used if the record lacks them.
+    The concurrency limit is rescaled to this experiment's batch size and staleness. The experiment's GPU and
+    model are used if the record lacks them.
     """
     from libra._frameworks.hosted_experiment import settings_of
 
@@ -125,9 +129,9 @@ def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dic
 
 
 def _with_given_limits(document: Document, settings: dict[str, Any]) -> dict[str, Any]:
-    """Override recorded settings with the experiment's limits on staleness and on batches ahead.
+    """Override a recorded job's staleness bound and `max_batches_ahead` with the user's values.
 
-    A staleness bound that is given alone also limits the batches ahead.
+    If the user sets only the staleness bound, it also limits how far rollout runs ahead.
     """
     if (ahead := given_batches_ahead(document)) is not None:
         is_one_limit = AHEAD not in settings

@@ -1,6 +1,6 @@
 """Finds the first GPU placement that fits, enabling trainer memory savings if necessary.
 
-If none fits, the error explains why without blaming a placement that Libra only tried.
+If none fits, the error is phrased in terms of the user's config, since the user never saw the candidates.
 """
 
 import re
@@ -62,7 +62,10 @@ def first_fitting(document: Document, placements: Iterable[Settings]) -> Setting
 
 
 def _user_config_error(document: Document, errors: Sequence[UserError]) -> UserError | None:
-    """Return the most common error caused by the user's config rather than a trial placement, if any."""
+    """Return the most common of `errors` that the user's own settings caused, or None.
+
+    Errors caused by a GPU placement that Libra was trying out are ignored.
+    """
     own = [
         error
         for error in errors

@@ -1,7 +1,7 @@
-"""Legacy config completion, for resuming sweeps and searches that earlier releases began.
+"""Fills in configs as earlier releases did, so that their sweeps and searches can be resumed.
 
-Their folders are identified by a hash of the completed config, so resuming needs the same keys and values.
-Most of these functions were also released in modules that `libra.system._moved` redirects here. No other code
+A sweep's or search's folder is identified by a hash of the filled-in config, so resuming needs the same keys
+and values. `libra.system._moved` also redirects old import paths to most of these functions. No other code
 may use them.
 """
 
@@ -54,10 +54,9 @@ def complete_job(document: Document, stored: Mapping[str, Any] | None = None) ->
 
 
 def keep_earlier_lengths(document: Document) -> list[str]:
-    """Fill in `workload.simulated` with the preset that earlier releases chose, and return notes.
+    """Fill in `workload.simulated` with the workload preset that earlier releases would choose.
 
-    Their choice depended on the job's category. The notes include a warning if the current release would
-    choose another preset.
+    Returns notes for the user, including a warning if the current release would choose another preset.
     """
     notes = _fill_earlier_lengths(document) or real_job.fill_episode_lengths(document)
     kept = value_at(document, f"{real_job.SIMULATED}.preset")
@@ -74,10 +73,10 @@ def keep_earlier_lengths(document: Document) -> list[str]:
 
 
 def _fill_earlier_lengths(document: Document) -> list[str]:
-    """Fill in `workload.simulated` by the legacy rule, and return notes.
+    """Fill in `workload.simulated` as earlier releases did, and return notes for the user.
 
-    A job that specifies its replicas gets the preset named after its task, if there is one. Other training
-    jobs get the single-turn preset.
+    A job that specifies its replicas gets the built-in workload preset named after its task, if there is one.
+    Other training jobs get the single-turn preset.
     """
     if (
         value_at(document, "workload.kind") != "environment"
@@ -100,10 +99,10 @@ def _fill_earlier_lengths(document: Document) -> list[str]:
 
 
 def complete_from_table(document: Document) -> list[str]:
-    """Size a short search simulation from the rollout table, and return notes.
+    """Fill in the batch size, steps and related settings for a search that replays a rollout table.
 
-    This applies only if the workload is just the path of a table. Raises UserError if the table is
-    unreadable.
+    The job gets only a few steps, to keep the search fast. This applies only if the workload is given as just
+    the table's path. Returns notes for the user, and raises UserError if the table is unreadable.
     """
     if origin_at(document, "workload.kind") != A_TABLE or value_at(document, "workload.kind") != "turns":
         return []
@@ -155,7 +154,8 @@ def complete(
         has_history: Whether trajectory lengths come from a recorded run.
 
     Returns:
-        A copy of the config without the simulation-only settings, and notes for the user.
+        A copy of the config, and notes for the user. The copy lacks the changes made only for simulating: a
+            search's initial GPU placement, and the preset that replaces the real workload.
 
     Raises:
         UserError: If the config is invalid.

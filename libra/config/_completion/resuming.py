@@ -40,14 +40,18 @@ class StoredJob(dict[str, Any]):
     """The config saved by a run, along with which of its keys Libra chose automatically.
 
     Attributes:
-        choices: The kind of choice for each such key, or None if an earlier release did not record them.
+        choices: Maps each such key to `job`, `placement` or `out_of_memory`, which decides when a resumed run
+            keeps the value. None if an earlier release did not record them.
     """
 
     choices: Mapping[str, Kind] | None = None
 
 
 def recorded_choices(document: Document) -> dict[str, Kind]:
-    """Map each automatically chosen config key to its category, for the run to save for resuming."""
+    """Return the config keys that Libra chose automatically, which a run saves in order to resume.
+
+    Each key maps to `job`, `placement` or `out_of_memory`, which decides when its value is kept.
+    """
     return {key: _KINDS.get(origin, "job") for key, (_, origin) in choices_of(document).items()}
 
 
@@ -98,15 +102,17 @@ class Resume:
             self._values["job"].pop(QUEUE, None)
 
     def keep_job(self) -> list[str]:
-        """Restore the resumed run's automatic choices that do not depend on the GPU placement.
+        """Restore the values that Libra chose for the resumed run, other than its GPU placement.
 
-        Returns a note if the router keeps the defaults of an earlier release.
+        Returns a note for the user if the run keeps an earlier release's C-MLFQ defaults.
         """
         fill(self._document, self._values["job"], RESUMED)
         return [f"note: {KEPT_RULES}"] if keep_earlier_rules(self._document, self._stored) else []
 
     def keep_placement(self) -> list[str]:
-        """Restore the run's GPU placement and memory settings, or return a note on why they are invalid.
+        """Restore the resumed run's GPU placement and memory settings, if they still suit the config.
+
+        Returns a note with the reason if they must be chosen again, such as changed hardware.
 
         Raises:
             UserError: If the job's GPU or cluster is malformed.
@@ -143,10 +149,12 @@ class Resume:
 
 
 def keep_uninherited(document: Document, inherited: Iterable[str], stored: Mapping[str, Any]) -> None:
-    """Restore the saved policy settings of a sweep run that predates inheritance of those settings.
+    """Keep a resumed run's saved policy settings instead of those that its sweep variant inherits.
+
+    This is for runs begun by earlier releases, in which variants inherited no policy settings.
 
     Args:
-        inherited: The policy keys that this variant of the sweep would otherwise inherit.
+        inherited: The policy keys that the variant inherits from the sweep's base config.
     """
     before = Document(dict(stored))
     recorded = stored.choices if isinstance(stored, StoredJob) else None
@@ -170,9 +178,9 @@ def _replanning_note(reason: str) -> list[str]:
 
 
 def _unrecorded_choices(document: Document, before: Document, is_placed: bool) -> dict[str, Kind]:
-    """Return the keys that releases up to 0.7 may have chosen automatically, with their categories.
+    """Return the config keys that Libra may have chosen automatically for a run of release 0.7 or earlier.
 
-    Only those releases did not record their choices, so this list never grows.
+    Each key maps to `job` or `placement`. Later releases record their choices, so this list never grows.
     """
     job = [
         "hardware_config",

@@ -1,7 +1,7 @@
 """Fills in the config of a job that replays a rollout table or a run record.
 
-The job gets the sizes of the job that produced the data, and the model's tokenizer if the log is text. A
-warning reports each size in the config that contradicts the data.
+The batch size, group size and similar settings default to those of the job that produced the data. A log of
+plain text also gets the model's tokenizer. Configured sizes that contradict the data cause a warning.
 """
 
 import json
@@ -75,7 +75,10 @@ class RecordedSizes:
         return int(np.bincount(self.groups).argmax())
 
     def num_groups(self, n_samples: int) -> int:
-        """Return the number of groups per epoch after splitting and padding them to `n_samples`."""
+        """Return the number of groups per epoch if each group must have `n_samples` trajectories.
+
+        Larger recorded groups are split, and smaller ones are padded.
+        """
         if not self.has_groups:
             return -(-int(self.groups.sum()) // n_samples)
         return int((-(-self.groups // n_samples)).sum())
@@ -93,7 +96,7 @@ def fill_from_table(document: Document, *, is_placed: bool) -> list[str] | None:
         is_placed: Whether the config specifies its trainer and replicas.
 
     Returns:
-        Notes on what was chosen, or None for a record that has no such sizes.
+        Notes on what was chosen, or None if the record has no batches or groups to copy.
 
     Raises:
         UserError: If the table cannot be read.
@@ -119,9 +122,10 @@ def fill_from_table(document: Document, *, is_placed: bool) -> list[str] | None:
 
 
 def read_sizes(document: Document) -> tuple[RecordedSizes | None, list[str]]:
-    """Return the replayed workload's size statistics, or None, and notes that describe the workload.
+    """Return the replayed workload's batch, group and length statistics, and notes that describe it.
 
-    Raises UserError if the workload is unreadable.
+    The statistics are None if a record has no batches or groups. Raises UserError if the workload is
+    unreadable.
     """
     workload, folder = document.tree["workload"], document.folder_of(("workload", "path"))
     if workload["kind"] == "run":
@@ -135,7 +139,10 @@ def read_sizes(document: Document) -> tuple[RecordedSizes | None, list[str]]:
 
 
 def table_settings(document: Document, sizes: RecordedSizes) -> dict[str, Any]:
-    """Derive a value for each of `TABLE_KEYS` from the table, consistent with the user's settings."""
+    """Derive the group size, batch size, steps, staleness and context length from recorded rollouts.
+
+    The values are consistent with any that the user has set.
+    """
     n_samples = given_size(document, "n_samples") or sizes.usual_group
     num_groups = sizes.num_groups(n_samples) * (given_size(document, "workload.num_epochs") or 1)
     staleness = lowest_staleness(document)
@@ -161,7 +168,7 @@ def _whole_batches_ahead(document: Document, staleness: int) -> int:
 def unrecorded_batch(sizes: RecordedSizes, n_samples: int, num_groups: int, staleness: int) -> int:
     """Choose the groups per batch for a rollout table that does not record its train steps.
 
-    The result is a power of two, small enough that a short simulation still has enough steps.
+    The result is a power of two, small enough that a short simulation gets past its warm-up steps.
     """
     available = min(num_groups, int(_TRIAL_TURNS / sizes.mean_turns) // n_samples)
     most = max(1, available // fewest_steps(staleness))
@@ -177,7 +184,10 @@ def fewest_steps(staleness: int) -> int:
 
 
 def trial_steps(batch_size: int, staleness: int, mean_turns: float) -> int:
-    """Return the number of train steps for a short search or benchmark simulation of a table."""
+    """Return how many train steps a search or benchmark should simulate of a rollout table.
+
+    The count is small for speed, but large enough to get past the warm-up.
+    """
     affordable = int(_TRIAL_TURNS / mean_turns) // batch_size
     return max(fewest_steps(staleness), min(_MAX_TRIAL_STEPS, affordable))
 

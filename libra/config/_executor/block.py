@@ -51,7 +51,7 @@ class EvaluationConfig:
 
     @property
     def is_on(self) -> bool:
-        """Whether evaluation is enabled, either explicitly or by setting any evaluation key."""
+        """Whether evaluation is enabled, explicitly or by changing any evaluation key from its default."""
         return self != EvaluationConfig() if self.enabled is None else self.enabled
 
     def sampling(self, training: SamplingConfig) -> SamplingConfig:
@@ -177,8 +177,8 @@ class ExecutorConfig:
     heartbeat_timeout_s: float = 60.0
     """Time without a heartbeat after which a node or trainer is considered lost."""
     hang_timeout_s: float = 600.0
-    """Time after which the driver is killed if its event loop is blocked. The limit is six times as long
-    during startup.
+    """Time after which the driver (the run's main process) is killed if its event loop is blocked. The limit
+    is six times as long during startup.
     """
     trainer_timeout_s: float = 7200.0
     """Time limit of one trainer command, such as a step or a checkpoint, after which the trainer counts as lost."""
@@ -259,8 +259,9 @@ class ExecutorConfig:
 
     @property
     def step_timeout_s(self) -> float:
-        """The time limit of an environment's synchronous `step`, which is half the driver's hang timeout.
+        """The time limit of an environment's synchronous `step`.
 
-        It must expire before the driver is considered hung.
+        It is half of `hang_timeout_s`, so that a stuck step times out before the run's main process is killed
+        as hung.
         """
         return self.hang_timeout_s / 2

@@ -48,8 +48,8 @@ class OverlongConfig:
     still counts toward its group's mean.
     """
     penalty: float = 0.0
-    """The amount subtracted from a trajectory's reward if any turn reaches its token limit, counting any text
-    generated after the turn's action. 0 disables the penalty.
+    """The amount subtracted from a trajectory's reward if any turn reaches its token limit. Text generated
+    after the turn's tool call or answer counts toward the limit. 0 disables the penalty.
     """
     buffer_fraction: float = 0.2
     """The final fraction of a turn's token limit, over which the penalty grows linearly from 0."""
@@ -73,7 +73,7 @@ class OverlongConfig:
         return all(self.masked_sequences(episode))
 
     def masked_sequences(self, episode: Episode) -> list[bool]:
-        """Return, for each token sequence of the episode, whether it is masked out of the loss."""
+        """Return, for each of an episode's training sequences, whether it is masked out of the loss."""
         if self.mask_endings and episode.ending in self.mask_endings:
             return [True] * len(episode.sequences)
         last = (
@@ -87,7 +87,8 @@ class OverlongConfig:
     def penalty_of(self, episode: Episode, max_new_tokens: int, max_model_len: int) -> float:
         """Return an episode's length penalty, based on the turn that came closest to its token limit.
 
-        An agent's own `max_tokens` or the remaining context may lower a turn's limit.
+        An agent's own `max_tokens` or the remaining context may lower a turn's limit. An episode that ran out
+        of context gets the full penalty.
         """
         used = max(
             (
@@ -102,15 +103,15 @@ class OverlongConfig:
 
 
 def has_masked_placeholder(config: OverlongConfig, episode: Episode) -> bool:
-    """Return whether an episode is masked and its reward is only the `reward_on_error` fallback.
+    """Return whether an episode is masked out of the loss and has only a placeholder reward.
 
-    Such a reward must not affect the episode's group.
+    The placeholder is `reward_on_error`, given if scoring fails. It must not affect the group's advantages.
     """
     return episode.finished and episode.ending == Ending.NO_VERDICT and config.masks(episode)
 
 
 class _Turn(NamedTuple):
-    """The token span of a generated turn, including any text that was removed after its action."""
+    """A turn's token span as generated, including any text later cut off after its tool call or answer."""
 
     sequence: object
     start: int
@@ -142,9 +143,10 @@ def _counted_turns(episode: Episode) -> list[_Turn]:
 def is_side_call(limit: int, limits: Sequence[int]) -> bool:
     """Return whether an agent's model call is a short auxiliary one, such as generating a title.
 
-    Such a call has a small `max_tokens` that is lower than another call's.
+    A call counts as auxiliary if it allows at most 64 tokens and some other call allows more.
 
     Args:
+        limit: This call's `max_tokens`.
         limits: The `max_tokens` of each call in the trajectory, with 0 for no limit.
     """
     return 0 < limit <= _SIDE_CALL_TOKENS and (0 in limits or limit < max(limits, default=0))

@@ -46,7 +46,10 @@ class SamplingConfig:
 
     @property
     def truncating(self) -> dict[str, Any]:
-        """The active settings that truncate the token distribution, mapped to their neutral defaults."""
+        """The settings, such as `top_p`, that currently truncate the token distribution.
+
+        Each name maps to its default value, which would turn the truncation off.
+        """
         return {
             each.name: each.default
             for each in fields(self)
@@ -59,6 +62,9 @@ class SamplingConfig:
         return bool(self.truncating)
 
     def bounded(self, max_tokens: int, stop: Sequence[str] = ()) -> "SamplingConfig":
-        """Return a copy with extra stop strings and `max_new_tokens` capped at `max_tokens`, unless 0."""
+        """Return a copy with extra stop strings, and with `max_new_tokens` capped at `max_tokens`.
+
+        A `max_tokens` of 0 means no cap.
+        """
         limit = min(self.max_new_tokens, max_tokens or self.max_new_tokens)
         return replace(self, max_new_tokens=limit, stop=(*self.stop, *stop))

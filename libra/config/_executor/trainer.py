@@ -83,7 +83,7 @@ class OptimizerConfig(TrainerOptimizerConfig, _RELEASED_OPTIMIZER):
             )
 
     def as_run(self, *, colocated: bool) -> Self:
-        """Return the settings with an unset `optimizer_cpu_offload` resolved to on if colocated, else off."""
+        """Return the settings with `optimizer_cpu_offload`, if unset, defaulted to `colocated`."""
         if self.optimizer_cpu_offload is not None:
             return self
         return dataclasses.replace(
@@ -230,10 +230,10 @@ class TrainerConfig(TrainerKeys, _RELEASED):
         return self.train_tp_size * self.train_pp_size * self.train_cp_size
 
     def decay_steps(self, given: int, total_steps: int) -> int:
-        """Return the length of the learning rate schedule, which defaults to the whole run.
+        """Return the length of the learning rate decay in steps, which defaults to the whole run.
 
         Args:
-            given: The configured `lr_decay_steps`.
+            given: The configured `lr_decay_steps`, or 0 for the default.
         """
         if given or self.optimizer.lr_schedule == "constant":
             return given

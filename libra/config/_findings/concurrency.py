@@ -19,7 +19,10 @@ def staleness_window(experiment: ExperimentConfig) -> int:
 
 
 def _work_ahead_warnings(resolved: Resolved) -> list[str]:
-    """Warn if the admission policy or rounding to whole groups will not honor `max_batches_ahead`."""
+    """Warn if rollout will not run ahead of training by the configured `max_batches_ahead`.
+
+    Either the admission policy lacks that setting, or the value rounds down to zero groups.
+    """
     experiment, admission = resolved.experiment, resolved.policies["admission"]
     if not (ahead := experiment.max_batches_ahead) or not experiment.training:
         return []
@@ -55,7 +58,11 @@ def concurrency_warnings(resolved: Resolved, wanted: int) -> list[str]:
 
 
 def queue_warnings(resolved: Resolved, in_flight: int, num_replicas: int) -> list[str]:
-    """Warn if the load balancer's default queue length cannot serve `in_flight` trajectories at once."""
+    """Warn if the load balancer's default per-replica limit would hold back some trajectories.
+
+    Args:
+        in_flight: The number of trajectories that should run at once.
+    """
     router = resolved.policies["routing"].config
     if not isinstance(router, LoadBalanceConfig) or value_at(resolved.document, _QUEUE) is not None:
         return []

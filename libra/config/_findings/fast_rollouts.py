@@ -1,6 +1,6 @@
 """Warnings about speculative decoding and FP8 settings that the executor would reject or ignore.
 
-A search reports them, because it can still simulate such settings.
+The simulator accepts such settings, so a search for the fastest setup reports these warnings.
 """
 
 from dataclasses import replace
@@ -37,7 +37,7 @@ def unused_draft(speculation: SpeculationConfig) -> list[str]:
 def draft_warnings(resolved: Resolved) -> list[str]:
     """Return a warning if the executor would reject the draft model once speculative decoding is on.
 
-    The draft model's folder may be on another machine.
+    A missing model folder is accepted, since the job may run on another machine.
     """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout

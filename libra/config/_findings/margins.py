@@ -40,7 +40,7 @@ def error_of(experiment: ExperimentConfig, replicas: Iterable[ReplicaCost] = ())
 
 
 def least_certain(errors: Iterable[Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Return the largest of the cost model errors, comparing step error first, then engine error."""
+    """Return the largest of several cost model errors, by overall error and then by engine error."""
     return max(errors, key=lambda error: (error["percent"], error["engine_percent"]))
 
 
@@ -58,8 +58,11 @@ def describe_error(error: Mapping[str, Any], *, training: bool) -> str:
 def margin_percent(configs: tuple[dict[str, Any], dict[str, Any]], error: Mapping[str, Any]) -> float:
     """Return the minimum time difference, in percent, for calling one of two configs faster.
 
-    The margin derives from the cost model's `error`. It is 0 if the configs differ only in policies, workload
-    or number of replicas, since both then use the same cost estimates.
+    It is 0 if the configs differ only in policies, workload or number of replicas, since both then use the
+    same cost estimates.
+
+    Args:
+        error: The cost model's expected error, from `error_of`.
     """
     first, second = map(Document, configs)
     if any(value_at(first, key) != value_at(second, key) for key in _HARDWARE_AND_MODEL_KEYS):

@@ -1,4 +1,7 @@
-"""Warnings that unmodeled features or fixed router buckets may make the planner miss the best plan."""
+"""Warnings that the planner may miss the best plan.
+
+It can do so if the job uses features that the planner does not model, or if the router restricts TP sizes.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -59,7 +62,10 @@ def _unmodelled_features(resolved: Resolved) -> Iterator[str]:
 
 
 def _has_finer_costs(resolved: Resolved) -> bool:
-    """Return whether the job's replicas use calibrated costs that some candidate TP sizes lack."""
+    """Return whether the planner ignores calibrated replica costs that the job itself uses.
+
+    This happens if the calibration does not cover every TP size that the planner compares.
+    """
     experiment = resolved.experiment
     own = {cost.method for cost in experiment.rollout_costs().values()}
     if own == {"analytic"}:
@@ -69,9 +75,9 @@ def _has_finer_costs(resolved: Resolved) -> bool:
 
 
 def bucket_warnings(resolved: Resolved) -> list[str]:
-    """Warn if the planner is enabled and the router's fixed buckets rule out a notably faster plan.
+    """Warn if the router's buckets (length ranges tied to TP sizes) rule out a notably faster plan.
 
-    A job without trajectory lengths to plan with gets no warning.
+    There is no warning if the planner is disabled or has no trajectory lengths to plan with.
     """
     try:
         if not resolved.experiment.global_resource_planner.enabled or not _has_fixed_buckets(resolved):
@@ -82,7 +88,7 @@ def bucket_warnings(resolved: Resolved) -> list[str]:
 
 
 def bucket_cost(resolved: Resolved, problem: Problem, sizes: TrajectorySizes) -> list[str]:
-    """Warn if the best plan for `problem` would be notably faster without the router's fixed buckets."""
+    """Warn if `problem` has a notably faster plan with TP sizes that the router does not allow."""
     if not _has_fixed_buckets(resolved):
         return []
     mixes = planning_problem(resolved.experiment, None).constraints.mixes
@@ -103,7 +109,7 @@ def bucket_cost(resolved: Resolved, problem: Problem, sizes: TrajectorySizes) ->
 
 
 def _has_fixed_buckets(resolved: Resolved) -> bool:
-    """Return whether the router's buckets rule out replica layouts that the config otherwise allows."""
+    """Return whether the router rules out combinations of TP sizes that the config otherwise allows."""
     experiment, router = resolved.experiment, resolved.policies["routing"].config
     if not callable(getattr(router, "check_replicas", None)):
         return False

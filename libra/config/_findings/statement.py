@@ -21,10 +21,10 @@ _MAX_ALTERNATIVES: Final = 3
 
 
 def marks_of(resolved: Resolved, simulated_only: Sequence[str] = ()) -> dict[str, Any]:
-    """Return the manifest's `job` entry, which lists the main settings that Libra chose automatically.
+    """Return which of a job's main settings Libra chose automatically, for the run's manifest.
 
     Args:
-        simulated_only: The reasons why the job can only be simulated, which are stored too.
+        simulated_only: Any reasons why the job cannot run for real, which are included in the result.
     """
     document = resolved.document
     chosen = [key for key in _SIZES if is_chosen(document, key)]
@@ -34,7 +34,7 @@ def marks_of(resolved: Resolved, simulated_only: Sequence[str] = ()) -> dict[str
 
 
 def stated(resolved: Resolved, simulated_only: Sequence[str] = ()) -> Stated:
-    """Return the (config tree, annotations) pair that `job_lines` formats into a summary."""
+    """Return a job's config tree and a record of which settings Libra chose, for `job_lines`."""
     return resolved.tree(), marks_of(resolved, simulated_only)
 
 

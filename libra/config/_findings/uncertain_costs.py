@@ -1,6 +1,6 @@
 """The cost estimates to perturb in a sensitivity analysis of simulated times.
 
-Each has an uncertainty factor, and config overrides that scale the cost by that factor.
+Each estimate comes with the factor by which it may be off, and with config overrides that apply that factor.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -55,14 +55,14 @@ _START_TIMES: Final = ("transition.start_warm_s", "transition.start_tp_extra_s",
 
 @dataclass(frozen=True, slots=True)
 class UncertainCost:
-    """A component of a job's cost model that may be too high or too low by `factor`.
+    """One cost estimate of a job, such as prefill time, that may be too high or too low by `factor`.
 
     Attributes:
-        identity: A key that is equal in two jobs if they share this cost, and therefore its error.
-        doubt: The evidence behind `factor`.
+        identity: A hash that matches between jobs that use the same estimate, and so have the same error.
+        doubt: What `factor` is based on, such as "fitted to a run".
         measure: Instructions for measuring the cost.
-        layout: The trainer's parallel layout, for the `TRAINING` cost.
-        family: A key shared by the same engine cost at different TP sizes, whose errors are mostly the same.
+        layout: The trainer's parallel layout, if this is the training cost.
+        family: Like `identity`, but ignoring TP size, since an engine cost's error is similar at all sizes.
     """
 
     name: str
@@ -79,7 +79,7 @@ Move = tuple[UncertainCost, dict[str, Any]]
 
 
 def notable_costs(experiment: ExperimentConfig, metrics: Mapping[str, float]) -> set[str]:
-    """Return the names of the costs, other than decoding and prefill, that matter in this run."""
+    """Return the names of the costs, besides decoding and prefill, that notably affect a run's time."""
     cost, notable = experiment.cost, set[str]()
     wait_s = (
         cost.rollout.resubmission_wait_s * metrics["num_aborted_turns"] / max(1, metrics["num_trajectories"])
@@ -102,13 +102,17 @@ def notable_costs(experiment: ExperimentConfig, metrics: Mapping[str, float]) ->
 def notable_in_any(runs: Iterable[tuple[ExperimentConfig, Mapping[str, float]]]) -> set[str]:
     """Return the names of the costs that take a significant fraction of time in any of the runs.
 
-    Each such cost is perturbed in all runs, so that its effects can cancel in a comparison.
+    A sensitivity analysis scales each of them in every run, because a shared error may cancel out when runs
+    are compared.
     """
     return {name for experiment, metrics in runs for name in notable_costs(experiment, metrics)}
 
 
 def moves_of(experiment: ExperimentConfig, notable: Collection[str]) -> list[Move]:
-    """Return the cost perturbations for decoding and prefill at each TP size, and for `notable` costs."""
+    """Return the costs to vary in a sensitivity analysis, each with config overrides that raise it.
+
+    They are decoding and prefill at each TP size, plus the costs named in `notable`.
+    """
     others = [each for each in _other_perturbations(experiment) if each[0].name in notable]
     return [*_engine_perturbations(experiment), *others]
 

@@ -1,8 +1,8 @@
-"""Lets a generated experiment file find its inputs after its folder is copied elsewhere.
+"""Lets an experiment file that Libra generated find its inputs after the file is moved.
 
-Generated files use absolute paths, so they can be moved without their inputs. A header comment records the
-original folder, so they can also be moved with their inputs. The comment also lists snapshots to use for
-policies whose source files were left behind.
+Such a file uses absolute paths, which keep working if it moves alone. A header comment records its original
+folder, so that the paths can be updated if the inputs move too. The comment also lists saved copies of custom
+policies, to load if their source files are missing.
 """
 
 import json
@@ -20,12 +20,12 @@ _CODE: Final = (".py", ".pickle")
 
 
 def with_origin(text: str, folder: Path, copies: Mapping[str, str] | None = None) -> str:
-    """Insert a comment that records `folder` as the second line of a generated experiment file.
+    """Add a comment with its folder to a generated experiment file, so that a move can be detected.
 
-    The text is unchanged if it has no absolute paths and there are no `copies`.
+    The comment becomes the second line. It is omitted if there are no absolute paths and no `copies`.
 
     Args:
-        copies: The file name of each policy's snapshot.
+        copies: For each custom policy, the file name of a saved copy to load if its source is missing.
     """
     if not copies and " /" not in text and " '/" not in text:
         return text
@@ -35,7 +35,7 @@ def with_origin(text: str, folder: Path, copies: Mapping[str, str] | None = None
 
 
 def relocate(tree: dict[str, Any], text: str, file: Path) -> None:
-    """Update the paths in a generated config, in place, if its file was moved since it was written.
+    """Update the input paths in a config that Libra generated, in place, if its file has moved.
 
     Args:
         text: The contents of `file`, from which `tree` was parsed.
@@ -57,9 +57,9 @@ def _is_container(path: tuple[Any, ...], value: object) -> bool:
 
 
 def _origin(text: str) -> tuple[Path | None, Mapping[str, str]]:
-    """Parse the original folder and the policy snapshots from a generated file's header comment.
+    """Read a generated file's original folder and saved policy copies from its header comment.
 
-    Returns `(None, {})` if the comment is missing, as in files from earlier releases, or malformed.
+    Returns `(None, {})` if the comment is malformed or missing, as in files from earlier releases.
     """
     second = text.partition("\n")[2].partition("\n")[0]
     with suppress(ValueError, KeyError, TypeError):
@@ -79,10 +79,10 @@ def _relocated(value: str, before: Path | None, here: Path, copies: Mapping[str,
 
 
 def _moved_file(file: Path, before: Path | None, here: Path) -> Path | None:
-    """Return the new location of an input file after its experiment's folder moved, or None.
+    """Return an input file's new path after its experiment's folder moved from `before` to `here`.
 
-    A file inside that folder is assumed to have moved with it. Any other file counts as moved only if its old
-    path is gone.
+    Returns None if the file is not found there. A file outside the old folder is looked for only if its old
+    path no longer exists.
     """
     is_there = os.path.exists(file)
     if before is None and file.suffix == ".pickle" and not is_there:

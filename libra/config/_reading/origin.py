@@ -32,11 +32,12 @@ class Rank(IntEnum):
 class Origin(str):
     """The source of a config value, such as a file and line or a command-line override.
 
-    It subclasses `str`, with its label as the value, because code written for earlier releases treats origins
-    as text.
+    It subclasses `str` because code written for earlier releases treats origins as text. The string is its
+    label.
 
     Attributes:
-        folders: The directories to search for a relative path, in order. None means the experiment's folder.
+        folders: The directories to search, in order, if the value is a relative path. An entry of None means
+            the experiment's folder.
         file: The file that sets the value, if any.
     """
 
@@ -63,7 +64,10 @@ class Origin(str):
         return str(self)
 
     def derived(self, label: str, rank: Rank | None = None) -> "Origin":
-        """Return an origin with a new label, for a derived value whose paths resolve in the same way."""
+        """Return a copy with a new label, for a config value that is computed from this origin's value.
+
+        Relative paths in both values then refer to the same files.
+        """
         return Origin(label, self.rank if rank is None else rank, self.folders, self.file)
 
     def __eq__(self, other: object) -> bool:

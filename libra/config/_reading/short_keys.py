@@ -25,7 +25,7 @@ _REWARDS_KEY: Final = f"{_TASKS}.rewards"
 
 
 def is_record(path: Path) -> bool:
-    """Return whether the path is a run's record, or a folder of attempts."""
+    """Return whether the path is a run's record, or a training job's folder of such records."""
     try:
         return (path / "events.parquet").is_file() or (path / ATTEMPTS).is_dir()
     except OSError:
@@ -59,8 +59,8 @@ def expand_table(document: Document) -> None:
 def expand_short_keys(document: Document) -> None:
     """Replace the shorthand keys `model`, `data` and `reward` with their full keys, in place.
 
-    They override values from a base config. If the job has no real tasks, `model` is left for validation to
-    report, because the user may have meant the model to simulate.
+    Shorthand keys override values from a base config. In a simulation-only config, `model` stays in place for
+    validation to reject, because the user may have meant `model_arch_config`.
 
     Raises:
         UserError: If a shorthand key is malformed, or the same file also sets its full key.
@@ -102,12 +102,12 @@ def expand_short_keys(document: Document) -> None:
 
 
 def missing_short_keys(document: Document) -> list[str]:
-    """Return an error message for each of `model`, `data` and `reward` that a dataset job lacks."""
+    """Return the errors of `short_key_errors`, about a missing `model`, `data` or `reward`, as text."""
     return list(map(str, short_key_errors(document)))
 
 
 def short_key_errors(document: Document) -> list[UserError]:
-    """Return an error for each of `model`, `data` and `reward` that a job on the user's dataset lacks."""
+    """Return an error for each missing `model`, `data` or `reward` key, if the job trains on a dataset."""
     tasks = _section(document, _TASKS)
     return [
         UserError(f"is required, for example {short}: {example}", place=document.source, key=short)

@@ -21,9 +21,9 @@ class Document:
     Attributes:
         origins: The source of each key path, as `file:line` or the name of an override.
         source: The file to cite in errors that have no line, such as a missing key.
-        policies: Policy classes to use instead of importing them, as `PolicyEntry` by role and kind.
-        stored: Whether a run saved this config with every value. If so, no defaults are chosen for it, and
-            the files that it refers to may no longer exist.
+        policies: Already loaded policy classes (`PolicyEntry`) by role and kind, which need no import.
+        stored: Whether this is a complete config that a run saved. If so, no defaults are filled in, and the
+            files that it refers to may no longer exist.
     """
 
     tree: Tree = field(default_factory=dict[str, Any])
@@ -52,7 +52,10 @@ class Document:
         return folders[0] if len(folders) == 1 else next(iter(self.folders_with_file(path)), folders[0])
 
     def folders_with_file(self, path: KeyPath) -> list[Path]:
-        """Return the candidate base directories that contain the file specified at the key `path`."""
+        """Return the directories in which the relative file name at the key `path` is found.
+
+        Only the directories that the value may be relative to are searched.
+        """
         name = _file_name(self.tree, path)
         return [folder for folder in self._folders(path) if name and os.path.exists(folder / name)]
 
@@ -154,7 +157,10 @@ def _paths(value: Any, place: KeyPath) -> Iterable[KeyPath]:
 
 
 def _put(tree: Tree, key: str, value: Any) -> bool:
-    """Set a key and return True, or delete it and return False if None replaces a mapping or list."""
+    """Set a key, and return whether it is still present.
+
+    Assigning None to a key whose value is a mapping or list deletes the key.
+    """
     if value is None and isinstance(tree.get(key), (dict, list)):
         del tree[key]
         return False

@@ -44,7 +44,11 @@ def check_engine_tp(sizes: Iterable[int], model: Model) -> None:
 
 
 def check_nodes(resolved: Resolved) -> None:
-    """Raise UserError if a replica spans nodes, or the replicas and trainer do not fit on the nodes."""
+    """Raise UserError if a replica spans nodes, which only the simulator supports.
+
+    For a training job on a multi-node launcher, also raise it if the replicas and trainer cannot be packed
+    onto the nodes.
+    """
     experiment = resolved.experiment
     sizes = experiment.heterogeneous_rollout.tp_list()
     per_node = experiment.cluster.gpus_per_node
@@ -96,7 +100,7 @@ def check_launcher(resolved: Resolved) -> None:
 def check_extra_sizes(resolved: Resolved) -> None:
     """Raise UserError if `extra_args` has a vLLM sizing flag, such as `--max-model-len`.
 
-    The driver and the cost model would not know about the change.
+    Libra's scheduling and cost model would not know about the changed size.
     """
     for arg in resolved.executor.engines.extra_args:
         given = re.split(r"[=.\s]", arg, maxsplit=1)[0]

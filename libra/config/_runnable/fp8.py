@@ -45,7 +45,9 @@ def as_served(model: Model, experiment: ExperimentConfig) -> Model:
 
 
 def check_fp8(experiment: ExperimentConfig, config: ExecutorConfig, installed: Installed | None) -> None:
-    """Raise UserError if FP8 is requested but is unsupported or not corrected by importance weights.
+    """Raise UserError if the config asks for FP8 rollouts that cannot be used.
+
+    The engines must support FP8, and the loss must correct for their rounding with importance weights.
 
     Args:
         installed: The vLLM installation, or None for external engines.
@@ -102,7 +104,10 @@ def check_widths(experiment: ExperimentConfig, installed: Installed | None, mode
 
 
 def _outputs_of_rank(layer: Layer, tp: int) -> Counter[str]:
-    """Return the output width per TP rank of each fused matmul in a layer, by its first matrix's name."""
+    """Return the output width of each of a layer's matmuls on one TP rank, by matrix name.
+
+    Fused matrices are added up under the first one's name.
+    """
     outputs = Counter[str]()
     for each in (*layer.mixer.projections, *layer.ffn.projections):
         parts = min(tp, layer.mixer.kv_heads) if each.name in ("k_proj", "v_proj") else tp
