@@ -1,6 +1,7 @@
 """Self-test checks that each exercise one feature by training a tiny model with `executor run`.
 
-Each check takes the cluster under test and a run folder, and returns a verdict or raises UserError.
+Each check takes the cluster under test and a run folder, and returns a verdict. It raises UserError if it
+fails, or `TooSmall` if the cluster has too few GPUs.
 """
 
 import asyncio

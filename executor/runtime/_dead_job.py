@@ -22,7 +22,7 @@ _SLURM_END_REASONS: Final = {
 
 
 def why_dead(state: RunState, job: Job | None, root: Path) -> str:
-    """Explain in one line why a run's driver died, with the host, likely cause and fix."""
+    """Explain in one line why a run's driver probably died, with the host and a fix if they are known."""
     return str(UserError(cause_of_death(state, job, root)))
 
 

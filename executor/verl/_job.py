@@ -222,9 +222,10 @@ def _hardware(settings: Settings) -> str | dict[str, Any] | None:
 
 
 def _model(settings: Settings, hosted: HostedJob) -> str | dict[str, Any] | None:
-    """Return the model as a built-in model name or as config values, or None if unknown.
+    """Return the model as a built-in model name or as config values.
 
-    Unlike a local path, either lets the job be simulated on another machine.
+    Unlike a local path, either lets the job be simulated on another machine. An unknown model raises UserError,
+    unless `settings.model` is unset and the job uses verl's own routing, in which case the result is None.
     """
     try:
         keys = locate_model({"base": settings.model or hosted.settings().peek(MODEL_KEY)}, Path())

@@ -146,7 +146,8 @@ def parse_file(path: Path) -> Document:
     except bounded_yaml.LimitError as error:
         raise UserError(bounded_yaml.explain(error, path)) from None
     except yaml.YAMLError as error:
-        raise UserError(f"{path}: not YAML ({_first_line(error)}){_wrong_file_hint(path)}") from error
+        hint = _wrong_file_hint(path) or _syntax_hint(error)
+        raise UserError(f"{path}: not YAML ({_first_line(error)}){hint}") from error
     if node is None:
         raise UserError(f"{path}: the file is empty")
     if not isinstance(node, yaml.MappingNode):
@@ -163,6 +164,16 @@ def _wrong_file_hint(path: Path) -> str:
         return f"; name a table in an experiment, as in `workload: {path}`"
     if path.suffix == ".py":
         return f"; give an experiment here, and name a policy by `--policy={path}:Class` in a sweep"
+    return ""
+
+
+def _syntax_hint(error: yaml.YAMLError) -> str:
+    """Return the likely fix for a common YAML syntax error, or ""."""
+    problem = getattr(error, "problem", None) or ""
+    if "mapping values are not allowed" in problem:
+        return "; check that line's indentation, and put quotes around any value that contains ': '"
+    if "block end" in problem or "expected key" in problem:
+        return "; check that line's indentation, which must match that of the keys beside it"
     return ""
 
 

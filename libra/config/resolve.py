@@ -435,6 +435,9 @@ def _choose(
                 raise at(
                     f"is no field of {entry.config.__name__}{where}; give it a type there, as in `{name}: int = 1`"
                 )
+            set_in, chosen_in = (document.origin((*section, each)).file for each in (name, key))
+            if set_in and chosen_in and set_in != chosen_in:
+                raise at(f"unknown key of {entry.kind}, which {chosen_in.name} selects; delete this line")
             offered = sorted(declared - SHARED_SETTINGS - {key})
             raise at(f"unknown key of {entry.kind}{nearest_hint(name, offered)}")
     for name in declared & SHARED_SETTINGS:

@@ -13,7 +13,8 @@ class ControllerConfig:
         max_head_offpolicyness: The staleness bound (invariant I5).
         debug: Verify all counters after every event, and check that no policy modifies its view (I10).
         max_environments: The limit on active plus prewarmed environments (I12), or 0 if prewarming is off.
-        tool_slots, reward_slots: The limits on concurrent tool calls and reward computations, or None.
+        tool_slots, reward_slots: The limits on concurrent tool calls and reward computations. None means
+            unlimited.
         rewards_are_calls: Whether reward computations count against `tool_slots`.
     """
 

@@ -70,7 +70,7 @@ class PolicyEntry:
         """A one-line description for listings, from the policy's class docstring or else its module's."""
         for text in (self.policy.__doc__, inspect.getmodule(self.policy).__doc__):  # type: ignore[union-attr]
             line = (text or "").strip().split("\n")[0]
-            if line and line != "See the module.":
+            if line:
                 return line
         return ""
 
@@ -175,7 +175,10 @@ def saved_entry(role: Role, policy: type[Any], kind: str, digest: str) -> Policy
 def entry_for_class(role: Role, policy: type[Any], kind: str) -> PolicyEntry:
     """Validate a policy class and build its registry entry, raising UserError if it is invalid."""
     if not callable(getattr(policy, "on_event", None)):
-        raise UserError(f"{kind}: a policy needs a method on_event(self, now, event, view)")
+        raise UserError(
+            f"{kind}: a policy needs a method on_event(self, now, event, view), which returns a list of actions; "
+            "docs/policies.md has an example"
+        )
     try:
         config = config_class(policy)
     except Exception as error:  # Evaluating string annotations can raise anything.

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from copy import copy
 from pathlib import Path
-from typing import assert_never
+from typing import Final, assert_never
 
 import numpy as np
 
@@ -17,7 +17,7 @@ from libra.workloads._shaping.limits import (
     LimitedSource,
     Limits,
     chunks_of,
-    episode_notes,
+    episode_loss,
     token_limits,
     truncation_notes,
     turns_within,
@@ -38,6 +38,9 @@ WorkloadConfig = PresetWorkload | TurnTableWorkload | RequestTraceWorkload | Run
 _SourceWithNotes = (
     TurnTableSource | RequestTraceSource | RecordedSource | RegroupedSource | SampledSource | LimitedSource
 )
+
+_MAX_LOST_FRACTION: Final = 0.5
+"""If the job's limits cut more of a trace's output tokens than this, the trace probably belongs to another job."""
 
 
 def open_workload(
@@ -142,11 +145,15 @@ def trace_of(source: WorkloadSource) -> WorkloadSource:
 
 
 def _limited(trace: WorkloadSource, limits: Limits, episode: EpisodeLimits | None = None) -> WorkloadSource:
-    ended = episode_notes(_recorded_turns(trace), limits, episode) if episode else []
+    loss = episode_loss(_recorded_turns(trace), limits, episode) if episode else None
+    ended = [str(loss)] if loss else []
     if not token_limits(limits) and not ended and limits.num_epochs == 1:
         return trace
     cut = truncation_notes(_recorded_turns(trace), limits) if token_limits(limits) else []
-    return LimitedSource(trace, limits, [*workload_notes(trace), *cut, *ended], episode)
+    source = LimitedSource(trace, limits, [*workload_notes(trace), *cut, *ended], episode)
+    if loss and loss.token_fraction > _MAX_LOST_FRACTION:
+        source.warnings.append(f"{loss}; raise those limits, or check that the table belongs to this task")
+    return source
 
 
 def _recorded_turns(trace: WorkloadSource) -> list[Chunk] | list[TurnData]:
@@ -226,7 +233,8 @@ def workload_notes(source: WorkloadSource) -> list[str]:
 def workload_warnings(source: WorkloadSource) -> list[str]:
     """Return warnings about data invented or lost while reading a trace, to be shown with every result."""
     trace = trace_of(source)
-    return list(trace.warnings) if isinstance(trace, TurnTableSource) else []
+    of_limits = source.warnings if isinstance(source, LimitedSource) else []
+    return [*(trace.warnings if isinstance(trace, TurnTableSource) else []), *of_limits]
 
 
 def workload_files(config: WorkloadConfig, *, base_dir: Path) -> list[Path]:

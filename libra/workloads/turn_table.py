@@ -20,7 +20,8 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from libra.core.errors import UserError
+from libra.core._error_parts import Key
+from libra.core.errors import MissingFile, UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.system.tables.reader import read_table
@@ -35,7 +36,7 @@ from libra.workloads._shaping.groups import (
     step_ranks,
 )
 from libra.workloads._shaping.limits import check_limits
-from libra.workloads._shaping.prompts import shrinking_prompt_warnings
+from libra.workloads._shaping.plausibility import latency_unit_warnings, shrinking_prompt_warnings
 from libra.workloads._shaping.repairs import Rollouts, usual_size
 from libra.workloads._shaping.sources import group_size_warnings, numbered, prompts_by_source
 from libra.workloads._shaping.steps import share_notes
@@ -48,6 +49,7 @@ from libra.workloads.formats.trace import (
     SOURCE_COLUMNS,
     TASK_COLUMNS,
     TOOL_COLUMNS,
+    ReadOptions,
     TimeUnit,
     Trace,
 )
@@ -515,6 +517,21 @@ def _copies_note(prompt_id: Ints, n_samples: int) -> list[str]:
     return [note] if num_copies else []
 
 
+def _read_configured(path: Path, options: ReadOptions) -> Trace:
+    """Read the table that `workload.path` names, citing that key if the file is missing."""
+    try:
+        return read_trace(path, "turns", options)
+    except MissingFile as error:
+        if error.place != str(path):
+            raise
+        fix = (
+            "check the path in ",
+            Key("workload.path"),
+            ", which a job file gives relative to its own folder",
+        )
+        raise MissingFile("no such file", place=path, fix=fix) from None
+
+
 class TurnTableSource:
     """A workload source that yields the trajectory groups of a trace with one row per turn.
 
@@ -544,7 +561,7 @@ class TurnTableSource:
     ) -> None:
         tokenizer = tokenizer_source(config.tokenizer, base_dir)
         options = read_options(config, tokenizer)
-        trace = trace or read_trace(base_dir / config.path, "turns", options)
+        trace = trace or _read_configured(base_dir / config.path, options)
         self._read(trace, config, base_dir)
         if config.tidy and (repaired := self._repaired(trace)) is not None:
             trace = repaired
@@ -578,6 +595,8 @@ class TurnTableSource:
         self.warnings = list(trace.warnings)
         if trace.format == OWN_FORMAT and "shared_tokens" not in table.columns:
             self.warnings += shrinking_prompt_warnings(self._turns.prompt_tokens, self._turns.first_turn)
+        if trace.format == OWN_FORMAT:
+            self.warnings += latency_unit_warnings(self._turns.tool_latency_s)
         self.has_groups = self._facts.has_prompts or self.supply is Supply.PUSH or config.repeat is not None
         if not self.has_groups and n_samples > 1:
             self._form_groups(n_samples)

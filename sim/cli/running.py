@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from libra.config._reading.examples import EXAMPLES, find_experiment
+from libra.config._reading.origin import typed
 from libra.config._sources.arguments import put_sweep
 from libra.config._sources.backends import ChosenBackend
 from libra.config.document import Document
@@ -33,6 +34,13 @@ from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
 from sim.sweeps.replacing import make_room as make_room  # Re-exported for compatibility.
 
+_FLAGS = {
+    "policies=": "--policy",
+    "admissions=": "--admission",
+    "planners=": "--planner",
+    "trainings=": "--training",
+}
+"""The command-line flag for each of `sim.sweep`'s arguments, which errors name as the origin of a value."""
 _ARGUMENT = re.compile(r"\b(polic|admission|planner|training)(?:y|ies|s)?=(?=[: ])")
 
 
@@ -118,6 +126,9 @@ def _apply_variant_options(document: Document, args: argparse.Namespace) -> None
         )
     except UserError as error:
         raise changed(error, _with_flags) from error.__cause__
+    for path, origin in document.origins.items():
+        if (flag := _FLAGS.get(str(origin))) is not None:
+            document.origins[path] = typed(origin).derived(flag)
 
 
 def _with_flags(part: Part) -> Part:

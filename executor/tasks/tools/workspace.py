@@ -2,7 +2,8 @@
 
 A folder is deleted, whatever its permissions, when its `Workspace` is closed or garbage-collected (a dropped
 trajectory never closes it), or at process exit. If the process is killed, a detached cleanup process deletes
-the folders. Failing that, the next process that creates folders in the same place does.
+the folders. Failing that, a later process that creates folders in the same place deletes them, once they have
+been unmodified for a minute.
 """
 
 import contextlib

@@ -51,6 +51,6 @@ def limits_warning(counts: Mapping[str, int]) -> str:
         return ""
     limit, count = at_limits.most_common(1)[0]
     return (
-        f"{at_limits.total():,} of {total:,} episodes ended at a limit, {count:,} of them at that on {limit}; "
-        f"{_REMEDIES[limit]}"
+        f"{at_limits.total():,} of {total:,} episodes ended at a limit, {count:,} of them at the limit on "
+        f"{limit}; {_REMEDIES[limit]}"
     )

@@ -181,15 +181,16 @@ class Table:
         """Raise `UserError` if a column is missing, suggesting a similarly named column to rename.
 
         Args:
-            otherwise: An alternative fix to add to the message.
+            otherwise: The start of an alternative fix, which names the setting that maps columns.
         """
         for name in names:
             if name not in self.columns:
                 present = [*self.columns, *self.unused]
-                spare = [column for column in present if find_name(column, names) is None]
+                # A column that was read has its own meaning, however similar its name is.
+                spare = [column for column in self.unused if find_name(column, names) is None]
                 near = difflib.get_close_matches(name, spare, n=1, cutoff=0.5)
                 fix = f"rename {near[0]!r}" if near else f"add it (present: {listed(present)})"
-                other = (", or ", otherwise) if otherwise else ""
+                other = (", or ", otherwise, f" to {{{name}: YOUR_COLUMN}}") if otherwise else ""
                 raise UserError(f"{self.header_place}: no column {name!r}", fix=(fix, other))
 
     def first_of(self, *names: str) -> str | None:

@@ -6,7 +6,7 @@ to that turn.
 
 from collections.abc import Iterator
 from copy import copy
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Final, Protocol
 
 import numpy as np
@@ -146,8 +146,29 @@ def truncation_notes(trace: list[Chunk] | list[TurnData], limits: Limits) -> lis
     return notes
 
 
-def episode_notes(trace: list[Chunk] | list[TurnData], limits: Limits, episode: EpisodeLimits) -> list[str]:
-    """Return a note on how much output the training job's episode limits truncate, if any.
+@dataclass(frozen=True)
+class EpisodeLoss:
+    """The part of a trace that a training job's episode limits truncate. Its string form is a note to the user."""
+
+    episode: EpisodeLimits
+    num_cut: int
+    num_trajectories: int
+    token_fraction: float
+
+    def __str__(self) -> str:
+        named = ", ".join(
+            f"{name}={value}" for name, value in asdict(self.episode).items() if value is not None
+        )
+        return (
+            f"the real job's limits ({named}) end {self.num_cut:,} of {self.num_trajectories:,} trajectories "
+            f"early, and cut {self.token_fraction:.1%} of the output tokens"
+        )
+
+
+def episode_loss(
+    trace: list[Chunk] | list[TurnData], limits: Limits, episode: EpisodeLimits
+) -> EpisodeLoss | None:
+    """Return how much output the training job's episode limits truncate, or None if they truncate nothing.
 
     Output that the workload's own `limits` already truncate is not counted.
     """
@@ -159,13 +180,7 @@ def episode_notes(trace: list[Chunk] | list[TurnData], limits: Limits, episode: 
         num_cut += int(np.count_nonzero(lost))
         num_tokens += int(whole.sum())
         num_lost += int(lost.sum())
-    if not num_cut:
-        return []
-    named = ", ".join(f"{name}={value}" for name, value in asdict(episode).items() if value is not None)
-    return [
-        f"the real job's limits ({named}) end {num_cut:,} of {num_trajectories:,} trajectories early, and cut "
-        f"{num_lost / num_tokens:.1%} of the output tokens"
-    ]
+    return EpisodeLoss(episode, num_cut, num_trajectories, num_lost / num_tokens) if num_cut else None
 
 
 class LimitedSource:
@@ -187,6 +202,7 @@ class LimitedSource:
         self.limits = limits
         self.episode = episode
         self.notes = notes
+        self.warnings: list[str] = []
         self.epoch_size: int | None = None
         self._chunks = self._play()
 

@@ -56,6 +56,70 @@ def test_prompts_that_count_only_new_tokens_get_a_warning(
     assert "".join(capsys.readouterr()).count("warning: prompt_tokens shrinks in") == (not whole_context)
 
 
+@pytest.mark.parametrize(("scale", "is_suspect"), [(100, False), (100_000, True)])
+def test_tool_times_in_milliseconds_get_a_warning(tmp_path, monkeypatch, capsys, scale, is_suspect):
+    monkeypatch.chdir(tmp_path)
+    write_job(tmp_path, whole_context=True)
+    pd.read_csv("turns.csv").eval(f"tool_latency_s = tool_latency_s * {scale}").to_csv(
+        "turns.csv", index=False
+    )
+    assert main(["check", "job.yaml"]) == 0
+    assert ("if the column is in milliseconds" in "".join(capsys.readouterr())) == is_suspect
+
+
+@pytest.mark.parametrize(("max_turns", "is_suspect"), [(1, True), (8, False)])
+def test_limits_that_cut_most_of_a_table_get_a_warning(tmp_path, monkeypatch, capsys, max_turns, is_suspect):
+    monkeypatch.chdir(tmp_path)
+    write_job(tmp_path, whole_context=True)
+    task = f"environment: {{kind: r2e_gym, max_turns: {max_turns}}}"
+    workload = f"workload={{kind: environment, {task}, simulated: {{kind: turns, path: turns.csv}}}}"
+    assert main(["check", "job.yaml", "--set", workload, "--set", "executor.model_path=Qwen/Qwen3-0.6B"]) == 0
+    assert ("warning: the real job's limits" in "".join(capsys.readouterr())) == is_suspect
+
+
+@pytest.mark.parametrize(
+    ("file", "old", "new", "expected"),
+    [
+        ("job.yaml", "\nbatch_size", "\n batch_size", "check that line's indentation"),
+        ("job.yaml", "\nworkload", "\n workload", "check that line's indentation"),
+        ("job.yaml", "\nmodel_arch", "\n model_arch", "check that line's indentation"),
+        (
+            "job.yaml",
+            "turns.csv",
+            "gone.csv",
+            "workload.path, which a job file gives relative to its own folder",
+        ),
+        ("turns.csv", "prompt_tokens", "input_len", "to {prompt_tokens: YOUR_COLUMN}"),
+    ],
+)
+def test_a_slip_in_a_file_names_its_fix(refused, tmp_path, file, old, new, expected):
+    write_job(tmp_path, whole_context=True)
+    (tmp_path / file).write_text((tmp_path / file).read_text().replace(old, new))
+    error = refused("check", str(tmp_path / "job.yaml"))
+    assert expected in error
+    assert "rename 'prompt_id'" not in error
+
+
+def test_a_setting_of_the_base_files_router_names_both_files(refused, tmp_path):
+    write_job(tmp_path, whole_context=True)
+    with (tmp_path / "job.yaml").open("a") as file:
+        file.write("heterogeneous_rollout.scheduling: {load_balance_strategy: least_connections}\n")
+    (tmp_path / "mine.yaml").write_text(
+        "base_config: job.yaml\nheterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}\n"
+    )
+    error = refused("check", str(tmp_path / "mine.yaml"))
+    assert "job.yaml:9: " in error
+    assert "which mine.yaml selects; delete this line" in error
+
+
+def test_an_invalid_policy_class_is_blamed_on_its_flag(refused, tmp_path, monkeypatch):
+    monkeypatch.setattr("sys.dont_write_bytecode", True)
+    (tmp_path / "mine.py").write_text("class Mine:\n    def route(self): ...\n")
+    error = refused("sweep", "reasoning", "--policy", f"{tmp_path}/mine.py:Mine")
+    assert "--policy: " in error
+    assert "policies=" not in error
+
+
 @pytest.mark.parametrize("words", ["check", "run --no-hint", "sweep --seeds 1 --jobs 1", "plan --simulate 0"])
 def test_the_result_comes_first_and_notes_that_need_no_action_wait_for_details(
     tmp_path, monkeypatch, capsys, words

@@ -58,7 +58,7 @@ def _unmask_leading_span(spans: list[Span], of_text: list[Turn]) -> list[Span]:
 
 
 def is_torch_file(path: Path) -> bool:
-    """Return whether `torch.save` wrote the file."""
+    """Return whether the file is a zip archive with the suffix `.pt`, as `torch.save` writes by default."""
     return path.suffix == ".pt" and zipfile.is_zipfile(path)
 
 

@@ -34,7 +34,7 @@ def test_a_full_context_shows_everywhere(tmp_path, capsys):
     printed = capsys.readouterr().err
     assert printed.count("| ended: 100% context |") == 3
     assert (
-        "warning: step 1: 2 of 2 episodes ended at a limit, 2 of them at that on context; raise het"
+        "warning: step 1: 2 of 2 episodes ended at a limit, 2 of them at the limit on context; raise het"
         in printed
     )
     report = Learning.read(run.root, Run.open(run.outcome.attempt))
@@ -57,13 +57,13 @@ def test_a_run_of_answers_says_nothing_of_limits_and_an_old_folder_says_unknown(
 def test_a_run_without_a_signal_blames_the_limit_and_not_the_task(tmp_path):
     task, limit = search_task(tmp_path), "executor.trainer.grpo.max_empty_batches=1"
     run = train(tmp_path, task, in_turns(SEARCH), limit, trainer=FakeTrainer(signal=False))
-    assert "2 of them at that on turns; raise the environment's max_turns" in str(run.outcome.error)
+    assert "2 of them at the limit on turns; raise the environment's max_turns" in str(run.outcome.error)
 
 
 def test_the_limit_shows_even_if_dynamic_sampling_leaves_no_step(tmp_path):
     run = train(tmp_path, search_task(tmp_path), in_turns(SEARCH), "policies.training.dynamic_sampling=true")
     assert not run.trainer.batches
-    assert any("at that on turns" in line for line in run.said)
+    assert any("at the limit on turns" in line for line in run.said)
 
 
 def test_a_repair_can_run_out_of_time(tmp_path):
