@@ -155,7 +155,7 @@ def test_the_simulator_quotes_the_exported_limit_of_a_turn(monkeypatch, capsys):
     for name, value in {"MODEL_ARCH_CONFIG": "Qwen3-14B", "MAX_NEW_TOKENS": "128"}.items():
         monkeypatch.setenv(name, value)
     small = ["--set", "total_steps=1", "--set", "batch_size=16", "--no-hint", "--record", "summary"]
-    assert main(["run", str(ROOT / "configs/r2e_gym_cmlfq_qwen3_30b_a3b.yaml"), *small]) == 0
+    assert main(["run", str(ROOT / "configs/r2e_gym_cmlfq_qwen3_30b_a3b.yaml"), *small, "--details"]) == 0
     assert "the real job's limits (max_turn_tokens=128," in capsys.readouterr().err
 
 

@@ -156,7 +156,7 @@ def test_a_job_that_merges_turns_itself_is_refused(tmp_path, refused):
     [
         ([103, 206, 309], False),  # The interval of the differences 3, 6 and 9 includes zero.
         ([106, 206, 306.5], True),
-        ([100.1, 200.1, 300.1], False),
+        ([100.01, 200.01, 300.01], False),  # The lead would print as 0.0 %.
         ([95, 260, 310], True),
         ([90, 190, 290], False),
     ],

@@ -27,11 +27,15 @@ MOE, DENSE = "configs/r2e_gym_cmlfq_qwen3_30b_a3b.yaml", "configs/search_r1_cmlf
 STUDY = "experiments/base/qwen3_14b_a800_48gpu.yaml"
 WORLDS = (for_simulator, for_executor)
 OPEN = ("trainer=null", "executor.weight_sync=null")
+NEEDS_MADE_MODEL = (
+    ROOT / "examples/agent_tutorial/cpu.yaml"
+)  # tests/real/test_guide.py makes it, and runs the job.
 REAL_JOBS = [
     str(path.relative_to(ROOT))
     for folder in ("configs", "experiments", "examples")
     for path in sorted((ROOT / folder).rglob("*.yaml"))
     if "base" not in path.parts[len(ROOT.parts) :]
+    and path != NEEDS_MADE_MODEL
     and value_at(load_document(path), "workload.kind") == "environment"
 ]
 
