@@ -6,6 +6,7 @@ list, and a dotted key means nested sections. Relative paths are resolved agains
 Only the YAML syntax is validated here.
 """
 
+import difflib
 import re
 from collections.abc import Iterable, Mapping
 from copy import deepcopy
@@ -134,7 +135,9 @@ def parse_file(path: Path) -> Document:
         with settings_file(path).open(encoding="utf-8") as file:
             text = file.read(bounded_yaml.MAX_CHARACTERS + 1)
     except FileNotFoundError:
-        raise UserError(f"{path}: there is no such file{example_hint(path)}") from None
+        raise UserError(
+            f"{path}: there is no such file{example_hint(path) or _near_file_hint(path)}"
+        ) from None
     except IsADirectoryError:
         raise UserError(f"{path}: this is a folder; name an experiment file (*.yaml)") from None
     except UnicodeDecodeError as error:
@@ -167,13 +170,28 @@ def _wrong_file_hint(path: Path) -> str:
     return ""
 
 
+def _near_file_hint(missing: Path) -> str:
+    """Return an error hint that names a YAML file with a similar name in the same folder, or ""."""
+    names = [each.name for each in missing.parent.glob("*.y*ml")]
+    close = difflib.get_close_matches(missing.name, names, n=1, cutoff=0.8)
+    return f"; did you mean {missing.with_name(close[0])}?" if close else ""
+
+
 def _syntax_hint(error: yaml.YAMLError) -> str:
     """Return the likely fix for a common YAML syntax error, or ""."""
     problem = getattr(error, "problem", None) or ""
+    begin = getattr(error, "context_mark", None)
+    earlier_line = f"line {begin.line + 1}" if begin else "the line before"
     if "mapping values are not allowed" in problem:
         return "; check that line's indentation, and put quotes around any value that contains ': '"
     if "block end" in problem or "expected key" in problem:
         return "; check that line's indentation, which must match that of the keys beside it"
+    if "'\\t'" in problem:
+        return "; indent with spaces instead of tabs"
+    if "could not find expected ':'" in problem:
+        return f"; write {earlier_line} as `key: value`, with a space after the colon"
+    if "expected ','" in problem:
+        return f"; add the missing comma, or close the bracket that opens on {earlier_line}"
     return ""
 
 

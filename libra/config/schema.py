@@ -493,7 +493,7 @@ class ExperimentConfig:
         if rollout_gpus > self.cluster.num_gpus:
             raise ValueError(
                 f"cluster: {rollout_gpus} colocated GPUs exceed its {self.cluster.num_gpus} (num_nodes x "
-                "gpus_per_node); use fewer or add nodes"
+                "gpus_per_node); lower count or tp in heterogeneous_rollout.instances, or add nodes"
             )
         sizes = list(accumulate(self.heterogeneous_rollout.tp_list()))
         if self.train_gpus not in sizes:

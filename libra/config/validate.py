@@ -70,6 +70,8 @@ _SYNONYMS: Final = {
     "max_context_tokens": ("workload.max_context_tokens", "simulated.max_context_tokens"),
     "max_model_len": ("heterogeneous_rollout.max_model_len",),
     "group_size": ("n_samples",),
+    "tensor_parallel_size": ("tp",),
+    "file": ("path",),
     **{name: (each.key.rpartition(".")[2],) for name, each in LORA.items()},
     "model": ("model_arch_config", "model_path"),
     "gpu": ("hardware_config",),
@@ -150,8 +152,7 @@ def _explain(target: Any, errors: Sequence[ErrorDetails], document: Document, pl
 def _explain_one(container: Any, first: ErrorDetails, document: Document, path: KeyPath) -> UserError:
     at = partial(UserError, place=document.origin(path), key=_dotted(path))
     if first["type"] == _UNKNOWN:
-        known = _field_names(container)
-        return at(f"unknown key{hint_for(path, known) if known else ''}")
+        return at(f"unknown key{_unknown_key_hint(path, _field_names(container), document)}")
     if first["type"] == "value_error":
         return _explain_check(first.get("ctx", {})["error"], document, path)
     if first["type"] == "union_tag_invalid":
@@ -173,7 +174,28 @@ def _explain_one(container: Any, first: ErrorDetails, document: Document, path: 
         return at(
             f"{message}{given}", fix="to compare values, give each an arm of its own, or use sweep.axes"
         )
+    if first["type"] in ("tuple_type", "list_type") and isinstance(first["input"], dict):
+        return at(f"{message}{given}", fix="put square brackets around it")
+    if first["type"] == "int_type" and isinstance(first["input"], str):
+        return at(f"{message}{given}", fix="write it in digits, without quotes or a unit")
     return at(f"{message}{given}")
+
+
+def _unknown_key_hint(path: KeyPath, known: Sequence[str], document: Document) -> str:
+    """Return an error suffix for an unknown key, preferring a key of that name in another section of the job."""
+    name, colon, value = str(path[-1]).partition(":")
+    if colon and value:
+        return f"; YAML needs a space after the colon, as in `{name}: {value}`"
+    if "[" in name and (list_key := name.partition("[")[0]) in known:
+        return f"; a list can only be set whole, as in {_dotted((*path[:-1], list_key))}='[...]'"
+    nested = [
+        each
+        for each in document.origins
+        if each[1:] and each[-1] == name and document.origin(each).file and int not in map(type, each)
+    ]
+    if len(path) == 1 and len(nested) == 1:
+        return f"; did you mean {_dotted(nested[0])}?"
+    return hint_for(path, known) if known else ""
 
 
 def _explain_check(error: ValueError, document: Document, path: KeyPath) -> UserError:
@@ -286,7 +308,8 @@ def _strip_annotated(target: Any) -> Any:
 
 def _union_members(target: Any) -> tuple[Any, ...]:
     if get_origin(target) in (Union, types.UnionType):
-        return tuple(_strip_annotated(m) for m in get_args(target))
+        members = map(_strip_annotated, get_args(target))
+        return tuple(each for member in members for each in _union_members(member) or (member,))
     return ()
 
 

@@ -11,6 +11,13 @@ from libra.system._experimental import experimental_feature, marked
 
 _WIDTH: Final = 100
 _HELP_COLUMN: Final = 26
+_OTHER_COMMANDS: Final = {
+    "--policy": "sweep",
+    "--seeds": "sweep",
+    "--plan-only": "executor check",
+    "--dry-run": "executor submit",
+}
+"""For options that users often give to the wrong command, the command that they probably want."""
 
 
 class Command(NamedTuple):
@@ -78,7 +85,15 @@ class Parser(argparse.ArgumentParser):
         parsed, extra = super().parse_known_args(args, namespace)
         if self.command and (options := [word.partition("=")[0] for word in extra if word.startswith("--")]):
             otherwise = f"`{self.prog} --help` lists the options."
+            if other := _OTHER_COMMANDS.get(options[0]):
+                otherwise = f"It belongs to `libra {other}`."
+            elif "--set" in self._option_string_actions:
+                otherwise += " To change a key of the job, use --set KEY=VALUE."
             self.exit(2, f"error: {unknown('option', options[0], self._option_string_actions, otherwise)}\n")
+        if self.command and "--set" in self._option_string_actions:
+            for word in extra:
+                if "=" in word:
+                    self.exit(2, f"error: {word}: each setting needs its own --set; write --set {word}\n")
         return parsed, extra
 
     def format_help(self) -> str:

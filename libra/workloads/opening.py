@@ -91,6 +91,8 @@ def open_workload(
                 raise keys_under_simulated(error) from None
             if isinstance(source, _SourceWithNotes):
                 source.notes = [under_simulated(note) for note in source.notes]
+            if isinstance(table := trace_of(source), TurnTableSource):
+                table.warnings = [under_simulated(warning) for warning in table.warnings]
             return source
         case EnvironmentWorkload():
             raise UserError(

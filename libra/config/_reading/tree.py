@@ -1,10 +1,13 @@
 """A config tree that tracks where each value was set."""
 
 import os
+import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias, cast
+
+import yaml
 
 from libra.config._reading.origin import Origin, typed
 from libra.core.errors import UserError
@@ -79,9 +82,10 @@ class Document:
             child: Any = node.setdefault(key, {})
             if not isinstance(child, dict):
                 place = ".".join(path[: i + 1])
-                raise UserError(
-                    f"{place} is a value, not a section; set {place} itself", place=origin, key=dotted
-                )
+                problem = f"{place} is a value, not a section; set {place} itself"
+                if isinstance(child, list):
+                    problem = f"{place} is a list, which can only be set whole, as in {place}={_flow(child)}"
+                raise UserError(problem, place=origin, key=dotted)
             node = cast(Tree, child)
         _put(node, path[-1], value)
         self.claim(path, origin)
@@ -108,6 +112,12 @@ class Document:
             self.origins[path] = child.origin(path)
         for path in dropped:
             self.claim(path, child.origin(path))
+
+
+def _flow(value: Any) -> str:
+    """Format a value as one line of YAML, quoted for a shell and shortened if it is long."""
+    text = yaml.safe_dump(value, default_flow_style=True, width=1_000).strip()
+    return shlex.quote(text if len(text) <= 60 else "[...]")
 
 
 def _file_name(tree: Tree, path: KeyPath) -> str:

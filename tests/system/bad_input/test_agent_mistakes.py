@@ -24,6 +24,22 @@ n_samples: 2
     [
         ("check coding_agent --set start_ahead=true", "; set start_ahead.enabled to true"),
         ("check coding_agent --set executor.model_path=Qwen3-8b", "Did you mean 'Qwen/Qwen3-8B'?"),
+        (
+            "check coding_agent --set max_concurrent=3",
+            "did you mean workload.environment.sandbox.max_concurrent?",
+        ),
+        (
+            "check coding_agent --set heterogeneous_rollout.instances.0.tp=2",
+            "set whole, as in heterogeneous_",
+        ),
+        (
+            "check coding_agent --set heterogeneous_rollout.instances[0].tp=2",
+            "set whole, as in heterogeneous_",
+        ),
+        (
+            "check coding_agent --set workload.simulated.prest=math",
+            "simulated.prest: unknown key; did you mean preset?",
+        ),
         ("check coding_agent --set workload.slots.calls=3", "workload.environment.sandbox.max_concurrent"),
         (
             "sweep reasoning --policy kv_aware",
@@ -33,6 +49,21 @@ n_samples: 2
 )
 def test_a_wrong_setting_names_the_right_one(refused, words, expected):
     assert expected in refused(*words.split())
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("run coding_agent --set total_steps=1 batch_size=32", "write --set batch_size=32"),
+        ("run coding_agent --batch_size 32", "use --set KEY=VALUE"),
+        ("run coding_agent --policy round_robin", "It belongs to `libra sweep`"),
+    ],
+)
+def test_a_misplaced_argument_names_the_right_place(capsys, words, expected):
+    with pytest.raises(SystemExit, match="2"):
+        main(words.split())
+    [line] = capsys.readouterr().err.splitlines()
+    assert expected in line
 
 
 def write_job(folder, *, whole_context):
@@ -89,6 +120,11 @@ def test_limits_that_cut_most_of_a_table_get_a_warning(tmp_path, monkeypatch, ca
             "gone.csv",
             "workload.path, which a job file gives relative to its own folder",
         ),
+        ("job.yaml", "num_nodes: 1", "num_nodes:1", "a space after the colon, as in `num_nodes: 1`"),
+        ("job.yaml", "batch_size: 4", "batch_size = 4", "write line 7 as `key: value`"),
+        ("job.yaml", "\nbatch_size", "\n\tbatch_size", "spaces instead of tabs"),
+        ("job.yaml", "node: 2}", "node: 2", "close the bracket that opens on line 3"),
+        ("job.yaml", "batch_size: 4", "batch_size: 4k", "write it in digits"),
         ("turns.csv", "prompt_tokens", "input_len", "to {prompt_tokens: YOUR_COLUMN}"),
     ],
 )
@@ -98,6 +134,25 @@ def test_a_slip_in_a_file_names_its_fix(refused, tmp_path, file, old, new, expec
     error = refused("check", str(tmp_path / "job.yaml"))
     assert expected in error
     assert "rename 'prompt_id'" not in error
+
+
+def test_the_fix_for_an_unread_column_works_where_it_is_given(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    write_job(tmp_path, whole_context=True)
+    pd.read_csv("turns.csv").rename(columns={"tool_latency_s": "tool_time"}).to_csv("turns.csv", index=False)
+    workload = "workload={kind: environment, environment: {kind: r2e_gym}, simulated: {kind: turns, path: turns.csv}}"
+    for words, fix, fixed in [
+        (["turns.csv"], "--column tool_latency_s=tool_time", ["--column", "tool_latency_s=tool_time"]),
+        (
+            ["job.yaml", "--set", workload],
+            "workload.simulated.columns to {tool_latency_s: tool_time}",
+            ["--set", "workload.simulated.columns={tool_latency_s: tool_time}"],
+        ),
+    ]:
+        assert main(["check", *words]) == 0
+        assert fix in " ".join("".join(capsys.readouterr()).split())
+        assert main(["check", *words, *fixed]) == 0
+        assert "looks like tool times" not in "".join(capsys.readouterr())
 
 
 def test_a_setting_of_the_base_files_router_names_both_files(refused, tmp_path):
