@@ -8,16 +8,18 @@ Several processes may share a directory, working on shards or on the same cells.
 process, and a process that is out of work waits for the others' cells.
 """
 
+import gc
 import json
 import os
 import sys
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import as_completed
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from libra.config.document import Document
 from libra.config.policies._snapshots import check_can_travel
@@ -53,6 +55,9 @@ from sim.sweeps.grid import Cell, Grid
 
 FAILED = "failed"
 _PRELOADING = "sim.sweeps._workers.preloading"
+
+_LONG_SIMULATION_S: Final = 3.0
+"""The CPU time after which a full garbage collection, at about 0.1 s, is worth its cost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +230,8 @@ def run_cells(
 def run_cell(output: Output, cell: Cell) -> CellResult:
     """Run one sweep simulation in this process, reporting any error in the result instead of raising it."""
     try:
-        _simulate_cell(output, cell)
+        with _collecting_afterwards():
+            _simulate_cell(output, cell)
     except BusyError:
         return CellResult(cell.name, is_busy=True)
     except UserError as error:
@@ -241,6 +247,19 @@ def run_cell(output: Output, cell: Cell) -> CellResult:
     except Exception as error:  # One failure must not stop the other cells.
         return CellResult(cell.name, f"{type(error).__name__}: {error}")
     return CellResult(cell.name)
+
+
+@contextmanager
+def _collecting_afterwards() -> Iterator[None]:
+    """Run a full garbage collection after the context if it took long.
+
+    A long simulation's objects reach the collector's oldest generation, which is rarely scanned. Without this,
+    they would pile up in a process that runs many simulations.
+    """
+    start_s = time.process_time()
+    yield
+    if time.process_time() - start_s > _LONG_SIMULATION_S:
+        gc.collect()
 
 
 def _simulate_cell(output: Output, cell: Cell) -> None:
