@@ -8,6 +8,7 @@ according to the annotations.
 import dataclasses
 import difflib
 import json
+import re
 import types
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache, partial
@@ -152,7 +153,7 @@ def _explain(target: Any, errors: Sequence[ErrorDetails], document: Document, pl
 def _explain_one(container: Any, first: ErrorDetails, document: Document, path: KeyPath) -> UserError:
     at = partial(UserError, place=document.origin(path), key=_dotted(path))
     if first["type"] == _UNKNOWN:
-        return at(f"unknown key{_unknown_key_hint(path, _field_names(container), document)}")
+        return at(f"unknown key{_unknown_key_hint(path, container, document)}")
     if first["type"] == "value_error":
         return _explain_check(first.get("ctx", {})["error"], document, path)
     if first["type"] == "union_tag_invalid":
@@ -176,13 +177,16 @@ def _explain_one(container: Any, first: ErrorDetails, document: Document, path: 
         )
     if first["type"] in ("tuple_type", "list_type") and isinstance(first["input"], dict):
         return at(f"{message}{given}", fix="put square brackets around it")
+    if isinstance(first["input"], str) and re.search(r",\s*[\w.]+=", first["input"]):
+        return at(f"{message}{given}", fix="each setting needs its own --set")
     if first["type"] == "int_type" and isinstance(first["input"], str):
         return at(f"{message}{given}", fix="write it in digits, without quotes or a unit")
     return at(f"{message}{given}")
 
 
-def _unknown_key_hint(path: KeyPath, known: Sequence[str], document: Document) -> str:
+def _unknown_key_hint(path: KeyPath, container: Any, document: Document) -> str:
     """Return an error suffix for an unknown key, preferring a key of that name in another section of the job."""
+    known = _field_names(container)
     name, colon, value = str(path[-1]).partition(":")
     if colon and value:
         return f"; YAML needs a space after the colon, as in `{name}: {value}`"
@@ -195,7 +199,15 @@ def _unknown_key_hint(path: KeyPath, known: Sequence[str], document: Document) -
     ]
     if len(path) == 1 and len(nested) == 1:
         return f"; did you mean {_dotted(nested[0])}?"
+    sections = [each for each in known if _has_field(_child(container, each), name)]
+    if path[0] == "workload" and len(sections) == 1:
+        return f"; did you mean {_dotted((*path[:-1], sections[0], name))}?"
     return hint_for(path, known) if known else ""
+
+
+def _has_field(section: Any, name: str) -> bool:
+    """Return whether a config section, or any member of a union of sections, has the field `name`."""
+    return any(name in _field_names(each) for each in _union_members(section) or (section,))
 
 
 def _explain_check(error: ValueError, document: Document, path: KeyPath) -> UserError:

@@ -23,7 +23,7 @@ from libra.core.streams import stream
 from libra.workloads._chunk_cache import ChunkCache
 from libra.workloads._job_load import EpisodeSlots
 from libra.workloads._shaping.episodes import EpisodeLimits
-from libra.workloads._shaping.limits import check_limits, episode_loss, truncated
+from libra.workloads._shaping.limits import check_limits, episode_notes, truncated
 from libra.workloads.preset import Preset, load_preset
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, Floats, Ints
 
@@ -432,8 +432,8 @@ class SyntheticSource:
             return []
         whole = copy(self)
         whole.episode = None
-        loss = episode_loss([whole.chunk(self.num_chunks - 1)], self._config, self.episode)
-        return [f"in a sample of the preset, {loss}"] if loss else []
+        notes = episode_notes([whole.chunk(self.num_chunks - 1)], self._config, self.episode)
+        return [f"in a sample of the preset, {note}" for note in notes]
 
     def redrawn(self, group_id: int, draw: int) -> Chunk:
         """Generate new trajectories for the prompts of the batch that contains `group_id`.

@@ -73,7 +73,8 @@ def check(args: argparse.Namespace) -> int:
             if name in args
         },
     )
-    print(f"{summary.path}: a good trace of kind {summary.kind} (format: {summary.format})")
+    verdict = "readable" if summary.warnings else "good"
+    print(f"{summary.path}: a {verdict} trace of kind {summary.kind} (format: {summary.format})")
     print(*summary.overview, *(f"warning: {_with_column_flag(line)}" for line in summary.warnings), sep="\n")
     for name, figure in summary.figures.items():
         print(f"  {name:32s} {_format_metric(figure)}")
@@ -86,7 +87,9 @@ def check(args: argparse.Namespace) -> int:
 def _with_column_flag(warning: str) -> str:
     """Add the `--column` option to a warning that suggests a column mapping, since no job file is being read."""
     return re.sub(
-        r"set workload\.columns to \{(\w+): (\S+)\}", r"pass --column \1=\2, and in a job \g<0>", warning
+        r"set workload\.columns to \{(\w+): (\S+)\}",
+        r"pass --column \1=\2, and in a job add `columns: {\1: \2}` beside the table's path",
+        warning,
     )
 
 

@@ -165,6 +165,12 @@ class EpisodeLoss:
         )
 
 
+def episode_notes(trace: list[Chunk] | list[TurnData], limits: Limits, episode: EpisodeLimits) -> list[str]:
+    """Return a note on how much output the training job's episode limits truncate, if any."""
+    loss = episode_loss(trace, limits, episode)
+    return [str(loss)] if loss else []
+
+
 def episode_loss(
     trace: list[Chunk] | list[TurnData], limits: Limits, episode: EpisodeLimits
 ) -> EpisodeLoss | None:

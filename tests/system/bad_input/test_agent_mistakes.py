@@ -40,6 +40,12 @@ n_samples: 2
             "check coding_agent --set workload.simulated.prest=math",
             "simulated.prest: unknown key; did you mean preset?",
         ),
+        (
+            "check coding_agent --set workload.environment.max_concurrent=3",
+            "environment.sandbox.max_concurrent?",
+        ),
+        ("check coding_agent --set workload.columns={}", "did you mean workload.simulated.columns?"),
+        ("check coding_agent --set total_steps=1,batch_size=32", "each setting needs its own --set"),
         ("check coding_agent --set workload.slots.calls=3", "workload.environment.sandbox.max_concurrent"),
         (
             "sweep reasoning --policy kv_aware",
