@@ -1,5 +1,5 @@
 # The DAPO-Math job with the DAPO algorithm in the place of plain GRPO. Export MODEL_PATH and DAPO_MATH_PATH.
-# docs/training.md explains the settings.
+# docs/how-to/training.md explains the settings.
 base_config: ../configs/dapo_math_cmlfq_qwen3_4b.yaml
 name: dapo
 description: DAPO on DAPO-Math-17K, with dynamic sampling, a length penalty and mini-batches, on 24 GPUs.

@@ -1,6 +1,6 @@
 # Every router that chooses between replicas, at full strength. Limits, thresholds and caps of the rivals were chosen as the
 # best of three to six on seeds 2001 and 2002 of r2e_gym (rollout) and search_r1 (training), which no experiment uses
-# (docs/mechanisms.md has the figures); the others have the defaults, and no cap where a cap only hurts.
+# (docs/reference/mechanisms.md has the figures); the others have the defaults, and no cap where a cap only hurts.
 base_config: routing_48gpu.yaml
 sweep:
   baseline: {policy: weighted}

@@ -28,7 +28,7 @@ weight of the prior `_INITIAL_SIBLING_WEIGHT`.
 """
 _INITIAL_SIBLING_WEIGHT: Final = 0.3
 """The initial mixture weight of sibling samples. It lies between the values fitted on the two measured
-datasets, 0.43 and 0.17 (docs/studies/length_prediction.md).
+datasets, 0.43 and 0.17 (docs/studies/routing.md).
 """
 _NUM_ROUNDS: Final = 8
 """The number of expectation maximization rounds. By then, a round changes no weight by more than 0.01 on the
