@@ -154,7 +154,7 @@ def _limited(trace: WorkloadSource, limits: Limits, episode: EpisodeLimits | Non
     cut = truncation_notes(_recorded_turns(trace), limits) if token_limits(limits) else []
     source = LimitedSource(trace, limits, [*workload_notes(trace), *cut, *ended], episode)
     if loss and loss.token_fraction > _MAX_LOST_FRACTION:
-        source.warnings.append(f"{loss}; raise those limits, or check that the table belongs to this task")
+        source.warnings.append(f"{loss}, or check that the table belongs to this task")
     return source
 
 

@@ -146,6 +146,10 @@ def truncation_notes(trace: list[Chunk] | list[TurnData], limits: Limits) -> lis
     return notes
 
 
+_NOTABLE_LOSS: Final = 0.1
+"""The fraction of lost output tokens above which the note names a fix, and so is shown without `--details`."""
+
+
 @dataclass(frozen=True)
 class EpisodeLoss:
     """The part of a trace that a training job's episode limits truncate. Its string form is a note to the user."""
@@ -159,9 +163,10 @@ class EpisodeLoss:
         named = ", ".join(
             f"{name}={value}" for name, value in asdict(self.episode).items() if value is not None
         )
+        fix = "; raise those limits if that is not intended" if self.token_fraction > _NOTABLE_LOSS else ""
         return (
             f"the real job's limits ({named}) end {self.num_cut:,} of {self.num_trajectories:,} trajectories "
-            f"early, and cut {self.token_fraction:.1%} of the output tokens"
+            f"early, and cut {self.token_fraction:.1%} of the output tokens{fix}"
         )
 
 

@@ -70,7 +70,7 @@ def test_a_search_and_a_sweep_train_the_tables_batches_on_policy_in_both_forms(w
 
 def test_the_four_keys_run_all_of_the_table_on_the_planners_setup_and_say_so(capsys):
     name = written(CLUSTER | {"workload": "rollouts.csv"})
-    assert main(["run", name, "--no-hint", "--out", "run"]) == 0
+    assert main(["run", name, "--no-hint", "--details", "--out", "run"]) == 0
     said = capsys.readouterr()
     assert "8 train steps take" in said.out
     assert "note: chose 4 x H100; engines" in said.err
@@ -155,7 +155,7 @@ def test_the_simulator_quotes_the_exported_limit_of_a_turn(monkeypatch, capsys):
     for name, value in {"MODEL_ARCH_CONFIG": "Qwen3-14B", "MAX_NEW_TOKENS": "128"}.items():
         monkeypatch.setenv(name, value)
     small = ["--set", "total_steps=1", "--set", "batch_size=16", "--no-hint", "--record", "summary"]
-    assert main(["run", str(ROOT / "configs/r2e_gym_cmlfq_qwen3_30b_a3b.yaml"), *small, "--details"]) == 0
+    assert main(["run", str(ROOT / "configs/r2e_gym_cmlfq_qwen3_30b_a3b.yaml"), *small]) == 0
     assert "the real job's limits (max_turn_tokens=128," in capsys.readouterr().err
 
 

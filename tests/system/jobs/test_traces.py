@@ -54,11 +54,11 @@ def makespan_s(folder):
 @pytest.mark.parametrize("start", [3600, 1_700_000_000])
 def test_a_late_trace_plays_like_one_that_starts_at_zero(command, start):
     trace = "t,prompt_tokens,output_tokens\n{},900,20\n{},400,60\n"
-    folder, printed = command("run", trace.format(0, 1.5), kind="requests")
+    folder, printed = command("run", trace.format(0, 1.5), "--details", kind="requests")
     assert "shifted" not in printed
     assert "note: workload: column t is read as seconds" in printed
     expected = makespan_s(folder)
-    folder, printed = command("run", trace.format(start, start + 1.5), kind="requests")
+    folder, printed = command("run", trace.format(start, start + 1.5), "--details", kind="requests")
     assert makespan_s(folder) == expected == pytest.approx(1.788, abs=0.01)
     note = f"workload: the first arrival is at {start} s: times are shifted to start at 0"
     assert f"note: {note}" in printed
@@ -74,7 +74,7 @@ def test_a_run_names_an_ignored_column_and_a_mapping_plays_it(command):
 
 def test_sweeps_and_the_python_api_give_each_note_once(command, tmp_path, caplog):
     note = "note: workload: columns ignored: extra"
-    more = ("--set", "sweep.seeds=2", "--jobs", "1")
+    more = ("--set", "sweep.seeds=2", "--jobs", "1", "--details")
     assert command("sweep", f"{TURNS},extra\na,0,100,20,x\n", *more, kind="turns")[1].count(note) == 1
     sim.run(tmp_path / "e.yaml")
     assert caplog.messages.count(note) == 1

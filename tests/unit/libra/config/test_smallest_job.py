@@ -84,7 +84,7 @@ def test_the_same_job_is_simulated_with_the_same_layout(tmp_path, machine, capsy
     machine(2)
     real = loaded(tmp_path, SMALLEST + "total_steps: 2\nexecutor: {sampling: {max_new_tokens: 16}}\n").tree()
     chose = capsys.readouterr().err.splitlines()
-    assert simulate(["run", str(tmp_path / "mine.yaml"), "--out", str(tmp_path / "sim")]) == 0
+    assert simulate(["run", str(tmp_path / "mine.yaml"), "--details", "--out", str(tmp_path / "sim")]) == 0
     assert set(chose) <= set(capsys.readouterr().err.splitlines())
     simulated = sim.run(tmp_path / "mine.yaml").manifest["config"]
     assert all(simulated[key] == real[key] for key in ("heterogeneous_rollout", "trainer", "cluster", "cost"))
