@@ -17,16 +17,18 @@ class Notes:
 
     Args:
         details: Whether to print the notes that need no action too.
+        immediate: Whether to print every note at once, for a command that will have no result to put first.
     """
 
-    def __init__(self, *, details: bool) -> None:
+    def __init__(self, *, details: bool, immediate: bool = False) -> None:
+        self._immediate = immediate
         self._details = details
         self._held: list[str] = []
 
     def add(self, lines: Iterable[str]) -> None:
         """Hold the lines that begin with `note:`, and print the others to stderr."""
         for line in lines:
-            if line.startswith("note: "):
+            if line.startswith("note: ") and not self._immediate:
                 self._held.append(line)
             else:
                 say([line])
@@ -41,5 +43,5 @@ class Notes:
 
 
 def notes_for(args: argparse.Namespace) -> Notes:
-    """Return a collector that obeys `--details`, which arguments that a program built itself may lack."""
-    return Notes(details=getattr(args, "details", False))
+    """Return a collector that obeys `--details` and `--show-config`, either of which `args` may lack."""
+    return Notes(details=getattr(args, "details", False), immediate=getattr(args, "show_config", False))

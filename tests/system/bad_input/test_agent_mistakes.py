@@ -161,6 +161,14 @@ def test_the_fix_for_an_unread_column_works_where_it_is_given(tmp_path, monkeypa
         assert "looks like tool times" not in "".join(capsys.readouterr())
 
 
+@pytest.mark.parametrize("command", ["run", "sweep", "plan", "search"])
+def test_show_config_keeps_the_notes(tmp_path, monkeypatch, capsys, command):
+    monkeypatch.chdir(tmp_path)
+    write_job(tmp_path, whole_context=True)
+    assert main([command, "job.yaml", "--show-config"]) == 0
+    assert "note: chose " in capsys.readouterr().err
+
+
 def test_a_setting_of_the_base_files_router_names_both_files(refused, tmp_path):
     write_job(tmp_path, whole_context=True)
     with (tmp_path / "job.yaml").open("a") as file:
