@@ -20,7 +20,7 @@ from pydantic_core import ErrorDetails
 from libra.config._executor.block import ExecutorConfig
 from libra.config._trl.table import LORA, key_for
 from libra.config.document import Document, KeyPath, Tree
-from libra.core._error_parts import Subject
+from libra.core._error_parts import Option, Subject
 from libra.core._names import alternatives
 from libra.core.errors import UserError, all_of
 from libra.workloads.environment import keys_under_simulated
@@ -178,7 +178,7 @@ def _explain_one(container: Any, first: ErrorDetails, document: Document, path: 
     if first["type"] in ("tuple_type", "list_type") and isinstance(first["input"], dict):
         return at(f"{message}{given}", fix="put square brackets around it")
     if isinstance(first["input"], str) and re.search(r",\s*[\w.]+=", first["input"]):
-        return at(f"{message}{given}", fix="each setting needs its own --set")
+        return at(f"{message}{given}", fix=("each setting needs its own ", Option("--set", "key")))
     if first["type"] == "int_type" and isinstance(first["input"], str):
         return at(f"{message}{given}", fix="write it in digits, without quotes or a unit")
     return at(f"{message}{given}")

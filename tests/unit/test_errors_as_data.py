@@ -20,7 +20,7 @@ from libra.system.slurm.config import SlurmConfig
 from sim.model.config import SimConfig
 
 ROOT = Path(__file__).parents[2]
-COMMANDS_ONLY = (
+COMMANDS_ONLY = ("libra/system/_command_line.py", 
     "sim/cli/", "sim/validation/", "sim/fleet/", "sim/results/report/", "executor/fleet/", "executor/testing/",
     "executor/cli/_recording.py", "executor/cli/checking.py", "executor/cli/exporting.py", "executor/cli/fleet.py",
     "executor/tasks/_agents/recorder.py", "executor/trainer/checkpoint_weights.py", "libra/config/_sources/env",

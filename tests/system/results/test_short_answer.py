@@ -97,7 +97,7 @@ def test_the_sweep_quickstart_prints_at_most_thirty_lines(tmp_path, capsys):
     assert "untuned differs from hand_tuned only in the placement (4 x TP 2 and 8 training GPUs)" in printed
 
 
-def test_the_command_ends_with_the_cause_and_its_flag_has_the_rest(tmp_path, monkeypatch):
+def test_the_result_ends_with_the_cause_and_its_flag_has_the_rest(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "stdout", both := io.StringIO())
     monkeypatch.setattr(sys, "stderr", both)
     out = tmp_path / "out"
@@ -110,7 +110,9 @@ def test_the_command_ends_with_the_cause_and_its_flag_has_the_rest(tmp_path, mon
     sweep, short = sim.reopen(out), both.getvalue()
     reason = sweep.cause(*sweep.differences()[0].points)
     assert "less GPU time" in reason
-    assert (squeezed(short).endswith(reason), num_tables(short), "\r" in short) == (True, 1, False)
+    result, paths = short.split("\nreport: ")
+    assert re.fullmatch(r".*report.html\n6 cells done, .*\n", paths)
+    assert (squeezed(result).endswith(reason), num_tables(short), "\r" in short) == (True, 1, False)
     assert reason in (out / "report.html").read_text()
     assert main(["report", str(out), "--details"]) == 0
     for moved in ("moved most:", "bottleneck of", "training data of", "costs: engine steps", "Student t"):
