@@ -195,7 +195,8 @@ def _unknown_key_hint(path: KeyPath, container: Any, document: Document) -> str:
     nested = [
         each
         for each in document.origins
-        if each[1:] and each[-1] == name and document.origin(each).file and int not in map(type, each)
+        if each[1:] and each[-1] == name and each[0] != "sweep"
+        if document.origin(each).file and int not in map(type, each)
     ]
     if len(path) == 1 and len(nested) == 1:
         return f"; did you mean {_dotted(nested[0])}?"

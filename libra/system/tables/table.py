@@ -186,9 +186,11 @@ class Table:
         for name in names:
             if name not in self.columns:
                 present = [*self.columns, *self.unused]
-                # A column that was read has its own meaning, however similar its name is.
-                spare = [column for column in self.unused if find_name(column, names) is None]
-                near = difflib.get_close_matches(name, spare, n=1, cutoff=0.5)
+                spare = [column for column in present if find_name(column, names) is None]
+                unread = [column for column in spare if column in self.unused]
+                # A column that was read may have its own meaning, so its name must be a closer match.
+                near = difflib.get_close_matches(name, spare, n=1, cutoff=0.8)
+                near = near or difflib.get_close_matches(name, unread, n=1, cutoff=0.5)
                 fix = f"rename {near[0]!r}" if near else f"add it (present: {listed(present)})"
                 other = (", or ", otherwise, f" to {{{name}: YOUR_COLUMN}}") if otherwise else ""
                 raise UserError(f"{self.header_place}: no column {name!r}", fix=(fix, other))
