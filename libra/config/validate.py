@@ -201,7 +201,7 @@ def _unknown_key_hint(path: KeyPath, container: Any, document: Document) -> str:
     if len(path) == 1 and len(nested) == 1:
         return f"; did you mean {_dotted(nested[0])}?"
     sections = [each for each in known if _has_field(_child(container, each), name)]
-    if path[0] == "workload" and len(sections) == 1:
+    if path[0] == "workload" and len(sections) == 1 and name not in _SYNONYMS:
         return f"; did you mean {_dotted((*path[:-1], sections[0], name))}?"
     return hint_for(path, known) if known else ""
 
