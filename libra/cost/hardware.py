@@ -407,7 +407,10 @@ class Model:
         return self._per_rank(context_bytes, tp), context_flops / self.dp_of(tp), self._per_rank(fixed, tp)
 
     def sequence_flops(self, tokens: float) -> float:
-        """Return the mean forward FLOPs per token of attention and recurrences, in a causal sequence of `tokens`."""
+        """Return the mean forward FLOPs per token of attention and recurrences, in a causal sequence of `tokens`.
+
+        The result is summed over all layers.
+        """
         total = 0.0
         for layer, count in self.kinds:
             mixer = layer.mixer

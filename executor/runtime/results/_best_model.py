@@ -38,7 +38,8 @@ class BestModel:
     async def offer(self, version: int) -> None:
         """Export the trainer's weights, in case their evaluation turns out to be the best.
 
-        Version 0 (untrained) is skipped. Raises UserError.
+        `version` must be that of the trainer's current weights. Version 0 (untrained) is skipped. Raises
+        UserError.
         """
         if version > 0 and version not in self._offered:
             await self._trainer.publish(version, "final", self._staging)

@@ -69,7 +69,9 @@ def test_another_level_of_recording_is_another_job(folder, capsys):
 
 def test_a_trace_that_is_gone_is_named(folder, refused):
     (folder / "turns.csv").unlink()
-    assert refused(*SWEEP) == "turns.csv: no such file; check the path"
+    assert refused(*SWEEP) == (
+        "turns.csv: no such file; check the path in workload.path, which a job file gives relative to its own folder"
+    )
 
 
 @pytest.fixture
