@@ -69,6 +69,8 @@ class Receiver:
             return task.done() and not task.exception()
         finally:
             task.cancel()
+            # The call can fail just as it is cancelled, and asyncio logs an error that nobody has read.
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
 
 
 class Rounds:

@@ -52,6 +52,7 @@ class RequestEntry:
     Attributes:
         cut_s: When the driver closed the connection, if the engine had not ended the request by then.
         versions: The version of each generated token.
+        completes_stop: Whether its first token completes a stop string that the previous request began.
     """
 
     trajectory_id: int
@@ -64,6 +65,7 @@ class RequestEntry:
     finished_s: float | None = None
     cut_s: float | None = None
     versions: list[int] = field(default_factory=list)
+    completes_stop: bool = False
     waited_for_pause: bool = False
     num_cache_resets: int = 0
 

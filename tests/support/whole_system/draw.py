@@ -106,14 +106,17 @@ def draw(seed):
     """Return the job of a seed. Every fourth has no faults, and must agree with its simulation."""
     dice = _Dice(seed)
     must_agree, group_size = dice.must_agree, dice.deal("group size", 2, 2, 3, 4)
-    reads_actions = not must_agree and dice.one_in("actions", 3)
+    reads_actions = not must_agree and dice.one_in("actions", 2)
     num_prompts = 60 if must_agree else dice.pick(5, 20)
-    job = plain_job(draw_scripts(dice, num_prompts, group_size, has_actions=reads_actions), {"seed": seed})
+    is_busy = not must_agree and dice.one_in("busy", 2)
+    scripts = draw_scripts(dice, num_prompts, group_size, has_actions=reads_actions, is_busy=is_busy)
+    job = plain_job(scripts, {"seed": seed})
     job.seed, job.must_agree = seed, must_agree
     for part in (_sizes, _placement, _engines, _policies, _environment, _evaluation):
         part(job, dice)
     if not must_agree:
-        job.set({"workload.environment.reads_actions": reads_actions})
+        if reads_actions:
+            _actions(job, dice)
         for part in (_limits, _outputs, _faults):
             part(job, dice)
     if not (job.episode_faults or job.get("executor.evaluation")) and dice.maybe(0.3):
@@ -121,15 +124,26 @@ def draw(seed):
     return job
 
 
-def draw_scripts(dice, num_prompts, group_size, *, has_actions=False):
-    """Return the scripts of an agent job. dice: a seed, or the dice of a draw."""
+def draw_scripts(dice, num_prompts, group_size, *, has_actions=False, is_busy=False):
+    """Return the scripts of an agent job.
+
+    Args:
+        dice: A seed, or the dice of a draw.
+        is_busy: Whether turns are long and tools quick, so that weight loads and faults meet running turns.
+    """
     dice = dice if isinstance(dice, _Dice) else _Dice(dice)
     max_turns, longest_start_s = dice.pick(1, 2, 3, 3), dice.pick(0.5, 4)
+    longest_wait_s = 0.2 if is_busy else 2
 
     def turn():
-        length = dice.pick(dice.randint(2, 9), dice.randint(2, 40))
-        action = dice.randint(2, length - 1) if has_actions and length > 2 and dice.maybe(0.5) else 0
-        return Turn(length, dice.seconds(2), dice.pick(1, 5, 20), action)
+        length = dice.randint(2, 40) if is_busy else dice.pick(dice.randint(2, 9), dice.randint(2, 40))
+        turn = Turn(length, dice.seconds(longest_wait_s), dice.pick(1, 5, 20))
+        if has_actions:
+            thinks = length > 8 and dice.maybe(0.5)
+            first = 8 if thinks else 3
+            action = dice.randint(first, length - 1) if length > first and dice.maybe(0.6) else 0
+            return replace(turn, action_tokens=action, thinks=thinks)
+        return turn
 
     def script():
         turns = tuple(turn() for _ in range(dice.randint(1, max_turns)))
@@ -299,6 +313,13 @@ def _evaluation(job, dice):
         job.set({"start_ahead.evaluation_environments": dice.pick(1, 4)})
 
 
+def _actions(job, dice):
+    job.set({"workload.environment.reads_actions": True})
+    job.set({"workload.environment.stops_at_actions": dice.maybe(0.6)})
+    if dice.maybe(0.6):
+        job.set({"executor.engines.tool_call_parser": "hermes"})
+
+
 def _limits(job, dice):
     groups = job.get("batch_size") // job.get("n_samples")
     job.set(
@@ -363,18 +384,32 @@ def _outputs(job, dice):
 
 def _faults(job, dice):
     kinds = dice.hand("faults", [*faults.ENGINE_FAULTS * 2, *faults.RUN_FAULTS])
+    if kinds:
+        kinds += _faults_of_features(job, dice)
     num_ticks = 5 * job.get("total_steps") * job.get("batch_size") + 20
     for kind in kinds:  # One engine fault in three comes early, to meet the first evaluation or weight sync.
         is_early = kind in faults.ENGINE_FAULTS and dice.maybe(1 / 3)
         job.faults.append((dice.randint(1, 40 if is_early else num_ticks), kind))
     job.faults.sort()
     job.episode_faults = tuple(dice.hand("episode faults", faults.EPISODE_FAULTS))
+    if kinds and job.get("workload.environment.has_judge") and dice.maybe(0.5):
+        job.episode_faults += ("grader_fails",)
     if "slow" not in kinds and dice.maybe(0.7):  # A healthy engine sends a message at least once a second.
         job.set({"executor.engines.silence_timeout_s": 2})
     if dice.one_in("copies", 4):
         _copy_first_turns(job)
     losses = {"mean_time_between_losses_s": dice.pick(0, 60, 200)}
     job.set({"sim.faults": {"replica_loss": losses, "slow_tool": {"hang_fraction": dice.pick(0, 0.05)}}})
+
+
+def _faults_of_features(job, dice):
+    """Return faults that have an effect only on the features that this job uses."""
+    kinds = []
+    if job.get("executor.weight_sync.mode") == "direct":
+        kinds.append(dice.pick("worker_fails", "worker_fails", "load_hangs"))
+    if job.get("executor.evaluation.interval_steps"):
+        kinds.append(dice.pick("load_fails", "load_hangs"))
+    return [each for each in kinds if dice.maybe(0.6)]
 
 
 def _copy_first_turns(job):

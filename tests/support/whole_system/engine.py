@@ -14,9 +14,11 @@ _ROUTES = [
     *("/pause", "/resume", "/sleep", "/wake_up", "/reset_prefix_cache", "/collective_rpc"),
     *("/init_weight_transfer_engine", "/start_weight_update", "/update_weights", "/finish_weight_update"),
 ]
+_PARSER_ROUTE = "/v1/chat/completions/derender"
 _VERSION_ROUTES = ["/weight_info", "/update_weight_version"]
 _EXTENSION = "executor.engines.vllm_plugins._weight_sync.WeightSyncExtension"
 _NEEDED_FLAGS = {
+    _PARSER_ROUTE: "--tool-call-parser",
     "/sleep": "--enable-sleep-mode",
     "/start_weight_update": "--weight-transfer-config",
     **dict.fromkeys(("libra_empty_cache", "libra_join_group", "libra_load_handover"), _EXTENSION),
@@ -126,6 +128,8 @@ class Engine:
             self.scene.require(_NEEDED_FLAGS[path] in self.argv, f"an engine lacks the flag for {path}")
         if path == "/inference/v1/generate":
             return self._score(body) if "prompt_logprobs" in body["sampling_params"] else self._generate(body)
+        if path == _PARSER_ROUTE:
+            return self._parse(body["generate_response"]["choices"][0]["token_ids"])
         if path == "/inference/v1/abort_requests":
             self.scheduler.abort(body["request_ids"])
         await self._pause_or_resume(path, params)
@@ -150,6 +154,12 @@ class Engine:
         self.scheduler.add(sequence := Sequence(body, self.scene, self.replica_id))
         return sequence
 
+    def _parse(self, token_ids):
+        """Find a call anywhere, and complete a partial one, as some parsers do. Its arguments are the tokens."""
+        call = {"function": {"name": "shell", "arguments": json.dumps(token_ids)}}
+        calls = [call] if tokens.ACTION_BEGIN in token_ids else []
+        return {"choices": [{"message": {"tool_calls": calls}}]}
+
     def _score(self, body):
         version = self.weights + tokens.ADAPTER_EFFECT * self._has_adapter
         scores = [{each: {"logprob": tokens.logprob(each, version)}} for each in body["token_ids"]]
@@ -158,7 +168,7 @@ class Engine:
     def _read(self, path):
         match path:
             case "/openapi.json":
-                routes = _ROUTES + _VERSION_ROUTES * self.scene.job.has_weight_versions
+                routes = [*_ROUTES, _PARSER_ROUTE] + _VERSION_ROUTES * self.scene.job.has_weight_versions
                 return {"paths": {route: {} for route in routes}}
             case "/v1/models":
                 return {"data": [{"id": "mock", "max_model_len": int(self.flag("--max-model-len"))}]}

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 from dataclasses import dataclass
 
 from executor.system.launchers.base import NodeLost
@@ -30,20 +31,26 @@ def source_of(prompt):
 
 @dataclass(frozen=True)
 class ChoresConfig:
-    """has_judge: a reward for the whole group follows the episodes' own. task_seed: 1 for held-out tasks."""
+    """The settings of `Chores`.
+
+    Attributes:
+        has_judge: Whether a reward for the whole group follows the episodes' own.
+        stops_at_actions: Whether an action is a stop string.
+        task_seed: 1 for held-out tasks.
+    """
 
     num_tasks: int = 1
     async_reset: bool = False
     has_judge: bool = False
     reads_actions: bool = False
+    stops_at_actions: bool = False
     task_seed: int = 0
 
 
 class Chores:
-    turn_rules = TurnRules()
-
     def __init__(self, config: ChoresConfig):
         self.config, self.scene = config, CURRENT.get()
+        self.turn_rules = TurnRules(stop=(tokens.ACTION,) if config.stops_at_actions else ())
         job = self.scene.job
         self.tasks = [
             Task(each, job.prompt_text(each, config.task_seed), meta={"data_source": source_of(each)})
@@ -100,7 +107,7 @@ class _Chore(ActionReader):
         self._chores, self._scene, self._task, self._entry = chores, chores.scene, task, entry
         self._script = self._scene.job.scripts[entry.prompt][entry.sample]
         self._versions, self._num_turns = set(), 0
-        self.first_prompt = Observation(text=task.text)
+        self.first_prompt = Observation(text=task.text, tools=({"name": "shell"},))
         self._scene.open_episodes.add(self)
 
     async def start(self):
@@ -109,9 +116,22 @@ class _Chore(ActionReader):
         await self._work("start", self._entry.start, self._chores.start_slots, self._script.start_s)
 
     def action_end(self, turn_text):
-        return turn_text.find(chr(tokens.ACTION_END)) + 1 if self._chores.config.reads_actions else 0
+        return tokens.action_end(turn_text) if self._chores.config.reads_actions else 0
 
     def step(self, turn_text, turn_token_ids):
+        scene = self._scene
+        is_unparsed = scene.job.get("executor.engines.tool_call_parser") and self.action_end(turn_text)
+        scene.require(not is_unparsed or scene.books.engine_faults, "a call skips the engine's parser")
+        return self._step(turn_token_ids)
+
+    def step_parsed(self, turn_text, parsed):
+        self._scene.require(self.action_end(turn_text), "a quoted or partial call is made", turn_text)
+        return self._step(json.loads(parsed.arguments))
+
+    def _step(self, turn_token_ids):
+        if turn_token_ids:
+            is_right = self.is_cut_off != tokens.is_complete(turn_token_ids)
+            self._scene.require(is_right, "a turn ends early, or wrongly counts as cut off", turn_token_ids)
         start = self._entry.start
         self._scene.require(start and start.ended_s is not None, "a turn comes before its sandbox's start")
         self._versions |= {tokens.version_of(each) for each in turn_token_ids if tokens.is_word(each)}

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from executor.tasks.environments._oversized import most_characters
 from tests.support.full_size import write_full_model
+from tests.support.whole_system import tokens
 
 MODEL = "Qwen3-1.7B"
 ENVIRONMENT = "task.py:Chores"
@@ -25,12 +26,20 @@ class Turn:
         wait_s: The duration of the tool call that follows, or of the reward after the last turn.
         payload_tokens: The length of the tool's result.
         action_tokens: The position at which the model's action ends, or 0 if the turn has none.
+        thinks: Whether `tokens.QUOTED_ACTION` follows the turn's first token.
     """
 
     output_tokens: int
     wait_s: float = 0.0
     payload_tokens: int = 1
     action_tokens: int = 0
+    thinks: bool = False
+
+    def mark_at(self, position):
+        """Return the token at a position that counts from 1, or None if it is a word."""
+        marks = dict(enumerate(tokens.QUOTED_ACTION, 2)) if self.thinks else {}
+        marks |= {self.action_tokens - 1: tokens.ACTION_BEGIN, self.action_tokens: tokens.ACTION_END}
+        return tokens.STOP if position >= self.output_tokens else marks.get(position)
 
 
 @dataclass(frozen=True)
@@ -109,7 +118,8 @@ class Job:
 
     def prompt_text(self, prompt, task_seed=0):
         """Return a prompt's text. Every other long one is too large even to be tokenized."""
-        length = (300 if prompt % 2 else most_characters(0) + 1) if self.is_long(prompt) else prompt % 4 * 15
+        long_length = 300 if (prompt + self.seed) % 2 else most_characters(0) + 1
+        length = long_length if self.is_long(prompt) else prompt % 4 * 15
         return f"{task_seed}.{prompt}.{'x' * length}:"
 
     def write(self, folder):

@@ -29,6 +29,7 @@ class Sequence:
         self.generated, self.stamps, self.num_sent = [], [], 0
         self.sent_s, self.is_stalled = _now(), False
         self._max_tokens = body["sampling_params"]["max_tokens"]
+        self._stops = body["sampling_params"].get("stop", ())
         ids = _TURN_ID.match(body["request_id"])
         trajectory_id, turn = map(int, ids.groups()) if ids else (0, 0)
         self.entry = RequestEntry(trajectory_id, turn, replica_id, len(self.context), _now())
@@ -50,13 +51,15 @@ class Sequence:
         token = tokens.word(version, self._digest)
         if self._turn:
             position = self._num_before + len(self.generated) + 1
-            token = tokens.STOP if position >= self._turn.output_tokens else token
-            token = tokens.ACTION_END if position == self._turn.action_tokens else token
+            token = self._turn.mark_at(position) or token
+            if self._stops and not self.generated:
+                self.entry.completes_stop = position == self._turn.action_tokens
         self._digest = tokens.digest([token], self._digest)
         self.generated.append(token)
         self.stamps.append(stamp)
         self.entry.versions.append(version)
-        if token == tokens.STOP:
+        # Like vLLM, it looks for stop strings only in this request's output.
+        if token == tokens.STOP or tokens.Tokenizer().decode(self.generated[-2:]) in self._stops:
             return "stop"
         return "length" if len(self.generated) >= self._max_tokens else None
 

@@ -1,12 +1,18 @@
 """The mock model's vocabulary. A generated token names the weights that made it and the context that they saw.
 
-Ids below 256 are characters, which only the environment writes. The model writes words, `ACTION_END` and `STOP`.
+Ids below 256 are characters, which only the environment writes. The model writes words and the marks below.
 """
 
+import re
 from types import SimpleNamespace
 
-STOP = 258
-ACTION_END = ord(";")
+THINK, THINK_END, STOP = 256, 257, 258
+ACTION = "!;"
+"""The text of a tool call or an answer. It has two tokens, so an interruption can split it."""
+ACTION_BEGIN, ACTION_END = map(ord, ACTION)
+QUOTED_ACTION = (THINK, ACTION_BEGIN, ACTION_END, THINK_END)
+"""A `<think>` block that mentions an action, which must neither end the turn nor count as a call."""
+_TAGS = {THINK: "<think>", THINK_END: "</think>"}
 PAYLOAD = "r"
 """A tool's result repeats this character."""
 NO_WEIGHTS = -1
@@ -33,7 +39,18 @@ def is_word(token):
 
 
 def is_generated(token):
-    return is_word(token) or token in (STOP, ACTION_END)
+    return is_word(token) or token in (STOP, *QUOTED_ACTION)
+
+
+def action_end(text):
+    """Return the index after the first action outside a `<think>` block, or 0 if there is none."""
+    visible = re.sub("<think>.*?(</think>|$)", lambda block: " " * len(block[0]), text)
+    return visible.index(ACTION) + len(ACTION) if ACTION in visible else 0
+
+
+def is_complete(turn):
+    """Return whether the model ended a turn itself, with a stop token or an action."""
+    return STOP in turn or action_end(Tokenizer().decode(turn)) > 0
 
 
 def version_of(token):
@@ -62,10 +79,13 @@ class Tokenizer:
         return 100_000
 
     def __call__(self, text, **_):
-        return SimpleNamespace(input_ids=list(text.encode()))
+        tags = [token for token, tag in _TAGS.items() if tag == text]
+        return SimpleNamespace(input_ids=tags or list(text.encode()))
 
     def decode(self, token_ids, **_):
-        return "".join(chr(each) if each < 256 else "w" for each in token_ids if each != STOP)
+        return "".join(
+            chr(each) if each < 256 else _TAGS.get(each, "w") for each in token_ids if each != STOP
+        )
 
     def apply_chat_template(self, messages, **_):
         return "".join(each["content"] for each in messages)

@@ -5,6 +5,7 @@ import json
 from collections import Counter
 from statistics import fmean
 
+from executor.runtime.store.plan_file import PlanFile
 from libra.record.derived.curves import read_curve
 from tests.support.whole_system import speeds, tokens
 from tests.support.whole_system.trainer import WEIGHTS_FILE
@@ -41,6 +42,8 @@ def check_folder(scene, root, records):
     if any(record.events_of("TrainerResized") for record in records):
         entries = json.loads((root / "plans.json").read_text())["entries"]
         scene.require(entries, "plans.json has no entry for a change of the trainer")
+    with scene.must_not_raise("reading plans.json"):
+        PlanFile.read(root)
     if len(scene.attempts) == 2:  # The first holds only what happened before the run began.
         _check_only_attempt(scene, rows, records[0])
 

@@ -56,11 +56,12 @@ def _check_turns(scene, books, turns):
     last_requests = {(each.trajectory_id, each.turn): each for each in books.requests}
     for row in turns:
         request = last_requests[row.trajectory_id, row.turn]
+        versions = request.versions[:1] if request.completes_stop else request.versions
         expected = {
             "replica_id": request.replica_id,
             "prompt_tokens": request.prompt_tokens,
-            "output_tokens": len(request.versions),
-            "version_token_sum": sum(request.versions),
+            "output_tokens": len(versions),
+            "version_token_sum": sum(versions),
             "submitted_s": request.received_s - books.zero_s,
             "first_token_s": request.first_token_s - books.zero_s,
             "finished_s": request.finished_s - books.zero_s,
@@ -120,8 +121,9 @@ def _check_samples(scene, books, record):
             scene.require_close(
                 before_actions, num_trained, "trajectories.output_tokens less those after actions"
             )
-        if not scene.job.get("workload.environment.reads_actions"):
-            scene.require(row.after_action_tokens == 0, "tokens follow actions that nobody reads", row)
+        environment = scene.job.get("workload.environment")
+        if not environment.get("reads_actions") or environment.get("stops_at_actions"):
+            scene.require(row.after_action_tokens == 0, "trajectories.after_action_tokens is not 0", row)
 
 
 def _check_steps(scene, books, rows):
@@ -187,7 +189,7 @@ def _check_endings(scene, books, record):
     overlong = job.get("executor.overlong", {})
     for row in record.trained:
         entry, sample = entries[row.trajectory_id], samples[row.trajectory_id]
-        if entry.turns[-1] and not tokens.is_word(entry.turns[-1][-1]):
+        if tokens.is_complete(entry.turns[-1]):
             ending = "answer"
         else:
             has_room = entry.turns[-1] and len(sample.tokens) < job.get("heterogeneous_rollout.max_model_len")
