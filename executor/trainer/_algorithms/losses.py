@@ -82,7 +82,7 @@ def _custom_loss(plugin: Plugin, given: dict[str, Any]) -> Tensor:
         if logprobs.requires_grad and not loss.requires_grad:
             raise plugin.error("returned a loss without a gradient; compute it from logprobs, in torch")
     except UserError as error:
-        if len(logprobs) and not failures:  # Ignore failures on an empty micro-batch.
+        if len(logprobs) and not failures:  # An empty micro-batch has no loss to get wrong.
             failures.append(str(error))
             sys.stderr.write(f"{error}\n")
         return logprobs + torch.nan

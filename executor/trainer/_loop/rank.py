@@ -1,8 +1,8 @@
 """The main loop of one trainer rank, run by `executor.trainer.worker`.
 
 Rank 0 receives commands over HTTP, and all ranks execute each command together. The ranks keep serving after
-a command raises `UserError`. Any other error ends the rank, and its closed connections end the others. The
-launcher's supervisor process ensures that no rank outlives the driver.
+a command raises `UserError`. Any other error ends the rank, and its closed connections end the others. If
+started under the launcher's supervisor process, no rank outlives the driver.
 """
 
 import contextlib

@@ -52,6 +52,7 @@ class WeightStream:
 
     def held(self) -> Iterator[tuple[Shard, Tensor]]:
         """Yield this rank's (shard, weight) pairs, taking duplicates only from data-parallel rank 0."""
+        # The other replicas' values never reach global rank 0, which sends and writes the weights.
         return ((shard, shard.weight.detach()) for shard in self.shards if shard.replica_group.rank() == 0)
 
     def read(self, copies: Mapping[Shard, Tensor] | None = None) -> Iterator[tuple[str, Tensor]]:

@@ -45,7 +45,10 @@ def attend_by_heads(
 
 
 class _Exchange(torch.autograd.Function):
-    """A differentiable all-to-all between token and head sharding, whose backward pass is the inverse."""
+    """A differentiable all-to-all between token and head sharding, whose backward pass is the inverse.
+
+    The exchange only moves values, so the inverse exchange gives its gradient.
+    """
 
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, there: Any, back: Any, order: Tensor, ranks: Any) -> Tensor:

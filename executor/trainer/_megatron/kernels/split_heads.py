@@ -114,7 +114,7 @@ def _heads_kernel(
 ) -> None:
     """Run RMSNorm and RoPE, forward or backward, on the query or key heads of a fused QKV tensor.
 
-    A row is one head of one token.
+    A row is one head of one token, and `a` and `b` are its two halves.
 
     Args:
         heads: The output for the selected heads, or its gradient if `backward`.
