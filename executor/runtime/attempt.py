@@ -2,7 +2,7 @@
 
 The trainer starts first, because on resume it loads the checkpoint and supplies the engines' weights. Engines
 start in parallel if possible, and the run's clock starts once all are up. However the attempt ends, its event
-log is closed, and then the engines and trainer are stopped.
+log is closed, and then the engines and trainer are stopped, leaving no process behind.
 """
 
 import asyncio

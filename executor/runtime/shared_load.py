@@ -292,7 +292,10 @@ Aside: TypeAlias = Callable[[Callable[[], Reading]], Awaitable[Reading]]
 
 
 class SharedLoad:
-    """A background task that exchanges per-replica trajectory and turn counts with other routers."""
+    """A background task that exchanges per-replica trajectory and turn counts with other routers.
+
+    Its memory use grows only with the number of replicas.
+    """
 
     def __init__(
         self,

@@ -11,7 +11,8 @@
     `executor stop`                 The same, but exit as stopped.
     SIGINT, SIGTERM, `stop --now`   Close the event log and stop. A second signal skips all waiting.
 
-A retry restarts the engines too, because their weights are newer than the checkpoint.
+A retry restarts the engines too, because they serve weights that are newer than the checkpoint, and that
+the trainer no longer has.
 """
 
 import asyncio

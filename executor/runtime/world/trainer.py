@@ -146,6 +146,7 @@ class RealTrainer:
         resizer: None if the trainer's parallel layout is fixed.
         settle: Waits until the controller's pending actions have started.
         sorts_groups: Order each batch by group id, so that floating-point rounding is the same in every run.
+            Set this only if the batch's gradient is one sum, as it is without mini-batches or streaming.
     """
 
     def __init__(
