@@ -19,7 +19,8 @@ Limits of the fit:
 - Turns are fitted as a whole. In a real run, a short answer's first and last tokens arrive together, so time
   to first token cannot be separated from time per token.
 - The step time includes all waiting: HTTP, the tokenizer, the driver's and engine's event loops, and other
-  load on the machine. It therefore predicts only runs with the same software and a similar load.
+  load on the machine. It therefore describes that machine rather than a GPU type, and predicts only runs
+  with the same software and a similar load.
 - Context length and the minimum time of a prefill step have no coefficients, so A, b and p absorb their mean
   effect.
 - If all turns ran at the same concurrency, A and b cannot be separated. Such terms keep the ratios that the

@@ -340,7 +340,7 @@ def _independent_columns(features: Floats) -> list[int]:
     """Return the indices of the columns that are linearly independent of earlier columns.
 
     Only their coefficients can be fitted. For example, timings at a single batch size cannot separate the
-    per-sequence time from the fixed time.
+    per-sequence time from the fixed time, so only the fixed time is fitted.
     """
     kept_columns: list[int] = []
     scale = np.abs(features).max(axis=0)

@@ -36,6 +36,7 @@ class Bundle(NamedTuple):
         members: Indices into the concatenated trajectories of all groups.
         tokens: The number of tokens computed.
         held_tokens: The bundle's memory use, in tokens: `tokens` plus copies of the prompt's keys and values.
+            This is what counts against a micro-batch's budget.
         pairs: Twice the number of token pairs that attention visits.
     """
 

@@ -174,6 +174,7 @@ def _linear_bytes(model: Model, layout: TrainLayout, footprint: Footprint) -> fl
 
 def _kept_bytes(layer: Layer, hidden: int, layout: TrainLayout, footprint: Footprint) -> float:
     """Return the activation bytes per token that a layer saves for backward on one GPU, in bf16."""
+    # Each saved tensor is counted only once.
     mixer, ffn = layer.mixer, layer.ffn
     residual = BF16_BYTES * 2 * layer.num_blocks * hidden  # Inputs and outputs of the norms.
     residual += 4 * ffn.num_experts  # The router's logits.
