@@ -61,7 +61,10 @@ def try_plugins(plan: RunPlan) -> list[Verdict]:
 
 
 def check_loss(plan: RunPlan) -> list[Verdict]:
-    """Warn if the loss has the same gradient as the default loss, or lacks TRL's MoE load-balancing term."""
+    """Warn if the loss has the same gradient as the default loss, or lacks TRL's MoE load-balancing term.
+
+    Only built-in losses are compared with the default.
+    """
     grpo, lacks = plan.trainer.grpo, list[Verdict]()
     if grpo.convention == "trl" and plan.shape.num_experts:
         lacks.append(

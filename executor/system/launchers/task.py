@@ -5,7 +5,8 @@ the node dies (seen with Slurm 22.05).
 
 The wrapper writes two JSON lines to stdout: `{"step": ID, "pid": PID}` once it can handle signals, and
 `{"status": N}` once the program and its descendants have exited. Using stdout avoids stale reads from a
-shared file system. The program's own output goes to stderr, with secrets from the environment redacted.
+shared file system. The program's own output goes to stderr, with the values of environment variables redacted
+if their names suggest secrets.
 """
 
 import json

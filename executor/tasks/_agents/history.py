@@ -1,4 +1,7 @@
-"""Prefix trees of chat messages, used to find which earlier model call an agent's new call continues."""
+"""Prefix trees of chat messages, used to find which earlier model call an agent's new call continues.
+
+Calls are matched by comparing messages, without tokenizing them.
+"""
 
 import json
 from collections.abc import Sequence

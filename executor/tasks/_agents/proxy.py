@@ -50,7 +50,8 @@ class Proxy:
     ) -> web.StreamResponse:
         """Forward a request to the upstream server and relay its response.
 
-        Streaming requests are modified to ask for usage, which has the token counts.
+        The body is forwarded unchanged, except that a streaming chat request is made to ask for usage, which
+        has the token counts.
         """
         if not http.path.startswith("/v1/") or ".." in http.path:
             raise refuse_unknown_path(http)

@@ -61,7 +61,7 @@ def action_end(
 
 
 def is_punctuation(text: str) -> bool:
-    """Return whether the text after a tool call or answer is only punctuation, such as a period."""
+    """Return whether the text after a tool call or answer only closes it, like a period or a code fence."""
     return bool(_PUNCTUATION.fullmatch(text.strip()))
 
 

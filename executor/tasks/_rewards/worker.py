@@ -1,7 +1,7 @@
 """The worker script of `RewardPool`, which calls a user's reward function on its main thread.
 
-Its arguments are two file descriptors. A socket carries length-prefixed pickles. A pipe, never written to,
-ends the worker by closing when the driver exits.
+This file is run by path, with two file descriptors as arguments. A socket carries length-prefixed pickles. A
+pipe, never written to, ends the worker by closing when the driver exits.
 """
 
 import contextlib
