@@ -103,7 +103,10 @@ def has_single_turns(resolved: Resolved) -> bool:
 
 
 def start_latencies(source: WorkloadSource) -> Floats:
-    """Return the environment startup times, in seconds, of the first `MAX_HISTORY` trajectories."""
+    """Return the environment startup times, in seconds, of the first `MAX_HISTORY` trajectories.
+
+    The entries correspond one to one to those of `libra.planner.history.sizes_of`.
+    """
     found: list[float] = []
     while len(found) < MAX_HISTORY and (chunk := source.next_chunk()) is not None:
         found += chunk.start_latency_s.tolist()

@@ -479,7 +479,8 @@ class TurnPlaced:
 class PeerLoadsSampled:
     """A report of the total load that other executor processes have put on shared replicas.
 
-    The tuples are parallel to `replica_ids`, and unlisted replicas have no such load.
+    The tuples are parallel to `replica_ids`, and unlisted replicas have no such load. The counts are those
+    that the other processes last reported.
 
     Attributes:
         peer_resident: The number of unfinished trajectories assigned to each replica.

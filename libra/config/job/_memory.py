@@ -184,8 +184,8 @@ def kept_memory_choices(document: Document, stored: Mapping[str, Any]) -> dict[s
     """Return the memory settings that a resumed job should keep from the earlier run's config, `stored`.
 
     This is for runs that did not record which settings Libra chose. The job's explicit settings take
-    precedence. Automatic memory planning is deterministic, so these keys and the job's sizes reproduce its
-    result.
+    precedence. The memory plan itself is not stored, but it is deterministic, so these keys and the job's
+    sizes reproduce it.
     """
     before = Document(dict(stored))
     had_plan = bool(value_at(before, PLANS_MEMORY))

@@ -58,6 +58,8 @@ def is_real_job(document: Document) -> bool:
 def unified(document: Document, *, runs: bool) -> Document:
     """Return the config with aliased keys merged and, for a training job, the executor's defaults applied.
 
+    The input is not modified.
+
     Args:
         runs: Whether the config is for the executor.
 

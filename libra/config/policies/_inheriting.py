@@ -14,7 +14,7 @@ def inherit_settings(arm: Document, base: Document, *, obeys_names: bool = True)
     """Copy the policy settings that a sweep variant (`arm`) omits from the base config, and return their keys.
 
     A setting is copied only if both policies' config classes get it from the same class, since unrelated
-    settings may share a name.
+    settings may share a name. `arm` is edited in place.
 
     Args:
         obeys_names: Stop an explicit `load_balance` router from inheriting the strategy of a shorthand base
