@@ -30,5 +30,8 @@ LAUNCHERS: Final = {
 
 
 def abilities_of(launcher: object) -> LauncherAbilities:
-    """Return a launcher's capabilities, or the default launcher's if the name is missing or invalid."""
+    """Return a launcher's capabilities, or the default launcher's if the name is missing or invalid.
+
+    The name need not have been validated yet.
+    """
     return LAUNCHERS.get(str(launcher), LauncherAbilities())

@@ -67,7 +67,8 @@ class Stages:
     def seconds(self, layout: TrainLayout) -> dict[str, float]:
         """Return the seconds of each stage of a train step, such as "update" or "critic".
 
-        The entry "fixed" is the time that the driver and offloading add outside the model passes.
+        The entry "fixed" is the time that the driver and offloading add outside the model passes. It counts
+        toward rollout.
         """
         job, model = self.job, self.model
         update = replace(layout, reference_model=False)
@@ -223,7 +224,10 @@ class Stages:
         return replace(model_memory(headless, layout, self.job.max_model_len, Buffers()), logits_gib=0.0)
 
     def _scorer_layout(self, scorer: Scorer, shape: Model, actor: TrainLayout) -> TrainLayout:
-        """Return the parallel layout of a critic or reward model. With Megatron, it follows the actor's."""
+        """Return the parallel layout of a critic or reward model.
+
+        With FSDP, the model has a layout of its own. With Megatron, it follows the actor's.
+        """
         if actor.fsdp:
             cp = scorer.cp if actor.num_gpus % scorer.cp == 0 else 1
             actor = replace(actor, tp=1, pp=1, ep=1, etp=1, cp=cp, dp=actor.num_gpus // cp)

@@ -53,8 +53,8 @@ def refusals(settings: Settings, job: Job) -> list[str]:
 def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
     """Return the rollout/training schedules that verl offers this job at the given staleness.
 
-    `staleness` is how many batches rollout runs ahead of training. Schedules that would exceed the job's
-    limit on sample age are omitted.
+    `staleness` is how many batches rollout runs ahead of training. The job's limit on sample age is kept,
+    and schedules that would exceed it are omitted.
     """
     if not staleness:  # The keys needed to leave an older version's experimental trainer are unknown.
         return [Mode(True)] * (job.deployment.colocated or versions.minor_of(settings) == versions.NEWEST)

@@ -118,7 +118,10 @@ def read(settings: Settings) -> Job:
 
 
 def _has_own_pool(settings: Settings, program: str) -> bool:
-    """Return whether the job uses an experimental verl trainer that never runs rollout on its GPUs."""
+    """Return whether the job uses an experimental verl trainer that never runs rollout on its GPUs.
+
+    That is the default for these trainers.
+    """
     if program != "fully_async":
         return program == "one_step_off"
     names = ("use_trainer_do_validate", "use_dynamic_resource_scheduling")

@@ -50,6 +50,8 @@ def fill_placement(document: Document) -> None:
 def _plans(document: Document, first: Settings) -> Iterator[Settings]:
     """Yield the planner's GPU placements, starting with those that need no memory-saving settings.
 
+    The job's memory savings therefore shape the placement only if nothing fits without them.
+
     Args:
         first: Any placement that fits, which makes the config valid enough to plan with.
     """

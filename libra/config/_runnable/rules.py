@@ -182,7 +182,8 @@ def _model_and_engine_rules(resolved: Resolved, model: Model, installed: Install
 def _check_sync_and_trainer(resolved: Resolved) -> None:
     """Raise UserError if the weight sync mode or trainer implementation exists only in the simulator.
 
-    This includes the `host` sync mode that simulation-only jobs get by default.
+    This includes the `host` sync mode that simulation-only jobs get by default. Their config does not state
+    that mode, so it is filled in before the check.
     """
     document = resolved.document.copy()
     fill(document, {SYNC_MODE: resolved.experiment.cost.sync.mode}, DEFAULT)

@@ -223,7 +223,8 @@ def _apply(document: Document, values: Mapping[str, Any], readers: _Readers) -> 
 def _sync_linked_keys(document: Document, rows: Sequence[Variable]) -> None:
     """Keep config keys equal if one environment variable sets them all.
 
-    If `--set` overrides the variable's first key, the new value is copied to its other keys.
+    If `--set` overrides the variable's first key, the new value is copied to its other keys, which would
+    otherwise contradict it.
     """
     for row in rows:
         first, _, others = row.keys.partition(" ")
