@@ -108,7 +108,7 @@ class Episode:
         limit: Why the episode got `executor.limit_reward`, if it did, such as `context`, `tokens`, `calls`,
             `turns` or `tool_call`.
         awaited: The inputs to a pending group reward.
-        group_reward_s: The time to compute the group reward.
+        group_reward_s: The time to compute the group reward, excluding the wait for a slot.
         logged, logged_columns: The group metrics and per-episode columns that reward functions logged.
         ending: The end reason, from `libra.core._endings.Ending`.
         cut_off_by: The limit that truncated the last turn, `tokens` or `context`. Empty if the turn is

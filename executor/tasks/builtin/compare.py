@@ -1,4 +1,6 @@
-"""A single-turn task of picking the larger of two numbers, learnable by a small chat model on a CPU.
+"""A single-turn task of picking the larger of two numbers.
+
+A small pretrained chat model can learn it on a CPU.
 
 The reward is 1 if the larger number is the only number in the response, so repeating the question earns
 nothing. Every pair is asked in both orders, so always picking the first or the second number earns exactly

@@ -1,4 +1,6 @@
-"""A single-turn task of looking up an object's color, learnable by a small chat model on a CPU.
+"""A single-turn task of looking up an object's color.
+
+A small pretrained chat model can learn it on a CPU.
 
 A prompt states several facts and asks about one of them. The reward is 1 if the correct color is the only
 color in the response. Each set of facts is asked once per object, so with three facts a policy that ignores

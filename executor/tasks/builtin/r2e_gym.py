@@ -171,7 +171,8 @@ class R2EGym:
 
     Each episode has its own copy of the repository (`executor.tasks.repos`). The agent calls tools
     (`_repair_tools`) until it submits or runs out of turns or time. Without `partial_credit`, the reward is 1
-    if the hidden tests have the outcomes that the dataset expects, and 0 otherwise.
+    if the hidden tests have the outcomes that the dataset expects, and 0 otherwise. The last allowed turn
+    submits automatically, after its tool calls have run.
 
     All commands run in the sandbox or container. An agent that breaks its repository, its container or the
     hidden tests earns 0. An episode that fails for any other reason is dropped without affecting others.

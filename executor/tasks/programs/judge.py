@@ -83,6 +83,8 @@ async def judge(
 ) -> tuple[Verdict, ToolResult]:
     """Run a program on test cases in a sandbox, and return the verdict and the sandbox's raw result.
 
+    The raw result is returned so that callers can report the run's latency.
+
     Args:
         function: The function to call, or "" if the program uses stdin and stdout.
         time_limit_s: The time limit for all cases together.
