@@ -72,7 +72,7 @@ class LoadedModel:
         return self.adapter is not None and not self.adapter.is_new
 
     def digest(self) -> str:
-        """Return a hash of the model's config, EOS tokens and weights."""
+        """Return a hash of the model's config, EOS tokens and every bit of its weights."""
         import torch
 
         fields = {

@@ -77,7 +77,10 @@ def _resumed_run_config(document: Document, args: argparse.Namespace) -> dict[st
 
 
 def _missing_dataset_warnings(document: Document) -> Iterator[str]:
-    """Yield a warning if the run would train on generated toy tasks because no dataset is set."""
+    """Yield a warning if the run would train on generated toy tasks because no dataset is set.
+
+    Otherwise the user might notice only after a day of cluster time.
+    """
     kind = value_at(document, f"{TASKS}.kind")
     for row in VARIABLES.values():
         if (row.workload, row.keys) == (kind, _DATA) and not value_at(document, _DATA):

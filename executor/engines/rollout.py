@@ -203,7 +203,7 @@ class VllmEngines:
         action_id: ActionId,
         work: Callable[[Life, RealReplica, ActionId], Coroutine[Any, Any, None]],
     ) -> None:
-        """Carry out an action by running `work` in the background. The action fails if the replica goes down."""
+        """Run `work` in the background for an action, which fails if the replica is down or goes down."""
         life = self._lives[replica_id]
         if life.replica is None:
             self._emit(_replica_down_event(action_id))

@@ -99,8 +99,8 @@ class PipelineLauncher:
     async def wait_free(self, gpus: GpuSet, limit_s: float) -> None:
         """Wait until nvidia-smi shows enough free memory on `gpus` for whichever program uses them next.
 
-        A CPU-only run has no memory to check, so it returns at once and trusts the previous program's reply
-        or exit.
+        `gpus` uses the pool's GPU indices, not the pipeline's. A CPU-only run has no memory to check, so it
+        returns at once and trusts the previous program's reply or exit.
 
         Raises:
             UserError: If a GPU is still in use after `limit_s`.

@@ -583,7 +583,7 @@ class EngineClient:
             await self.resume()
 
     async def load_snapshot(self, snapshot: str) -> str:
-        """Load weights from a colocated trainer's shared memory, and return an error message or ""."""
+        """Load a colocated trainer's shared weights, and return why a worker could not map them, or ""."""
         return await self.call_workers("libra_load_snapshot", snapshot=snapshot)
 
     async def call_workers(self, method: str, **arguments: str) -> str:
