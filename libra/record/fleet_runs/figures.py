@@ -22,7 +22,7 @@ class PipelineFigures:
     """Summary metrics of one RL pipeline in a run on a shared GPU pool.
 
     Attributes:
-        step_s: The mean time per step, counted from the first rollout request.
+        step_s: The mean time per step, counted from the first rollout request to the last step's end.
         rollout_s: The mean rollout time per step.
         train_s: The mean training time per step, excluding `wait_s`.
         wait_s: The mean wait for trainer GPUs per step.

@@ -63,7 +63,11 @@ def find_job(job_id: str) -> Job | None:
 
 
 def job_on(cluster: str, job_id: str) -> Job | None:
-    """Look up a job on the given cluster, or return None if Slurm does not know it."""
+    """Look up a job on the given cluster, or return None if Slurm does not know it (any more).
+
+    Raises:
+        UserError: If Slurm does not respond.
+    """
     try:
         text = ask(["scontrol", *on_cluster(cluster), "--details", "show", "job", job_id])
         return replace(parse_job(text), cluster=cluster)
