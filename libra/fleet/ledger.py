@@ -288,7 +288,11 @@ class Ledger:
         return [] if event.then is None else self.request(event.then)
 
     def cancel(self, pipeline_id: str, role: Role) -> None:
-        """Cancel a role's GPU request and free any GPUs it holds. Raise `UserError` if there is no request."""
+        """Cancel a role's GPU request and free any GPUs it holds, which must not be in use.
+
+        Raises:
+            UserError: If there is no request.
+        """
         gang = self.gangs.get(cluster_id(pipeline_id, role))
         if gang is None:
             raise UserError(f"cancel {pipeline_id}_{role}: it has asked for no GPUs")

@@ -23,8 +23,8 @@ class ConcurrentLoad:
 
     Attributes:
         longest_tokens: The expected output of the longest trajectory.
-        overlap: For each trajectory, the fraction of a cycle's work that others do before it finishes, [n].
-            The concurrency limit bounds it.
+        overlap: For each trajectory, the fraction of a cycle's work that others do while it generates or
+            waits to start, [n]. The concurrency limit bounds it.
         queueing: How far back each equal slice of a batch is in the queue to start, from 0 (not queued) to 1
             (last), [slices, 1].
         num_trajectories: The number of trajectories in a cycle.

@@ -109,7 +109,10 @@ _ADAPTER_PASSES: Final = (6.0, 10.0)
 measured).
 """
 _ADAPTER_LAUNCH_SHARE: Final = 0.1
-"""The fraction that each LoRA-adapted matrix adds to a layer's launch time: about 12 kernels on top of 120."""
+"""The fraction that each LoRA-adapted matrix adds to a layer's launch time.
+
+It is counted, not measured: about 12 kernels on top of 120.
+"""
 
 
 @dataclass(frozen=True, slots=True)
