@@ -4,6 +4,8 @@ The trainer uses the GPUs of some or all replicas, which sleep while it trains. 
 `libra.planner.step_model`, applied to the average number of replicas that are awake. If the trainer uses all
 GPUs, rollout also pauses for any training that streaming does not overlap with it. The model ignores that
 colocation shrinks the KV caches.
+
+A colocated plan lists all replicas, including those on the trainer's GPUs.
 """
 
 from collections.abc import Iterator

@@ -58,7 +58,7 @@ class StartAheadConfig:
 
 @dataclass(frozen=True, slots=True)
 class AheadLimits:
-    """The limits on sandbox prewarming.
+    """The limits on sandbox prewarming. They count the environments of rollouts, not those of evaluations.
 
     Attributes:
         max_live: The maximum number of environments, in use or prewarmed.
@@ -116,7 +116,10 @@ class StartAhead:
             yield FetchPrompts(int(wanted), _REASON)
 
     def _groups_needed(self, view: ClusterView) -> float:
-        """Return how many more groups must be admitted to fill all remaining train steps."""
+        """Return how many more groups must be admitted to fill all remaining train steps.
+
+        Each dropped group adds one.
+        """
         limits = self._limits
         if limits.total_steps is None:
             return inf

@@ -158,7 +158,10 @@ class Rest:
         return (1 - self._weight) * mean + self._weight * (total / num) * _SIBLING.mean_factor
 
     def mean_beyond(self, tokens: float) -> float:
-        """Return the expected tokens left, given that `tokens` were generated since this prediction."""
+        """Return the expected tokens left, given that `tokens` were generated since this prediction.
+
+        The expectation is conditional on the trajectory not having finished.
+        """
         if tokens <= 0:
             return self.mean_tokens
         log_tokens = math.log(tokens)
