@@ -33,7 +33,7 @@ def overview_of(
     Args:
         given: The original job's results.
         choices: The winner, followed by the alternatives.
-        across: The uncertainty range of the winner's gain.
+        across: The uncertainty range of the winner's gain. The alternatives have none.
     """
     winner, *others = choices
     rows = [] if given.error else [_baseline_row(winner.space, given)]

@@ -94,7 +94,10 @@ def _job_lines(space: Space, winner: Setup) -> list[str]:
 
 
 def _policies(space: Space, winner: Setup) -> str:
-    """Return a sentence naming the winning setup's trainer layout, router and admission policy."""
+    """Return a sentence naming the winning setup's trainer layout, router and admission policy.
+
+    A setup's own label omits these.
+    """
     resolved = space.resolved(winner)
     router = resolved.policies["routing"].entry.kind
     if router == "load_balance":

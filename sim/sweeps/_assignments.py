@@ -17,7 +17,10 @@ Points = Mapping[str, Mapping[str, Mapping[str, Any]]]
 
 
 def assignments(base: Document) -> dict[str, Any]:
-    """Return the config values given by `--set` or `set=`, except the seed, by dotted key."""
+    """Return the config values given by `--set` or `set=`, except the seed, by dotted key.
+
+    An assigned mapping is flattened into its individual values, unless its keys contain dots.
+    """
     return _values_with_rank(base, Rank.ASSIGNMENT)
 
 

@@ -52,7 +52,10 @@ class _Task(NamedTuple):
 
 
 def key_of(run: Run) -> str:
-    """Return a run's cache key, which changes if the run's config, code or makespan changes."""
+    """Return a run's cache key, which changes if the run's config, code or makespan changes.
+
+    The makespan distinguishes runs of the same config on different workload data.
+    """
     manifest = run.manifest
     return hash_tree([manifest.get("config_sha256"), manifest.get("code_hash"), run.summary["makespan_s"]])[
         :16

@@ -43,7 +43,10 @@ class FirstPaths:
         )
 
     def document(self, document: Document) -> Document:
-        """Return the config with its pre-move paths restored. Use the result only for hashing."""
+        """Return the config with its pre-move paths restored.
+
+        Use the result only for hashing. It cannot be resolved.
+        """
         return replace(document, tree=self._restored(document.tree)) if self.folders else document
 
     def arm(self, arm: Arm) -> Arm:
