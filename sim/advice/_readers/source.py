@@ -272,6 +272,7 @@ def _record_missing_bases(source: Source, absent: Sequence[tuple[str, str]]) -> 
         if dialect.inherits:
             source.notes.append(f"{name} ({place}) was not found, so {dialect.title}'s defaults stand in")
         else:
+            # The framework's reader looks for these names under `defaults`.
             names = f"{source.written.peek('defaults')} {name}".strip()
             source.written.put("defaults", Word(names, place))
 
