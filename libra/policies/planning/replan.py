@@ -36,7 +36,10 @@ from libra.policies.planning.measured import Measurements
 from libra.policies.planning.plan_change import PlanChange, all_serve
 
 _MIN_GROUPS_FOR_DRIFT: Final = 16
-"""The minimum number of groups in each of the two samples that are compared to detect length drift."""
+"""The minimum number of groups in each of the two samples that are compared to detect length drift.
+
+The mean of fewer groups is too noisy.
+"""
 _MAX_FAILED_STARTS: Final = 2
 _CROWDED: Final = 1.5
 _SMALL_BATCH: Final = 8

@@ -61,7 +61,7 @@ It may instead return a KV cache migration, and is called again when that has en
 
 Rank: TypeAlias = Callable[[TrajectoryView], int]
 """A callback that gives a ready turn's priority, in the router's queue and in priority-scheduled engines.
-Lower is first.
+Lower is first. It is called when the turn becomes ready, and not again while the turn is queued.
 """
 
 _READY: Final = Place.READY

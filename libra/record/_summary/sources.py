@@ -34,7 +34,7 @@ class SourceFigures:
     def add(self, trajectories: Mapping[str, Any]) -> None:
         """Add trained, dropped and skipped trajectories to their data source's totals.
 
-        Trajectories dropped only to resample their prompt do not count.
+        Trajectories left over at the end of the run, or dropped only to resample their prompt, do not count.
         """
         if "data_source" not in trajectories:
             return

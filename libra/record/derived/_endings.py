@@ -22,7 +22,10 @@ _UNKNOWN: Final = "unknown"
 
 
 def endings_of(rows: Iterable[Mapping[str, Any]]) -> Counter[str]:
-    """Count the rows' episodes by termination reason. Steps from earlier releases count as "unknown"."""
+    """Count the rows' episodes by termination reason.
+
+    `rows` come from `steps.jsonl` or `eval.jsonl`. Steps from earlier releases count as "unknown".
+    """
     counts: Counter[str] = Counter()
     for row in rows:
         counts.update(row.get("endings") or {_UNKNOWN: row.get("num_trajectories", 0)})
