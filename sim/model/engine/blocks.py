@@ -73,6 +73,7 @@ class BlockPool:
         lacking = -free
         self.evictable -= lacking
         lru = self.lru
+        # Each extent is evicted from its high end, so a chain's cached blocks still start at index 0.
         while lacking:
             extent = next(iter(lru))
             chain = extent.chain

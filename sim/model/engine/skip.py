@@ -425,6 +425,7 @@ class SkipEngine(EngineShell):
         private_from = seq.private_from
         if private_from is not None and full > private_from:
             full = private_from
+        # Private and partly filled blocks are not cached, so they become free at once.
         pool.free += held + taken - full
         for chain, start, end in reversed(seq.claims):
             filled = (full if end is None or full < end else end) - start

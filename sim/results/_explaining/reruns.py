@@ -1,6 +1,6 @@
 """Re-simulates a recorded run with different settings.
 
-The config comes from the run's record. For a long run, only the beginning is simulated.
+The config comes from the run's record. A long run and its variants are compared only on their beginning.
 """
 
 import tempfile

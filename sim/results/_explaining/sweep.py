@@ -80,12 +80,15 @@ class ExplainedSweep(JudgedSweep[RunT]):
     def training_data(self, point: Arm | None = None) -> str:
         """Describe a variant's training data in one line, or return "" without a trainer.
 
-        `point` defaults to the baseline.
+        Axes omitted from `point` default to the baseline, or else to their first value.
         """
         return describe_data([run.summary for run in self._records(self.complete_point(point))])
 
     def bottleneck(self, point: Arm | None = None) -> Bottleneck | None:
-        """Return the bottleneck of a variant (by default the baseline), from its mean metrics over seeds."""
+        """Return the bottleneck of a variant, from its mean metrics over seeds.
+
+        Axes omitted from `point` default to the baseline, or else to their first value.
+        """
         return explanation.mean_bottleneck(self._records(self.complete_point(point)))
 
     def gpu_time(self, points: Sequence[Arm] | Arm | None = None) -> Frame:

@@ -50,7 +50,10 @@ def sweep_sections(sweep: AnySweep, figures: Mapping[str, str] = _NO_FIGURES) ->
 
 
 def _verdicts(sweep: AnySweep) -> Iterator[str]:
-    """Yield HTML that lists the comparisons with the baseline, the most important first."""
+    """Yield HTML that lists the comparisons with the baseline.
+
+    The one that `featured` picks comes first, then those with a decided verdict, in grid order.
+    """
     first = featured(sweep)
     ordered = sorted(sweep.differences(), key=lambda row: (row is not first, row.verdict not in DECIDED))
     shown = ordered[:MAX_SENTENCES]
