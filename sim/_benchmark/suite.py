@@ -172,8 +172,8 @@ def track_of(is_colocated: bool, staleness: int, ahead: float | None = None) -> 
 def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) -> dict[str, Scenario]:
     """Return the scenarios with other seeds to measure on, raising `UserError` for invalid seeds.
 
-    `seeds` is a list, or a count of consecutive seeds. The seed that selects each method's GPU layout is
-    kept.
+    `seeds` is a list, or a count of consecutive seeds from the suite's first measured seed. The seed that
+    selects each method's GPU layout is kept.
     """
     tuning, first = next(iter(scenarios.values())).seeds[:2]
     given = range(first, first + int(seeds)) if isinstance(seeds, Integral) else seeds

@@ -48,7 +48,7 @@ _ONLY_FASTER: Final = re.compile(r"partial rollouts|skipped|shared prompts|dynam
 _ONLY_SLOWER: Final = re.compile(
     r"a (teacher|reward model|second rollout)|images|profiling|offloading|deterministic|quant|tools|TRL|transformers"
 )
-"""Matches the names of unmodelled features that can only slow a step down.
+"""Matches the start of the name of an unmodelled feature that can only slow a step down.
 
 A feature that matches neither this, `_ONLY_FASTER` nor `_MINOR` widens both ends of the interval.
 """

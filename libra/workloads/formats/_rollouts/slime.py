@@ -19,8 +19,8 @@ _NUMBERS: Final = {"f8": "<d", "f4": "<f", "f2": "<e", "i8": "<q", "i4": "<i", "
 def counted_turns(record: Any, of_text: list[Turn]) -> list[Turn] | None:
     """Build a slime sample's turns from its token ids and loss mask, or return None if it has no ids.
 
-    Masked tokens are read as tool results. Masked tokens that start the response are model output instead:
-    older weights generated them before a partial rollout was resumed.
+    Masked tokens are read as tool results. Masked tokens that start the response are model output instead,
+    because no tool can have replied yet: older weights generated them before a partial rollout was resumed.
 
     Args:
         of_text: The same turns, parsed from the sample's text.
