@@ -203,7 +203,7 @@ class TurnServer:
         """Abort a resumed turn's request once it completes a stop string begun before the interruption.
 
         The engine searches only the current request's output, so it would miss the string and keep
-        generating.
+        generating. The abort frees the engine for other turns.
         """
         count = turn.continuation.split_stop(turn.generation.token_ids_from(0))
         if count is not None:

@@ -4,8 +4,8 @@ If a pipeline fails and the fleet's `strict` option is set, the others are cance
 original error is reported. Without `strict`, the others continue, and the failed pipeline restarts if it lost
 an engine or its trainer.
 
-When a pipeline ends, its GPUs go to the others. A signal or `executor stop` reaches every pipeline. The GPU
-pool's run record is written periodically and at the end.
+When a pipeline ends, its GPUs go to the others. A signal or `executor stop` reaches every pipeline, as it
+would a standalone run. The GPU pool's run record is written periodically and at the end.
 """
 
 import asyncio

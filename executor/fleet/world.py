@@ -4,8 +4,8 @@ The trainer starts first, then the engines, and each releases its GPUs afterward
 receiving turns, aborts those in flight and frees its GPU memory. To wake, it loads the newest weights and
 receives turns again.
 
-The pipeline's own controller still decides when to train and how to route turns. As in the simulator,
-`libra.fleet._pooled` decides what to request from the pool and report to it.
+The pipeline's own controller still decides when to train and how to route turns among the engines that are
+awake. As in the simulator, `libra.fleet._pooled` decides what to request from the pool and report to it.
 """
 
 import asyncio
@@ -70,7 +70,10 @@ class PooledWorld(RealWorld):
     # Startup and shutdown
 
     async def start(self, start_version: int) -> None:
-        """Start the trainer, then the engines, and return their GPUs to the pool. May raise UserError."""
+        """Start the trainer, then the engines, and return their GPUs to the pool. May raise UserError.
+
+        Both are left idle, with all engines asleep.
+        """
         client = self._client
         await self._trainer.wait_ready(self._plan.config.engines.startup_timeout_s)
         await client.release(Role.ACTOR_TRAIN)

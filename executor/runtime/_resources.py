@@ -22,7 +22,8 @@ _GPUS_PER_NODE: Final = ("--gpus-per-node", "--gpus-per-task")
 def cores_and_memory(plans: Sequence[RunPlan], gpus_per_node: int) -> list[str]:
     """Return the sbatch options for the cores and memory that `slurm.options` leaves unset.
 
-    If it sets neither, request whole nodes. Slurm would default to one core per node, and memory to match.
+    If it sets neither, request whole nodes. Slurm would default to one core for all programs of a node, and
+    memory to match.
     """
     given = plans[0].slurm.options
     has_cores, has_memory = option_values(given, *_CORES), option_values(given, *_MEMORY)
@@ -40,6 +41,8 @@ def cores_and_memory(plans: Sequence[RunPlan], gpus_per_node: int) -> list[str]:
 
 def gpus(given: Sequence[str], gpus_per_node: int) -> tuple[list[str], list[str]]:
     """Return the sbatch GPU options to place before and after the user's options, `given`.
+
+    They ensure that each node has the GPUs that the job needs.
 
     Raises:
         UserError: If `given` requests fewer than `gpus_per_node` GPUs.

@@ -162,7 +162,8 @@ def refuse_if_taken(root: Path, own_job_id: str = "") -> None:
 def refusals_kept(root: Path | None) -> Iterator[None]:
     """Record a `UserError` raised in the block in the run's status file, then re-raise it.
 
-    This lets the `status` command show why a submitted run was rejected at the start of its Slurm job.
+    This lets the `status` command show why a submitted run was rejected at the start of its Slurm job, before
+    it has a supervisor to record that.
     """
     try:
         yield

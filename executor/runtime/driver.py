@@ -4,7 +4,7 @@
 
 Ports (the engines, trainer and other components) run as tasks on the same loop and report through `emit`.
 Events are handled to completion, in order. As in the simulator, `libra.core.ports.dispatch` executes the
-actions.
+actions, without branching on the backend.
 
 The controller's decisions are recorded however a run ends. A controller that has raised is never called
 again, so the record stays replayable.

@@ -1,8 +1,8 @@
 """Detects a run that keeps dropping trajectories without making progress.
 
 The dataset repeats, so such a run would never end. The user must fix the cause, such as prompts that no
-engine accepts. The recovery policy handles environment failures instead, and `libra.core._livelock` detects
-endless skipping or requeuing of prompts.
+engine accepts. The recovery policy limits the rate of environment failures instead, and
+`libra.core._livelock` detects endless skipping or requeuing of prompts.
 """
 
 from collections import Counter

@@ -26,7 +26,7 @@ class DraftPool:
     """A ring buffer of recently generated tokens that supplies drafts for speculative decoding.
 
     A hash table maps each n-gram to a place where it occurred. The tokens that followed it there are the
-    draft.
+    draft. A stored position is the start of the context window before the draft.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class DraftPool:
 
         Returns:
             A mask of the sequences that match a longer n-gram in the pool than in their own context, and the
-                pool's drafts. A negative token ends a draft.
+                pool's drafts. A negative token ends a draft where its stored piece ends.
         """
         ends = torch.stack((lengths, sources), 1)
         windows = tokens[rows[:, None, None], (ends[:, :, None] + self._offsets).clamp_(min=0)]

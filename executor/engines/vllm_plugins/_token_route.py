@@ -146,7 +146,10 @@ class _Turn:
 
 
 class _PackedLogprobs:
-    """A reader for the table in which vLLM 0.36 and later packs all log-probs of one engine step."""
+    """A reader for the table in which vLLM 0.36 and later packs all log-probs of one engine step.
+
+    An output's rows are found by its position in the step's outputs.
+    """
 
     def __init__(self, packed_logprobs: Any, first_output_idx: int = 0, **_: Any) -> None:
         self._table, self._first = packed_logprobs, first_output_idx

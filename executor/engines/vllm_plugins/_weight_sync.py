@@ -3,8 +3,9 @@
 vLLM receives the weight broadcast itself. This module lets a worker survive a broadcast that is aborted
 because another engine died.
 
-Methods are called through /collective_rpc, and return `{"error": why}` or `{}` instead of raising. After an
-exception, vLLM would leave the other workers' results unread and mistake them for those of later calls.
+Methods are called through /collective_rpc, and return `{"error": why}` or `{}` instead of raising for an
+aborted broadcast. After an exception, vLLM would leave the other workers' results unread and mistake them for
+those of later calls.
 """
 
 # pyright: reportMissingImports=false

@@ -141,7 +141,7 @@ def _share_tied_kernels() -> None:
     """Make a tied output layer use its embedding's matmul kernel.
 
     On a CPU, each layer computes with a packed copy of its weight. A reload repacks only layers that received
-    a tensor, so a tied output layer would keep its initial weights.
+    a tensor. A tied output layer receives none, so it would keep its initial weights.
     """
     method: Any = UnquantizedEmbeddingMethod
     pack = method.process_weights_after_loading

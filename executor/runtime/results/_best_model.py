@@ -79,7 +79,10 @@ class BestModel:
             remove_in_background(self._staging)
 
     def _kept(self) -> dict[Path, dict[str, Any]]:
-        """Return the best model's evaluation, keyed by its path, ignoring user copies like `best-000010.bak`."""
+        """Return the best model's evaluation, keyed by its path, ignoring user copies like `best-000010.bak`.
+
+        Only the current series of comparable evaluations is considered.
+        """
         return {
             path: row
             for path in self._folder.glob("best-*")

@@ -19,7 +19,10 @@ _MIN_COPIES: Final = 3
 
 
 class CopiedSamples:
-    """A detector of GRPO groups whose samples start identically more often than chance. It warns once."""
+    """A detector of GRPO groups whose samples start identically more often than chance. It warns once.
+
+    Only the first turns of trained samples are compared.
+    """
 
     def __init__(self, *, is_watching: bool = True) -> None:
         self._is_watching = is_watching
