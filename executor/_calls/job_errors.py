@@ -1,4 +1,4 @@
-"""Rewording of errors in terms of `executor.train`'s arguments, as callers never see the generated config."""
+"""Rewording of errors in terms of `executor.train`'s arguments, as callers never see the job's files."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -172,7 +172,10 @@ class JobModel:
         return self._copy is not None and first not in (None, str(self._copy))
 
     def explain(self, error: str) -> str:
-        """Return "". This method is kept for compatibility, and `JobWriter.wording` explains errors instead."""
+        """Return "". This method is kept for compatibility, and `JobWriter.wording` explains errors instead.
+
+        A plain string has no structured parts to explain.
+        """
         return ""
 
     def out_of_the_way(self) -> AbstractContextManager[None]:

@@ -280,13 +280,16 @@ class JobWriter:
         return f" (TRL's names: {', '.join(names)})" if names else ""
 
     def in_callers_terms(self, message: str, given: Document) -> str:
-        """Return `message` unchanged. This method is kept for compatibility, and `wording` rewords errors instead."""
+        """Return `message` unchanged. This method is kept for compatibility, and `wording` rewords errors instead.
+
+        A plain string has no structured parts to reword.
+        """
         return self.wording(given)(UserError(message))
 
     def origin_of(self, message: str) -> str:
         """Return a hint listing the TRL names of the config keys that appear in an error message.
 
-        This method is kept for compatibility.
+        This method is kept for compatibility. Libra itself uses `wording`.
         """
         return self._trl_names(word.strip(":;,()") for word in message.split())
 

@@ -68,7 +68,10 @@ class LoadedAdapter:
 
     @property
     def is_new(self) -> bool:
-        """Whether the adapter is untrained, with peft's default initialization (random A, zero B)."""
+        """Whether the adapter is untrained, with peft's default initialization (random A, zero B).
+
+        Such an adapter does not affect the output, and differs from any other only by its random draw.
+        """
         second = (each for name, each in self.matrices().items() if ".lora_B." in name)
         return self._has_usual_start and not any(each.any() for each in second)
 

@@ -72,7 +72,10 @@ class LoadedModel:
         return self.adapter is not None and not self.adapter.is_new
 
     def digest(self) -> str:
-        """Return a hash of the model's config, EOS tokens and every bit of its weights."""
+        """Return a hash of the model's config, EOS tokens and every bit of its weights.
+
+        The hash identifies what the model computes.
+        """
         import torch
 
         fields = {

@@ -303,7 +303,7 @@ def _checked_job_file(root: Path, backend: str) -> Path:
 def _start(folder: JobFolder, given: Iterable[str], backend: str, *, fresh: bool) -> TrainedRun:
     """Move the job's staged files into place, then run or submit the job.
 
-    `given` lists config keys that environment variables must not override.
+    `given` lists the config keys set by the call's arguments, which environment variables must not override.
     """
     root = folder.root
     trained = TrainedRun(root, job_file_of(root))

@@ -65,7 +65,7 @@ class TrainedRun(RecordedRun):
 
     @property
     def warnings(self) -> list[str]:
-        """The warnings issued after the preflight checks, plus one if the run has not completed all its steps."""
+        """The warnings that any attempt issued after its preflight checks, plus one if steps remain."""
         state = RunState.read(self.folder)
         missing = f"the run has made only {state.step} of its {state.total_steps} steps"
         return [missing] * (state.step < state.total_steps) + kept_warnings(self.folder)

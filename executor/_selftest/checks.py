@@ -57,7 +57,7 @@ CHECKS: Final = {
     "own_layout": Check(runs.own_layout, _CLUSTER),
 }
 _STEPS_S: Final = 120.0
-"""The time allowed for a check, in addition to twice the startup timeout."""
+"""The time allowed for a check, beyond the startup timeouts for starting its processes twice."""
 _ARCHIVE_S: Final = 45.0
 """The time reserved before the job's time limit for stopping processes and writing the archive."""
 _GENERAL_FOLDERS: Final = ("XDG_CACHE_HOME", "XDG_STATE_HOME")

@@ -94,6 +94,8 @@ async def python(site: Site, logs: Path) -> Verdict:
 async def _versions(nodes: Sequence[Node], key: str, interpreter: str, logs: Path) -> str:
     """Describe the Python and package versions of `interpreter`, which must match on all nodes.
 
+    Only the packages that the engines or the trainer need are compared.
+
     Args:
         key: The config key that specifies the interpreter.
     """

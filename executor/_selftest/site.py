@@ -162,6 +162,8 @@ def read_site(
 ) -> Site:
     """Build the self-test's config from the user's cluster settings, raising UserError if invalid.
 
+    Only the keys that describe the hosts (`_SITE_KEYS`) are copied from the user's config.
+
     Args:
         experiment: The user's YAML config. Environment variables and `sets` override it.
         sets: The `--set` assignments.
@@ -196,7 +198,7 @@ def read_site(
 
 
 def _keep_site_arguments(document: Document) -> tuple[str, ...]:
-    """Remove the user's vLLM flags that may be model-specific, and return their names."""
+    """Remove the user's vLLM flags that may be model-specific, with their values, and return their names."""
     given = value_at(document, _EXTRA_ARGS)
     if not isinstance(given, list):  # Config validation reports other types.
         return ()

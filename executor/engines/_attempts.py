@@ -1,7 +1,8 @@
 """Execution of training and evaluation turns on one engine, with detection of engine faults.
 
 A turn can fail because of the engine or because of its own prompt. Test requests identify the cause, so that
-a broken engine loses no trajectory and a bad prompt causes no restart.
+a broken engine loses no trajectory and a bad prompt causes no restart. An engine that stops sending tokens is
+also at fault.
 
 A short test request follows every failure. Before a turn is abandoned, its request is replayed on this engine
 and then on the others.

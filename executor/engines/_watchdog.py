@@ -1,4 +1,7 @@
-"""A watchdog for engines and individual requests that stop producing tokens."""
+"""A watchdog for engines and individual requests that stop producing tokens.
+
+An engine is watched only while it has requests in flight.
+"""
 
 import asyncio
 import contextlib
@@ -11,7 +14,8 @@ from executor.engines._http.client import EngineClient, Generation
 _CHECKS_PER_TIMEOUT: Final = 10
 """The number of consecutive checks without tokens that make a timeout.
 
-Counting checks instead of seconds keeps a stalled driver from causing a false timeout.
+Counting checks instead of seconds keeps a stalled driver from causing a false timeout, because a
+stall uses up only one check.
 """
 
 

@@ -3,8 +3,9 @@
 Usage: `python -m executor.engines.cpu_server VLLM_ARGUMENTS`.
 
 On CPU, vLLM spawns its subprocesses because OpenMP's thread pool does not survive a fork. Each subprocess
-reimports vLLM, which takes two thirds of the startup time. This server stays single-threaded, so it can patch
-vLLM to fork instead. The patch has no effect on vLLM versions that lack `_maybe_force_spawn`.
+reimports vLLM, which takes two thirds of the startup time. This server stays single-threaded and has no such
+pool, so it can patch vLLM to fork instead, as it does on GPUs. The patch has no effect on vLLM versions that
+lack `_maybe_force_spawn`.
 
 vLLM's subprocesses also busy-wait, wasting cores that other engines and the trainer need. So this server runs
 a lone worker inside the engine core, and makes multiple workers sleep between polls.

@@ -1,6 +1,6 @@
 """Exceptions for engine failures, which replace all exceptions of the HTTP library.
 
-Every message is one line and begins with the engine's address or the replica's name.
+Every `EngineError` message is one line and begins with the engine's address or the replica's name.
 """
 
 from libra.core.errors import UserError
@@ -51,4 +51,7 @@ class LoadFailed(EngineError):
 
 
 class EngineStartError(UserError):
-    """An engine failed to start. The message gives the engine, the reason and the tail of its log."""
+    """An engine failed to start.
+
+    The message's first line gives the engine and the reason. The tail of the engine's log follows.
+    """

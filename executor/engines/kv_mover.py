@@ -5,7 +5,8 @@ writes the context's cached blocks to files, and the target loads them into its 
 remain evictable. A copy therefore waits in both engines' queues, and costs a prefill of any blocks that the
 source has evicted.
 
-A copy never overlaps a weight load on either replica. At most `AT_ONCE` contexts are on disk at a time.
+A copy never overlaps a weight load on either replica, so the weights stay fixed during it. The files are
+deleted after each copy, and at most `AT_ONCE` contexts are on disk at a time.
 """
 
 import asyncio

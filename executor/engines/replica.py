@@ -39,7 +39,8 @@ class Refresh:
         joined: Whether the engine has already joined the trainer's process group.
         asleep: Whether the engine has released its GPU memory. The update then reallocates the weights first,
             and the KV cache only after the load has freed its temporary memory.
-        empties_cache: Whether to release PyTorch's cached GPU memory before reallocating the KV cache.
+        empties_cache: Whether to release PyTorch's cached GPU memory before reallocating the KV cache. This
+            needs Libra's worker extension.
     """
 
     def __init__(
@@ -145,6 +146,8 @@ class Refresh:
     async def finish(self) -> None:
         """Set the engine's weight version, clear its prefix cache unless configured to keep it, and resume.
 
+        The prefix cache is cleared because the old weights computed it.
+
         For an engine that was asleep, only reallocate the KV cache, which also resumes generation.
         """
         if self._asleep:
@@ -177,7 +180,10 @@ async def together(*awaitables: Awaitable[object]) -> None:
 async def _run_with_timeout_suspended(
     limit: asyncio.Timeout, load: Callable[[EngineClient], Awaitable[DiskUpdate | None]], client: EngineClient
 ) -> DiskUpdate | None:
-    """Run a weight transfer with the timeout `limit` paused, since it also waits for other engines."""
+    """Run a weight transfer with the timeout `limit` paused, since it also waits for other engines.
+
+    Otherwise another engine's delay could use up this engine's deadline.
+    """
     clock = asyncio.get_running_loop().time
     left_s = (limit.when() or 0.0) - clock()
     limit.reschedule(None)
@@ -197,7 +203,7 @@ _STAGES_BEFORE_OVERWRITE: Final = ("check", "pause")
 class RealReplica:
     """One vLLM engine, with its startup, health checks, weight updates and shutdown.
 
-    A restart needs a new instance. `now` returns the run's clock in seconds.
+    An instance is started only once, so a restart needs a new one. `now` returns the run's clock in seconds.
     """
 
     def __init__(
@@ -246,6 +252,8 @@ class RealReplica:
 
     async def start(self, model_path: str, version: WeightVersion) -> ModelInfo:
         """Launch the engine from `model_path`, wait until it is healthy, and tag its weights as `version`.
+
+        `model_path` must be a model folder that holds the weights of `version`.
 
         Raises:
             EngineStartError: On failure, after stopping the engine.

@@ -1,4 +1,7 @@
-"""Execution of the controller's rollout actions on real vLLM engines."""
+"""Execution of the controller's rollout actions on real vLLM engines.
+
+`VllmEngines` implements the `RolloutEngines` protocol of `libra.core.ports`.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -42,7 +45,7 @@ class VllmEngines:
         load_deadline_s: The time limit for all stages of one weight update.
         fail: Called with an exception caused by a bug. It must end the run.
         kv_folder: The directory for KV cache transfers, or None.
-        gpus: The GPU indices that replicas may use on each node.
+        gpus: The GPU indices that replicas may use on each node, empty on CPU.
         before_launch: Frees a colocated trainer's memory on a replica's GPUs.
         attention_dp: (GPU count, DP ranks) pairs for replicas with data-parallel attention.
     """
@@ -108,7 +111,7 @@ class VllmEngines:
         """Start the initial replicas concurrently, then emit `ReplicaReady` for each in order.
 
         Raises:
-            EngineStartError: If any replica fails to start. The others are stopped.
+            EngineStartError: For the first replica that fails to start. The others are stopped.
         """
         lives = list(self._lives.values())
         self._all_started = asyncio.Barrier(len(lives) or 1)

@@ -1,4 +1,7 @@
-"""Sharing of generated tokens between engines, which use them as drafts for speculative decoding."""
+"""Sharing of generated tokens between engines, which use them as drafts for speculative decoding.
+
+A turn's output is sent in chunks while the turn is still running.
+"""
 
 import asyncio
 import base64
@@ -93,7 +96,7 @@ class DraftExchange:
         self._history.share(stream.group_id, stream.prompt, stream.outbox, [])
 
     def end(self, turn: Turn, token_ids: Sequence[int]) -> None:
-        """Queue an ended turn's unsent tokens as speculative drafts. `token_ids` is its full output."""
+        """Queue a finished or failed turn's unsent tokens as drafts. `token_ids` is its full output."""
         stream = self._streams.pop(turn)
         self._append_and_share(stream, token_ids[stream.num_tokens :], 1)
 

@@ -138,6 +138,8 @@ connection fails and a POST cannot safely be retried.
 def new_session(secret: str = "", patience_s: float = 0.0) -> aiohttp.ClientSession:
     """Create the HTTP session for all engines, with no connection limit and no overall timeout.
 
+    Each turn in flight needs its own connection.
+
     Args:
         patience_s: How long a request keeps trying to connect to an unresponsive host.
     """
@@ -168,7 +170,10 @@ class EngineHttp:
         params: Mapping[str, str] | None = None,
         dp_rank: int | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Send a request and yield the successful response with its body unread. Raises `EngineError` on failure."""
+        """Send a request and yield the successful response with its body unread. Raises `EngineError` on failure.
+
+        The body must be read inside the `async with` block.
+        """
         headers = None if dp_rank is None else {RANK_HEADER: str(dp_rank)}
         try:
             async with (

@@ -3,7 +3,8 @@
 Endpoints are read from `/openapi.json`, which omits disabled ones.
 
 Turns are generated as token ids, so finding a tool call takes a second request, to vLLM's `derender`
-endpoint. Only the parsed call is used, and the trajectory keeps the original token ids.
+endpoint, which runs the engine's own tool-call parser. Only the parsed call is used, and the trajectory keeps
+the original token ids.
 """
 
 from collections.abc import Mapping, Sequence

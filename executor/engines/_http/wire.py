@@ -251,6 +251,7 @@ def _read_parsed(messages: Sequence[Any], base_url: str) -> dict[str, Any]:
 
     A malformed message, such as one with a non-integer token id, raises an exception listed in `_MALFORMED`.
     """
+    # The arrays check the type of every id and log-prob.
     token_ids, logprobs = array("I"), array("d")
     found: dict[str, Any] = {}
     ends: list[int] = []
