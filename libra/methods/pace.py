@@ -181,7 +181,7 @@ class PaceAdmission(api.Admission):
     """An admission policy that first starts prompts with prewarmed environments and long past rollouts.
 
     Prompts are reordered only within consecutive blocks of `window_steps` batches. A block ends early at the
-    end of an epoch or of the run.
+    end of an epoch or of the run. Each block is started before the next.
     """
 
     def __init__(self, config: PaceAdmissionConfig, rng: Any) -> None:

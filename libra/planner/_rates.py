@@ -23,7 +23,7 @@ class ReplicaRates:
         longest_s: The duration of a batch's longest trajectory when alone on the replica.
         overlap: The fraction of the other trajectories' work that delays the longest one.
         slots: The number of sequences that fit on the replica at once.
-        load_s: The pause for loading weights, per train step.
+        load_s: The time per train step in which the replica serves nothing, because it loads weights.
     """
 
     tp: Ints

@@ -115,7 +115,7 @@ class ReplicaModel:
     def queued_generation_s(self, company: ConcurrentLoad) -> Floats:
         """Return each trajectory's generation time, excluding environment waits, on a nearly idle replica.
 
-        This applies if most trajectories are queued for tools.
+        This applies if most trajectories are queued for tools, because they then leave the replica free.
         """
         return self._durations_s(company) - self.sizes.waits_s
 
@@ -183,7 +183,8 @@ class ReplicaModel:
         """Estimate how long a batch's longest trajectory takes alone, and how much other work delays it.
 
         Which trajectory is longest is decided under load. On an idle replica it would be one that mostly
-        waits for tools, but under load it is one that generates many tokens.
+        waits for tools. Others hardly delay such a trajectory, so under load the longest is one that
+        generates many tokens.
 
         Returns:
             The expected duration alone, and the expected fraction of the others' work that overlaps with it.
@@ -199,7 +200,10 @@ class ReplicaModel:
         return float(chance @ durations_s), float(chance @ overlap)
 
     def _durations_s(self, company: ConcurrentLoad) -> Floats:
-        """Return each trajectory's duration when alone on the replica: decoding plus environment waits."""
+        """Return each trajectory's duration when alone on the replica: decoding plus environment waits.
+
+        Decoding uses the trajectory's own context length, not the mean.
+        """
         sizes, batch = self.sizes, self._mean_batch(company)
         # The time that other sequences add counts as their work, since their number depends on the plan.
         token_s = self._base_s(batch) - (batch - 1) * self._marginal_s(company) + self.seq_s

@@ -19,7 +19,10 @@ from libra.workloads._job_load import EpisodeSlots
 from libra.workloads.table import Floats
 
 _MAX_SIMULATED: Final = 1024
-"""The maximum number of trajectories to simulate. A larger batch is scaled down, and so are the slots."""
+"""The maximum number of trajectories to simulate, over all batches.
+
+A larger batch is scaled down, and so are the slots.
+"""
 _MIN_SLOWDOWN: Final = 1.02
 """Queueing is ignored unless it lengthens a batch by more than this factor."""
 

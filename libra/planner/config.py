@@ -233,7 +233,10 @@ class PlannerConfig(ElasticHybridConfig):
                 )
 
     def check_trainer(self, layout: TrainLayout) -> None:
-        """Raise UserError if `elastic_hybrid_replica_size_gpus` does not match the trainer's layout."""
+        """Raise UserError if `elastic_hybrid_replica_size_gpus` does not match the initial trainer layout.
+
+        Lent GPUs must form whole replicas of the trainer.
+        """
         if self.enabled and self.initial_allocation_strategy == "grp":
             return  # The planner picks the initial layout, which is checked then.
         try:

@@ -1,12 +1,12 @@
 """Checks the planner's best candidate plans by simulating a few train steps of each.
 
 The analytical step time model approximates only three kinds of router and no custom policy, whereas a
-simulation runs the actual policies. But a short simulation of long-tailed trajectories is noisy, so the plan
-that simulates fastest is often not the best. The model's choice is therefore kept unless another plan is
-faster by `min_gain_ratio` (docs/reference/planner.md has the numbers).
+simulation runs the actual policies. But a short simulation of long-tailed trajectories is noisy, so when the
+model is right, the plan that simulates fastest is often a worse one. The model's choice is therefore kept
+unless another plan is faster by `min_gain_ratio` (docs/reference/planner.md has the numbers).
 
-The simulation budget is counted in agent turns rather than seconds, so that the number of simulated plans,
-and hence the run, is the same on any machine.
+The simulation budget is counted in agent turns rather than seconds. The number of simulated plans thus
+depends only on the budget and the history, and a run is byte-identical on any machine.
 """
 
 from collections.abc import Sequence

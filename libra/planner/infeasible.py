@@ -27,7 +27,10 @@ MAX_TIMES_NODES: Final = 16
 
 
 def require_plan(problem: Problem) -> None:
-    """Raise UserError if the cluster and constraints allow no plan. This check needs no workload."""
+    """Raise UserError if the cluster and constraints allow no plan. This check needs no workload.
+
+    The error is the one that a search would raise.
+    """
     if not _has_split(problem):
         raise why_not(problem)
 

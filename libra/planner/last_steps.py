@@ -1,8 +1,9 @@
 """Decides how many rollout replicas to lend to the trainer in each of a run's final steps.
 
-Once all trajectories have started, the steady state of `libra.planner.step_model` no longer holds. Replicas
-run out of work while the trainer has up to `max_head_offpolicyness` batches left. Lending too early delays
-incomplete batches, and lending too late leaves GPUs idle.
+Once all trajectories that those steps will train on have started, the steady state of
+`libra.planner.step_model` no longer holds. Replicas run out of work while the trainer has up to
+`max_head_offpolicyness` batches left. Lending too early delays incomplete batches, and lending too late
+leaves GPUs idle.
 
 The model assumes that all trajectories in flight advance at the same speed. Their *progress* x is the number
 of tokens that each generates from now on, divided by the mean output length. One unit of x takes as long as a
@@ -110,7 +111,7 @@ def _min_remaining_s(reached_s: Floats, complete_s: Floats, train_s: Floats, joi
 
 
 def _remaining_tokens(rising: Ints, done_tokens: Sequence[int], draw: int) -> Floats:
-    """Estimate each trajectory's remaining tokens by sampling from past outputs that were longer.
+    """Estimate each trajectory's remaining tokens by sampling evenly from past outputs that were longer.
 
     A trajectory that already exceeds all past outputs gets one token.
 

@@ -150,7 +150,7 @@ def place(
             ones serve.
 
     Raises:
-        UserError: If the plan does not fit.
+        UserError: If the plan does not fit. The message is one line.
     """
     packing = _Packing(plan.train, Counter(plan.rollout_tp), cluster, beside=beside)
     if plan.num_gpus > packing.num_gpus:

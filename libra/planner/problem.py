@@ -40,6 +40,7 @@ class Constraints:
         node_pattern: The TP sizes of one node's replicas. All replicas come in such sets.
         heterogeneous: Whether replicas must have at least two different TP sizes.
         granularity_gpus: The trainer's GPU count must be a multiple of this.
+        min_train_gpus, min_rollout_gpus: The fewest GPUs that training and rollout must each use.
         train_gpus, rollout_tp_list: The exact trainer size and replica TP sizes.
         copy_gpus: The GPU count of one model copy in the trainer, which is the unit of GPU lending.
     """
@@ -228,6 +229,7 @@ class Problem:
         """The numbers of train steps and trajectories in one staleness cycle.
 
         A cycle lasts from a weight publication until all trajectories allowed to start then are trained on.
+        Its length follows from how far rollout may run ahead (`batches_ahead`).
         """
         in_time = ceil(self.batches_ahead) + 1
         num_steps = -(-in_time // self.sync_interval) * self.sync_interval

@@ -159,7 +159,8 @@ def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:
     """Map each feasible colocated trainer layout to the GiB per GPU that it occupies between steps.
 
     Libra's own trainer is assumed to offload its optimizer state to the host, which minimizes its memory use.
-    If possible, it also leaves headroom for NCCL's buffers and a sleeping engine.
+    If possible, it also leaves headroom for NCCL's buffers and a sleeping engine. A layout is feasible if it
+    fits with these leanest settings.
     """
     tried = [problem]
     if problem.trainer.implementation == "libra":

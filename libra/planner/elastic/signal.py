@@ -96,7 +96,7 @@ def paying_signal(
 
     A change must recoup its cost within `elastic_hybrid_signal_ttl_steps` steps. It must also save more than
     `elastic_hybrid_min_gain_ratio` of a step. This margin prevents oscillation: prediction errors of up to a
-    quarter of that ratio cause at most one change.
+    quarter of that ratio, in either direction, cause at most one change.
 
     Args:
         step_s: Predicts the end-to-end step time for a number of borrowed replicas, or infinity if
