@@ -38,7 +38,10 @@ SNAPSHOT_FORMAT: Final = "libra evidence snapshot"
 
 
 class DamagedError(ValueError):
-    """Raised if a trajectory history file is corrupt or has the wrong format or version."""
+    """Raised if a trajectory history file is corrupt or has the wrong format or version.
+
+    The message says which.
+    """
 
 
 class Log(NamedTuple):

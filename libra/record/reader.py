@@ -136,7 +136,7 @@ class Run:
     def verify(self) -> str:
         """Check the config and tables against their recorded hashes.
 
-        Return a description of the first mismatch, or "" if the record is intact.
+        Return a one-line description of the first mismatch, or "" if the record is intact.
         """
         change = first_change(self.directory, self.manifest)
         if change is None:

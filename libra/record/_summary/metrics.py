@@ -72,7 +72,10 @@ def publication_s(steps: Mapping[str, Any]) -> Floats:
 
 
 class SummaryBuilder:
-    """An accumulator that computes a run's summary metrics (`METRICS`) from batches of table rows."""
+    """An accumulator that computes a run's summary metrics (`METRICS`) from batches of table rows.
+
+    The rows may be split into any number of batches.
+    """
 
     def __init__(self) -> None:
         self._attempts = Attempts()

@@ -25,7 +25,8 @@ class OutsideTimes:
     """An accumulator of the time that stragglers spend outside the inference engines.
 
     A straggler is the last trajectory of a train step's batch to finish. The time is split into environment
-    startup, tool calls, rewards and waits at their concurrency limits.
+    startup, tool calls, rewards and waits at their concurrency limits. Only one row per step is kept in
+    memory.
     """
 
     def __init__(self) -> None:

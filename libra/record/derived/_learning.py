@@ -117,7 +117,8 @@ def describe_step(row: Row, *after: str, has_reference: bool = False) -> str:
     """Format a train step's learning metrics as one line.
 
     Args:
-        after: Extra text to show after the main metrics, before the learning rate.
+        after: Extra text to show after the main metrics, before the learning rate and the values that
+            reward functions logged.
     """
     metrics = metrics_of([row], has_reference=has_reference)
     texts = {metric: f"{metric.name} {metric.text(row)}" for metric in metrics}

@@ -15,6 +15,7 @@ class Waits(NamedTuple):
     Attributes:
         replica_s: The time at the router, before submission to a replica.
         queue_s: The time not generating, at the router or in the engine's queue.
+        first_token_s: The time until the first token.
     """
 
     replica_s: Floats

@@ -85,7 +85,10 @@ class ReplicaLife:
         self.num_running += 1
 
     def turn_ended(self, now_s: float) -> None:
-        """Record the end of a generation turn, unless the replica has already failed or stopped."""
+        """Record the end of a generation turn, unless the replica has already failed or stopped.
+
+        A failure or stop has already ended all turns that ran on the replica.
+        """
         if not self.num_running:
             return
         self.num_running -= 1

@@ -196,6 +196,7 @@ def _with_nan(value: Any) -> Any:
 
 
 def _without_nan(value: Any) -> Any:
+    """Replace unknown (NaN) values with None, at any depth of dicts and tuples."""
     match value:
         case dict():
             return {key: _without_nan(item) for key, item in value.items()}

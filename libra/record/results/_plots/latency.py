@@ -110,7 +110,10 @@ def plot_latency_cdf(
 
 
 def _ranks(count: int) -> npt.NDArray[np.int64]:
-    """Return which of `count` sorted latencies to plot: all of the slowest, and a sample of the rest."""
+    """Return which of `count` sorted latencies to plot: all of the slowest, and a sample of the rest.
+
+    The sample is evenly spaced, and stops early so that the tail keeps every turn.
+    """
     if count <= MAX_POINTS:
         return np.arange(count)
     last = np.arange(count - MAX_POINTS // 2, count)

@@ -35,7 +35,7 @@ def plot_pools(
     """Plot how many GPUs are training, in rollout, in transition or idle over time.
 
     A vertical line marks each new GPU allocation plan. `pools` and `plans` are the run's tables of those
-    names.
+    names. The counts are exact, not sampled, and extend to `end_s`.
     """
     width = 9.5
     figure, ax = place(ax, width, 3.0)

@@ -87,7 +87,10 @@ def waiting_rows(run: Run, edges: Floats) -> list[Row]:
 
 
 def _other_slot_waits(run: Run, edges: Floats) -> Floats:
-    """Return the mean number of trajectories per time bin queued for startup or a group reward."""
+    """Return the mean number of trajectories per time bin queued for startup or a group reward.
+
+    These waits belong to no turn.
+    """
     trajectories: Frame = run.trajectories.dropna(subset="life_s")
     turns: Frame = run.turns
     of_turns = turns.groupby([turns["tool_status"].notna(), "trajectory_id"])["slot_wait_s"].sum()

@@ -208,7 +208,10 @@ def num_side_by_side(ax: Any, usual_in: float, most: int) -> int:
 
 
 def new_chart(width_in: float, height_in: float) -> Chart:
-    """Create an empty figure with constrained layout, whose size the user's rcParams can override."""
+    """Create an empty figure with constrained layout, whose size the user's rcParams can override.
+
+    The layout ensures that nothing is cut off.
+    """
     scale = mpl.rcParams["font.size"] / _FONT_PT
     figure = Chart(figsize=(figure_width(width_in), height_in * scale), dpi=DPI, layout="constrained")
     FigureCanvasAgg(figure)
@@ -260,7 +263,10 @@ def panels(
 
 
 def _adopt(ax: Axes) -> None:
-    """Prepare a caller's axes for drawing, disabling math text so that `$` in a label stays literal."""
+    """Prepare a caller's axes for drawing, disabling math text so that `$` in a label stays literal.
+
+    The axes were created under other settings, in which `$` would begin a formula.
+    """
     labels_of(ax).is_fitted = False
     for text in ax.findobj(Text):
         text.set_parse_math(False)
@@ -348,7 +354,7 @@ def beside(ax: Axes, position: float, text: str, **look: Any) -> None:
 
 
 def optional(text: Text, span: tuple[float, float] | None = None) -> None:
-    """Mark a label as optional, so that it is hidden if there is no space for it.
+    """Mark a label as optional, so that it is hidden if it would overlap another or does not fit.
 
     Args:
         span: The x range that the label must fit in. The default is the whole axes.
