@@ -118,7 +118,7 @@ async def _relay(
     hides_usage: bool,
     note: Callable[[list[bytes]], None],
 ) -> web.StreamResponse:
-    """Relay a streaming response to the agent, and pass its chunks to `note` for recording.
+    """Relay a streaming response to the agent as it arrives, and pass its chunks to `note` for recording.
 
     `note` is called before the final line is sent, because clients disconnect at that line.
     """

@@ -87,7 +87,7 @@ class _ForkServer:
             self._waiting.popitem()[1].set_result({"error": _ENDED})
 
     async def close(self) -> None:
-        """Wait briefly for stopping agents to clean up, then stop the fork server."""
+        """Wait briefly for stopping agents to clean up, then stop the fork server and any that remain."""
         try:
             if self._waiting:
                 await asyncio.wait(self._waiting.values(), timeout=_STOP_S)

@@ -332,7 +332,10 @@ def _trajectory_ended_error() -> ApiError:
 
 @dataclass(frozen=True, slots=True)
 class StartedAgent:
-    """An agent paused at its first model call, so that preflight checks can inspect its prompt."""
+    """An agent paused at its first model call, so that preflight checks can inspect its prompt.
+
+    The `check` command runs the agent no further than this call.
+    """
 
     first_prompt: Observation
     close: Callable[[], Any]

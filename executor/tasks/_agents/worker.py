@@ -40,7 +40,7 @@ replaces stdin and stdout.
 """
 _WATCHED = {signal.SIGTERM, signal.SIGCHLD}
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
-_MAX_ERROR_CHARACTERS = 300
+_MAX_ERROR_CHARACTERS = 300  # Keeps a result short enough for one atomic write.
 _MAX_UNPARSED_CHARACTERS = 200
 """The length limit on unparsable JSON text in a result, which must fit in one atomic write."""
 _TAIL_BYTES = 65_536

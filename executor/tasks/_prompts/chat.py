@@ -242,7 +242,7 @@ class ChatTokens:
 
     @property
     def has_chat_template(self) -> bool:
-        """Whether the tokenizer has a chat template."""
+        """Whether the tokenizer has a chat template, without which observations cannot be messages."""
         return bool(self._tokenizer.chat_template)
 
     def encode(self, text: str, *, plain: bool = False) -> list[int]:
@@ -431,7 +431,7 @@ class ChatTokens:
         """Return how many tokens of `ending` to omit because the model already generated `stop_token`.
 
         `ending` is the chat template's end-of-message text. A stop token that the template never emits, such
-        as Qwen's `<|endoftext|>`, replaces none of that text.
+        as Qwen's `<|endoftext|>`, replaces none of that text, because it ends the turn but not the message.
         """
         text = self.decode([stop_token], special=True)
         if (

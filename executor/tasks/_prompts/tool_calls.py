@@ -308,7 +308,10 @@ def _read_plain(tool: Tool, value: str) -> ReadCall:
 
 
 def _read_bare(said: str, known: Mapping[str, Tool]) -> ReadCall | None:
-    """Parse the whole text as an untagged JSON call to a known tool, or return None."""
+    """Parse the whole text as an untagged JSON call to a known tool, or return None.
+
+    Any other text is ordinary model output, not an invalid call.
+    """
     if not said.lstrip().startswith("{"):
         return None
     try:

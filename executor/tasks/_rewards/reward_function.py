@@ -273,8 +273,8 @@ def _without(arguments: dict[str, Any], names: set[str]) -> dict[str, Any]:
 def _rate_test_call(answer: dict[str, Any] | str) -> int:
     """Rate how well a test call's arguments suited the reward function, from 0 to 2.
 
-    The rating is 2 if the call returned a reward. It is 0 for a `TypeError`, a `KeyError` or an invalid
-    result, and 1 for any other failure.
+    The rating is 2 if the call returned a reward. It is 0 for an invalid result, or for a `TypeError` or
+    `KeyError`, which suggests a missing argument. It is 1 for any other failure.
     """
     if not isinstance(answer, str):
         return 2

@@ -70,7 +70,10 @@ class DatasetConfig:
 
 
 class Dataset:
-    """A single-turn environment with user-supplied prompts and reward functions."""
+    """A single-turn environment with user-supplied prompts and reward functions.
+
+    Every row becomes a task, even if it repeats another row.
+    """
 
     turn_rules = TurnRules()
 

@@ -1,7 +1,7 @@
 """Conversion of dataset rows into tasks, with counts of the rows that are skipped.
 
-Unusable rows cause a one-line error with their count and the first one's location. With `skip_bad_rows`, they
-are counted in the summary that the `check` command prints instead.
+Every row is checked. Unusable rows cause a one-line error with their count and the first one's location. With
+`skip_bad_rows`, they are counted in the summary that the `check` command prints instead.
 """
 
 import re

@@ -54,7 +54,10 @@ def first_stop(text: str, request: ChatRequest) -> str:
 
 
 def fits_its_tool(name: str, arguments: str, tools: _Tools) -> bool:
-    """Return whether a call is to an offered tool, with all required arguments and no unknown ones."""
+    """Return whether a call is to an offered tool, with all required arguments and no unknown ones.
+
+    The arguments must be a JSON object.
+    """
     function = next((tool["function"] for tool in tools if tool["function"]["name"] == name), None)
     if function is None or not isinstance(given := decoded(arguments), dict):
         return False
