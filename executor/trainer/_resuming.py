@@ -15,7 +15,10 @@ from libra.core.errors import UserError
 
 
 def fsdp_facts(config: TrainerConfig, model_path: str | Path) -> dict[str, Any]:
-    """Return the metadata stored with an FSDP checkpoint: LoRA settings, dtype and weight digests."""
+    """Return the metadata stored with an FSDP checkpoint: LoRA settings, dtype and weight digests.
+
+    The values have the types that they would have after a round trip through JSON.
+    """
     lora = config.lora and dataclasses.asdict(config.lora) | {
         "target_modules": list(config.lora.target_modules)
     }

@@ -1,6 +1,7 @@
 """A preflight check that runs an all-reduce across the trainer's ranks.
 
 Usage: `RANK=N python -m executor.trainer.round_trip ADDRESS PORT NUM_RANKS BACKEND TIMEOUT_S`.
+An optional further argument, the number of ranks on each node, makes it time the links too.
 """
 
 import json

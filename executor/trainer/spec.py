@@ -239,7 +239,10 @@ class Switches:
 
 
 def decide(config: OptimizerConfig, *, has_transformer_engine: bool = False) -> Switches:
-    """Return the optimizer's configured memory-saving options. `has_transformer_engine` is ignored."""
+    """Return the optimizer's configured memory-saving options. `has_transformer_engine` is ignored.
+
+    Every option works with or without TransformerEngine.
+    """
     return Switches(
         config.use_distributed_optimizer,
         config.use_precision_aware_optimizer,
@@ -249,7 +252,10 @@ def decide(config: OptimizerConfig, *, has_transformer_engine: bool = False) -> 
 
 
 def acting_here(config: OptimizerConfig, *, on_gpu: bool = False) -> Switches:
-    """Return the optimizer's configured memory-saving options. `on_gpu` is ignored."""
+    """Return the optimizer's configured memory-saving options. `on_gpu` is ignored.
+
+    The options work on GPUs and CPUs alike.
+    """
     return decide(config)
 
 

@@ -16,7 +16,7 @@ from libra.core.ids import EndReason
 
 
 def begin(settings: Mapping[str, Any], verl: VerlSettings) -> tuple[Attempt, Job]:
-    """Validate the settings and open the job's run record. Raises UserError or PolicyError."""
+    """Validate all settings, and only then open the run record. Raises UserError or PolicyError."""
     version = check_verl(routes=settings.get("policy", OWN_ROUTING) != OWN_ROUTING)
     job = plan_job(settings, verl, version)
     try:

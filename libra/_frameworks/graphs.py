@@ -27,7 +27,8 @@ def _disabling(settings: Settings, engines: Engines) -> list[str]:
 def with_graphs(engines: Engines, settings: Settings) -> Engines:
     """Return a copy of `engines` with the CUDA graph options in `settings` applied.
 
-    A list of capture sizes overrides a maximum size. Unparsable values are ignored.
+    A list of capture sizes overrides a maximum size. Unparsable values are ignored, and their keys are not
+    marked as read.
     """
     limit, disabling = 0, _disabling(settings, engines)
     keys = _keys(settings, engines, _LARGEST) + _keys(settings, engines, _LISTS)

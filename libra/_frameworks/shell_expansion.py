@@ -199,7 +199,10 @@ class Expander:
         self._num_steps = 0
 
     def count_step(self, node: Node, count: int = 1) -> None:
-        """Add `count` evaluation steps, raising UserError past the limit that stops runaway loops."""
+        """Add `count` evaluation steps, raising UserError past the limit that stops runaway loops.
+
+        The limit is more than any real launch script needs.
+        """
         self._num_steps += count
         if self._num_steps > _MAX_STEPS:
             raise UserError(

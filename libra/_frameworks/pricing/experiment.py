@@ -266,7 +266,8 @@ class Pricing:
     def engine_costs(self, engines: Engines) -> dict[str, Any]:
         """Return the simulator's `cost.rollout` settings for these engines, such as the CUDA graph limit.
 
-        With speculative decoding on SGLang, that limit includes the draft tokens.
+        With speculative decoding on SGLang, that limit includes the draft tokens, because SGLang's graphs
+        cover them too.
         """
         is_moe = self.model.num_experts > 0
         tokens = self.graph_limit(engines) * (self.draft_tokens + 1 if engines.is_sglang else 1)

@@ -136,7 +136,7 @@ class Stages:
     def _round_trips_s(self, model: Model, layout: TrainLayout) -> tuple[float, float]:
         """Return the seconds to offload and reload one GPU's (weights, optimizer state).
 
-        With FSDP, the weights are float32 and move through a few pinned buffers at PCIe speed.
+        With FSDP, these are the float32 master weights, which move through a few pinned buffers at PCIe speed.
         """
         trip_s = 2 * self.job.host.offloaded_byte_s
         state = model.trained_params / layout.num_gpus * (1 - layout.optimizer_offload_fraction)
@@ -193,7 +193,10 @@ class Stages:
         return memory
 
     def _logprob_gib(self, layout: TrainLayout) -> float:
-        """Return the GPU memory for logits in the log-prob pass, which has its own micro-batch size."""
+        """Return the GPU memory for logits in the log-prob pass.
+
+        Its micro-batches may be larger than the update's.
+        """
         job, batch = self.job, self.job.logprob_batch
         if batch is None or batch.tokens < 0 or not self.config.recompute_logprobs:
             return 0.0
