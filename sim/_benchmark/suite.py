@@ -27,7 +27,7 @@ from sim.sweeps.grid import expand
 SUITE: Final = EXAMPLES / "benchmark" / "v1"
 RECORDED_SUITE: Final = EXAMPLES / "benchmark" / "v2"
 """The folder of benchmark v2, whose workloads are fitted to recorded runs. Its scenarios form groups (tracks)
-that are ranked separately.
+that are ranked separately, and each scenario is in exactly one track.
 """
 OPEN_LAYOUT: Final = "open_layout"
 """The subfolder of the scenarios in which a method may choose its own GPU layout."""

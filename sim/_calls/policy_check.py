@@ -287,7 +287,10 @@ _GENERATORS: Final = "the global random generator"
 
 
 def _shared_state(entries: list[PolicyEntry]) -> dict[str, object]:
-    """Snapshot the state that outlives policy instances: class attributes, globals and global RNGs."""
+    """Snapshot the state that outlives policy instances: class attributes, globals and global RNGs.
+
+    Of the globals, those that the policy classes use are included.
+    """
     state: dict[str, object] = {_GENERATORS: pickle.dumps((random.getstate(), np.random.get_state()))}  # noqa: NPY002
     for entry in entries:
         code = code_of(entry.policy)

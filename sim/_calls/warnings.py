@@ -33,7 +33,10 @@ def warn_of_sweep(result: SweepResult, failed: Sequence[CellResult]) -> None:
 
 
 def warn_if_resumed(name: str, result: RecordedRun) -> None:
-    """Warn if a real run was resumed from a checkpoint, because its metrics then omit earlier steps."""
+    """Warn if a real run was resumed from a checkpoint, because its metrics then omit earlier steps.
+
+    The warning is attributed to the user code that called the API.
+    """
     if result.manifest.get("world") != "executor" or not result.is_full:
         return
     first = next(result.record.steps(), None)

@@ -1,4 +1,7 @@
-"""Searches for a job's fastest setup at each placement and staleness bound, and builds the `Advice`."""
+"""Searches for a job's fastest setup at each placement and staleness bound, and builds the `Advice`.
+
+All of these searches share one simulation budget.
+"""
 
 import sys
 import tempfile
@@ -172,7 +175,7 @@ class _Adviser:
         """Return the index of the option to recommend, and store in that option how much each change saves.
 
         For an external framework, a setup must reach a minimum speedup, which is higher if it needs more GPU
-        memory.
+        memory, so that memory is not spent on a doubtful gain.
         """
         study, bound, given_s = self._prepared.study, self._job["staleness"], options[0].step_s
         if not isinstance(study, FrameworkStudy) or given_s is None:
@@ -208,7 +211,8 @@ class _Adviser:
     def _warn_of_excluded_setup(self, study: FrameworkStudy, advised: Option) -> None:
         """Warn if giving the engines more memory would beat the recommended setup.
 
-        The search skips such setups when it cannot estimate all of the job's memory use.
+        The search skips such setups when it cannot estimate all of the job's memory use. Only the one with
+        the best predicted time is simulated here.
         """
         with suppress(UserError):
             space = study.space(study.pricing.job.deployment.mode, advised.gpus, any_memory=True)
@@ -374,9 +378,11 @@ class _Adviser:
     def _scaling_curve(self, option: Option, mode: Mode, found: tuple[Any, Any] | None) -> list[Option]:
         """Return `option` (if it fits) and the best predicted setups at other GPU counts, for a scaling plot.
 
+        All setups have the same `mode`, and the analytical step model chooses them.
+
         Args:
             found: The option's search space and setup. With these, an external framework's other step times
-                are extrapolated instead of simulated.
+                are extrapolated with the analytical model instead of simulated.
         """
         study, name = self._prepared.study, f"{_name(mode)}, staleness {mode.staleness}"
         points = [replace(option, name=name, changes=[], file="")] * option.fits

@@ -174,7 +174,10 @@ def _findings(fit: dict[str, Any]) -> list[str]:
 
 
 def _poor_fit_warnings(fit: dict[str, Any]) -> list[str]:
-    """Return a warning about stages whose logged and expected times differ by more than `MOST_FACTOR`."""
+    """Return a warning about fitted stages whose logged and expected times differ by over `MOST_FACTOR`.
+
+    Calibration cannot explain such a difference.
+    """
     ratios = {
         row["stage"]: row["logged_s"] / row["expected_s"]
         for row in fit["diagnosis"]

@@ -30,6 +30,7 @@ _PROMPT_TOKENS: Final = 200
 profiles on published runs.
 """
 _DEFAULT_TURNS: Final = 2
+"""The assumed number of turns per trajectory in a job with tools."""
 _RESULT_TOKENS: Final = 128
 """The assumed length of a tool result. If the job limits that length, half the limit is assumed instead."""
 _MAX_TURNS: Final = 200

@@ -152,6 +152,7 @@ def _hours_range(option: Option) -> list[float]:
 
 
 def _ticks(most: float) -> list[float]:
+    """Return round axis ticks from 0 to at least `most`."""
     unit = 10.0 ** math.floor(math.log10(most / 5)) if most > 0 else 1.0
     step = next(factor * unit for factor in (1, 2, 5, 10) if 6 * factor * unit >= most)
     return [i * step for i in range(max(1, math.ceil(most / step)) + 1)]

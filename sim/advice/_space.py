@@ -109,7 +109,10 @@ class FrameworkSpace:
         return True
 
     def is_safe(self, setup: Deployment) -> bool:
-        """Return whether a deployment meets the search's limits on memory, sharding and token budget."""
+        """Return whether a deployment meets the search's limits on memory, sharding and token budget.
+
+        The deployment need not be one of the candidates in this space.
+        """
         trainer, engines, job = setup.trainer, setup.engines, self._job
         sizes = setup.train_gpus, setup.rollout_gpus, engines.max_num_seqs, trainer.tp, trainer.pp, trainer.cp
         if min(*sizes, trainer.ep) < 1:

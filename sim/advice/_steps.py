@@ -69,7 +69,10 @@ class Calibration:
 
 @dataclass(frozen=True, slots=True)
 class StepTimes:
-    """The mean steady-state step time, and the seconds spent in rollout, its long tail and training."""
+    """The mean steady-state step time, and the seconds spent in rollout, its long tail and training.
+
+    Rollout time is the time during which any trajectory is in flight.
+    """
 
     step_s: float
     generation_s: float

@@ -277,6 +277,8 @@ def executor_job(
 ) -> tuple[Document, list[str]]:
     """Translate an external framework's job into a config for Libra's executor, and list the differences.
 
+    The list includes what the user must still supply, such as the training data.
+
     Raises:
         UserError: If the job cannot be run or modelled on the executor.
     """

@@ -28,8 +28,8 @@ def logged_job(
     """Return the job config that produced a training log, or None if no config matches the log.
 
     The config comes from the log if possible, or else from the user's file without its `--set` overrides. If
-    that config predicts the same times as `source`, the result is `source` itself. Any difference is reported
-    in `source.warnings`.
+    that config predicts the same times as `source`, the result is `source` itself. Any difference, or the
+    lack of a match, is reported in `source.warnings`.
     """
 
     def opened(sets: Mapping[str, str], command: str = "") -> Source | None:

@@ -1,4 +1,7 @@
-"""Static parsing and editing of the arguments that a Python program passes to TRL's classes."""
+"""Static parsing and editing of the arguments that a Python program passes to TRL's classes.
+
+The program is never executed.
+"""
 
 import ast
 import re

@@ -234,7 +234,8 @@ class Values:
     def _options(self, made: ast.AST) -> Fields | None:
         """Return the options that the argparse parser created by `made` would parse from the command line.
 
-        Values are AST nodes, so defaults stay unevaluated. Return None if the parser cannot be emulated.
+        Values are AST nodes, so defaults stay unevaluated. Return None if the parser cannot be emulated. It
+        must be the program's only parser.
         """
         parser, methods = _Parser(add_help=False), [each.attr for each in self.attributes]
         if not isinstance(made, ast.Call) or self.name(made.func) != "argparse.ArgumentParser":
