@@ -96,7 +96,10 @@ class UnusableError(Exception):
 
 
 class LoadFiles:
-    """A thread-safe reader and writer of the files in which routers share their load on each replica."""
+    """A thread-safe reader and writer of the files in which routers share their load on each replica.
+
+    Operations run one at a time.
+    """
 
     def __init__(self, folder: Path, rank: int, *, ttl_s: float, clock: SystemClock) -> None:
         self.ttl_s = ttl_s

@@ -146,7 +146,10 @@ class EpisodePlayer:
             await score_groups(list(groups.values()), self.schedule.state_at(version))
 
     def check_prompts(self) -> None:
-        """Raise UserError if every evaluation prompt fills the context window."""
+        """Raise UserError if every evaluation prompt fills the context window.
+
+        Such a prompt leaves no room for an answer.
+        """
         if all(map(self._is_too_long, range(self.num_episodes))):
             raise UserError(
                 f"no prompt of {self._held_out.source} fits into {self._max_model_len} tokens",

@@ -1,7 +1,8 @@
 """Reads and writes `plans.json`: the GPU allocation to resume with, and a log of its recent changes.
 
 Only the driver writes it, atomically, and the `status` command shows it. Loans of rollout replicas to the
-trainer are logged too, but are not restored on resume.
+trainer are logged too, but are not part of a plan, so they end with their attempt and are not restored on
+resume.
 """
 
 import dataclasses

@@ -18,7 +18,10 @@ class AgentPort(RealEnvironment):
     """The environment adapter for runs in which the user's external agent drives each episode."""
 
     def open(self, episode: Episode) -> None:
-        """Do nothing, because an agent's first prompt is unknown until `launch` starts the agent."""
+        """Do nothing, because an agent's first prompt is unknown until `launch` starts the agent.
+
+        A trajectory that has not been admitted therefore has no process.
+        """
 
     async def launch(self, episode: Episode) -> None:
         """Start the episode's agent and wait for its first model call."""

@@ -1,6 +1,7 @@
 """Group-level rewards, computed once all trajectories of a prompt group have ended.
 
-A trajectory that awaits its group reward occupies no admission slot, environment or KV cache.
+A trajectory that awaits its group reward has finished, so it occupies no admission slot, environment or KV
+cache.
 """
 
 import asyncio

@@ -59,7 +59,7 @@ class Receiver:
     async def call(self, work: Awaitable[None]) -> bool:
         """Await a call to this replica's engine, and return whether it succeeded.
 
-        An error fails this replica's weight transfer instead of being raised.
+        An error fails only this replica's weight transfer instead of being raised.
         """
         task = asyncio.ensure_future(work)
         try:

@@ -134,8 +134,8 @@ class RealTrainer:
     """Executes the controller's train steps, weight publications and resizes on the real trainer.
 
     A step trains on finished episodes and removes them from `store`. Any checkpoint is written before the
-    step is reported done, so it matches exactly the prompts trained on so far
-    (`executor.runtime.store.checkpoints`).
+    step is reported done, so it holds the state between two steps, and matches exactly the prompts trained on
+    so far (`executor.runtime.store.checkpoints`).
 
     Args:
         publish: Makes the current weights loadable by engines, or raises `UserError`.

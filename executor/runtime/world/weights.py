@@ -85,8 +85,8 @@ class PublishedWeights:
     Engines only load completely published versions, which stay available during the load. The `keep_versions`
     newest directories are kept, as is each engine's latest. No train step starts during a broadcast.
 
-    Engines launch from the initial weights, which are never deleted, and then update in place. A newer
-    directory could be deleted during the slow launch.
+    Engines launch from the initial weights, which are never deleted, and then update in place. A launch can
+    take longer than a published directory is kept.
 
     Args:
         mode: The weight sync mode. `none` acts as `disk`, but only a resumed run's starting weights get

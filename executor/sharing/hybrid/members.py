@@ -4,9 +4,9 @@ A joiner is a full model copy with its own process groups and no optimizer. Each
 rank with the same shard. That rank adds the joiner's gradients to its own before the usual reduction, and
 sends back the updated weights. The core's process groups, optimizer and checkpoints therefore never change.
 
-A rank only records a link failure. All ranks then agree on which joiners are lost, and drop them before
-applying any gradient. The membership epoch increases whenever a joiner starts or stops training. Each command
-carries its epoch and a sequence number, and mismatched replies are rejected.
+A rank only records a link failure. All ranks then agree on which joiners are lost, and drop each of them
+entirely before applying any gradient. The membership epoch increases whenever a joiner starts or stops
+training. Each command carries its epoch and a sequence number, and mismatched replies are rejected.
 """
 
 import threading
@@ -159,7 +159,10 @@ class Members:
             raise link.reject("its gradients in the zero-sync are not zero")
 
     def dismiss(self, numbers: Sequence[int]) -> None:
-        """Remove the temporary replicas with these ids, whether joining or active, and retire the ids."""
+        """Remove the temporary replicas with these ids, whether joining or active, and retire the ids.
+
+        A later `invite` of one of these ids is rejected.
+        """
         self._newest = max([self._newest, *numbers])
         leaving = [member for member in self._active if member.number in numbers]
         self._send_command(leaving, "leave")
@@ -175,8 +178,8 @@ class Members:
     def gradients(self, work: Work) -> dict[str, float]:
         """Compute the batch's gradients with help from the temporary replicas, and return the metrics.
 
-        The gradient buffers are overwritten, but not yet reduced across ranks. The pass repeats if a replica
-        is lost.
+        The gradient buffers are overwritten with this rank's share plus its replicas', but not yet reduced
+        across ranks. The pass repeats if a replica is lost.
         """
         while True:
             self._worker.zero_gradients()
@@ -290,7 +293,7 @@ class Members:
     def _errors(self, members: list[_Member]) -> dict[int, str]:
         """Gather from all ranks the errors of these temporary replicas, keyed by replica id.
 
-        All ranks get the same result.
+        A replica is included if any rank has seen it fail. All ranks get the same result.
         """
         if not members:
             return {}
