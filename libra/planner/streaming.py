@@ -38,8 +38,8 @@ class Arrivals:
     def of(cls, life_s: Floats, tokens: Ints, group_size: int, batch_size: int) -> Self:
         """Estimate when a batch's groups complete, averaged over batches sampled from past trajectories.
 
-        Group membership is not recorded, so a group's trajectories are treated as independent. This
-        overestimates its completion time.
+        The batches are drawn evenly from the given trajectories. Group membership is not recorded, so a
+        group's trajectories are treated as independent. This overestimates its completion time.
 
         Args:
             life_s: Each trajectory's latency.

@@ -9,7 +9,10 @@ from libra.core.ids import DropReason, TrajectoryId
 
 
 class FailureRate:
-    """Stops the run when more than `max_rate * window` of the last `window` episodes have failed."""
+    """Stops the run when more than `max_rate * window` of the last `window` episodes have failed.
+
+    An episode has failed if it ended without a reward.
+    """
 
     def __init__(self, max_rate: float, window: int) -> None:
         self._max_rate = max_rate

@@ -123,7 +123,10 @@ class KvBudget:
             self._resume(former, view)
 
     def rebalance(self, view: ClusterView) -> None:
-        """Bring the KV usage per replica up to date, and resume the oldest paused trajectories that fit."""
+        """Bring the KV usage per replica up to date, and resume the oldest paused trajectories that fit.
+
+        This forgets dropped trajectories, and recounts those that have lost or changed their replica.
+        """
         if len(self._homes) <= view.num_active and not any(each.paused for each in self._accounts.values()):
             return
         for trajectory_id, home in list(self._homes.items()):

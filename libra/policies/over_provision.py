@@ -65,6 +65,8 @@ class OverProvision:
     - `drop`: They are aborted and dropped as whole groups (`DropReason.SURPLUS`), so no group is partly
       trained on. A group may start only if it would be fresh enough for the next step. Dropped prompts are
       lost to the run, and long ones are lost more often.
+
+    The policy stores only the trajectories being aborted, and the dropped groups that are not yet gone.
     """
 
     ignores = frozenset({ev.TrajectoryStarted})

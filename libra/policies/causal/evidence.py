@@ -1,8 +1,9 @@
 """Per-prompt length statistics of finished samples, for the remaining-length predictor.
 
-At most `max_prompts` prompts are stored, and the least recently finished is evicted first. The recent samples
-to which the predictor is fitted have full weight, and each refit may adjust their statistics. Older
-("settled") samples are fixed, and their weight decays.
+At most `max_prompts` prompts are stored, and the least recently finished is evicted first. Each prompt takes
+`MAX_TURNS + 1` deviations from the mean and `MAX_TOTALS` total lengths. The recent samples to which the
+predictor is fitted have full weight, and each refit may adjust their statistics. Older ("settled") samples
+are fixed, and their weight decays.
 """
 
 from collections import OrderedDict
@@ -14,7 +15,10 @@ from libra.core.ids import PromptId
 from libra.policies.causal.regression import Floats, Ints
 
 MAX_TURNS: Final = 64
-"""The number of turns modeled separately. The longest measured trajectory has 58 (preset `terminal_agent`)."""
+"""The number of turns modeled separately.
+
+It is chosen to exceed the 58 turns of the longest measured trajectory (preset `terminal_agent`).
+"""
 TURNS_COLUMN: Final = MAX_TURNS
 """The index of the column for the number of turns. Earlier columns are for the remaining length at each turn."""
 MAX_TOTALS: Final = 16

@@ -1,7 +1,7 @@
 """The features and scales of the regression that predicts a trajectory's log remaining length.
 
 `libra.policies.causal.window` computes them for all turns of the fitting window at once, and
-`libra.policies.causal.predictor` for one trajectory in flight.
+`libra.policies.causal.predictor` for one trajectory in flight. Both use the definitions in this module.
 """
 
 import math

@@ -76,7 +76,7 @@ class GroupProgress:
         Args:
             output_tokens: The generated tokens from which the remaining length is counted.
             done_tokens: Any further tokens already generated. They count as progress, but are not subtracted
-                from the prediction.
+                from the prediction, which is not conditioned on them.
         """
         known = self._known.get(trajectory_id)
         if known is None:

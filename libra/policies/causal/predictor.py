@@ -113,15 +113,15 @@ class RestPredictor:
     - The total lengths and turn counts of the prompt's finished samples.
     - The remaining lengths of those samples at the same turn, and at the same token count.
 
-    Corrections with little data are shrunk towards 0, and their weights differ between early and late turns.
-    The predicted distribution mixes the regression's errors with the remaining lengths of the prompt's other
-    samples (`libra.policies.causal.spread`). In fitting, a trajectory is left out of its own prompt's
-    statistics.
+    Corrections with little data are shrunk towards 0. Their weights are learned, separately for early and
+    late turns. The predicted distribution mixes the regression's errors with the remaining lengths of the
+    prompt's other samples (`libra.policies.causal.spread`). In fitting, a trajectory is left out of its own
+    prompt's statistics, because a prediction also sees only the other samples.
 
     The model is fitted to the last `window` trajectories. A prompt's older samples decay over
-    `horizon_samples`, and are stored relative to the overall mean so that they follow drift. Predictions are
-    deterministic, and no query affects a later one. `max_prompts`, `window`, `MAX_TURNS`, `MAX_TOTALS` and
-    `MAX_TOOLS` bound the memory.
+    `horizon_samples`, and are stored relative to the overall mean so that they follow drift. The same
+    trajectories in the same order give the same predictions, and no query affects a later one. `max_prompts`,
+    `window`, `MAX_TURNS`, `MAX_TOTALS` and `MAX_TOOLS` bound the memory.
     """
 
     __slots__ = (
