@@ -119,6 +119,7 @@ class Episode:
         num_overruns: The number of turns that ran past their action into a token limit. Their finish reason
             is still `stop`.
         fault_kind: The `_faults.kind_of` category of an `error` from `step`, a reward or an agent.
+            Empty for other errors.
     """
 
     trajectory_id: TrajectoryId

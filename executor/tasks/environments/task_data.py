@@ -66,7 +66,7 @@ class ColumnsConfig:
         Args:
             usual: The column names to try if none is configured.
             chat: Whether the model's chat template is used. If not, rows with tools or tool calls are
-                rejected.
+                rejected, because only the template can show those to the model.
 
         Raises:
             BadRow: If the prompt is missing or unusable.

@@ -235,7 +235,8 @@ class ContainerRuntime:
     def _stop_using_cgroups(self) -> None:
         """Make Apptainer start containers without cgroups.
 
-        The D-Bus address is withheld too, because Apptainer creates a cgroup whenever it has one.
+        The D-Bus address is withheld too, because Apptainer creates a cgroup whenever it has one, even if no
+        limits are set.
         """
         self.commands = replace(self.commands, start=_START_WITHOUT_CGROUPS)
         self.variables = self.variables.without_dbus()

@@ -65,7 +65,8 @@ def read_expected(text: str) -> dict[str, str]:
 def credit(outcomes: Mapping[str, str], expected: Mapping[str, str], *, partial: bool) -> float:
     """Return the reward for a test run: 1 if the outcomes match `expected` exactly, and otherwise 0.
 
-    Pytest output is also scored as R2E-Gym's parser reads it, and the better score counts.
+    An outcome for a test that is not in `expected` prevents an exact match. Pytest output is also scored
+    as R2E-Gym's parser reads it, and the better score counts.
 
     Args:
         partial: Return the fraction of expected outcomes that match instead.

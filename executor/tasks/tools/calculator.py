@@ -72,6 +72,7 @@ def _value(node: ast.expr) -> int | float:
 def _check_power(base: int | float, exponent: int | float) -> None:
     """Reject an exponentiation in advance if its result is not real, or too large to compute quickly."""
     if isinstance(base, int) and isinstance(exponent, int):
+        # The number of digits in a power grows with its exponent.
         if abs(base) > 1 and exponent * (base.bit_length() - 1) > _MAX_BITS:
             raise CalculatorError("error: the result is too large")
     elif base < 0 and isinstance(exponent, float) and not exponent.is_integer():

@@ -122,6 +122,7 @@ async def _feed(process: asyncio.subprocess.Process, data: bytes) -> None:
 async def _collect(process: asyncio.subprocess.Process, output: CappedOutput, written_bytes: int) -> None:
     """Read stdout to EOF so that the program never blocks. Kill it if it exceeds `written_bytes`."""
     assert process.stdout is not None
+    # Output that is not kept must still be read, or the program would block on a full pipe.
     while chunk := await process.stdout.read(_CHUNK_BYTES):
         output.add(chunk)
         if output.num_bytes > written_bytes:

@@ -1,7 +1,7 @@
 """Distribution of episodes' repository workspaces over the nodes of a job.
 
 The episodes of one prompt group run on the same node, so they share one image download and cache. If a node
-is lost, only its own groups are affected, and they can be sampled again.
+is lost, only its own groups are affected, each as a whole, so they can be sampled again.
 
 A node is excluded if its server does not start, or if a workspace fails there but opens on another node. An
 excluded node's groups are also sampled again, and the node is retried in the background.

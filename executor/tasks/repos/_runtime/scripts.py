@@ -22,7 +22,10 @@ RUN: Final = (
     f"""export {_THREADS}; nl='\n'; IFS= read -r exports; eval "$exports"; echo '{STARTED}'; """
     f"""/bin/sh -c "$2" 2>&1; code=$?; {KILL_REST}; exit $code"""
 )
-"""The script that runs command $2. Its variables come from `exports_line` on stdin, so `ps` cannot show them."""
+"""The script that runs command $2. Its variables come from `exports_line` on stdin, so `ps` cannot show them.
+
+That line must be the first line of the input.
+"""
 
 # Without root, a folder of an unpacked image can be emptied, but not removed or recreated.
 _EMPTY: Final = """

@@ -31,7 +31,7 @@ class SearchTimeout(SearchError):
 
 
 class SearchBackend(Protocol):
-    """The interface of a search engine behind the search tool."""
+    """The interface of a search engine behind the search tool. All backends return results in one format."""
 
     async def search(self, query: str, num_hits: int) -> list[Hit]:
         """Return up to `num_hits` results, best first. Raises SearchError or EnvironmentFailed."""
