@@ -37,7 +37,8 @@ def spreads_experts(model: Model, num_gpus: int) -> bool:
 def spread_sizes(model: Model, gpus_per_node: int) -> Iterator[int]:
     """Yield the engine sizes, in GPUs, over which the model's experts divide evenly.
 
-    Each size is a divisor or a multiple of `gpus_per_node`.
+    Each size is a divisor or a multiple of `gpus_per_node`, so that an engine fits within one node or fills
+    whole nodes.
     """
     for size in range(2, model.num_experts + model.redundant_experts + 1):
         if spreads_experts(model, size) and (gpus_per_node % size == 0 or size % gpus_per_node == 0):

@@ -62,7 +62,10 @@ def candidates(document: Document, cluster: ClusterConfig, sizes: Sequence[int])
 
 
 def _trainer_placements(document: Document, cluster: ClusterConfig) -> Iterator[Settings]:
-    """Yield trainer placements for user-specified replicas: first on free GPUs, then colocated."""
+    """Yield trainer placements for user-specified replicas: first on free GPUs, then colocated.
+
+    A disaggregated trainer may take all the free GPUs or only some of them.
+    """
     try:
         used = sum(gpus_of(each) * int(each.get("count", 1)) for each in value_at(document, INSTANCES))
     except (KeyError, TypeError, ValueError):

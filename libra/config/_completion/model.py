@@ -43,7 +43,7 @@ def fill_priced_model(document: Document, stored: Mapping[str, Any] | None, *, r
     Args:
         stored: The config of the run being resumed.
         runs: Whether the config is for a real run. If so, warnings and read errors are left to the executor,
-            which checks the model when it loads it.
+            which compares the cost model's architecture with the files that it loads.
 
     Raises:
         UserError: If the model cannot be read.

@@ -167,7 +167,10 @@ def task_settings(document: Document, name: str) -> dict[str, Any]:
 
 
 def one_turn_settings(document: Document) -> dict[str, Any]:
-    """Return the workload settings for simulating a single-turn task with a built-in preset."""
+    """Return the workload settings for simulating a single-turn task with a built-in preset.
+
+    A task counts as single-turn unless Libra can tell otherwise.
+    """
     return {
         "preset": ONE_TURN_PRESET,
         "num_prompts": max(1, _num_trained(document)),

@@ -52,11 +52,11 @@ def complete_from_record(document: Document, path: Path, *, fills: bool) -> None
     """Fill in a config's unset keys with the settings of the recorded job at `path`.
 
     If that job was killed, its record is rebuilt first. A config that sets `cluster` does not inherit the GPU
-    placement. A config that sets both its model and its replicas inherits nothing.
+    placement. A config that sets both its model and its replicas is a separate job, and inherits nothing.
 
     Args:
         fills: Whether to copy any settings. Pass False if the record only supplies a training job's simulated
-            workload.
+            workload, since that job has its own settings.
 
     Raises:
         UserError: If the record is unreadable.

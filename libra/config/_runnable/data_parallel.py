@@ -15,7 +15,10 @@ def check_data_parallel(resolved: Resolved) -> None:
 
 
 def check_rank_seeds(resolved: Resolved, installed: Installed | None) -> None:
-    """Raise UserError if an engine's DP ranks would sample identically because they share a seed."""
+    """Raise UserError if an engine's DP ranks would sample identically because they share a seed.
+
+    Libra cannot seed the ranks separately if the user's worker extension replaces its own.
+    """
     executor = resolved.executor
     is_unseeded = resolved.experiment.heterogeneous_rollout.attention_dp and not executor.sampling.seeded
     if (

@@ -72,7 +72,10 @@ def check_group_size(grpo: GrpoConfig, group_size: int) -> None:
 def check_backend_settings(
     trainer: TrainerConfig, engines: EnginesConfig, installed: Installed | None
 ) -> None:
-    """Raise UserError if the engines cannot load LoRA adapters, or `trust_remote_code` is set with Megatron."""
+    """Raise UserError if the engines cannot load LoRA adapters, or `trust_remote_code` is set with Megatron.
+
+    Megatron would not run the model's custom code.
+    """
     if trainer.lora and (installed is None or has_own_worker_extension(engines)):
         raise UserError(
             "the engines need Libra's worker extension to load adapters; let Libra start them, without "

@@ -204,7 +204,10 @@ def _value(row: Variable, text: str) -> Any:
 
 
 def _drop_other_routers_settings(document: Document, readers: _Readers) -> None:
-    """Remove the config file's router settings that the router chosen by an override does not accept."""
+    """Remove the config file's router settings that the router chosen by an override does not accept.
+
+    A user who chooses another router cannot want the settings that only the file's router has.
+    """
     for name in router_defaults(document).keys() - readers.router - {"scheduler_type"}:
         if value_at(document, f"{ROUTER}.{name}") is not None:
             del value_at(document, ROUTER)[name]

@@ -37,8 +37,8 @@ class Variable:
 
     Attributes:
         keys: The space-separated dotted keys that receive the value.
-        implies: Other settings that the variable needs to take effect. They are applied as defaults if its
-            value is nonzero.
+        implies: Other settings that the variable needs to take effect. They are applied if its value is
+            nonzero, unless a file or another variable sets them.
         workload: The only task environment `kind` that reads the variable, or empty for all.
     """
 
