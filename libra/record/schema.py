@@ -166,8 +166,8 @@ Columns:
         Otherwise null.
     status: `finished`, `aborted` (for example at the end of a generation chunk) or the failure kind.
     tool_latency_s: For the last turn, which has no `tool_status`, the time until the episode ended.
-    slot_wait_s: The tool call's wait for a concurrency slot. Old records lack it, and include it in
-        `tool_latency_s`.
+    slot_wait_s: The tool call's wait for a concurrency slot, which `tool_latency_s` excludes. Old records
+        lack this column, and include the wait in `tool_latency_s`.
 """
 
 TRAJECTORIES: Final = (

@@ -76,6 +76,7 @@ class _Table:
         self.num_rows = 0
 
     def write(self, batch: Any) -> None:
+        """Append the batch as one row group."""
         self._writer.write_batch(batch)
         self.num_rows += batch.num_rows
 

@@ -1,4 +1,7 @@
-"""The layout of a training run's folder: each start or resume is recorded in `attempts/001`, `002`, ..."""
+"""The layout of a training run's folder: each start or resume is recorded in `attempts/001`, `002`, ...
+
+Each such attempt is a run directory of its own.
+"""
 
 import json
 import shlex

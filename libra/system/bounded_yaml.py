@@ -74,12 +74,18 @@ def compose(text: str) -> yaml.Node | None:
 
 
 def load(text: str) -> Any:
-    """Parse YAML like `yaml.safe_load`, but raise `LimitError` if it is too large or too deep."""
+    """Parse YAML like `yaml.safe_load`, but raise `LimitError` if it is too large or too deep.
+
+    Invalid text raises `yaml.YAMLError`.
+    """
     return _Loader(text).get_single_data()
 
 
 def load_shipped(text: str) -> Any:
-    """Parse YAML bundled with Libra, without size limits and with the faster libyaml if available."""
+    """Parse YAML bundled with Libra, without size limits and with the faster libyaml if available.
+
+    The limits are needed only for users' files.
+    """
     return yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
 
 

@@ -142,6 +142,7 @@ def _read(file: Path) -> bytes | None:
 
 
 def _imports(source: bytes, package: str | None) -> Iterator[str]:
+    """Yield the absolute names of all modules that the source may import."""
     for level, name in imports_in(source):
         with suppress(ImportError):
             yield resolve_name("." * level + name, package)

@@ -57,7 +57,10 @@ def quoted(text: str) -> str:
 
 
 def parse_options(options: Sequence[str]) -> list[SbatchOption]:
-    """Parse sbatch options in any spelling: `--gpus=8`, `--gpus 8`, `-G8`, `-HG 8` or `--exclus`."""
+    """Parse sbatch options in any spelling: `--gpus=8`, `--gpus 8`, `-G8`, `-HG 8` or `--exclus`.
+
+    The result keeps their order.
+    """
     found: list[SbatchOption] = []
     for word in (word for option in options for word in shlex.split(option, comments=True)):
         if word.startswith("--"):

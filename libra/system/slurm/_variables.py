@@ -1,4 +1,7 @@
-"""Finds the `SBATCH_*` environment variables that would override a batch script's options."""
+"""Finds the `SBATCH_*` environment variables that would override a batch script's options.
+
+sbatch lets these variables take precedence over the script, so Libra unsets them when it calls sbatch.
+"""
 
 import os
 import re

@@ -36,6 +36,8 @@ def require_slurm() -> None:
 def poll(ask: Callable[[], _Answer], goes_on: str, timeout_s: float | None = None) -> Iterator[_Answer]:
     """Call `ask` repeatedly at growing intervals and yield its results.
 
+    The iterator never ends by itself.
+
     Args:
         ask: A Slurm query. A `UserError` from it counts as an outage, but `NeverStarts` propagates.
         goes_on: A note about the job, appended to timeout and outage errors.

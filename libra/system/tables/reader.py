@@ -288,7 +288,10 @@ def _raw_cell(text: str) -> Any:
 
 
 def _records_of(batch: Any) -> list[Any]:
-    """Convert an Arrow batch to dicts, with `Unreadable` for rows that contain invalid UTF-8."""
+    """Convert an Arrow batch to dicts, with `Unreadable` for rows that contain invalid UTF-8.
+
+    The batch is converted row by row only if it contains such text.
+    """
     try:
         return batch.to_pylist()
     except UnicodeDecodeError as error:

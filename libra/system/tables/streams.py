@@ -46,7 +46,10 @@ class BadRecord(UserError):
 
 @dataclass(frozen=True)
 class Unreadable:
-    """A placeholder for a record that could not be parsed, with a `reason` such as "is not JSON"."""
+    """A placeholder for a record that could not be parsed, with a `reason` such as "is not JSON".
+
+    `reason` must continue a sentence whose subject is the record.
+    """
 
     reason: str
     fix: str = "correct or remove it"

@@ -180,6 +180,8 @@ class Table:
     def require(self, *names: str, otherwise: Text = "") -> None:
         """Raise `UserError` if a column is missing, suggesting a similarly named column to rename.
 
+        A column that is itself required is never suggested.
+
         Args:
             otherwise: The start of an alternative fix, which names the setting that maps columns.
         """

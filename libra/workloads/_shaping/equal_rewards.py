@@ -29,7 +29,7 @@ def computed_share(source: WorkloadSource, most: int) -> float:
     """Return the fraction of training tokens left after skipping groups whose rewards are all equal.
 
     Args:
-        most: The approximate number of trajectories to read from `source`.
+        most: The approximate number of trajectories to read from the start of `source`.
     """
     count = computed = total = 0
     while count < most and (chunk := source.next_chunk()) is not None:
@@ -45,7 +45,7 @@ def unequal_share(source: WorkloadSource, most: int) -> float:
     """Return the fraction of trajectories in groups whose rewards are not all equal.
 
     Args:
-        most: The approximate number of trajectories to read from `source`.
+        most: The approximate number of trajectories to read from the start of `source`.
     """
     count = unequal = 0
     while count < most and (chunk := source.next_chunk()) is not None:

@@ -228,6 +228,7 @@ class SampledSource:
 
 
 def _concat_chunks(chunks: list[Chunk]) -> Chunk:
+    """Concatenate chunks, which must all belong to the same run."""
     columns: dict[str, Any] = {}
     for name in (field.name for field in fields(Chunk)):
         if isinstance(getattr(chunks[0], name), np.ndarray):
@@ -244,7 +245,8 @@ def _concat_chunks(chunks: list[Chunk]) -> Chunk:
 def _renumbered(chunk: Chunk, sizes: list[int]) -> Chunk:
     """Renumber trajectories and groups from 0, and update the shared prefixes that refer to them.
 
-    `chunk` must contain the whole run, as consecutive groups of the given `sizes`.
+    `chunk` must contain the whole run, as consecutive groups of the given `sizes`. Trajectories that shared a
+    prefix still share it.
     """
     ids, group_ids = np.arange(chunk.num_trajectories), np.repeat(np.arange(len(sizes)), sizes)
     chains = dict(zip(chunk.trajectory_id.tolist(), ids.tolist(), strict=True))

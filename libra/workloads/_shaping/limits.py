@@ -32,7 +32,10 @@ class Limits(Protocol):
 
 
 def check_limits(limits: Limits) -> None:
-    """Raise `UserError` if a token limit or the epoch count is below its minimum."""
+    """Raise `UserError` if a token limit or the epoch count is below its minimum.
+
+    A smaller value would leave nothing to simulate.
+    """
     for name, least in (*_TOKEN_LIMITS.items(), ("num_epochs", 1)):
         if (value := getattr(limits, name)) is not None and value < least:
             raise UserError(f"must be at least {least}, got {value}", key=f"workload.{name}")

@@ -1,6 +1,7 @@
 """Resampling of groups that a policy has requeued with `RequeueGroup`.
 
-A synthetic workload generates new trajectories for the same prompt. A trace replays the group as recorded.
+A synthetic workload generates new trajectories for the same prompt. A trace has no others, so it replays the
+group as recorded.
 """
 
 from collections.abc import Container
