@@ -117,6 +117,7 @@ class ProgressWatch:
         """Return an error message if too many started prompt groups in a row were dropped, else "".
 
         This applies only if the drops could continue forever: the run is endless, or the groups are requeued.
+        The count restarts whenever a group is kept for the trainer.
         """
         view, name = self._view, _issuing_policy(step, DropTrajectory)
         drop = next(each for each in reversed(step.actions) if isinstance(each, DropTrajectory))

@@ -239,8 +239,8 @@ class DrainReplica:
 class StopReplica:
     """Shut down a replica so that it is not restarted. Its turns in flight fail with `aborted`.
 
-    If the replica is already down, the action fails with `replica_lost`, but still prevents a restart
-    (`ReplicaView.wanted`).
+    If the replica is already down, because it was lost or failed to start, the action fails with
+    `replica_lost`, but still prevents a restart (`ReplicaView.wanted`).
     """
 
     replica_id: ReplicaId
@@ -272,7 +272,7 @@ class ResizeTrainer:
 
     This may be requested at any time. A running step or weight publication finishes first, and the next step
     waits. Until the change succeeds or fails, the trainer reserves the larger of its old and new GPU counts
-    on each node.
+    on each node. Afterwards, it has only the GPUs of the layout that is in effect.
 
     Attributes:
         train_layout: The new layout, as in `libra.core.events.LAYOUT`.

@@ -6,6 +6,7 @@ bug in Libra and shows its traceback.
 
 A `UserError` keeps the location, config key and options in its message as structured data
 (`libra.core._error_parts`). The same error can thus mention `--out` on the command line and `out=` in Python.
+All other text in the message stays as it is.
 """
 
 import sys

@@ -257,8 +257,8 @@ class TrajectoryMigrated:
     The trajectory moves to the target, unless it has finished or been dropped meanwhile.
 
     Attributes:
-        num_tokens: The tokens copied, possibly 0. Only whole KV blocks that the target lacked are copied. The
-            next turn's `cached_tokens` shows how many the target kept.
+        num_tokens: The tokens copied, possibly 0. Only whole KV blocks that the source still had and the
+            target lacked are copied. The next turn's `cached_tokens` shows how many the target kept.
         started_s: When the copy began, after queueing behind other copies.
     """
 
@@ -301,13 +301,14 @@ class TrajectoryFinished:
         reward: The reward, or `nan` if the workload has none.
         error: Why the environment could not compute a reward. If set, the recovery policy drops the
             trajectory.
-        forked_tokens: Extra tokens to train on, from conversation branches that an agent abandoned.
+        forked_tokens: The tokens to train on besides the last turn's context, from conversation branches that
+            an agent abandoned.
         awaits_reward: Whether the group is scored as a whole, so that the reward arrives in
             `TrajectoryScored`.
         ending: Why the episode ended, such as `answer` or `context` (the length limit), or empty if unknown.
         waited_s: The time spent queued for concurrency slots since the last turn.
         after_action_tokens: The output tokens generated after a turn's tool call or answer, which are not
-            trained on.
+            trained on. They are included in the turns' `output_tokens`.
         is_placeholder: Whether grading failed for a trajectory that is masked out of training. If so, do not
             compare `reward` with the group's other rewards.
     """
@@ -483,7 +484,8 @@ class PeerLoadsSampled:
     that the other processes last reported.
 
     Attributes:
-        peer_resident: The number of unfinished trajectories assigned to each replica.
+        peer_resident: The number of unfinished trajectories assigned to each replica, counted as in
+            `ReplicaView.num_resident`.
         peer_turns: The number of turns in flight on each replica.
     """
 

@@ -24,8 +24,8 @@ mode, the controller also checks I10 and recomputes its counters after every eve
 - I11, no GPU oversubscription: The trainer and replicas never use more GPUs than a node has. A replica owns
   its GPUs from `StartReplica` until it has stopped or is found lost, even while asleep. A resizing trainer
   owns the GPUs of both layouts. GPUs are not counted if the backend does not report its cluster, for example
-  a shared one. A colocated trainer owns no GPUs, and computes only on those of sleeping replicas. These
-  replicas may not start between a step's first gradient and the publication of its weights.
+  a shared one. A colocated trainer owns no GPUs, and computes only on those of sleeping replicas. Only
+  dedicated replicas may start between a step's first gradient and the publication of its weights.
 - I12, environments: Active trajectories plus prewarmed environments stay within the prewarming limit
   (`start_ahead`). Without that setting, nothing is prewarmed.
 """

@@ -253,7 +253,8 @@ class TrajectoryView(Protocol):
         """The oldest weight version that generated any of the trajectory's tokens, or -1 if there is none.
 
         A turn in flight provisionally counts with its replica's version at submission. The value can
-        therefore rise when the turn ends, if those weights generated no token.
+        therefore rise when the turn ends, if those weights generated no token. It falls if a turn goes to a
+        replica whose weights lag.
         """
         ...
 

@@ -52,8 +52,8 @@ def near_prior(features: Floats, seconds: Floats, prior: Floats, noise_s: float)
 def overhead_and_factor(work_s: Floats, seconds: Floats, assumed_s: float) -> Floats:
     """Fit `seconds = overhead + factor * work_s` to measured train steps, and return both coefficients.
 
-    If steps are faster than predicted, the fit lowers the overhead before the factor, because the overhead is
-    only a guess.
+    If steps are faster than predicted, the fit lowers the overhead before the factor, because the work is
+    derived from the cost model and the overhead is only a guess.
 
     Args:
         work_s: Each step's compute time according to the cost model.

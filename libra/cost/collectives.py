@@ -88,7 +88,10 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Fabric:
-    """A model of a cluster's GPU interconnect that predicts the seconds that collectives take."""
+    """A model of a cluster's GPU interconnect that predicts the seconds that collectives take.
+
+    All nodes have `gpus_per_node` GPUs of the same type.
+    """
 
     gpu: Gpu
     gpus_per_node: int = 8

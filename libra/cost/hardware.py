@@ -432,7 +432,10 @@ class Model:
         return found
 
     def same_shape(self, other: "Model") -> bool:
-        """Return whether two models are equal apart from name, source, LoRA adapter and engine layout."""
+        """Return whether two models are equal apart from name, source, LoRA adapter and engine layout.
+
+        Such models count as having the same costs.
+        """
         if self is other:
             return True
         bare = partial(replace, name="", source="", lora=None, attention_dp=(), redundant_experts=0)

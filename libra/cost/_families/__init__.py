@@ -150,7 +150,10 @@ def _weight_dtype(config: ModelConfig) -> str:
 
 
 def _quantizes_only_experts(config: ModelConfig, quantization: ModelConfig) -> bool:
-    """Return whether this is an MoE model whose quantization config skips the attention layers."""
+    """Return whether this is an MoE model whose quantization config skips the attention layers.
+
+    Only the `ignore` list of compressed-tensors is checked.
+    """
     has_experts = any(map(config.fields.get, ("n_routed_experts", "num_experts", "num_local_experts")))
     return has_experts and "self_attn" in str(quantization.fields.get("ignore"))
 
