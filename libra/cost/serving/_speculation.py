@@ -1,7 +1,7 @@
 """Speculative decoding settings, the cost of a verification step, and draft lengths by batch size.
 
 Verifying a drafted token takes as much GPU time as decoding one more sequence or prefilling one token,
-whichever is more. On GPUs before Blackwell, drafted tokens need no extra KV cache reads, so they add
+whichever is more. On GPUs before Blackwell, drafted tokens share their sequence's KV cache read, so they add
 attention time only once attention is compute-bound.
 
 The fitted constants use the `fit` rows of benchmarks/data/rollout_ratios.csv. To measure speculative steps,

@@ -89,7 +89,10 @@ def oracle_costs(rows: Sequence[Mapping[str, str]], gpu: Gpu, model: Model, sour
 
 
 def _fit_decode(rows: Sequence[Mapping[str, str]], model: Model) -> Fit:
-    """Fit a decode step's fixed, per-sequence, per-context-token and expert-read (0 if dense) times."""
+    """Fit a decode step's fixed, per-sequence, per-context-token and expert-read (0 if dense) times.
+
+    The last is the time to read all experts.
+    """
     batch = np.array([float(row["batch"]) for row in rows])
     context = batch * np.array([float(row["ctx"]) for row in rows])
     columns = [np.ones(len(rows)), batch, context]
@@ -149,7 +152,10 @@ def to_yaml(entries: Sequence[TableEntry]) -> str:
 
 
 def _fields(entry: TableEntry) -> dict[str, Any]:
-    """Return an entry's fields as a dict, omitting `experts_s` if it is 0, as for a dense model."""
+    """Return an entry's fields as a dict, omitting `experts_s` if it is 0, as for a dense model.
+
+    Every other field is included, even if it was fitted to 0.
+    """
     known = {each.name: getattr(entry, each.name) for each in fields(entry)}
     return known if entry.experts_s else {name: known[name] for name in known if name != "experts_s"}
 

@@ -13,10 +13,10 @@ look like a difference between TP sizes. It is an error if the caller's calibrat
 engine or version, or lack a TP size. With `allow_mixed`, later sources fill the gaps, and each cost records
 its source.
 
-GPUs are matched by the catalogue entry that they derive from. Models are matched by architecture, and by
-folder name only if a calibrated model's `config.json` is unavailable. For a GPU variant or another model
-precision, the analytic model scales the source's coefficients. With `bounded` (the default), no source may
-exceed the GPU's peak rates.
+GPUs are matched by the catalogue entry that they derive from, never by file name. Models are matched by
+architecture, and by folder name only if a calibrated model's `config.json` is unavailable. For a GPU variant
+or another model precision, the analytic model scales the source's coefficients. With `bounded` (the default),
+no source may exceed the GPU's peak rates.
 """
 
 from collections.abc import Mapping, Sequence
@@ -226,7 +226,10 @@ def rollout_costs(
 
 
 def _with_host(cost: ReplicaCost, config: RolloutCostConfig) -> ReplicaCost:
-    """Return `cost` adjusted for the config's CPU overheads and asynchronous scheduling setting."""
+    """Return `cost` adjusted for the config's CPU overheads and asynchronous scheduling setting.
+
+    These settings decide how much of the host's time a decode step waits for.
+    """
     if config.eager_factor != 1:
         cost = replace(cost, eager_host_s=config.eager_factor * cost.eager_host_s)
     # The cost was measured without async scheduling, so its steps already include the engine's host time.
@@ -415,7 +418,8 @@ def _scale_calibration(
     """Scale a calibration from the `known` GPU and model to the `wanted` pair.
 
     The KV cache capacity is scaled from the measured capacity if the calibration was made on the `known` GPU
-    and `utilization` is the default. Otherwise the capacity is estimated.
+    and `utilization` is the default, because memory is then used as in the measurement. Otherwise the
+    capacity is estimated.
     """
     (known_gpu, known_model), (gpu, model) = known, wanted
     cost = calibration.cost
@@ -441,7 +445,10 @@ def _entries() -> dict[tuple[str, str, int], dict[str, Any]]:
 def _from_table_row(
     row: Mapping[str, Any], gpu: Gpu, model: Model, tp: int, capacity_tokens: int
 ) -> ReplicaCost:
-    """Build a cost from a table row, using analytic host times unless the row has its own."""
+    """Build a cost from a table row, using analytic host times unless the row has its own.
+
+    The operator tables do not model the host.
+    """
     host: dict[str, Any] = {
         "graph_host_s": model.num_layers * SHARES.graph_layer_s,
         "eager_host_s": model.num_layers * SHARES.eager_layer_s,

@@ -146,7 +146,10 @@ class TrainLayout:
 
     @property
     def sequence_shards(self) -> int:
-        """The number of GPUs that split the norm and residual activations: TP with sequence parallelism, else 1."""
+        """The number of GPUs that split the norm and residual activations: TP with sequence parallelism, else 1.
+
+        This does not count CP, which splits them further.
+        """
         return self.tp if self.sequence_parallel else 1
 
     def recomputed_share(self, model: Model) -> float:
@@ -232,7 +235,8 @@ def is_searched(model: Model, tp: int, pp: int) -> bool:
     """Return whether an automatic layout search should consider these TP and PP sizes.
 
     TP must divide the KV heads and PP must divide the layers, as the executor's trainer requires. Models
-    above `_UNEVEN_FROM_PARAMS` parameters may also use any PP that is a power of two.
+    above `_UNEVEN_FROM_PARAMS` parameters may also use any PP that is a power of two. These limits apply only
+    to sizes that the experiment leaves unset.
     """
     if any(layer.mixer.kv_heads % tp for layer, _ in model.kinds if layer.mixer.kind != "latent"):
         return False

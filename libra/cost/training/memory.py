@@ -37,7 +37,8 @@ OPTIMIZER_BYTES: Final = 4 + MOMENTS_BYTES
 
 LOGITS_BYTES: Final = 16
 """The bytes per token and vocabulary entry for bf16 and fp32 logits, probabilities and their gradients.
-prime-rl's unchunked runs show 17.2 for Qwen3-0.6B (8K and 16K tokens) and 16.2 for Qwen3-4B.
+This covers the forward and backward pass together. prime-rl's unchunked runs show 17.2 for Qwen3-0.6B (8K and
+16K tokens) and 16.2 for Qwen3-4B.
 """
 
 BUFFER_BYTES: Final = 24
@@ -146,7 +147,10 @@ class TrainMemory:
         return sum(_MEMORY_PARTS(self)) - self.host_gib
 
     def parts(self) -> str:
-        """Format the memory breakdown in GiB as `weights 28.0, gradients 55.0, ...`, omitting empty minor parts."""
+        """Format the memory breakdown in GiB as `weights 28.0, gradients 55.0, ...`, omitting empty minor parts.
+
+        The first five parts are always shown.
+        """
         named = [(f.name.removesuffix("_gib"), getattr(self, f.name)) for f in dataclasses.fields(self)]
         shown = [f"{name} {gib:.1f}" for i, (name, gib) in enumerate(named) if i < 5 or gib >= 0.05]
         return ", ".join(shown).replace("host", "and in host memory")
