@@ -256,7 +256,10 @@ class PoolProtocol:
             self._port.stalled()
 
     def is_stalled(self) -> bool:
-        """Return whether the run is deadlocked: work remains, but nothing is in flight or requesting GPUs."""
+        """Return whether the run is deadlocked: work remains, but nothing is in flight or requesting GPUs.
+
+        Only the pool could move such a run on, and the run has no demand that would make the pool act.
+        """
         view = self._view
         if view.num_pending or view.num_active or view.trainer.version >= self._total_steps:
             return False

@@ -55,7 +55,10 @@ class Demand:
     served: bool = False
 
     def open(self, rollout_id: int, target: int, gpu_s_each: float) -> None:
-        """Start tracking a new rollout. Ignore it unless `rollout_id` is newer than the last."""
+        """Start tracking a new rollout. Ignore it unless `rollout_id` is newer than the last.
+
+        A rollout that is not newer is already known.
+        """
         if rollout_id <= self.rollout_id:
             return
         self.state, self.rollout_id = DemandState.OPEN, rollout_id

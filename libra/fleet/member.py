@@ -178,6 +178,8 @@ class Member:
     def signal_rollout_demand(self, rollout_id: int, target: int) -> Steps:
         """Notify the pool that a rollout is about to start, so that it wakes engines to serve it.
 
+        This must precede the dispatch, because all engines may be asleep.
+
         Args:
             target: The trajectories needed, including those of other unfinished rollouts.
         """
@@ -207,7 +209,10 @@ class Member:
             yield Tell(ev.GpusReleased(self.pipeline_id, Role.ACTOR_TRAIN))
 
     def shutdown_hard(self, reason: str = "shut down") -> Steps:
-        """Ask the pool to close the pipeline and reclaim all its GPUs, even if one of its loops is stuck."""
+        """Ask the pool to close the pipeline and reclaim all its GPUs, even if one of its loops is stuck.
+
+        The pool also withdraws its requests and its demand.
+        """
         yield Tell(ev.PipelineClosed(self.pipeline_id, reason))
 
 

@@ -82,6 +82,8 @@ class Progress:
     ) -> Reports:
         """Start tracking a rollout batch under `key`, and return a progress event for the GPU pool.
 
+        The event is always returned, even if the progress bucket has not changed.
+
         Args:
             rollout_id: A number that increases with each rollout, as in `DemandOpened`.
             collected_groups: The prompt groups that are already finished.

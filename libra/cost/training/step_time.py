@@ -254,7 +254,10 @@ def forward_time(
 
 
 def _is_fused(gpu: Gpu, layout: TrainLayout, config: ComputeConfig) -> bool:
-    """Return whether to model the trainer with fused kernels, as in Libra's Megatron trainer in bf16 on a GPU."""
+    """Return whether to model the trainer with fused kernels, as in Libra's Megatron trainer in bf16 on a GPU.
+
+    Only that setup, with flash attention, runs the kernels that were measured.
+    """
     is_megatron = layout.implementation == "libra" and not layout.fsdp
     is_flash = layout.dtype != "float32" and layout.attention == "flash"
     return config.fused_kernels and is_megatron and is_flash and not is_cpu(gpu)
@@ -643,7 +646,10 @@ class TrainCost:
         return comm_s - self.config.dp_overlap * min(comm_s, backward_s)
 
     def _fsdp_s(self, busy_s: float, num_logprob_passes: int, forward_s: float) -> float:
-        """Return how long one micro-batch waits for FSDP to prefetch weights and reduce-scatter gradients."""
+        """Return how long one micro-batch waits for FSDP to prefetch weights and reduce-scatter gradients.
+
+        FSDP gathers the weights ahead of each pass.
+        """
         layout, fabric = self.layout, self.fabric
         held = stage_params(self.model, layout, first=layout.pp == 1, last=True)
         dense = fabric.group(layout.dp * layout.cp, layout.tp)

@@ -47,8 +47,8 @@ class FairShare:
        In that case the two take turns with the GPUs, so that their average shares are equal. With more
        pipelines than replicas, all replicas rotate, so no pipeline starves.
     5. A pipeline gets a second or later replica only if its rollout then finishes sooner. A replica taken
-       from another pipeline must also be useful for longer than the move takes. A woken replica stays for at
-       least `min_hold_s`.
+       from another pipeline must also be useful for longer than the move takes. A first replica needs to meet
+       neither condition. A woken replica stays for at least `min_hold_s`.
     6. Placement prefers GPUs that no other pipeline may use, then GPUs on which no other pipeline trains,
        then GPUs with the fewest in-flight tokens.
 

@@ -46,7 +46,8 @@ class Holder:
         spare: The GPUs of replicas that it does not need.
         waits_since_s: Since when it has had no replica.
         changed_s: When it last gained or lost a replica.
-        turn_s: The time slice when it takes turns on GPUs with another pipeline.
+        turn_s: The time slice when it takes turns on GPUs with another pipeline. A replica serves at least
+            this long before the other gets its turn.
         left_gpu_s: Its remaining work.
         owed: The extra replicas that it would need for one time slice to catch up with its fair share.
         revision: The pipeline's change counter at the last refresh.
@@ -102,7 +103,8 @@ class Holder:
         """Return the pipeline's GPUs divided by its weight, if it had `more` additional replicas.
 
         Replicas owed to it for past shortfalls are subtracted first. A pipeline with replicas still counts at
-        least one, so pipelines with none always come first and never starve.
+        least one, and one without counts none whatever it is owed. So pipelines with none always come first
+        and never starve.
         """
         ranks = self.have + more
         counted = 0 if ranks <= 0 else ranks - self.owed if ranks > self.owed else 1
