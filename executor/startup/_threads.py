@@ -11,8 +11,9 @@ from executor.startup.plan import RunPlan
 def cpu_threads(plan: RunPlan) -> int:
     """Return the number of CPU threads per trainer rank or engine worker.
 
-    This is 1, except in a single-machine CPU run in which training and rollout never overlap. There the cores
-    are divided among the trainer ranks, and `OMP_NUM_THREADS` caps the result.
+    This is 1, except in a single-machine CPU run in which training and rollout never overlap. There each side
+    uses all cores in its turn, so the cores are divided among the trainer ranks, and `OMP_NUM_THREADS` caps
+    the result.
     """
     layout = plan.layout
     overlaps = not layout.colocated or layout.dedicated or plan.resolved.experiment.stream_training

@@ -204,7 +204,10 @@ def planning_note(resolved: Resolved) -> str:
 
 
 def _missing_settings(resolved: Resolved) -> Iterator[str]:
-    """Yield hints on settings that are missing for moving or lending GPUs between rollout and training."""
+    """Yield hints on settings that are missing for moving or lending GPUs between rollout and training.
+
+    A hint is given only if the user has set swap or lending keys that would otherwise have no effect.
+    """
     planner = resolved.experiment.global_resource_planner
 
     swaps = (

@@ -23,7 +23,10 @@ def check_engine_settings(plan: RunPlan) -> list[Verdict]:
 
 
 def _ignored_layers(plan: RunPlan) -> list[str]:
-    """Warn if vLLM may give an EAGLE-3 draft model the hidden states of the wrong target layers."""
+    """Warn if vLLM may give an EAGLE-3 draft model the hidden states of the wrong target layers.
+
+    The draft expects the layers that it was trained on.
+    """
     speculation, installed = plan.resolved.experiment.heterogeneous_rollout.engine.speculation, plan.installed
     file = Path(speculation.draft_model, "config.json")
     if not (speculation.enabled and speculation.draft_model and file.is_file()):

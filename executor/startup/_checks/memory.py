@@ -56,7 +56,7 @@ def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
     """Check that a trainer rank fits in GPU memory, and raise UserError if it clearly does not.
 
     `gpu_gib` is the memory per GPU, or 0 for the configured GPU type's. Engine memory is checked earlier,
-    during config validation.
+    by the cost model during config validation.
     """
     plan = plan.on_gpus_of(gpu_gib)
     memory, named = plan.memory, plan.resolved.experiment.trainer_pool.gpu

@@ -60,7 +60,10 @@ def device_mismatch(resolved: Resolved, installed: Installed | None) -> str:
 
 
 def check_device(resolved: Resolved, installed: Installed | None) -> None:
-    """Raise UserError if the config explicitly specifies a GPU type but the installed vLLM is a CPU build."""
+    """Raise UserError if the config explicitly specifies a GPU type but the installed vLLM is a CPU build.
+
+    This is for new jobs. A run that already started on this GPU type only gets a warning.
+    """
     if value_at(resolved.document, "hardware_config") and (line := device_mismatch(resolved, installed)):
         raise UserError(line, key="hardware_config")
 

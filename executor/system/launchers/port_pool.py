@@ -70,8 +70,8 @@ class PortPool:
 def reserve_port(host: str) -> int:
     """Return a kernel-chosen free port, which the kernel will not assign again for a minute.
 
-    The port is held by opening and closing a connection, which leaves it in TIME_WAIT. A server can still
-    bind it by number, using SO_REUSEADDR.
+    The port is held by opening and closing a connection, which leaves it in TIME_WAIT. Only a server that
+    asks for it by number and sets SO_REUSEADDR can bind it.
     """
     with socket.create_server((host, 0)) as server, socket.create_connection(server.getsockname()):
         server.accept()[0].close()  # The side that closes first enters TIME_WAIT.
@@ -97,7 +97,10 @@ def check_host(host: str) -> None:
 
 
 def can_bind(host: str, port: int) -> bool:
-    """Return whether a server could listen on the port. A port in TIME_WAIT counts as free."""
+    """Return whether a server could listen on the port now.
+
+    A port in TIME_WAIT counts as free, as it does for the server itself.
+    """
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -153,7 +153,10 @@ async def next_record(srun: ManagedProcess) -> dict[str, Any] | None:
 
 
 class SlurmStep:
-    """A handle to a program that runs as a Slurm step, controlled through a local srun process."""
+    """A handle to a program that runs as a Slurm step, controlled through a local srun process.
+
+    On the node, `executor.system.launchers.task` runs the program.
+    """
 
     def __init__(self, job_id: str, srun: ManagedProcess) -> None:
         self.name, self.log_path = srun.name, srun.log_path

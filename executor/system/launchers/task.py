@@ -4,9 +4,9 @@ Run it as `python -m executor.system.launchers.task GPUS ARGV...`. It is needed 
 the node dies (seen with Slurm 22.05).
 
 The wrapper writes two JSON lines to stdout: `{"step": ID, "pid": PID}` once it can handle signals, and
-`{"status": N}` once the program and its descendants have exited. Using stdout avoids stale reads from a
-shared file system. The program's own output goes to stderr, with the values of environment variables redacted
-if their names suggest secrets.
+`{"status": N}` once the program and its descendants have exited. Stdout travels over srun's connection, which
+avoids stale reads from a shared file system. The program's own output goes to stderr, with the values of
+environment variables redacted if their names suggest secrets.
 """
 
 import json

@@ -40,9 +40,9 @@ class Watchdog:
     def look(self) -> None:
         """Check once whether Slurm has dropped the driver's node from the job, and if so requeue the job.
 
-        A job that forbids requeuing is cancelled instead. Each node's watchdog waits a different number of
-        checks before acting, so that the job is requeued only once. Raises UserError if a Slurm command
-        fails.
+        A job that forbids requeuing is cancelled instead. Call this once per period: each node's watchdog
+        waits a different number of checks before acting, so that the job is requeued only once. Raises
+        UserError if a Slurm command fails.
         """
         heard, self.heard = self.heard, False
         nodes = [] if heard else self._running_on()

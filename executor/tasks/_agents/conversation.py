@@ -138,7 +138,7 @@ class Conversation(ActionReader):
     def _template_variables(self, request: ChatRequest) -> dict[str, Any]:
         """Return the chat template variables that a request overrides, or raise `ApiError`.
 
-        Variables that the template ignores are omitted.
+        Variables that the template ignores, or that equal the run's own, are omitted.
         """
         variables: dict[str, Any] = {}
         if (effort := request.body.get("reasoning_effort")) is not None:
@@ -285,7 +285,8 @@ class Conversation(ActionReader):
     def _truncating_limit(self, episode: Episode) -> str:
         """Return the limit (`tokens` or `context`) that truncated the agent's last response, or "".
 
-        A response is not truncated if the agent deliberately asked for a short one.
+        Only responses that the agent received count. A response is not truncated if the agent deliberately
+        asked for a short one.
         """
         last = self.session.last_delivered
         if last is None or is_side_call(last.request.max_tokens, episode.turn_limits):

@@ -1,4 +1,7 @@
-"""Launching of an agent fork server on a remote node, which connects back to the driver over TCP."""
+"""Launching of an agent fork server on a remote node, which connects back to the driver over TCP.
+
+The server must connect back because it has no pipe to the driver on that node.
+"""
 
 import asyncio
 from collections.abc import Sequence

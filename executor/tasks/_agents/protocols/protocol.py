@@ -167,7 +167,10 @@ class ChatRequest:
 
     @property
     def callable_tools(self) -> list[dict[str, Any]]:
-        """The tools that the model may call, which is none if `tool_choice` is "none"."""
+        """The tools that the model may call, which is none if `tool_choice` is "none".
+
+        These are the tools whose calls Libra looks for in the response.
+        """
         return [] if self.body.get("tool_choice") == "none" else self.tools
 
     def for_template(self, start: int) -> tuple[Message, ...]:
