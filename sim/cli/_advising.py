@@ -104,7 +104,8 @@ def advise_verb(args: argparse.Namespace) -> int:
         write_whole(args.json, advice.to_json())
     print(advice)
     if args.owns_process:
-        gc.freeze()  # Skip garbage collection at exit, which would take a tenth as long as the search.
+        # Garbage collection at exit would scan all of the search's objects, for a tenth of the search's time.
+        gc.freeze()
     return 0
 
 

@@ -61,7 +61,8 @@ class _PooledTrainer(SimTrainer):
     """A simulated trainer that computes only after `acquire` has obtained its GPUs from the pool.
 
     Args:
-        park_s: The time to offload the trainer to host memory, added to every step.
+        park_s: The time to offload the trainer to host memory, added to the end of every step to free the
+            GPUs.
     """
 
     def __init__(

@@ -199,7 +199,10 @@ class _Rollouts:
             self.position = self.curve.advance(self.position, left_s, ranks)
 
     def next_end(self, ranks: int) -> tuple[float, int]:
-        """Return the seconds until the next rollout finishes on `ranks` replicas, and that rollout's id."""
+        """Return the seconds until the next rollout finishes on `ranks` replicas, and that rollout's id.
+
+        The prediction holds only if nothing changes before then.
+        """
         if not self.ends or self.curve is None:
             return NEVER, -1
         rollout = min(self.ends, key=self.ends.__getitem__)

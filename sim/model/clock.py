@@ -123,7 +123,8 @@ class Clock:
         """Reserve `count` consecutive engine indices and return the first.
 
         An engine's index orders its steps within a tick, so RL pipelines that share a clock must not reuse
-        indices. A pipeline with its own clock can simply count from 0.
+        indices. Two engines with the same index could not tell whose step boundary has passed. A pipeline
+        with its own clock can simply count from 0.
         """
         first = self._num_indices
         self._num_indices += count

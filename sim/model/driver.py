@@ -66,7 +66,8 @@ class World:
         train_shared_s: Predicts training time if the trainer computes shared prompts once or skips groups.
         train_layout: The trainer's layout, used if `cluster` is None.
         broadcasts: Whether weight loads need the trainer, so that they cannot overlap with its steps.
-        skips_equal_rewards: Whether the trainer skips groups whose rewards are all equal.
+        skips_equal_rewards: Whether the trainer skips groups whose rewards are all equal. They are not
+            passed to `train_shared_s`.
         slots: The concurrency limits on tool calls and rewards, or None if unlimited.
         max_prompts: The number of groups after which the workload ends.
     """
@@ -302,7 +303,10 @@ class SimDriver:
         )
 
     def _check_end(self, event: ev.Event) -> None:
-        """End the run if it has finished or stalled. `event` is the last event that was handled."""
+        """End the run if it has finished or stalled. `event` is the last event that was handled.
+
+        This is called only when the controller is at rest and no event is queued.
+        """
         polled = isinstance(event, ev.MetricsSampled)
         reason = self._controller.end_reason()
         # With polling, a policy may be waiting for the next poll, so only a poll with no effect is a stall.

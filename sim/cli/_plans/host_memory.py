@@ -8,6 +8,7 @@ from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 
 _NOTABLE_GIB: Final = 128.0
+"""The host memory that every node is assumed to have, so that a smaller need is not worth a note."""
 
 
 def host_memory_note(problem: Problem, plan: Plan, *, is_colocated: bool) -> str:

@@ -2,9 +2,9 @@
 
 They come from the longest trajectory, the total work divided by the capacity, and the train steps. They hold
 for any run that finishes as many trajectories and makes the same train steps (`Done`). Such a run may choose
-its trajectories, so the cheapest ones are counted. Trajectories that no replica can serve are excluded,
-because they can only be dropped. Only `schedule_bound_s` uses the run's own samples, batches and staleness
-bound.
+its trajectories, so the cheapest ones are counted, or all of them if all were finished. Trajectories that no
+replica can serve are excluded, because they can only be dropped. Only `schedule_bound_s` uses the run's own
+samples, batches and staleness bound.
 
 A turn that resumes after a preemption or failure gets its next token from a prefill, which saves a decode
 step. To keep the bounds valid, one decode is subtracted per resumption, at the highest per-token cost. The
@@ -212,8 +212,8 @@ class Pieces:
     def values(self, pools: Sequence[Pool], weights: Floats) -> Floats:
         """Return a lower bound on each trajectory's cost if every token runs on its cheapest replica pool.
 
-        The cheapest pool's cost is concave in a token's position, so averaging it over the two ends of a
-        token range never overestimates.
+        As a minimum of linear functions, the cheapest pool's cost is concave in a token's position, so
+        averaging it over the two ends of a token range never overestimates.
 
         Args:
             weights: The cost of one engine second on each pool.

@@ -217,6 +217,7 @@ class EngineCounters:
     Attributes:
         busy_t: Ticks spent in steps. A step interrupted by a stop counts up to the stop.
         paused_t: Ticks spent paused or loading weights.
+        idle_t: Ticks spent neither in a step nor paused.
         prefill_tokens: Tokens prefilled in completed steps, including recomputed ones.
         cached_tokens: Prefix-cache hits over all admissions, including those after a preemption.
         prefill_t: Ticks that prefills added to their steps over decoding alone, counted when each step
