@@ -48,7 +48,10 @@ def _rloo(rewards: Floats, **_: Any) -> Floats:
 
 
 def _reinforce_pp(rewards: Floats, lengths: Integers, **_: Any) -> Floats:
-    """Compute REINFORCE++ advantages: rewards normalized over all generated tokens (arXiv:2501.03262)."""
+    """Compute REINFORCE++ advantages: rewards normalized over all generated tokens (arXiv:2501.03262).
+
+    The normalization spans the whole batch, not one group.
+    """
     if not lengths.any() or np.ptp(rewards[lengths > 0]) <= _EQUAL_REWARDS:
         return np.zeros_like(rewards)
     centred = rewards - np.average(rewards, weights=lengths)

@@ -97,7 +97,7 @@ class VocabLogprobs(torch.autograd.Function):
     ) -> tuple[Tensor, Tensor]:
         """Return the log-probs of `targets` and the entropies, from logits [n, local vocabulary].
 
-        As in vLLM, `temperature` is applied in float32.
+        The vocabulary is sharded over the ranks of `group`. As in vLLM, `temperature` is applied in float32.
         """
         targets = targets - group.rank() * logits.shape[1]
         ctx.temperature, parts = temperature, _eager_chunks(logits.detach(), targets)

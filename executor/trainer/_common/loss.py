@@ -159,7 +159,7 @@ def restricted(logits: Tensor, allowed_token_ids: tuple[int, ...], shard: int = 
     The mask value is finite, so that entropies and padding stay finite.
 
     Args:
-        shard: The index of the vocabulary shard that `logits` covers.
+        shard: The index of the vocabulary shard that `logits` covers. All shards must have the same size.
     """
     size = logits.shape[-1]
     ids = torch.arange(size, device=logits.device) + size * shard
@@ -169,4 +169,5 @@ def restricted(logits: Tensor, allowed_token_ids: tuple[int, ...], shard: int = 
 def on_device(array: NDArray[Any]) -> Tensor:
     """Copy an array to this rank's GPU, if any, without blocking the host."""
     tensor = torch.from_numpy(array)
+    # A copy from pinned memory does not make the host wait for earlier kernels.
     return tensor.pin_memory().cuda(non_blocking=True) if torch.cuda.is_available() else tensor

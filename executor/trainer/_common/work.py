@@ -15,7 +15,10 @@ from executor.trainer.batch import RAW, Sample, Softmax, StepPlan, TrainBatch
 
 
 class _Link(Protocol):
-    """A connection between the main trainer and a rollout replica that is lent to training."""
+    """A connection between the main trainer and a rollout replica that is lent to training.
+
+    The rank at the other end is outside this rank's process groups.
+    """
 
     def send(self, message: dict[str, Any], /) -> None: ...
     def send_bytes(self, data: bytes, /) -> None: ...

@@ -328,7 +328,10 @@ class Trainer:
         return norm
 
     def _check_custom_loss(self, total: float) -> None:
-        """Raise `UserError` on all ranks if `total`, the sum of a user-defined loss, is not finite."""
+        """Raise `UserError` on all ranks if `total`, the sum of a user-defined loss, is not finite.
+
+        `total` covers all ranks, so a failure on any rank rejects the step.
+        """
         if (name := self._config.grpo.loss) in LOSSES or math.isfinite(total):
             return
         messages = [line for lines in all_gather_json(losses.failures, self.place.control) for line in lines]

@@ -56,7 +56,7 @@ class WeightStream:
         return ((shard, shard.weight.detach()) for shard in self.shards if shard.replica_group.rank() == 0)
 
     def read(self, copies: Mapping[Shard, Tensor] | None = None) -> Iterator[tuple[str, Tensor]]:
-        """Gather and yield every full weight by name. All ranks must exhaust the iterator.
+        """Gather and yield every full weight by name, on every rank. All ranks must exhaust the iterator.
 
         `copies` gives saved shard values to use instead of the current weights.
         """
@@ -171,5 +171,8 @@ def _all_gather(tensor: Tensor, group: Any) -> Tensor:
 
 
 def gather_hf(model: Any, shape: ModelShape, place: Place) -> dict[str, Tensor]:
-    """Collectively gather the full model on rank 0's CPU in Hugging Face format, returning {} elsewhere."""
+    """Collectively gather the full model on rank 0's CPU in Hugging Face format, returning {} elsewhere.
+
+    Rank 0 holds one copy of the model in host memory.
+    """
     return keep_gathered(WeightStream(model, shape, place).read(), place.rank)

@@ -92,7 +92,10 @@ class HiddenStateGPT(GPTModel):
 
 
 def build_model(shape: ModelShape, config: TrainerConfig, place: Place, folder: str | Path | None) -> Any:
-    """Build this rank's shard of the Megatron model, with weights from `folder`, or random ones if None."""
+    """Build this rank's shard of the Megatron model, with weights from `folder`, or random ones if None.
+
+    The result is in the form that Megatron's pipeline schedules accept.
+    """
     on_cpu = not torch.cuda.is_available()
     settings = _settings(shape, config, on_cpu)
     model: Any = HiddenStateGPT(

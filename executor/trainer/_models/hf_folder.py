@@ -1,4 +1,7 @@
-"""Atomic saving of weights as a Hugging Face model folder."""
+"""Atomic saving of weights as a Hugging Face model folder.
+
+A folder gets its final name only when it is complete.
+"""
 
 import errno
 import json

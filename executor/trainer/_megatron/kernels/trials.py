@@ -32,7 +32,7 @@ class Trial(NamedTuple):
     """A self-test that compares a custom kernel with plain PyTorch.
 
     Attributes:
-        custom: Calls `kernel` on the test inputs.
+        custom: Calls `kernel` on the test inputs. It must return the same results as `plain`.
         plain: The reference implementation.
         sizes: The input shapes.
     """
