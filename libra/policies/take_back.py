@@ -240,7 +240,8 @@ class TakeBack:
     def _update_progress_curve(self, num_tokens: int) -> None:
         """Update the estimates of a batch's remaining time and tokens, using the batch just trained on.
 
-        There is one estimate for each possible number of finished trajectories.
+        There is one estimate for each possible number of finished trajectories. Only the numbers that this
+        batch passed through are updated.
         """
         times_s, counts, tokens = [np.array(column) for column in zip(*self._progress, strict=True)]
         counts = np.maximum.accumulate(counts)

@@ -11,9 +11,9 @@ Ties are broken by completion order, or by prompt order (as in AReaL) if `max_ba
 - `drop`: The step starts, and groups that become too stale are dropped, even in flight.
 - `drop_finished`: As in verl, a stale group continues, and is replaced once the trainer finds it complete.
 
-`wait` assumes the worst case, that a group in flight moves to the replica with the oldest weights. If
-replicas start with older weights than admission assumed, waiting cannot save every group, and the groups that
-no step can use are dropped.
+`wait` assumes the worst case, that a group in flight moves to the replica with the oldest weights, as it may
+if it loses its replica or a router moves it. If replicas start with older weights than admission assumed,
+waiting cannot save every group, and the groups that no step can use are dropped.
 
 A group with fewer than `min_group_size` finished trajectories gives no advantage to learn from, and is
 dropped. With `dynamic_sampling`, so are groups whose rewards are all equal

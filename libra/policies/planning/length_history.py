@@ -39,7 +39,10 @@ _LOOK_BACK: Final = 4
 _MIN_STANDARD_ERRORS: Final = 3.0
 """The standard errors by which a slope must differ from zero. Noise exceeds this in 0.3 % of tests."""
 _MIN_COUNT_AT_LIMIT: Final = 3
-"""The number of trajectories that must share the longest context length for it to count as a context limit."""
+"""The number of trajectories that must share the longest context length for it to count as a context limit.
+
+So many equal lengths are unlikely to be chance.
+"""
 _MIN_LATENCY_S: Final = 1e-3
 _USUAL_SLOPE: Final = 0.015
 """The typical growth of log length per train step: 2.5K to 11.5K tokens in about 100 steps (arXiv 2606.03077)."""
@@ -118,8 +121,8 @@ class Trend:
     def _level(self, step: float) -> float:
         """Return the length at `step`, relative to the length at the mean step of the fit.
 
-        Growth is extrapolated linearly, because lengths in published RL runs grow about linearly. Decline is
-        extrapolated exponentially, since a length cannot reach zero.
+        Growth is extrapolated linearly, because lengths in published RL runs grow about linearly, so the fit to
+        log lengths would overshoot. Decline is extrapolated exponentially, since a length cannot reach zero.
         """
         change = self.change(step - self._step)
         return 1.0 + change if change > 0.0 else exp(change)

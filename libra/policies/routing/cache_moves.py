@@ -48,7 +48,10 @@ Without any success, a pair falls below it after eight rejected copies.
 
 
 class _Ratio:
-    """An exponentially weighted ratio of observed to expected values, starting at 1 with weight `prior`."""
+    """An exponentially weighted ratio of observed to expected values, starting at 1 with weight `prior`.
+
+    `prior` has the unit of the expected values.
+    """
 
     __slots__ = ("_expected", "_seen")
 
@@ -208,7 +211,10 @@ class CopyCosts:
     def _purge(
         self, event: ev.TurnFailed | ev.TrainStepFinished | ev.MetricsSampled, view: ClusterView
     ) -> None:
-        """Stop tracking the KV copies of dropped trajectories, and of a trajectory whose turn has just failed."""
+        """Stop tracking the KV copies of dropped trajectories, and of a trajectory whose turn has just failed.
+
+        The failed turn was the one that would have shown how much of the copy arrived.
+        """
         if isinstance(event, ev.TurnFailed):
             self._copies.pop(event.trajectory_id, None)
         for gone in [known for known in self._copies if known not in view.trajectories]:
@@ -356,7 +362,7 @@ class CacheMoves:
     def _can_copy(home: ReplicaId, target: ReplicaId, view: ClusterView) -> bool:
         """Return whether neither replica is loading weights.
 
-        A KV copy is rejected if the two weight versions differ, which a load could cause.
+        A KV copy is rejected at its end if the two weight versions differ, which a load could cause.
         """
         return not (view.replicas[home].loading or view.replicas[target].loading)
 

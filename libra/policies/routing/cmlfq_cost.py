@@ -157,7 +157,10 @@ class CmlfqCost:
         return self._remaining_beyond(trajectory, trajectory.output_tokens, done_tokens)
 
     def _remaining_after_tool(self, trajectory: TrajectoryView) -> float:
-        """Predict a trajectory's remaining output tokens as its tool call starts, before the result is known."""
+        """Predict a trajectory's remaining output tokens as its tool call starts, before the result is known.
+
+        The only new evidence is the length of the turn that just ended.
+        """
         live = self._histories.of(trajectory.trajectory_id)
         before = live.returns[-1].output_tokens if live is not None and live.returns else 0
         return self._remaining_beyond(trajectory, before, float(trajectory.output_tokens - before))

@@ -170,8 +170,8 @@ class FinishTimes:
             home: The index of its current replica.
 
         Returns:
-            The increases, infinite for unavailable replicas, and a mask of the replicas for which a KV copy
-                is cheaper than a prefill.
+            The increases, in (token seconds) ** power and infinite for unavailable replicas, and a mask of
+                the replicas for which a KV copy is cheaper than a prefill.
         """
         loads = self._loads
         num, now_s = loads.num, loads.now_s()

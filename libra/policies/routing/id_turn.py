@@ -108,9 +108,9 @@ class IdTurn:
     running trajectory changes buckets only for an absolute majority, because moving loses its prefix cache.
     Until some trajectory has finished, the replica with the lowest load per GPU is chosen.
 
-    On mini-swe runs, voting picks the right bucket in 68 % of cases (data card D7). The alternative, requiring
-    the mean and P90 to fall in one bucket, abstains if a long tail separates them. It decides in 77 % of
-    cases, and is right in 73 % of those.
+    On mini-swe runs, voting picks the right bucket in 68 % of cases (data card D7), and it never abstains.
+    The alternative, requiring the mean and P90 to fall in one bucket, abstains if a long tail separates them,
+    which leaves the trajectory wherever it is. It decides in 77 % of cases, and is right in 73 % of those.
 
     At most `MAX_PROMPTS` x `_MAX_TURNS` x `_RECENT` votes are stored. Turns beyond `_MAX_TURNS` count as the
     last.

@@ -111,6 +111,8 @@ class _Speed:
 class TurnWatch:
     """Uses a timer to detect running turns that have probably exceeded a token limit.
 
+    One timer serves all watched turns.
+
     Args:
         key: The key of the timer.
     """

@@ -59,7 +59,7 @@ class Oracle:
 
     It minimizes the sum of finish times, each raised to an exponent. While trajectories wait to start,
     `backlog_power` applies, to free capacity early. Afterwards the longest trajectories determine the end
-    time, so `power` applies, which favours them.
+    time, so `power` applies, which favours them. Such a higher exponent is safe because the lengths are known.
     """
 
     def __init__(

@@ -99,7 +99,7 @@ class ReplicaLoads:
     def weigh_by(self, power: float) -> None:
         """Set the exponent on finish times in the routing objective. Higher values favour long trajectories.
 
-        A change takes time linear in the number of trajectories.
+        A change also applies to the trajectories already tracked, and takes time linear in their number.
         """
         if power == self.power:
             return

@@ -32,8 +32,8 @@ class TurnMoves:
 class SoonestFinish:
     """Routes each turn to the replica that minimizes the total predicted finish time of all trajectories.
 
-    Each metrics poll may also migrate a few running turns. A newly started replica may take over more, in
-    proportion to its GPUs, because turns piled up on the others while it was down.
+    Each metrics poll may also migrate a few running turns. A newly started replica may take its whole share
+    at once, in proportion to its GPUs, because turns piled up on the others while it was down.
 
     Args:
         rest_of: Predicts a trajectory's remaining output tokens.
