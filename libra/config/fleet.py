@@ -657,7 +657,10 @@ def _allocator(given: Mapping[str, Any], document: Document) -> dict[str, Any]:
 def _check_across_pipelines(
     config: FleetDocument, pipelines: Mapping[str, ResolvedPipeline], document: Document
 ) -> None:
-    """Check the constraints across pipelines: a single GPU type and a valid topology."""
+    """Check the constraints across pipelines: a single GPU type and a valid topology.
+
+    A pipeline cannot check these itself, because it knows nothing of the others.
+    """
     hardware = {name: pipeline.resolved.experiment.hardware_config for name, pipeline in pipelines.items()}
     first = next(iter(hardware))
     for name, gpu in hardware.items():

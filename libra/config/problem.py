@@ -45,7 +45,7 @@ def planning_problem(
     Args:
         router: The routing policy's config.
         abilities: What the backend's trainer supports, or None for the simulated trainer.
-        num_gpus: Overrides the cluster size, as whole nodes or part of one node.
+        num_gpus: Overrides the cluster size, as whole nodes of the configured size or part of one node.
 
     Raises:
         UserError: If the cluster or TP sizes are unsupported.

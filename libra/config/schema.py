@@ -180,7 +180,10 @@ DEFAULT_KINDS: Final[dict[str, str]] = {
     "recovery": "give_up_or_restart",
     "routing": "load_balance",
 }
-"""The policy that each role uses if its config section does not select one."""
+"""The policy that each role uses if its config section does not select one.
+
+A section can thus set a single field and omit the rest.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -565,6 +568,7 @@ class ExperimentConfig:
                 raise ValueError(f"{key}: {error}") from None
 
     def _check_model_fits(self) -> None:
+        """Check that the GPU and model are known, and that the model fits at every replica TP size."""
         rollout = self.heterogeneous_rollout
         self._check_gpu_and_model_known()
         _ = self.model  # Called first, so that a bad LoRA target is reported under its own key.

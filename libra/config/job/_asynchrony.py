@@ -50,7 +50,10 @@ def given_batches_ahead(document: Document) -> float | None:
 
 
 def least_age_limit(document: Document) -> int:
-    """Return the smallest staleness bound that lets rollouts run `max_batches_ahead` ahead of training."""
+    """Return the smallest staleness bound that lets rollouts run `max_batches_ahead` ahead of training.
+
+    Under this bound, the trainer can wait for all the work that starts ahead.
+    """
     return ceil(given_batches_ahead(document) or 0)
 
 

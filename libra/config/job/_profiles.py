@@ -62,7 +62,10 @@ def check_real_profile(document: Document) -> None:
 
 
 def with_recorded_costs(config: Tree) -> Tree:
-    """Return a config saved by an earlier release, with newer cost model options set to their old behavior."""
+    """Return a config saved by an earlier release, with newer cost model options set to their old behavior.
+
+    The result has the cost models that the run's policies saw.
+    """
     document = Document(config).copy()
     if value_at(document, "cost.rollout") is not None and _is_unset(config, "cost.rollout.estimates"):
         for key, value in _UNFITTED.items():

@@ -55,6 +55,8 @@ def _closest_hub_id(name: str) -> str | None:
 def require_trained_model(document: Document) -> None:
     """Default the simulated model (`model_arch_config`) to the model being trained.
 
+    No other model is substituted if that one is unavailable.
+
     Raises:
         UserError: If the model in `executor.model_path` cannot be found or read.
     """

@@ -37,7 +37,10 @@ def lacks_evaluation_room(experiment: ExperimentConfig, evaluation: EvaluationCo
 
 
 def check_admission(experiment: ExperimentConfig, admission: PolicyEntry, document: Document) -> None:
-    """Raise UserError if sandbox prewarming is on but the admission policy may take prompts out of order."""
+    """Raise UserError if sandbox prewarming is on but the admission policy may take prompts out of order.
+
+    Prewarming needs to know which trajectories the policy will admit next.
+    """
     if experiment.start_ahead.enabled and not getattr(admission.policy, "admits_in_order", False):
         fix = "give its class admits_in_order = True if it does" if admission.is_own else "choose another"
         raise UserError(

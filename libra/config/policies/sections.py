@@ -120,7 +120,8 @@ def check_unused_planner(document: Document) -> None:
 def as_recorded(config: Tree, roles: Container[str]) -> Tree:
     """Return a run's saved config with the defaults of the release that ran it, so that it replays identically.
 
-    Earlier releases had different cost model, planner and C-MLFQ router defaults.
+    Earlier releases had different cost model, planner and C-MLFQ router defaults. They also did not correct
+    their cost models with measured step times.
 
     Args:
         roles: The policy roles that actually ran. The first release could ignore a configured planner.

@@ -346,7 +346,10 @@ def _turn_failed(state: ClusterState, event: ev.TurnFailed) -> None:
 
 
 def _end_abandoned(state: ClusterState, submit_id: ActionId) -> bool:
-    """Return whether the turn's trajectory was dropped, and if so decrement its replica's turn count."""
+    """Return whether the turn's trajectory was dropped, and if so decrement its replica's turn count.
+
+    A turn whose trajectory was dropped during generation changes no other state.
+    """
     replica_id = state.abandoned.pop(submit_id, None)
     if replica_id is not None:
         state.add_turns(state.replicas[replica_id], -1)
