@@ -192,6 +192,8 @@ def known_turns(source: WorkloadSource) -> tuple[Ints, Floats, str] | None:
 class NamingSource:
     """A workload source wrapper that reports each batch of trajectories (chunk) to callbacks.
 
+    Chunks that the workload does not deliver itself, such as requeued groups, reach only `on_names`.
+
     Args:
         on_names: Called with the (trajectory id, id in the dataset) pairs.
         on_chunk: Called with the chunk itself.

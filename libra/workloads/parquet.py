@@ -91,7 +91,8 @@ class RunWorkload:
 def write_chunks(chunks: Iterable[Chunk], directory: Path, *, supply: Supply = Supply.PULL) -> None:
     """Write a workload to `turns.parquet` and `trajectories.parquet`, creating `directory` if needed.
 
-    Each file is written atomically. Only one chunk is kept in memory at a time.
+    Each file is written atomically. Only one chunk is kept in memory at a time. Neither file appears until
+    both are complete.
 
     Raises:
         ValueError: If the chunks differ in `tool_names`, which is stored only once.

@@ -101,7 +101,7 @@ def _lost_prefix_warning(turns: Any, trajectories: Any) -> str:
     """Return a warning if a replay would miss prefix cache hits that the recorded run had, or "".
 
     A replay loses the prefixes shared between groups. These are detected as tokens that were cached for every
-    sample of a group, even the first.
+    sample of a group, even the first, which can only have got them from another group.
     """
     firsts = turns[(turns["turn"] == 0) & (turns["output_tokens"] > 0)]
     firsts = firsts.merge(trajectories[["trajectory_id", "group_id"]], on="trajectory_id")

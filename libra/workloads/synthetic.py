@@ -523,7 +523,10 @@ class SyntheticSource:
         )
 
     def _progress(self, group_id: Ints) -> Floats:
-        """Return how far the workload's gradual drift has advanced at each group, from 0 to 1."""
+        """Return how far the workload's gradual drift has advanced at each group, from 0 to 1.
+
+        It is 0 for the run's first group, and 1 from the drift's last group on.
+        """
         return np.minimum(group_id / max(1, self.drift_groups - 1), 1.0)
 
     def _scale(self, group_id: Ints) -> Floats:
@@ -575,4 +578,5 @@ def _drift_scales(config: PresetWorkload, preset: Preset) -> Floats | None:
 
 
 def _tokens(values: Floats) -> Ints:
+    """Round to whole token counts of at least 1."""
     return np.maximum(np.rint(values), 1).astype(np.int64)

@@ -183,7 +183,7 @@ def _prefixes(
     The first matching rule applies:
 
     1. A prompt at least as long as the previous prompt plus output shares all of that context. A shortfall of
-       up to 2 tokens counts as rounding error.
+       up to 2 tokens counts as the rounding error of a token estimate.
     2. A prompt at least as long as the previous prompt shares that prompt (output such as reasoning was
        dropped).
     3. A shorter prompt was compacted, and shares the trajectory's first prompt.
@@ -328,7 +328,10 @@ def read_facts(
 
 
 class _TrajectoryColumns:
-    """A reader for the per-trajectory values stored in the turn table itself."""
+    """A reader for the per-trajectory values stored in the turn table itself.
+
+    Except for rewards, these columns are assumed to be constant within a trajectory.
+    """
 
     def __init__(self, table: Table, turns: TurnColumns) -> None:
         self._table = table

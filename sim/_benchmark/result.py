@@ -113,7 +113,10 @@ class Entry:
 
     @property
     def names(self) -> list[str]:
-        """The table labels of the user's method: its rerun with added speedup settings, if any, then itself."""
+        """The table labels of the user's method: its rerun with added speedup settings, if any, then itself.
+
+        The rerun comes first because it is the fair comparison.
+        """
         return [name for name in (self.matched, self.name) if name]
 
 
@@ -335,7 +338,10 @@ class BenchmarkResult:
         return [*text.remarks(frame), *text.caveat_lines(frame), *text.warning_lines(warnings)]
 
     def _main_rows(self) -> Frame:
-        """Return the summary table's rows: the user's method, the best references and the baselines."""
+        """Return the summary table's rows: the user's method, the best references and the baselines.
+
+        The references and baselines are chosen separately in each track.
+        """
         parts: list[Frame] = []
         for _, track in self.frame.groupby("track", sort=False):
             own = [*self._own.names, self._own.control]

@@ -187,6 +187,7 @@ class _Runner:
         return figures
 
     def record(self, case: str, seed: int) -> Run:
+        """Open the record of a simulation, which must have finished."""
         return Run.open(self._output.directory / CELLS / self._cells[case, seed].name)
 
     def run(self, keys: Sequence[tuple[str, int]], phase: str) -> Frame:

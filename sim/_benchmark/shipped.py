@@ -139,7 +139,10 @@ def _probes(stored: Mapping[str, Sequence[Outcome]], methods: Sequence[str], cod
 def differences(
     simulations: Simulations, outcomes: Sequence[Outcome], known: Mapping[str, Scenario]
 ) -> list[str]:
-    """Rerun a method on one seed, and return the scenarios in which its stored `outcomes` do not repeat."""
+    """Rerun a method on one seed, and return the scenarios in which its stored `outcomes` do not repeat.
+
+    The seed is the first measured one.
+    """
     method = outcomes[0].method
     keys = [_first_cell(each) for each in outcomes]
     cells = simulations.cells(method, _sweep_of(method, known), keys)
@@ -151,7 +154,10 @@ def differences(
 
 
 def _with_record(outcome: Outcome, simulations: Simulations, known: Mapping[str, Scenario]) -> Outcome:
-    """Give a precomputed outcome, which has no run record, a `record` function that simulates one on demand."""
+    """Give a precomputed outcome, which has no run record, a `record` function that simulates one on demand.
+
+    The simulated run is that of the first measured seed.
+    """
 
     def record() -> Run:
         return simulations.record(outcome.method, _sweep_of(outcome.method, known), _first_cell(outcome))

@@ -26,7 +26,8 @@ class Rollout:
         reward: The reward as logged.
         remarks: Assumptions made in parsing, each worded to complete a note that starts "12 rollouts".
         continues: Whether these turns belong to the previous rollout, which was logged in several parts.
-        forked_tokens: Extra training tokens, from earlier LLM calls that are trained as separate sequences.
+        forked_tokens: Tokens trained on in addition to the final context, from earlier LLM calls that are
+            trained as separate sequences.
         is_padding: Whether the trainer added this row to fill a batch.
         source: The dataset or environment.
         start_s: The sandbox startup time.

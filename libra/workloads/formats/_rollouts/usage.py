@@ -18,8 +18,8 @@ def follow_summed_usage(rollout: Rollout, record: Any, *, is_exact: bool) -> Non
     That total includes hidden reasoning tokens. A total that is too low for the logged text is ignored.
 
     Args:
-        is_exact: Whether a tokenizer counted the text. Otherwise the total may be somewhat below the
-            estimate.
+        is_exact: Whether a tokenizer counted the text, in which case a true total cannot be lower.
+            Otherwise the total may be somewhat below the estimate.
     """
     recorded, counted = _recorded_tokens(record), sum(turn.output_tokens for turn in rollout.turns)
     if not recorded:
