@@ -148,7 +148,7 @@ class JudgedSweep(SweepData[RunT]):
         The columns are:
 
         - The variant's axis values, and the baseline (`against`).
-        - Both means, with the unit in the column name.
+        - Both means over the paired seeds, with the unit in the column name.
         - The difference, its 95 % interval in percent, and the verdict.
         - The numbers of paired and omitted seeds, and the interval method.
         - Two differences in the training data, if the runs trained.

@@ -136,7 +136,8 @@ class CostRange:
     def margin_percent(self) -> float:
         """The largest gain or loss, in percent, that cost model error alone could explain.
 
-        The margin is asymmetric, so this is the one in the direction of the simulated difference.
+        The margin is asymmetric, so this is the one in the direction of the simulated difference. The
+        range excludes 0 only if the difference exceeds it.
         """
         return 100 * abs(expm1(self.spread if self.log_gain > 0 else -self.spread))
 

@@ -208,7 +208,10 @@ class EngineShell(ABC):
             self._push(seq)
 
     def _await_arrival(self) -> None:
-        """Wake the idle engine when the next submitted request reaches the scheduler."""
+        """Wake the idle engine when the next submitted request reaches the scheduler.
+
+        At least one request must be in `_arriving`.
+        """
         self._kick(max(0, self._arriving[0].visible_t - self._clock.now))
 
     def _begin_pause_or_load(self) -> bool:

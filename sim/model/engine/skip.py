@@ -2,8 +2,8 @@
 
 A *segment* is a run of steps with the same batch. While the batch only decodes, step j takes alpha + beta * j
 ticks, so the simulator only needs to wake up at the segment's end. A segment ends when a sequence finishes or
-KV blocks would run out. It is cut short by an abort, pause, weight load, cost change or admissible new
-request.
+KV blocks would run out. It is cut short at the step boundary after an abort, pause, weight load, cost change
+or admissible new request.
 
 The step that completes a prefill also yields a token, so it becomes a segment's longer first step. It is a
 segment by itself only if it leaves a prefill unfinished or a request queued.

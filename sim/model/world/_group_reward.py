@@ -27,7 +27,8 @@ class GroupReward:
     """A filter between the environment and the controller that delays rewards until a whole group is scored.
 
     Args:
-        record: The run's recorder, to which `on_step` forwards each event and its resulting actions.
+        record: The run's recorder, to which `on_step` forwards each event and its resulting actions. It
+            receives every step, as it would without this filter.
     """
 
     send: Emit

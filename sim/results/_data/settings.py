@@ -78,6 +78,7 @@ def _is_section(path: tuple[Any, ...], value: object) -> bool:
 
 
 def _as_numbers(points: Sequence[str]) -> dict[str, float]:
+    """Return each axis value as a number, or {} unless the whole axis is numeric."""
     try:
         return {point: nan if point in _NO_NUMBER else float(point) for point in points}
     except ValueError:

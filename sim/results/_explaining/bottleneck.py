@@ -108,7 +108,8 @@ def _stage_bottlenecks(metrics: Mapping[str, float], run: Run) -> Iterator[_Caus
     busy, waiting = metrics["train_busy_share"], _step_fraction(metrics, "step_rollout_wait_s")
     # Weights in transit delay the next rollouts, but that wait is attributed to weight sync.
     waited = waiting - max(0.0, _sync_share(metrics) - _step_fraction(metrics, "step_publish_s"))
-    # Under colocation, an evaluation delays the replicas' sleep. Otherwise it delays the end of a train step.
+    # Under colocation, replicas must sleep to free their GPUs for the trainer, and an evaluation delays that.
+    # Otherwise it delays the end of a train step.
     if setting(run, "colocate"):
         waited -= _evaluation_wait_share(metrics)
     else:
