@@ -37,8 +37,8 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         """Return the full comparison of the sweep's variants as text.
 
         It includes more metrics, the gap to ideal routing (regret), pairwise wins, GPU time, bottlenecks and
-        training data. A `*` marks a significant difference from the baseline: its confidence interval
-        excludes 0.
+        training data. A `*` marks a significant difference from the baseline: the confidence interval
+        of the paired (seed-by-seed) difference excludes 0.
 
         Args:
             point: The variant to explain. The default is the best one with a custom policy, or else the

@@ -53,8 +53,10 @@ class DataDifference:
     Attributes:
         length: The relative difference in mean trained sample length.
         discarded: The fraction of prompts that the variant permanently discarded.
+        baseline_discarded: The same fraction for the baseline.
         source: The data source whose fraction of the trained samples differs most.
         share: That source's fraction in the variant.
+        baseline_share: That source's fraction in the baseline.
     """
 
     length: float
@@ -183,7 +185,7 @@ def final_verdict(
 
 
 def is_negligible(verdict: Verdict, change_percent: float) -> bool:
-    """Return whether a difference is consistent across seeds but too small to report as a gain."""
+    """Return whether a difference is consistent across seeds but too small for a search to claim."""
     return verdict != "undecided" and abs(change_percent) < NEGLIGIBLE_PERCENT
 
 

@@ -67,7 +67,8 @@ class PairedDifference:
     - `equal`: Both values are equal on every seed.
     - `undecided`: The interval includes 0 or is missing. A sweep removes it if all seeds gave the same run.
     - `unequal work`: The variants did different amounts of work, so cannot be ranked.
-    - `too close to call`: The cost model's uncertainty could reverse the result.
+    - `too close to call`: The cost model's uncertainty could reverse the result, because the range of the
+      difference across the uncertain costs includes 0.
 
     Attributes:
         others: The values of the other sweep axes, which both share.
@@ -240,7 +241,7 @@ def _student_bounds(values: Floats) -> tuple[float, float]:
 
 @lru_cache(maxsize=16)
 def _resamples(count: int) -> npt.NDArray[np.int64]:
-    """Return bootstrap indices of shape (NUM_RESAMPLES, count), shared by all metrics."""
+    """Return bootstrap indices of shape (NUM_RESAMPLES, count), one set per sample size for all metrics."""
     return stream(0, "bootstrap", count).integers(0, count, size=(NUM_RESAMPLES, count))
 
 

@@ -71,7 +71,10 @@ _REVERSED_OUTCOME: Final[dict[Outcome, Outcome]] = {"won": "lost", "lost": "won"
 
 
 def _compare_both_ways(sweep: Sweep, row: PairedDifference) -> list[Duel]:
-    """Return A-versus-B and B-versus-A results, or [] if the two policies cannot be compared."""
+    """Return A-versus-B and B-versus-A results, or [] if the two policies cannot be compared.
+
+    Both results come from a single comparison, so they mirror each other.
+    """
     arms = row.points[1], row.points[0]
     if not row.num_pairs or sweep.unequal_work(*arms, row.metric) or sweep.trains_on_other_data(*arms):
         return []

@@ -102,6 +102,7 @@ class RunCheck:
         )
 
     def _custom_choose_batch_location(self) -> str:
+        """Return the source location of the user's own `choose_batch`, if there is one."""
         policy = self._resolved.policies["training"].entry.policy
         return place_of(getattr(policy, "choose_batch", None))
 

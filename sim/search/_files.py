@@ -56,7 +56,10 @@ def _rename_to_backup(path: Path) -> Path:
 
 
 def _write_with_backup(path: Path, text: str) -> None:
-    """Write a file, first renaming any differing version, which the user may have edited."""
+    """Write a file, first renaming any differing version, which the user may have edited.
+
+    The backup gets an unused name, so it overwrites nothing.
+    """
     if path.exists() and path.read_bytes() != text.encode():
         say(
             [

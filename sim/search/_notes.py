@@ -39,7 +39,7 @@ def search_notes(space: Space) -> list[str]:
 def _mixed_sources(space: Space) -> list[str]:
     """Return a note if TP sizes are modelled differently, for example if only some are calibrated.
 
-    Such differences can bias the ranking of setups.
+    Such differences can bias the ranking, because each setup is simulated with the costs of its own TP sizes.
     """
     experiment = space.given.experiment
     tp_sizes = sorted({plan.rollout_tp[0] for plan in (*space.splits, *space.colocations)})

@@ -106,6 +106,7 @@ class SearchResult:
         return write_page(folder, page.page(f"Search: {self.directory.absolute().name}", parts), files)
 
     def _ranking(self) -> tuple[str, list[list[str]]]:
+        """Return the unit of the ranking table's values, and the table."""
         is_merged = bool(self.confirmation.get("merged_turns"))
         unit = "throughput with merged turns, in % of each round's best" if is_merged else "trained tokens/s"
         return unit, ranking_table(list(self.ranking["tokens_per_s"].items()), relative=is_merged)

@@ -42,7 +42,10 @@ class Learning:
 
     @classmethod
     def read(cls, directory: Path, run: Run) -> "Learning | None":
-        """Load a real run's learning curves, or return None if it has no step or evaluation."""
+        """Load a real run's learning curves, or return None if it has no step or evaluation.
+
+        The result is also None for a directory that is not a real run's.
+        """
         curves = [read_curve(directory / name) for name in (STEPS_FILE, EVAL_FILE)]
         # The run may have advanced since its record was read.
         if run.manifest["exit_reason"] == "running" and len(run.train_steps):

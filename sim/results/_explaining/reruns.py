@@ -65,8 +65,8 @@ def variant(run: Run, settings: Mapping[str, Any]) -> Resolved:
 def baseline_metrics(run: Run, settings: Mapping[str, Any]) -> Mapping[str, float]:
     """Return the metrics of `run` under `settings`, as the baseline for judging a suggested change.
 
-    The recorded metrics are reused if `settings` is empty and the code is unchanged. Otherwise the run is
-    simulated again.
+    The recorded metrics are reused if `settings` is empty and the code is unchanged, because a simulation
+    would only repeat them. Otherwise the run is simulated again.
     """
     is_same = not settings and run.manifest.get("code_hash") == provenance().code_hash
     return run.summary if is_same else simulated(run, settings)[0]

@@ -37,7 +37,10 @@ class Curves:
 
 @style.styled
 def plot_curves(curves: Curves, setting: str, quantity: str, ax: Axes | None = None) -> Figure:
-    """Plot a metric against a setting, with dashed horizontal lines for variants that lack the setting."""
+    """Plot a metric against a setting, with dashed horizontal lines for variants that lack the setting.
+
+    The band around a dashed line is that variant's confidence interval.
+    """
     figure, ax = style.place(ax, _WIDTH_IN, 3.0)
     if not curves.lines:
         style.empty(ax, f"no finished cell has {setting}")

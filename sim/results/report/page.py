@@ -1,4 +1,7 @@
-"""Builds a self-contained HTML page, with inline CSS, embedded images and all text escaped."""
+"""Builds a self-contained HTML page, with inline CSS, embedded images and all text escaped.
+
+The page fetches nothing when it is opened.
+"""
 
 import json
 import re

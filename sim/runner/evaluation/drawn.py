@@ -2,7 +2,8 @@
 
 A history stores only each trajectory's totals, without turns or prompt groups. Output tokens, tool results
 and waits are therefore spread evenly over the turns. Groups are rebuilt from trajectories with equal prompt
-lengths, because routers exploit the similarity of a prompt's samples.
+lengths, because routers exploit the similarity of a prompt's samples, and those all start from the same
+prompt.
 """
 
 from dataclasses import replace

@@ -1,4 +1,7 @@
-"""Checks a job before simulation, and collects the metadata and warnings for its results."""
+"""Checks a job before simulation, and collects the metadata and warnings for its results.
+
+Every result of the job carries these warnings.
+"""
 
 from dataclasses import dataclass
 from typing import Any
