@@ -70,7 +70,8 @@ class Round:
 def rounds_of(num_candidates: int, num_steps: int, staleness: int, seed: int) -> list[Round]:
     """Return the three rounds of successive halving, each with fewer setups and more steps.
 
-    Even the first round has at least `2 * (staleness + 1)` steps, if `num_steps` allows.
+    Even the first round has at least `2 * (staleness + 1)` steps, which is two cycles of the staleness bound,
+    if `num_steps` allows.
     """
     shortest = min(num_steps, max(_MIN_STEPS, 2 * (staleness + 1)))
     return [

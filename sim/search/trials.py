@@ -71,7 +71,10 @@ class Trials:
         return [self._measurement(simulations.owner_of(name), simulations.error_of(name)) for name in names]
 
     def folder(self, trial: Trial) -> Path:
-        """Return the directory of a trial's record, which equivalent trials share."""
+        """Return the directory of a trial's record, which equivalent trials share.
+
+        It belongs to whichever of them ran the job first.
+        """
         name = self._as_run(trial).name
         return self.output.directory / CELLS / (self._shared.owner_of(name) if self._shared else name)
 

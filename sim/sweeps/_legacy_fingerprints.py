@@ -1,7 +1,7 @@
 """Computes input fingerprints for results from release 0.5 or earlier, so that they can be reused.
 
 Those releases stored only one hash of the whole sweep config. To verify it, the current config is first
-restricted to the stored seeds and variants.
+restricted to the stored seeds and variants, and must then have that hash.
 """
 
 from collections.abc import Iterator, Mapping

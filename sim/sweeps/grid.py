@@ -91,7 +91,8 @@ class Grid:
 def expand(document: Document, begun: Begun | None = None) -> Grid:
     """Expand a sweep config into its simulations, filling in unset settings for each grid point.
 
-    Raises `UserError` for an empty axis, an unknown point or an invalid key.
+    Each grid point is filled in as an independent job. Raises `UserError` for an empty axis, an unknown point
+    or an invalid key.
 
     Args:
         begun: When resuming, the defaults that the sweep started with.

@@ -54,7 +54,8 @@ class GapFit(NamedTuple):
 def require_fittable(record: Path) -> None:
     """Raise `UserError` if a verl job's record cannot be used to fit costs.
 
-    This is the case if its rollouts overlapped training, or its inference engines had no cost model.
+    This is the case if its rollouts overlapped training, so that their times cannot be separated, or if its
+    inference engines had no cost model.
     """
     hosted = stored_job(record)
     if not isinstance(hosted, HostedJob):

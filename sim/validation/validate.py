@@ -93,7 +93,8 @@ def validate(
     Args:
         fit: The run to fit the costs to, by default the same run.
         out: Where to write `validation.json` and the run directory `simulated`.
-        calibrations: One file per TP size, which supplies engine step times in place of fitted ones.
+        calibrations: One file per TP size, which supplies engine step times in place of fitted ones. The
+            other costs are still fitted.
 
     Raises:
         UserError: If a record is unreadable or modified, or lacks the data for the fit.
@@ -136,7 +137,11 @@ def open_verified(directory: Path) -> Run:
 
 
 def fitted(run: Run) -> RunCosts:
-    """Fit rollout, weight sync and training costs to a run's record. Raises UserError on failure."""
+    """Fit rollout, weight sync and training costs to a run's record.
+
+    Raises:
+        UserError: If the fit fails. The message names the run.
+    """
     experiment, trainer = experiment_of(run).experiment, None
     if experiment.training:
         gpu, per_node = find_gpu(experiment.hardware_config), experiment.cluster.gpus_per_node
@@ -149,7 +154,7 @@ def fitted(run: Run) -> RunCosts:
 
 
 def calibration_id(costs: RunCosts) -> str:
-    """Return an identifier that is a hash of the fitted cost coefficients."""
+    """Return an identifier that is a hash of the fitted cost coefficients, so equal costs share it."""
     return f"calibrate-{hash_tree(asdict(costs))[:16]}"
 
 

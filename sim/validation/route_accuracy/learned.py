@@ -2,7 +2,8 @@
 
 For each tested trajectory, a predictor first trains on all other prompts, in file order. It then learns the
 same prompt's other samples one by one, as in a run. Nothing is unlearned or approximated. To save time, the
-samples of a prompt share the first stage.
+samples of a prompt share the first stage, and each continues from its own copy of the resulting state. The
+cost is therefore one pass over the data per prompt.
 """
 
 import pickle

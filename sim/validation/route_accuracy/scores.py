@@ -65,6 +65,9 @@ def clustered_error(values: Floats, prompt: Ints) -> float:
 
 
 def terciles(rest: Floats) -> tuple[float, ...]:
-    """Return the terciles of the remaining lengths, to two significant digits and deduplicated."""
+    """Return the terciles of the remaining lengths, to two significant digits and deduplicated.
+
+    They are the edges of three buckets with a third of the test cases each, or of fewer if edges coincide.
+    """
     edges = [float(f"{np.quantile(rest, share):.2g}") for share in (1 / 3, 2 / 3)]
     return tuple(sorted(set(edges)))

@@ -2,6 +2,8 @@
 
 For a trace that was cut at a deadline, the turns and tokens finished by then are compared too. Those counts
 cannot exceed the recorded ones, so only makespan and throughput reveal a simulation that is too fast.
+The makespan runs until the last recorded turn ends. Throughput divides the tokens by that time instead of by
+the deadline, so it does not saturate.
 """
 
 from collections.abc import Mapping
@@ -54,7 +56,10 @@ class Score:
 
 
 def score(trace: Trace, played: Played, deadline_s: float | None = None) -> Score:
-    """Compute the measured and simulated metrics over all turns that the simulated engine completed."""
+    """Compute the measured and simulated metrics over all turns that the simulated engine completed.
+
+    These are all turns of the trace, unless the engine rejected some.
+    """
     ran = np.isfinite(played.latency_s)
     hits = trace.cached_tokens[ran]
     measured = _metrics(trace, trace.submit_s, trace.ttft_s, trace.latency_s, ran, deadline_s)
