@@ -34,14 +34,8 @@ from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
 from sim.sweeps.replacing import make_room as make_room  # Re-exported for compatibility.
 
-_FLAGS = {
-    "policies=": "--policy",
-    "admissions=": "--admission",
-    "planners=": "--planner",
-    "trainings=": "--training",
-}
-"""The command-line flag for each of `sim.sweep`'s arguments, which errors name as the origin of a value."""
-_ARGUMENT = re.compile(r"\b(polic|admission|planner|training)(?:y|ies|s)?=(?=[: ])")
+_ARGUMENT = re.compile(r"\b(polic|admission|planner|training)(?:y|ies|s)?=(?=[: ]|$)")
+"""An argument of `sim.sweep`, as errors name it. The command line has a flag for each."""
 
 
 def sweep(args: argparse.Namespace) -> int:
@@ -127,8 +121,8 @@ def _apply_variant_options(document: Document, args: argparse.Namespace) -> None
     except UserError as error:
         raise changed(error, _with_flags) from error.__cause__
     for path, origin in document.origins.items():
-        if (flag := _FLAGS.get(str(origin))) is not None:
-            document.origins[path] = typed(origin).derived(flag)
+        if _ARGUMENT.fullmatch(str(origin)):
+            document.origins[path] = typed(origin).derived(str(_with_flags(str(origin))))
 
 
 def _with_flags(part: Part) -> Part:

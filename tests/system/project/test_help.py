@@ -10,6 +10,7 @@ import pytest
 from executor.cli import _commands as executor_commands
 from executor.cli.main import main as executor_main
 from libra.config._reading.examples import shipped_experiments
+from libra.system._command_line import _OTHER_COMMANDS
 from libra.system._experimental import EXPERIMENTAL
 from sim.cli._commands import COMMANDS, FIRST_JOB, ONLY_IN_LIBRA
 from sim.cli._main_examples import MAIN_EXAMPLES
@@ -70,7 +71,15 @@ def test_every_released_flag_still_parses(command):
     program, *words = command.split()
     parser = parser_of(program, words)
     for flag, value in RELEASED[command]["flags"].items():
-        parser.parse_args([*words, *RELEASED[command]["required"], flag, *filter(None, [value])])
+        given = [*words, *RELEASED[command]["required"], flag, *filter(None, [value])]
+        assert parser.parse_known_args(given)[1] == []
+
+
+@pytest.mark.parametrize(("option", "command"), _OTHER_COMMANDS.items())
+def test_a_misplaced_option_is_sent_to_a_command_that_has_it(option, command):
+    *program, name = command.split()
+    parser = commands_of(parser_of(program[0] if program else "sim", [name]))[name]
+    assert option in parser._option_string_actions
 
 
 def test_help_readme_and_makefile_start_from_the_same_job(capsys):

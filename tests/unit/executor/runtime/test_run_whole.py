@@ -64,7 +64,22 @@ def test_three_steps_end_and_replay_exactly(tmp_path):
 @pytest.mark.parametrize("mode", ["disk", "direct"])
 def test_what_is_trained_on_is_what_the_engines_said(tmp_path, mode):
     """Tokens, masks and log-probs of several turns with tools, under weights that change between them."""
-    run = run_fake(tmp_path, TALK, f"executor.weight_sync.mode={mode}")
+    views = []
+
+    class Patient(FakeTrainer):
+        async def step(self, batch, version):
+            """Wait for the engines. The last batch needs no newer weights, so the run could end before they load."""
+            while any(replica.weight_version < version - 1 for replica in views[0].replicas.values()):
+                await asyncio.sleep(0.01)
+            return await super().step(batch, version)
+
+    run = run_fake(
+        tmp_path,
+        TALK,
+        f"executor.weight_sync.mode={mode}",
+        trainer=Patient(),
+        on_driver=lambda run: views.append(run.driver.controller.view),
+    )
     assert run.outcome.error is None
     events = events_of(run)
     statuses = Counter(event.status for event in of(events, ev.ToolReturned))
