@@ -55,6 +55,7 @@ PLACEMENTS = [
     *[("planned", "disk"), ("planned", "direct"), ("own extension", "direct")],
     *[("colocated", None), ("lending", None), ("open", None)],
 ]
+_FEW_NEW_TOKENS = 12
 _KEYS_AGAINST_LORA = ("stream_training", "executor.engines.extra_args", "global_resource_planner")
 """Libra rejects most jobs that combine LoRA with one of these."""
 
@@ -142,6 +143,8 @@ def draw_scripts(dice, num_prompts, group_size, *, has_actions=False, is_busy=Fa
             thinks = length > 8 and dice.maybe(0.5)
             first = 8 if thinks else 3
             action = dice.randint(first, length - 1) if length > first and dice.maybe(0.6) else 0
+            if action > _FEW_NEW_TOKENS and dice.maybe(0.3):
+                action = _FEW_NEW_TOKENS + 1  # That limit then cuts the action in two.
             return replace(turn, action_tokens=action, thinks=thinks)
         return turn
 
@@ -326,7 +329,7 @@ def _limits(job, dice):
         {
             "workload.shuffle": dice.maybe(0.5),
             "heterogeneous_rollout.max_model_len": dice.deal("context", 96, 256),
-            "executor.sampling.max_new_tokens": dice.deal("new tokens", 12, 48),
+            "executor.sampling.max_new_tokens": dice.deal("new tokens", _FEW_NEW_TOKENS, 48),
             "executor.tool_timeout_s": 20,
             "executor.score_timeout_s": 40,
             "executor.limit_reward": -1,
@@ -392,7 +395,7 @@ def _faults(job, dice):
         job.faults.append((dice.randint(1, 40 if is_early else num_ticks), kind))
     job.faults.sort()
     job.episode_faults = tuple(dice.hand("episode faults", faults.EPISODE_FAULTS))
-    if kinds and job.get("workload.environment.has_judge") and dice.maybe(0.5):
+    if kinds and job.get("workload.environment.has_judge"):
         job.episode_faults += ("grader_fails",)
     if "slow" not in kinds and dice.maybe(0.7):  # A healthy engine sends a message at least once a second.
         job.set({"executor.engines.silence_timeout_s": 2})
@@ -409,6 +412,10 @@ def _faults_of_features(job, dice):
         kinds.append(dice.pick("worker_fails", "worker_fails", "load_hangs"))
     if job.get("executor.evaluation.interval_steps"):
         kinds.append(dice.pick("load_fails", "load_hangs"))
+    if job.get("executor.engines.request_timeout_s"):
+        kinds.append("load_is_slow")
+    if job.get("executor.trainer.grpo.max_empty_batches") == 2:
+        kinds.append("no_signal")
     return [each for each in kinds if dice.maybe(0.6)]
 
 

@@ -94,7 +94,8 @@ class Chores:
         async with self.judge_slots:
             await asyncio.sleep(speeds.JUDGE_S)
         if self.scene.strikes_episode("grader_fails"):
-            return [EnvironmentFailed("the judge was made to fail")] * len(completions)
+            failure = self.scene.rng.choice([EnvironmentFailed("the judge was made to fail"), Reward("inf")])
+            return [failure] * len(completions)
         return [each.own for each in completions]
 
 

@@ -118,7 +118,7 @@ class Job:
 
     def prompt_text(self, prompt, task_seed=0):
         """Return a prompt's text. Every other long one is too large even to be tokenized."""
-        long_length = 300 if (prompt + self.seed) % 2 else most_characters(0) + 1
+        long_length = most_characters(0) + 1 if prompt % 2 else 300
         length = long_length if self.is_long(prompt) else prompt % 4 * 15
         return f"{task_seed}.{prompt}.{'x' * length}:"
 

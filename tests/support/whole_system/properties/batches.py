@@ -39,6 +39,7 @@ def _check_tokens(scene, sample, version):
     job, context, versions = scene.job, scene.job.random_stream(sample.trajectory_id), set()
     is_masked = not sample.loss_mask.any()
     scene.require(not is_masked or job.get("executor.overlong"), "a sample is masked without a reason")
+    scene.require(sample.trajectory_id >= 0, "a trajectory has a negative id, like an evaluation's")
     scene.require(not sample.is_fork, "a trajectory's only sample counts as a fork")
     columns = sample.tokens.tolist(), sample.loss_mask.tolist(), sample.rollout_logprobs.tolist()
     for token, is_trained, logprob in zip(*columns, strict=True):

@@ -5,6 +5,7 @@ import shutil
 from executor.runtime.store.run_folder import RunFolder
 from executor.runtime.store.run_state import RunState
 from libra.core.errors import UserError
+from tests.support.whole_system.job import MODEL
 from tests.support.whole_system.properties.folder import trained_batches
 
 
@@ -24,6 +25,10 @@ def check_later_commands(scene, root, resolved):
     scene.require("is finished" in refusal(), "a finished run starts again")
     why = refusal(n_samples=config["n_samples"] + 1)
     scene.require(f"n_samples was {config['n_samples']}," in why, "a resume does not name a changed key", why)
+    why = refusal(workload=config["workload"] | {"environment": None})
+    scene.require("workload.environment was {" in why, "a resume does not name a removed section", why)
+    why = refusal(executor=config["executor"] | {"model_path": f"/other/{MODEL}"})
+    scene.require("model_path was" in why, "another model counts as a moved one", why)
     if not scene.job.get("workload.max_prompts"):
         scene.require(not refusal(total_steps=num_steps + 1), "a finished run cannot be extended")
     RunFolder.open(root, config, hashes, fresh=True).close()

@@ -37,7 +37,8 @@ def _check_failures(scene, record):
         is_explained = event.kind.name not in _CAUSES or _CAUSES[event.kind.name] & faults
         scene.require(is_explained, "a turn fails without a cause", event)
     for event in record.events_of("ActionFailed"):
-        may_fail = faults and event.kind.name != "REFUSED"
+        is_stopped_by_plan = event.kind.name == "ABORTED" and scene.job.get("global_resource_planner")
+        may_fail = is_stopped_by_plan or (faults and event.kind.name != "REFUSED")
         scene.require(may_fail, "an action fails without a cause", event)
 
 

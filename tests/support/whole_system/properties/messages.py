@@ -111,7 +111,7 @@ def check_messages(scene, said):
     for warning, causes in _CAUSES.items():
         line = next((each for each in said.splitlines() if warning in each), "")
         scene.require(not line or causes & faults, f"a false warning: {warning}", line)
-    defect = re.search(r".*(TypeError|AttributeError|KeyError|IndexError).*", said)
+    defect = re.search(r".*((Type|Attribute|Key|Index|UnboundLocal)Error|Exception in callback).*", said)
     scene.require(not defect, "an exception of Libra's own is only logged", defect and defect[0])
     for fault, warning in (("gap_jumps", "log-probs differ"), ("gain_lost", "of the gain is confirmed")):
         is_missing = fault in scene.struck and warning not in said and "kill" not in faults

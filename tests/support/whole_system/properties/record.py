@@ -68,13 +68,20 @@ def _check_turns(scene, books, turns):
         }
         if scene.job.reports_queue_time:
             expected["started_s"] = request.started_s - books.zero_s
-        elif not (request.waited_for_pause or books.engine_faults or scene.job.get("executor.evaluation")):
-            # The driver mirrors the queue, but knows neither when the current step ends nor an evaluation's turns.
-            error_s = abs(request.started_s - books.zero_s - row.started_s)
-            is_close = error_s < speeds.engine_step_s(request.replica_id) + 1e-4
-            scene.require(is_close, "turns.started_s is off by more than a step", error_s, row)
+        elif not (request.waited_for_pause or books.engine_faults):
+            _check_estimated_start(scene, books, request, row)
         _compare(scene, "turns", row, expected)
         _check_recomputation(scene, books, request, row)
+
+
+def _check_estimated_start(scene, books, request, row):
+    """The driver mirrors the queue, but knows neither when the current step ends nor an evaluation's turns."""
+    started_s = row.started_s + books.zero_s
+    if not scene.job.get("executor.evaluation"):
+        error_s = abs(request.started_s - started_s)
+        is_close = error_s < speeds.engine_step_s(request.replica_id) + 1e-4
+        scene.require(is_close, "turns.started_s is off by more than a step", error_s, row)
+    scene.require(started_s < request.started_s + 1e-4, "turns.started_s is after the real start", row)
 
 
 def _check_recomputation(scene, books, request, row):
