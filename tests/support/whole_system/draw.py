@@ -193,6 +193,7 @@ def _placement(job, dice):
         job.set({"rollout_weight_reload_strategy": dice.pick("parallel", "parallel", "serial")})
         if job.get("max_head_offpolicyness") and dice.maybe(0.3):
             job.set({"sync_interval": 2})
+            job.config.pop("max_batches_ahead", None)  # Libra rejects a value below 1 with that interval.
         if kind in ("split", "own extension"):
             rollout["instances"] = [dice.pick(singles, singles, {"tp": 2})]
         else:
@@ -414,6 +415,8 @@ def _faults_of_features(job, dice):
         kinds.append(dice.pick("load_fails", "load_hangs"))
     if job.get("executor.engines.request_timeout_s"):
         kinds.append("load_is_slow")
+    else:  # Only the limit on silence can then end a request that gets no tokens.
+        kinds.append(dice.pick("silent", "stalls"))
     if job.get("executor.trainer.grpo.max_empty_batches") == 2:
         kinds.append("no_signal")
     return [each for each in kinds if dice.maybe(0.6)]

@@ -83,16 +83,20 @@ class Scheduler:
         self._wake()
 
     def close(self, sequence):
-        """Drop a sequence whose connection has closed, and check that the driver did not wait too long for it."""
-        scene = self._engine.scene
+        """Drop a sequence whose connection has closed."""
         if sequence.entry.finished_s is None:
             sequence.entry.cut_s = _now()
+        self._check_silence(sequence)
+        self._remove(sequence)
+
+    def _check_silence(self, sequence):
+        """Check that the driver has not waited too long for a message."""
+        scene = self._engine.scene
         # Before its first token a request may be queued, so any message of the engine is a sign of life.
         quiet_s = _now() - max(sequence.sent_s, self._resumed_s, 0 if sequence.num_sent else self._sent_s)
         limit_s = scene.job.get("executor.engines.silence_timeout_s", math.inf)
         may_be_loading = self.is_paused or self._engine.fault == "hangs"
         scene.require(quiet_s < 1.25 * limit_s or may_be_loading, "a silent stream is not cut", quiet_s)
-        self._remove(sequence)
 
     def _remove(self, sequence):
         for queue in (self.waiting, self.running):
@@ -105,6 +109,7 @@ class Scheduler:
         for sequence in (*self.running, *self.waiting):
             if names is not None and sequence.name not in names:
                 continue
+            self._check_silence(sequence)
             if waits and sequence in self.running:
                 self._aborted.append(sequence)
             else:

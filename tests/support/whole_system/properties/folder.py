@@ -36,6 +36,7 @@ def check_folder(scene, root, records):
     for path in root.glob("checkpoints/step-*"):
         later = {int(each) for step in trained[int(path.name.removeprefix("step-")) :] for each in step}
         scene.require(later.isdisjoint(_done_prompts(path)), "a checkpoint marks a live prompt as done", path)
+    _check_due_checkpoints(scene)
     if "kill" not in scene.happened:
         _check_prompts(scene, trained, records)
         _check_progress(scene, root, trained, records)
@@ -58,6 +59,14 @@ def check_plans(scene, plans):
             if scene.job.further_steps:  # The optimizer's schedule follows the number of steps.
                 changed.pop("optimizer", None)
             scene.require(not changed, "a resume has another trainer", changed)
+
+
+def _check_due_checkpoints(scene):
+    """Every step that is due is saved before the next one ends."""
+    interval = scene.job.get("executor.checkpoint.interval_steps")
+    for books in scene.attempts if interval else ():
+        due = {step.version for step in books.steps[:-1] if step.version % interval == 0}
+        scene.require(due <= set(books.saved), "a due checkpoint is not written", books.saved, due)
 
 
 def _check_step_row(scene, row, books, step):
