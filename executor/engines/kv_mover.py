@@ -89,7 +89,9 @@ class KvMover:
         if self._folder is None:
             return "KV is not transferred here; set heterogeneous_rollout.engine.kv_transfer"
         if source.plan.tp != target.plan.tp:
-            return f"TP {source.plan.tp} and {target.plan.tp}: parked KV is not cut anew"
+            return (
+                f"TP {source.plan.tp} and {target.plan.tp}: a KV cache is copied only between equal TP sizes"
+            )
         return ""
 
     async def _migrate(

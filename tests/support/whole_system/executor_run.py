@@ -36,7 +36,7 @@ _MAX_COMMANDS = 10
 
 
 class StuckError(Exception):
-    """The run has broken a property, and cannot be completed."""
+    """The run cannot be completed."""
 
 
 class ExecutorRun:
@@ -70,6 +70,8 @@ class ExecutorRun:
                 raise StuckError from None
             if ending and ending.status is Exit.DONE:
                 return
+            if ending and self._has_nothing_to_train(ending):
+                raise StuckError
             if not ending and "data_changes" in scene.happened and not scene.job.is_playback:
                 self._try_other_tasks()
             if ending and ending.status is Exit.FAILED and not scene.happened:
@@ -77,6 +79,12 @@ class ExecutorRun:
                 raise StuckError
         scene.require(False, "the run never ends", *(each.why if each else "killed" for each in self.endings))
         raise StuckError
+
+    def _has_nothing_to_train(self, ending):
+        """Return whether the run rightly stopped, because dynamic sampling left none of its few prompts."""
+        job = self._scene.job
+        may_run_out = job.get("workload.max_prompts") and job.get("policies.training.dynamic_sampling")
+        return may_run_out and "no train step was made" in ending.why and "equal_rewards" in ending.why
 
     def _try_other_tasks(self):
         """A checkpoint knows its prompts by position, so a resume must reject other ones."""

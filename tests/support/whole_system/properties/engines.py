@@ -38,7 +38,8 @@ def _check_failures(scene, record):
         scene.require(is_explained, "a turn fails without a cause", event)
     for event in record.events_of("ActionFailed"):
         is_stopped_by_plan = event.kind.name == "ABORTED" and scene.job.get("global_resource_planner")
-        may_fail = is_stopped_by_plan or (faults and event.kind.name != "REFUSED")
+        is_unsupported = "only between equal TP sizes" in event.message
+        may_fail = is_stopped_by_plan or is_unsupported or (faults and event.kind.name != "REFUSED")
         scene.require(may_fail, "an action fails without a cause", event)
 
 

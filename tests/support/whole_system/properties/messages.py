@@ -46,7 +46,8 @@ def check_endings(scene, endings):
     signals = ["".join(str(int(step.has_signal)) for step in books.steps) for books in scene.attempts]
     is_rejected = any(each and "does not apply an adapter" in each.why for each in endings)
     is_ignored = "adapter_ignored" in scene.struck
-    scene.require(is_rejected == is_ignored or "kill" in scene.happened, "the adapter probe is misjudged")
+    is_cut_short = is_ignored and ("kill" in scene.happened or "dies" in scene.attempts[1].engine_faults)
+    scene.require(is_rejected == is_ignored or is_cut_short, "the adapter probe is misjudged")
     whys = [each.why for each in endings if each and "nothing to learn from" in each.why]
     scene.require(
         all("all rewards were equal" in each for each in whys), "a run ends for a wrong reason", whys
@@ -113,7 +114,9 @@ def check_messages(scene, said):
         scene.require(not line or causes & faults, f"a false warning: {warning}", line)
     defect = re.search(r".*((Type|Attribute|Key|Index|UnboundLocal)Error|Exception in callback).*", said)
     scene.require(not defect, "an exception of Libra's own is only logged", defect and defect[0])
-    for fault, warning in (("gap_jumps", "log-probs differ"), ("gain_lost", "of the gain is confirmed")):
+    # An adapter that loses its gain in the merge is merged again in float32.
+    lost_gain = "kept 50% of the gain" if job.get("trainer.lora") else "of the gain is confirmed"
+    for fault, warning in (("gap_jumps", "log-probs differ"), ("gain_lost", lost_gain)):
         is_missing = fault in scene.struck and warning not in said and "kill" not in faults
         scene.require(not is_missing, f"a missing warning: {warning}")
     if any(_num_sure_copies(books) >= _ENOUGH_COPIES for books in scene.attempts if books.record):
