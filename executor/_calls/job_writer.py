@@ -280,9 +280,9 @@ class JobWriter:
         return f" (TRL's names: {', '.join(names)})" if names else ""
 
     def in_callers_terms(self, message: str, given: Document) -> str:
-        """Return `message` unchanged. This method is kept for compatibility, and `wording` rewords errors instead.
+        """Return `message` unchanged, since a plain string has no structured parts to reword.
 
-        A plain string has no structured parts to reword.
+        This method is kept for compatibility, and `wording` rewords errors instead.
         """
         return self.wording(given)(UserError(message))
 

@@ -70,7 +70,7 @@ class LoadedAdapter:
     def is_new(self) -> bool:
         """Whether the adapter is untrained, with peft's default initialization (random A, zero B).
 
-        Such an adapter does not affect the output, and differs from any other only by its random draw.
+        Such an adapter does not affect the output, and differs from another new one only in its random A.
         """
         second = (each for name, each in self.matrices().items() if ".lora_B." in name)
         return self._has_usual_start and not any(each.any() for each in second)

@@ -173,7 +173,10 @@ def _format_launch_time(state: RunState) -> str:
 
 
 def _read_plan_history(root: Path | None, *, is_alive: bool) -> tuple[PlanFile, list[tuple[str, str]]]:
-    """Return a run's resource plan history, and status rows for the current plan and each kind's latest entries."""
+    """Return a run's resource plan history and its status rows.
+
+    The rows show the current plan and the latest entries of each kind.
+    """
     try:
         plans = PlanFile.read(root) if root else PlanFile()
         rows = [("plan", str(plans.in_force or ""))]

@@ -1,6 +1,6 @@
 """Exceptions for engine failures, which replace all exceptions of the HTTP library.
 
-Every `EngineError` message is one line and begins with the engine's address or the replica's name.
+An `EngineError` message is one line, and usually begins with the engine's address or the replica's name.
 """
 
 from libra.core.errors import UserError
@@ -53,5 +53,5 @@ class LoadFailed(EngineError):
 class EngineStartError(UserError):
     """An engine failed to start.
 
-    The message's first line gives the engine and the reason. The tail of the engine's log follows.
+    The message's first line gives the engine and the reason. Any available log tail follows.
     """

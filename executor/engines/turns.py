@@ -1,8 +1,8 @@
 """Bookkeeping for turns on real engines: queue times, weight versions and final events.
 
 Not all engines report when a request leaves their queue, so the driver estimates that time by simulating a
-queue with `max_num_seqs` slots. The estimate is exact unless the KV cache or token budget delays admission,
-which makes it too early. It is never later than the first token's arrival.
+queue with `max_num_seqs` slots. The estimate is too early if the KV cache or token budget delays admission.
+It is never later than the first token's arrival.
 """
 
 import asyncio

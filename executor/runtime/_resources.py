@@ -42,7 +42,7 @@ def cores_and_memory(plans: Sequence[RunPlan], gpus_per_node: int) -> list[str]:
 def gpus(given: Sequence[str], gpus_per_node: int) -> tuple[list[str], list[str]]:
     """Return the sbatch GPU options to place before and after the user's options, `given`.
 
-    They ensure that each node has the GPUs that the job needs.
+    They request `gpus_per_node` GPUs on each node, and are empty if `given` already requests GPUs.
 
     Raises:
         UserError: If `given` requests fewer than `gpus_per_node` GPUs.

@@ -297,7 +297,7 @@ Aside: TypeAlias = Callable[[Callable[[], Reading]], Awaitable[Reading]]
 class SharedLoad:
     """A background task that exchanges per-replica trajectory and turn counts with other routers.
 
-    Its memory use grows only with the number of replicas.
+    Its memory use depends on the numbers of replicas and routers, not on the length of the run.
     """
 
     def __init__(

@@ -76,7 +76,7 @@ def _may_choose_dp(resolved: Resolved, problem: Problem) -> bool:
     """Return whether the planner may choose data-parallel attention for this job.
 
     The job must serve an MoE model on GPUs and leave its replica sizes to the planner. It must also have no
-    setting that data-parallel attention would break, such as KV transfer or calibrated rollout costs.
+    setting that rules out data-parallel attention, such as KV transfer or calibrated rollout costs.
     """
     experiment = resolved.experiment
     if not problem.model.num_experts or problem.constraints.named_tp or is_cpu(problem.gpu):

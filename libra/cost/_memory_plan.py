@@ -487,7 +487,10 @@ def _given_cache_bytes(job: Sizing, engines: SharedEngines) -> int | None:
 
 
 def _free_cache_bytes(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> int:
-    """Return the per-GPU KV cache bytes of an engine that sleeps for training, beside this plan's idle trainer."""
+    """Return the per-GPU KV cache bytes available to an engine while this plan's trainer is idle.
+
+    This assumes that the engine sleeps during training.
+    """
     gpu_gib = job.pool.gpu.memory_gib
     share = share_beside_trainer(
         engines.memory.utilization, gpu_gib, _colocation_cost(plan, job, engines).resident_gib

@@ -434,7 +434,7 @@ class Model:
     def same_shape(self, other: "Model") -> bool:
         """Return whether two models are equal apart from name, source, LoRA adapter and engine layout.
 
-        Such models count as having the same costs.
+        Such models can use the same measured costs. Adapter and layout costs are modeled separately.
         """
         if self is other:
             return True

@@ -170,9 +170,9 @@ class EngineHttp:
         params: Mapping[str, str] | None = None,
         dp_rank: int | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Send a request and yield the successful response with its body unread. Raises `EngineError` on failure.
+        """Send a request and yield the successful response with its body unread.
 
-        The body must be read inside the `async with` block.
+        The body must be read inside the `async with` block. Raises `EngineError` on failure.
         """
         headers = None if dp_rank is None else {RANK_HEADER: str(dp_rank)}
         try:

@@ -94,7 +94,7 @@ class DraftPool:
 
         Returns:
             A mask of the sequences that match a longer n-gram in the pool than in their own context, and the
-                pool's drafts. A negative token ends a draft where its stored piece ends.
+                pool's drafts. A negative token ends a draft, marking the end of the stored tokens.
         """
         ends = torch.stack((lengths, sources), 1)
         windows = tokens[rows[:, None, None], (ends[:, :, None] + self._offsets).clamp_(min=0)]

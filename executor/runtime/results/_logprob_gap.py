@@ -11,8 +11,7 @@ from typing import Any, Final
 
 _ROUNDING: Final = {"float32": (1e-3, 1e-3), "bfloat16": (0.01, 0.1), "fp8": (0.05, 0.3)}
 """The lower and upper bounds on the mean log-prob gap attributed to rounding, by dtype. Within these bounds,
-the threshold depends on the first step's gap. Rounding always explains the lower bound, and never more than
-the upper.
+the threshold depends on the first step's gap. A gap below the lower bound is always attributed to rounding.
 """
 _MARGIN: Final = 3.0
 _CALIBRATION_STALENESS: Final = 3.0

@@ -1,4 +1,4 @@
-"""Computes an evaluation's mean reward over all of its tasks, and per data source."""
+"""Computes an evaluation's mean reward, overall and per data source. Failed episodes count as unsolved."""
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence

@@ -72,7 +72,7 @@ class RunLog:
     def last_evaluated(self) -> int | None:
         """The newest evaluated weight version, or None if none was evaluated with the current settings.
 
-        A new curve gets None because it needs a first point.
+        Changed settings start a new evaluation curve, which needs its own first point.
         """
         last = self._evaluations[-1] if self._evaluations else None
         return last["version"] if last and curve_of(last) == self._curve else None

@@ -20,7 +20,7 @@ class AgentPort(RealEnvironment):
     def open(self, episode: Episode) -> None:
         """Do nothing, because an agent's first prompt is unknown until `launch` starts the agent.
 
-        A trajectory that has not been admitted therefore has no process.
+        Until then, the episode has no agent process.
         """
 
     async def launch(self, episode: Episode) -> None:

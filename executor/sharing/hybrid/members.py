@@ -178,8 +178,8 @@ class Members:
     def gradients(self, work: Work) -> dict[str, float]:
         """Compute the batch's gradients with help from the temporary replicas, and return the metrics.
 
-        The gradient buffers are overwritten with this rank's share plus its replicas', but not yet reduced
-        across ranks. The pass repeats if a replica is lost.
+        The gradient buffers are overwritten with the sum of this rank's gradients and those of its linked
+        replicas, but not yet reduced across ranks. The pass repeats if a replica is lost.
         """
         while True:
             self._worker.zero_gradients()

@@ -119,8 +119,8 @@ class Restarts:
     ) -> tuple[TrainerConfig, dict[NodeId, tuple[int, ...]]]:
         """Reserve GPUs for the new layout, and return the new trainer config and its GPUs by node.
 
-        `ranks` is the new rank count per node, and `had` the trainer's current GPUs. The trainer owns the
-        returned GPUs from this point on.
+        `ranks` is the new rank count per node, and `had` the trainer's current GPUs. The returned GPUs stay
+        reserved for the trainer, unless the resize fails.
         """
         gpus: dict[NodeId, tuple[int, ...]] = {}
         try:

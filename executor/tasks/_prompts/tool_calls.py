@@ -270,7 +270,7 @@ def closing_tags(tools: Sequence[Tool]) -> tuple[str, ...]:
 def _read_tagged(match: re.Match[str], said: str, known: Mapping[str, Tool]) -> ReadCall:
     """Parse the `<tool_call>` block at the position of `match` in the model output `said`.
 
-    `match` comes from the masked text, which has the same positions as `said`.
+    `match` was found in the output of `masked`, which keeps every character position of `said`.
     """
     if function := FUNCTION.search(match.string, *match.span(1)):
         runs_on = not is_closed(match) and match.string[function.end() :].strip()

@@ -97,9 +97,9 @@ class Arithmetic:
     process, and the next turn sees the result or error. The last turn is the answer, unless
     `<answer>...</answer>` comes earlier.
 
-    A call is Qwen-style JSON in `<tool_call>` tags, with `name` and `arguments.expression`, or a bare
-    expression. Any other complete turn goes to the calculator unchanged and is rejected there, so even a
-    random model makes real calls. Restricting its characters (`turn_rules`) makes some of them succeed.
+    A call is Qwen-style JSON in `<tool_call>` tags, with `name` and `arguments.expression`. Any other
+    complete turn goes to the calculator unchanged, which rejects it unless it is a valid expression. Even a
+    random model thus makes real calls, and restricting its characters (`turn_rules`) makes some succeed.
     """
 
     def __init__(self, config: ArithmeticConfig) -> None:

@@ -117,7 +117,7 @@ class CodeAgentConfig:
 class CodeAgent:
     """A multi-turn programming environment, graded by hidden test cases.
 
-    Calling the `python` tool runs a program and shows its output. Any other turn submits a program, through
+    Calling the `python` tool runs a program and shows its output. The model submits a program through
     `submit`, in a code block or as bare text. Each submission runs on the problem's examples, and the first
     failure is shown. The hidden cases run once the examples pass, after an empty turn, or after `max_turns`.
 

@@ -72,7 +72,7 @@ class DatasetConfig:
 class Dataset:
     """A single-turn environment with user-supplied prompts and reward functions.
 
-    Every row becomes a task, even if it repeats another row.
+    Duplicate rows are kept, and each becomes a task.
     """
 
     turn_rules = TurnRules()

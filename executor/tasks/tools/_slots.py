@@ -9,7 +9,7 @@ _CORE_FRACTION: Final = 0.75
 
 
 def slots_of(max_concurrent: int) -> int:
-    """Return how many sandboxed programs the driver's host may run at once: `max_concurrent`, or 8 if 0."""
+    """Return how many sandboxed programs may run at once on this host: `max_concurrent`, or 8 if it is 0."""
     return max_concurrent or _DEFAULT_SLOTS
 
 

@@ -60,7 +60,7 @@ class Stream(Protocol):
     def shards(self) -> Sequence[Any]: ...
 
     def held(self) -> Iterator[tuple[Any, Tensor]]:
-        """Yield (shard, current value) for each parameter shard that this rank adds to rank 0's weights."""
+        """Yield (shard, current value) for each of this rank's shards of the weights that rank 0 gathers."""
         ...
 
     def read(self, copies: Mapping[Any, Tensor] | None = None) -> Iterator[tuple[str, Tensor]]:

@@ -67,8 +67,8 @@ class Stages:
     def seconds(self, layout: TrainLayout) -> dict[str, float]:
         """Return the seconds of each stage of a train step, such as "update" or "critic".
 
-        The entry "fixed" is the time that the driver and offloading add outside the model passes. It counts
-        toward rollout.
+        The entry "fixed" is the time that the driver and offloading add outside the model passes. It is part
+        of the train step's time.
         """
         job, model = self.job, self.model
         update = replace(layout, reference_model=False)
@@ -136,7 +136,8 @@ class Stages:
     def _round_trips_s(self, model: Model, layout: TrainLayout) -> tuple[float, float]:
         """Return the seconds to offload and reload one GPU's (weights, optimizer state).
 
-        With FSDP, these are the float32 master weights, which move through a few pinned buffers at PCIe speed.
+        With FSDP, the weights are the float32 master copy, and move through a few pinned buffers at PCIe
+        speed.
         """
         trip_s = 2 * self.job.host.offloaded_byte_s
         state = model.trained_params / layout.num_gpus * (1 - layout.optimizer_offload_fraction)

@@ -169,7 +169,7 @@ def task_settings(document: Document, name: str) -> dict[str, Any]:
 def one_turn_settings(document: Document) -> dict[str, Any]:
     """Return the workload settings for simulating a single-turn task with a built-in preset.
 
-    A task counts as single-turn unless Libra can tell otherwise.
+    This is the fallback for a task that has no preset of its own.
     """
     return {
         "preset": ONE_TURN_PRESET,

@@ -6,7 +6,7 @@ from libra.config.resolve import Resolved
 def layout_warnings(resolved: Resolved) -> list[str]:
     """Warn if the initial layout leaves GPUs idle or gives the C-MLFQ router only one TP size.
 
-    With a single TP size, that router has no choice to make.
+    With a single TP size, that router only balances load, and cannot route by length.
     """
     return [*_idle_gpus(resolved), *_equal_replicas(resolved)]
 

@@ -201,8 +201,8 @@ def _check_sync_waiver(resolved: Resolved) -> None:
 def faults(resolved: Resolved) -> list[UserError]:
     """Return the config errors that make a simulation misleading, because the job could not really run.
 
-    A job with a model path is meant for the executor, so it gets all of the executor's checks. A job that only
-    simulates Libra's trainer represents such a job, but skips the checks for tasks and training GPUs. Any other
+    A job with a model path is meant for the executor, so it gets all of the executor's checks. A job that
+    only simulates Libra's trainer gets the same checks, except those for tasks and training GPUs. Any other
     job may describe another RL framework, so only its vLLM settings are checked.
     """
     if resolved.executor.model_path:

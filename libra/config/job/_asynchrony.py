@@ -52,7 +52,7 @@ def given_batches_ahead(document: Document) -> float | None:
 def least_age_limit(document: Document) -> int:
     """Return the smallest staleness bound that lets rollouts run `max_batches_ahead` ahead of training.
 
-    Under this bound, the trainer can wait for all the work that starts ahead.
+    A lower bound is rejected if the trainer waits for stale groups (`check_work_ahead`).
     """
     return ceil(given_batches_ahead(document) or 0)
 

@@ -3,7 +3,7 @@
 The canonical keys are `trainer.*` and `cost.sync.mode`, and their aliases are under `executor`. Conflicting
 values of equal precedence are an error. A job for the real executor also gets the executor's defaults and the
 settings that its loss requires. Merging precedes validation, which reports malformed values at their source.
-Every program thus reads the same job, whichever key the user chose.
+After merging, the simulator and the executor read the same settings, whichever key the user chose.
 """
 
 from contextlib import suppress

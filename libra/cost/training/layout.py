@@ -146,9 +146,9 @@ class TrainLayout:
 
     @property
     def sequence_shards(self) -> int:
-        """The number of GPUs that split the norm and residual activations: TP with sequence parallelism, else 1.
+        """The number of GPUs that split the norm and residual activations.
 
-        This does not count CP, which splits them further.
+        This is TP with sequence parallelism, else 1. It does not count CP, which splits them further.
         """
         return self.tp if self.sequence_parallel else 1
 

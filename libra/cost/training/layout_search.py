@@ -1,7 +1,7 @@
 """Selection of the trainer's parallel layout, filling in the sizes that a config omits so that the model fits.
 
-Config validation and the simulator both get their layouts only from here. A layout that does not fit is
-rejected before the run, with a breakdown of its memory.
+Config validation and the simulator both get their layouts from here. A layout that does not fit is rejected
+before the run, with a breakdown of its memory.
 """
 
 from collections.abc import Callable, Iterator

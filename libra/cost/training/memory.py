@@ -147,9 +147,9 @@ class TrainMemory:
         return sum(_MEMORY_PARTS(self)) - self.host_gib
 
     def parts(self) -> str:
-        """Format the memory breakdown in GiB as `weights 28.0, gradients 55.0, ...`, omitting empty minor parts.
+        """Format the memory breakdown in GiB as `weights 28.0, gradients 55.0, ...`.
 
-        The first five parts are always shown.
+        The first five parts are always shown, and the others only from 0.05 GiB.
         """
         named = [(f.name.removesuffix("_gib"), getattr(self, f.name)) for f in dataclasses.fields(self)]
         shown = [f"{name} {gib:.1f}" for i, (name, gib) in enumerate(named) if i < 5 or gib >= 0.05]
