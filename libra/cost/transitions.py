@@ -206,8 +206,9 @@ class TransitionCost:
         """Return the start-up time of any new GPUs, and the training stall, for a change of trainer layout.
 
         If only the DP size changes, replicas join or leave while the others stay up. Equal layouts mean a
-        move to other GPUs, so some replicas leave and others join. Any other change gives each GPU a
-        different model shard, so all ranks restart from a checkpoint. They also restart if `decoupled` is False.
+        move to other GPUs, so some replicas leave and others join. For any other change, such as one that
+        gives the GPUs different model shards, all ranks restart from a checkpoint. They also restart if
+        `decoupled` is False.
         """
         if not self.decoupled or not _differ_in_dp_only(before, after):
             return self.restart()

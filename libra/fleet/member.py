@@ -211,7 +211,7 @@ class Member:
     def shutdown_hard(self, reason: str = "shut down") -> Steps:
         """Ask the pool to close the pipeline and reclaim all its GPUs, even if one of its loops is stuck.
 
-        The pool also withdraws its requests and its demand.
+        The pool also drops the pipeline's GPU requests and rollout demand.
         """
         yield Tell(ev.PipelineClosed(self.pipeline_id, reason))
 

@@ -5,8 +5,8 @@ simulation runs the actual policies. But a short simulation of long-tailed traje
 model is right, the plan that simulates fastest is often a worse one. The model's choice is therefore kept
 unless another plan is faster by `min_gain_ratio` (docs/reference/planner.md has the numbers).
 
-The simulation budget is counted in agent turns rather than seconds. The number of simulated plans thus
-depends only on the budget and the history, and a run is byte-identical on any machine.
+The simulation budget is counted in agent turns rather than seconds. The number of simulated plans thus does
+not depend on the machine's speed, and neither does the run.
 """
 
 from collections.abc import Sequence

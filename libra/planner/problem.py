@@ -229,7 +229,7 @@ class Problem:
         """The numbers of train steps and trajectories in one staleness cycle.
 
         A cycle lasts from a weight publication until all trajectories allowed to start then are trained on.
-        Its length follows from how far rollout may run ahead (`batches_ahead`).
+        Its length follows from how far rollout may run ahead (`batches_ahead`) and from `sync_interval`.
         """
         in_time = ceil(self.batches_ahead) + 1
         num_steps = -(-in_time // self.sync_interval) * self.sync_interval

@@ -120,8 +120,8 @@ class ReplicaSets:
     def filled(self, train_gpus: Ints) -> Ints:
         """Greedily fill the free GPUs with replicas, to give the search a few good starting points.
 
-        The search measures other sets against these. If any replica set meets all constraints, one of the
-        returned sets does.
+        The search uses their best step time to prune other sets. If any replica set meets all constraints,
+        one of the returned sets does.
 
         Returns:
             Replica counts, with shape [trainer sizes, sets, TP sizes].

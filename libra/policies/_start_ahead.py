@@ -118,7 +118,7 @@ class StartAhead:
     def _groups_needed(self, view: ClusterView) -> float:
         """Return how many more groups must be admitted to fill all remaining train steps.
 
-        Each dropped group adds one.
+        An admitted group that was dropped must be replaced, so it adds one.
         """
         limits = self._limits
         if limits.total_steps is None:

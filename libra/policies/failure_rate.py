@@ -11,7 +11,7 @@ from libra.core.ids import DropReason, TrajectoryId
 class FailureRate:
     """Stops the run when more than `max_rate * window` of the last `window` episodes have failed.
 
-    An episode has failed if it ended without a reward.
+    An episode has failed if it could not start, or ended with an error instead of a reward.
     """
 
     def __init__(self, max_rate: float, window: int) -> None:

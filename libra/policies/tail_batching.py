@@ -56,8 +56,8 @@ class TailBatching:
     `concurrency_and_staleness` apply, and started groups are completed first.
 
     No prompt is deferred forever. A short batch that runs out of prompts waits for more. It takes long
-    prompts instead if no more can be fetched (the source is exhausted, or pushes its prompts), or if two
-    batches' worth are deferred. A long batch that runs out of prompts ends early.
+    prompts instead if no more can be fetched (the source is exhausted, or delivers prompts on its own
+    schedule), or if two batches' worth are deferred. A long batch that runs out of prompts ends early.
 
     Lengths are stored for at most `MAX_PROMPTS` prompts.
     """

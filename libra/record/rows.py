@@ -142,7 +142,7 @@ def _scatter(arrow: Any, num_rows: int, parts: list[Part], valid: Any, texts: li
 
     Args:
         arrow: The column's Arrow type.
-        valid: The bitmap of the non-null rows, shared by columns that belong to the same set of types.
+        valid: The bitmap of the non-null rows, shared by columns that the same event or action types fill.
         texts: For a string column, the strings that its integer values index.
     """
     if not parts:

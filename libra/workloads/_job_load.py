@@ -44,8 +44,8 @@ class EpisodeSlots:
     def num_starts(self, num_nodes: int) -> int | None:
         """Return how many sandboxes may start at once on `num_nodes` nodes, or None if unlimited.
 
-        The per-node tool call limit applies if it is set, and otherwise the job-wide one. Sandboxes that
-        start on nodes do not count against the job-wide limit.
+        The per-node tool call limit applies if it is set, and otherwise the job-wide one. The two limits are
+        never combined.
         """
         if not self.limits_starts:
             return None

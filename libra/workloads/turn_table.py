@@ -1,7 +1,8 @@
 """The workload reader for turn tables, which are agent traces with one row per turn.
 
-Tasks and rewards come from the same file, or from a second table with one row per trajectory. Each copy of a
-trajectory replays every turn once. Missing values are filled in by these rules, and reported in notes:
+Tasks and rewards come from the same file, or from a second table with one row per trajectory. A trajectory
+may be copied to fill a group, and each copy replays all of its turns. Missing values are filled in by these
+rules, and reported in notes:
 
 - Tool latency defaults to 0 s, the outcome to success, and the result size to the growth of the next prompt.
 - An output of 0 tokens counts as 1, because every turn generates at least one token.
@@ -760,7 +761,7 @@ class TurnTableSource:
         """Return each trajectory's recorded group id.
 
         If `by_step`, a prompt forms a separate group in each train step, and ids increase with the step.
-        Within a step, they follow the order of first appearance in the file.
+        Within a step, the groups keep the order of their original ids.
         """
         prompt_id = self._facts.prompt_id if self._own_groups is None else self._own_groups
         if not by_step or self._steps is None:

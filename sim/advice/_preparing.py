@@ -494,7 +494,7 @@ def _prepare_experiment(
 def _completed(job: Document, request: Request) -> list[str]:
     """Fill in the settings that a minimal config omits, as `libra run` does. Return notes on the choices.
 
-    The job is first resized to the requested number of GPUs, unless it specifies its own replicas.
+    A job with an `environment` workload is first resized to `--gpus`, unless it lists its own replicas.
     """
     has_replicas = value_at(job, "heterogeneous_rollout.instances")
     if request.gpus is not None and value_at(job, "workload.kind") == "environment" and not has_replicas:

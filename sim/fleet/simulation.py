@@ -108,7 +108,7 @@ def _size_warnings(fleet: ResolvedFleet, run: FleetRun) -> Iterator[str]:
 
 
 def make_controller(fleet: ResolvedFleet) -> FleetController:
-    """Create a fresh controller and allocator for a fleet run or replay. Raise `UserError` for a bad config."""
+    """Create a fresh controller and allocator for a run or replay. Raise `UserError` for a bad config."""
     return fleet.build_controller(debug=fleet.private["sim"].debug)
 
 

@@ -137,7 +137,7 @@ class CostRange:
         """The largest gain or loss, in percent, that cost model error alone could explain.
 
         The margin is asymmetric, so this is the one in the direction of the simulated difference. The
-        range excludes 0 only if the difference exceeds it.
+        range excludes 0 only if the difference exceeds this margin.
         """
         return 100 * abs(expm1(self.spread if self.log_gain > 0 else -self.spread))
 

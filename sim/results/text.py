@@ -13,7 +13,8 @@ MAX_CELL = 30
 def columns_of_text(rows: Sequence[Sequence[str]], left: int, max_cell: int = MAX_CELL) -> list[str]:
     """Format rows, header first, as aligned text with the first `left` columns left-aligned.
 
-    Cells longer than `max_cell` lose their middle, or else their end, unless that would make two identical.
+    Cells longer than `max_cell` lose their middle, or their end if that would make two identical. If both
+    would, they stay whole.
     """
     short = shortened((cell for row in rows for cell in row), max_cell)
     cells = [[short[cell] for cell in row] for row in rows]

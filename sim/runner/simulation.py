@@ -215,8 +215,8 @@ def _samples(resolved: Resolved, writer: RunWriter, driver: SimDriver) -> Sample
 def _inactive_policy_warnings(resolved: Resolved, driver: SimDriver) -> list[str]:
     """Return warnings for policies that never acted, and for policy code that is never called.
 
-    Misspelt overrides and handlers of ignored events are such code. A policy counts as never having acted only
-    if it says so in `idle_because`.
+    Misspelt overrides and handlers of ignored events are such code. A policy counts as never having acted
+    only if it says so in `idle_because`.
     """
     unreached: list[str] = []
     for policy in driver.controller.policies:

@@ -96,7 +96,7 @@ def _job_lines(space: Space, winner: Setup) -> list[str]:
 def _policies(space: Space, winner: Setup) -> str:
     """Return a sentence naming the winning setup's trainer layout, router and admission policy.
 
-    A setup's own label omits these.
+    A setup's own label omits these, except for `kv_aware` admission.
     """
     resolved = space.resolved(winner)
     router = resolved.policies["routing"].entry.kind

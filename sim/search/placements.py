@@ -76,7 +76,7 @@ def lent_replicas(plan: Plan, model: StepModel) -> tuple[int, ...]:
 def ranked(plans: Iterable[Plan], model: StepModel) -> list[Plan]:
     """Sort plans by predicted step time, fastest first, breaking ties by the shorter rollout time.
 
-    Plans that wait for the same trainer tie, and the one whose rollout has the most slack then comes first.
+    Ties arise if the same trainer is the bottleneck of several plans.
     """
 
     def seconds(plan: Plan) -> tuple[float, float]:

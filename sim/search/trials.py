@@ -73,7 +73,7 @@ class Trials:
     def folder(self, trial: Trial) -> Path:
         """Return the directory of a trial's record, which equivalent trials share.
 
-        It belongs to whichever of them ran the job first.
+        It is named after the first of them that was requested.
         """
         name = self._as_run(trial).name
         return self.output.directory / CELLS / (self._shared.owner_of(name) if self._shared else name)

@@ -45,7 +45,7 @@ class FirstPaths:
     def document(self, document: Document) -> Document:
         """Return the config with its pre-move paths restored.
 
-        Use the result only for hashing. It cannot be resolved.
+        Use the result only for hashing. Do not resolve it, because its inputs are no longer at those paths.
         """
         return replace(document, tree=self._restored(document.tree)) if self.folders else document
 

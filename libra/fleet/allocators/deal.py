@@ -21,8 +21,8 @@ def deal(
 ) -> dict[str, GpuSet]:
     """Distribute the GPUs in `room` one replica at a time, and return each pipeline's GPUs.
 
-    The pipeline with the smallest total so far picks next, using `choose`. Ties go to the first listed. No GPU
-    is assigned twice.
+    The pipeline with the smallest total so far picks next, using `choose`. Ties go to the first listed. No
+    GPU is assigned twice.
 
     Args:
         steps: How much each replica adds to a pipeline's total.

@@ -21,7 +21,8 @@ class StaticSplit:
 
     A pipeline gets the GPUs that no other pipeline may use. The rest go replica by replica to the pipeline
     with the fewest GPUs per weight, avoiding other pipelines' trainers if possible. The partition changes
-    only when pipelines join or leave. With more pipelines than replicas, the last never get any.
+    only when pipelines join or leave. With more pipelines than replicas, the last get none until another
+    pipeline leaves.
 
     All-or-nothing requests, such as a trainer's, go first, in request order. Preempted GPUs then return to
     their owner.

@@ -1,9 +1,9 @@
 """Per-prompt length statistics of finished samples, for the remaining-length predictor.
 
-At most `max_prompts` prompts are stored, and the least recently finished is evicted first. Each prompt takes
-`MAX_TURNS + 1` deviations from the mean and `MAX_TOTALS` total lengths. The recent samples to which the
-predictor is fitted have full weight, and each refit may adjust their statistics. Older ("settled") samples
-are fixed, and their weight decays.
+At most `max_prompts` prompts are stored, and the least recently finished is evicted first. Each prompt has a
+fixed-size row: `MAX_TURNS + 1` summed deviations from the mean over all prompts, and `MAX_TOTALS` total
+lengths. The recent samples to which the predictor is fitted have full weight, and each refit may adjust their
+statistics. Older ("settled") samples are fixed, and their weight decays.
 """
 
 from collections import OrderedDict

@@ -121,8 +121,9 @@ class Trend:
     def _level(self, step: float) -> float:
         """Return the length at `step`, relative to the length at the mean step of the fit.
 
-        Growth is extrapolated linearly, because lengths in published RL runs grow about linearly, so the fit to
-        log lengths would overshoot. Decline is extrapolated exponentially, since a length cannot reach zero.
+        Growth is extrapolated linearly, because lengths in published RL runs grow about linearly, so the fit
+        to log lengths would overshoot. Decline is extrapolated exponentially, since a length cannot reach
+        zero.
         """
         change = self.change(step - self._step)
         return 1.0 + change if change > 0.0 else exp(change)

@@ -2,7 +2,7 @@
 
 Rollout replicas that are lent to the trainer and block the change are recalled first. The steps start once
 all replicas serve. If a replica dies before then, the new plan is dropped. If a step fails, the completed
-steps are rolled back, and the old plan is in effect again.
+steps are rolled back, which restores the old plan unless the rollback fails too.
 
 An affected replica that dies during the change stays down, and is restarted afterwards. The usual recovery,
 `give_up_or_restart`, does not handle it.

@@ -223,7 +223,7 @@ def _sizes_in(asked: SolvePlan) -> TrajectorySizes:
 def _crowded(view: ClusterView) -> list[ReplicaId]:
     """Return the replicas that have far more trajectories per GPU than average after a change of GPU plan.
 
-    A replica gets crowded if it serves while the others are restarting, because it stayed up or came up first.
+    A replica gets crowded if it serves while the others restart, because it stayed up or came up first.
     """
     ready = view.replicas_in(ReplicaStatus.READY)
     per_gpu = sum(each.num_resident for each in ready) / max(1, sum(each.tp for each in ready))

@@ -211,7 +211,7 @@ class CopyCosts:
     def _purge(
         self, event: ev.TurnFailed | ev.TrainStepFinished | ev.MetricsSampled, view: ClusterView
     ) -> None:
-        """Stop tracking the KV copies of dropped trajectories, and of a trajectory whose turn has just failed.
+        """Stop tracking the KV copies of dropped trajectories, and of one whose turn has just failed.
 
         The failed turn was the one that would have shown how much of the copy arrived.
         """
@@ -362,7 +362,7 @@ class CacheMoves:
     def _can_copy(home: ReplicaId, target: ReplicaId, view: ClusterView) -> bool:
         """Return whether neither replica is loading weights.
 
-        A KV copy is rejected at its end if the two weight versions differ, which a load could cause.
+        A KV copy is rejected if the two weight versions differ when it completes, which a load could cause.
         """
         return not (view.replicas[home].loading or view.replicas[target].loading)
 

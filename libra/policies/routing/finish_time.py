@@ -170,7 +170,7 @@ class FinishTimes:
             home: The index of its current replica.
 
         Returns:
-            The increases, in (token seconds) ** power and infinite for unavailable replicas, and a mask of
+            The increases, in seconds ** power and infinite for unavailable replicas, and a mask of
                 the replicas for which a KV copy is cheaper than a prefill.
         """
         loads = self._loads

@@ -108,7 +108,7 @@ class IdTurn:
     running trajectory changes buckets only for an absolute majority, because moving loses its prefix cache.
     Until some trajectory has finished, the replica with the lowest load per GPU is chosen.
 
-    On mini-swe runs, voting picks the right bucket in 68 % of cases (data card D7), and it never abstains.
+    On mini-swe runs, voting picks the right bucket in 68 % of cases if every vote is followed (data card D7).
     The alternative, requiring the mean and P90 to fall in one bucket, abstains if a long tail separates them,
     which leaves the trajectory wherever it is. It decides in 77 % of cases, and is right in 73 % of those.
 

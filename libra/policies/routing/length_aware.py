@@ -95,9 +95,10 @@ class LengthAware:
     Each category tries its preferred TP sizes, then its fallback sizes, then all replicas, and takes the
     least loaded replica. The thresholds and sizes come from the public code's `length_aware` scheduler.
 
-    `reroute` sets when a running trajectory may move and lose its prefix cache: `on_category_change` (once
-    per change), `never` or `every_turn`. The last is the public code's rule. It takes the first TP size with
-    capacity, and that size's replica with the fewest turns in flight.
+    `reroute` sets when a running trajectory may move and lose its prefix cache: `on_category_change` (only if
+    its category does not prefer its replica's TP size), `never` or `every_turn`. The last is the public
+    code's rule. It takes the first TP size with capacity, and that size's replica with the fewest turns in
+    flight.
     """
 
     def __init__(

@@ -59,7 +59,8 @@ class Oracle:
 
     It minimizes the sum of finish times, each raised to an exponent. While trajectories wait to start,
     `backlog_power` applies, to free capacity early. Afterwards the longest trajectories determine the end
-    time, so `power` applies, which favours them. Such a higher exponent is safe because the lengths are known.
+    time, so `power` applies, which favours them. A higher exponent helps here because the lengths are exact,
+    whereas it hurts with estimated ones.
     """
 
     def __init__(

@@ -59,8 +59,8 @@ def tail_share(finished_s: Floats, begin_s: float) -> float:
 def publication_s(steps: Mapping[str, Any]) -> Floats:
     """Return the seconds that the trainer spent publishing new weights before each train step.
 
-    `steps` has the columns of the `train_steps` table, in step order. Its `rollout_wait_s` includes this time.
-    The time counts even if the trainer would otherwise have waited for trajectories.
+    `steps` has the columns of the `train_steps` table, in step order. Its `rollout_wait_s` includes this
+    time. The time counts even if the trainer would otherwise have waited for trajectories.
     """
     out = np.zeros(len(steps["version"]))
     begin = np.fmax(steps["publish_started_s"], steps["finished_s"])[:-1]

@@ -1,8 +1,8 @@
 """Tracks which of the user's files a block of code reads, using an audit hook on `open`.
 
-The hook sees a file whichever setting or policy names it, but misses files opened by native code. To cover
-those, workload readers declare their files (`sim.sweeps.grid.file_digests`), and paths in a policy's settings
-count as read.
+The hook sees every file that Python code opens, wherever the path came from, but misses files opened by
+native code. To cover those, workload readers declare their files (`sim.sweeps.grid.file_digests`), and paths
+in a policy's settings count as read.
 
 Imported modules are not tracked here, since they are hashed as code. A Python file that user code reads or
 runs by path is tracked.

@@ -92,7 +92,7 @@ def _oversized(steps: _Steps) -> Iterator[tuple[int, Ints, int]]:
 def _without_repeats(steps: _Steps, rollouts: Rollouts) -> _Steps:
     """Find train steps in which some rollouts were logged twice, and return their deduplicated rows.
 
-    Only a table that is logged again in full, or a repeat of its last rows, is detected.
+    A repeat is detected only if it directly follows a batch, and copies all of it or its last rows.
     """
     changed: _Steps = {}
     for step, rows, size in _oversized(steps):

@@ -134,7 +134,8 @@ def _read(path: Path, kind: Kind | None, options: ReadOptions) -> Trace:
 def _has_row_for_each_rollout(names: Collection[str], kind: Kind | None) -> bool:
     """Return whether the columns suggest one row per rollout, rather than per turn or request.
 
-    Such a table has prompt ids or lengths, and neither turns nor the times of a request trace.
+    Such a table has prompt ids or lengths, and no turn column. Without trajectory ids, it must also lack the
+    time columns of a request trace.
     """
     has_ids = find_name("trajectory_id", names) is not None
     if find_name("turn", names) or (not has_ids and any(find_name(name, names) for name in TIME_COLUMNS)):

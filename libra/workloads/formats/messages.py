@@ -200,7 +200,7 @@ def _message(value: dict[str, Any]) -> Message:
 def _calls_of(message: dict[str, Any]) -> list[Any]:
     """Return a message's tool calls, treating a non-JSON string as the arguments of a call.
 
-    All of such a string counts as text of the message.
+    The whole string then counts toward the message's text.
     """
     stored = decoded(message.get("tool_calls"))
     listed = items_of(stored) if isinstance(stored, list) else [stored]

@@ -183,7 +183,7 @@ def _train_gpu_s(trainers: Sequence[TrainCost], tokens: Floats, batch_size: int)
 def _min_train_s(trainers: Sequence[TrainCost], tokens: Floats) -> Floats:
     """Return the minimum time to train on each token count and update the weights, ignoring attention.
 
-    Each count uses its fastest trainer layout, and the time starts once all of its tokens are known.
+    The fastest trainer layout is chosen separately for each count. Waiting for the tokens is excluded.
     """
     parts = [_step_parts_s(each, 0.0) for each in trainers]
     return np.minimum.reduce([update_s * (tokens > 0) + token_s * tokens for update_s, token_s in parts])

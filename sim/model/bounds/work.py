@@ -34,7 +34,7 @@ class Work:
         last_tool_s: The time of the call that ends the episode.
         longest_tokens: The prompt plus output tokens of the longest turn.
         shared_tokens: The length of the prefix shared with other trajectories.
-        group_tokens: The length of the prompt shared within its GRPO group, or 0 if no group is charged for
+        group_tokens: The length of the prompt shared within its GRPO group, or 0 if no other member shares
             it. At least one member must prefill that prompt's full KV blocks before the last token.
         group_size: The number of trajectories that share that prompt.
         is_source: Whether other trajectories start from this one's context, and so may prefill it.

@@ -223,8 +223,8 @@ class SweepData(ABC, Generic[RunT]):
     def job_file(self, point: Arm | None = None, seed: int | None = None) -> Path:
         """Return the path of a config file that runs one grid point and seed as real training.
 
-        Omitted axes and `seed` have the same defaults as in `run`. Raises UserError unless the sweep simulated
-        a training job, which sets `executor.model_path`.
+        Omitted axes and `seed` have the same defaults as in `run`. Raises UserError unless the sweep
+        simulated a training job, which sets `executor.model_path`.
         """
         name = cell_name(self.complete_point(point), self._seed(seed))
         run = self._cells.get((*self._arm_key(point), self._seed(seed)))

@@ -39,7 +39,7 @@ class ExplainedSweep(JudgedSweep[RunT]):
 
     @property
     def warnings(self) -> list[str]:
-        """Warnings of misleading results: rejected or dropped work, exhausted prompts, mixed costs, etc."""
+        """Warnings of misleading results, such as dropped work, exhausted prompts or mixed cost models."""
         arms: dict[str, list[str]] = {}
         for key, runs in self._arms.items():
             seeds = list(runs.values())

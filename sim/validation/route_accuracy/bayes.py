@@ -33,8 +33,8 @@ _NUM_SHARED: Final = 128
 """The number of Gibbs samples kept after burn-in, one per sweep."""
 _NUM_SUMS: Final = 20_000
 _STEP: Final = 0.04
-"""The grid spacing of the densities in `Sums`, in log space. It is far below the smallest sigma of a turn's
-length weight, 0.22."""
+"""The grid spacing of the densities in `Sums`, in log space. It is far below the smallest nonzero sigma of a
+turn's length weight in the presets, 0.22."""
 _SMALLEST_SPREAD: Final = 0.02
 
 
@@ -42,8 +42,8 @@ _SMALLEST_SPREAD: Final = 0.02
 class Generator:
     """The parameters of the synthetic workload generator that the Bayes-optimal predictor needs.
 
-    `mean_log_rest` and `var_log_rest` are the mean and variance of log(remaining tokens) over all turns in a
-    block of trajectories generated together. Tool failure odds depend on both.
+    `mean_log_rest` and `var_log_rest` are the mean and variance of log(remaining tokens) over all tool
+    results in a block of trajectories generated together. Tool failure odds depend on both.
     """
 
     preset: Preset

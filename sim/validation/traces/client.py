@@ -1,10 +1,10 @@
 """A simulated client that submits a recorded trace to one engine and measures token latencies.
 
 An open-loop trace submits every request at its recorded time. A closed-loop trace runs `concurrency`
-trajectories at once, in their recorded order, and starts the next when one ends and its last wait has passed.
-Its first trajectories keep their recorded start times, because a real client needs time to submit many
-prompts. Only turns of the same trajectory share a cached prefix, since each of its prompts extends the
-previous one.
+trajectories at once, in their recorded order, and starts the next when one has ended and the wait recorded
+after its last turn has passed. Its first trajectories keep their recorded start times, because a real client
+needs time to submit many prompts. Only turns of the same trajectory share a cached prefix, since each prompt
+is assumed to extend the previous turn's.
 """
 
 from collections import deque

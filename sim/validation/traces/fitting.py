@@ -5,7 +5,7 @@ coefficients until the simulated engine matches a recorded trace, a request log,
 prefill and decode.
 
 Multi-turn traces are compared by aggregate metrics, because tiny timing differences soon reorder individual
-turns. Totals over all turns are not sensitive to such differences.
+turns. Totals over all turns are far less sensitive to such differences.
 """
 
 from collections.abc import Callable, Sequence

@@ -112,7 +112,7 @@ def plot_latency_cdf(
 def _ranks(count: int) -> npt.NDArray[np.int64]:
     """Return which of `count` sorted latencies to plot: all of the slowest, and a sample of the rest.
 
-    The sample is evenly spaced, and stops early so that the tail keeps every turn.
+    The sample is evenly spaced, and ends where the slowest `MAX_POINTS // 2` begin.
     """
     if count <= MAX_POINTS:
         return np.arange(count)

@@ -210,7 +210,7 @@ def num_side_by_side(ax: Any, usual_in: float, most: int) -> int:
 def new_chart(width_in: float, height_in: float) -> Chart:
     """Create an empty figure with constrained layout, whose size the user's rcParams can override.
 
-    The layout ensures that nothing is cut off.
+    Constrained layout shrinks the axes to make space for their labels.
     """
     scale = mpl.rcParams["font.size"] / _FONT_PT
     figure = Chart(figsize=(figure_width(width_in), height_in * scale), dpi=DPI, layout="constrained")
@@ -265,7 +265,7 @@ def panels(
 def _adopt(ax: Axes) -> None:
     """Prepare a caller's axes for drawing, disabling math text so that `$` in a label stays literal.
 
-    The axes were created under other settings, in which `$` would begin a formula.
+    The axes were created under the caller's rcParams, in which `$` begins a formula by default.
     """
     labels_of(ax).is_fitted = False
     for text in ax.findobj(Text):

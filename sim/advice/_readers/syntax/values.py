@@ -235,7 +235,7 @@ class Values:
         """Return the options that the argparse parser created by `made` would parse from the command line.
 
         Values are AST nodes, so defaults stay unevaluated. Return None if the parser cannot be emulated. It
-        must be the program's only parser.
+        is assumed to be the program's only parser, so every `add_argument` call is applied to it.
         """
         parser, methods = _Parser(add_help=False), [each.attr for each in self.attributes]
         if not isinstance(made, ast.Call) or self.name(made.func) != "argparse.ArgumentParser":
