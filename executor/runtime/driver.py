@@ -227,7 +227,10 @@ class ExecutorDriver:
         self._end_reason = reason
 
     def _finish(self, reason: EndReason) -> None:
-        """Handle and record `RunEnding`, unless the controller raised and left its state half updated."""
+        """Send the run's last event, `RunEnding`, to the scheduling controller and record the result.
+
+        Do nothing if the controller raised on an earlier event, because its state is then half updated.
+        """
         if not self._deciding:
             self._on_step(self._handle(ev.RunEnding(reason)))
 

@@ -178,7 +178,7 @@ class ClusterState:
 
     @property
     def free_gpus(self) -> Sequence[int]:
-        """The number of unallocated GPUs on each node."""
+        """The number of unallocated GPUs on each node, or empty if the cluster size is unknown."""
         return self.gpus.free
 
     def count(self, place: Place) -> int:

@@ -363,10 +363,14 @@ class PoolProtocol:
         self._port.release(self._released)
 
     def _watch_starvation(self) -> None:
-        """Release an idle trainer's GPUs after a timeout, if its pipeline has no rollout replica awake.
+        """Start a timer to release an idle trainer's GPUs if its job has no rollout replica awake.
 
-        This breaks a deadlock in which two streaming trainers each occupy the GPUs that the other's rollout
-        needs. The timeout equals the time spent on the accumulated gradients, which are then discarded.
+        A streaming trainer accumulates gradients as samples arrive, and keeps its GPUs while it waits for
+        more. Two jobs deadlock if each one's trainer occupies the GPUs that the other's rollout needs.
+
+        The timer runs for as long as the accumulated gradients took to compute. If it fires, they are
+        discarded. A later call cancels it if the trainer is busy, has released its GPUs or has a replica
+        awake.
         """
         trainer = self._view.trainer
         if self._hold is not _Hold.HELD or trainer.stepping or trainer.accumulating or self._awake():

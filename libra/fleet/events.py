@@ -132,7 +132,13 @@ class DemandClosed:
 
 @value
 class DemandPaused:
-    """A rollout needs no GPUs while all its trajectories wait for tools. With `is_paused` false, it resumes."""
+    """An event reporting that a job has paused or resumed its demand for rollout GPUs.
+
+    A job needs no rollout GPUs while all its trajectories wait for tools.
+
+    Attributes:
+        is_paused: True for a pause, and false for a resumption.
+    """
 
     pipeline_id: str
     is_paused: bool = True

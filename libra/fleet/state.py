@@ -103,7 +103,11 @@ class Pipeline:
         )
 
     def move(self, rank: Rank, state: RankState, now_s: float) -> None:
-        """Change a rollout replica's state and update the pipeline's bit masks and counters."""
+        """Move a rollout replica to `state`: asleep, promised, loading, active or draining.
+
+        This also updates the job's set of replicas in each state, its sets of serving and revocable GPUs (all
+        bit masks), and the change counters that tell allocators to refresh their caches.
+        """
         bit = 1 << rank.index
         before = rank.state
         rank.state, rank.since_s = state, now_s

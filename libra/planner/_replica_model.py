@@ -200,9 +200,13 @@ class ReplicaModel:
         return float(chance @ durations_s), float(chance @ overlap)
 
     def _durations_s(self, company: ConcurrentLoad) -> Floats:
-        """Return each trajectory's duration when alone on the replica: decoding plus environment waits.
+        """Return each trajectory's decoding time plus environment waits, without delays from other sequences.
 
-        Decoding uses the trajectory's own context length, not the mean.
+        Decoding uses the trajectory's own context length, not the mean over all trajectories.
+
+        Args:
+            company: The concurrent load. It only sets the batch size at which a decode step's fixed time is
+                estimated.
         """
         sizes, batch = self.sizes, self._mean_batch(company)
         # The time that other sequences add counts as their work, since their number depends on the plan.

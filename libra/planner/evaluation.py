@@ -46,12 +46,14 @@ class Evaluator(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """Settings for simulating the best candidates of a plan search.
+    """Settings for checking the planner's best GPU allocations (plans) by simulation.
+
+    An analytical model ranks the plans first. Its top choice is kept unless another simulates clearly faster.
 
     Attributes:
         max_turns: The budget of simulated agent turns for all plans of one search.
-        min_gain_ratio: The fraction of step time that a plan must save in simulation to replace the plan
-            predicted to be best.
+        min_gain_ratio: The fraction of the top choice's simulated step time that another plan must save to
+            replace it.
     """
 
     evaluate: Evaluator

@@ -75,7 +75,7 @@ class EnvironmentWorkload:
 
 
 def prompt_limit(workload: object) -> int | None:
-    """Return the maximum number of prompts that the workload supplies, or None if unlimited."""
+    """Return an environment workload's `max_prompts`, or None if it has no limit or is another kind."""
     return (workload.max_prompts or None) if isinstance(workload, EnvironmentWorkload) else None
 
 

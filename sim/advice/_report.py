@@ -1,4 +1,7 @@
-"""Writes the output of `libra advise`: a modified script per setup, and an HTML report."""
+"""Writes the output of `libra advise`: an HTML report, and files for running the suggested configs.
+
+Each file is the user's launch script or YAML config, with the suggested settings applied.
+"""
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping

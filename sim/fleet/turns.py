@@ -67,12 +67,12 @@ _POOL = "the pool decides who has its GPUs"
 
 @dataclass(frozen=True, slots=True)
 class TurnPipeline:
-    """The inputs for simulating one pipeline's rollouts turn by turn.
+    """The inputs for simulating, turn by turn, the rollouts of one RL job (pipeline) in a shared GPU pool.
 
     Attributes:
-        rollout: The pipeline's config without its trainer, used to build and replay the scheduling policies.
-            A fixed loop, not a policy, decides when to train.
-        world: The simulated cluster, whose replicas are numbered as in the GPU pool.
+        rollout: The job's config without its trainer. The scheduling policies are built from it, both to
+            simulate and to replay recorded decisions. A fixed loop, not a policy, decides when to train.
+        world: The simulated cluster. Each replica has the same index here as in the shared pool.
         times: The durations of non-rollout work.
     """
 

@@ -236,7 +236,10 @@ def priced_by(resolved: Resolved) -> str:
 
 
 def cost_methods(resolved: Resolved) -> dict[str, str]:
-    """Return how each TP size's rollout step times are obtained: measured, tabulated or analytic."""
+    """Return the source of each TP size's rollout step times: measured, transferred, table or analytic.
+
+    "transferred" means measured on another GPU type and scaled to this one.
+    """
     return {str(tp): cost.method for tp, cost in sorted(resolved.experiment.rollout_costs().items())}
 
 

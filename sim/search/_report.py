@@ -152,15 +152,20 @@ def confirm(
     margin: float = 0.0,
     copies: str = "",
 ) -> dict[str, Any]:
-    """Compare the winner's throughput with the baseline's, and return the gain and a verdict.
-
-    In the result, `comparison` is the full text, and `gain` omits the verdict.
+    """Compare the throughput of a search's best config with the baseline's, seed by seed.
 
     Args:
         baseline: The baseline's display name.
         given: The baseline's result on each seed.
+        best: The best config's result on the same seeds.
         margin: The gain in percent that model uncertainty could explain. It affects only the verdict.
-        copies: The warning to show if all seeds gave identical runs, which then count as one sample.
+        copies: A warning to show, or "". Pass one if all seeds gave identical runs, so that they count as one
+            sample.
+
+    Returns:
+        Fields for the report. `gain` states the change in throughput, `verdict` judges it (such as "better",
+        "equal" or "undecided"), and `comparison` joins the two. If the baseline failed or is as fast, `gain`
+        and `comparison` both say so. A failed baseline gives no `verdict`.
     """
     rates = np.array([throughput([each]) for each in best])
     done = int(min(each.metrics["num_train_steps"] for each in best))

@@ -51,10 +51,18 @@ def best_trainable(
 
 
 def launch_of(space: Space, winner: Setup, trainable: Setup | None) -> dict[str, str]:
-    """Return instructions for training with the best supported setup, or else simulating the winner.
+    """Return instructions for running the result of a config search.
 
-    The key `file` is the experiment file's name. The key `sentence` is the text, with `{}` for the file's
-    path. The path is filled in later, because the user may move the search's directory.
+    They say how to train with `trainable` if given, and otherwise with `winner`. If the job has no
+    `executor.model_path`, or the executor can train neither, they say how to simulate `winner` instead.
+
+    Args:
+        winner: The best config that the search found.
+        trainable: The best config that Libra's executor can train, if it cannot train `winner`.
+
+    Returns:
+        A dict with `file`, the experiment file's name, and `sentence`, the text with `{}` for the file's
+        path. The path is filled in later, because the user may move the search's directory.
     """
     given, simulating = space.given, "To simulate the winner, run `libra run {}`."
     training = f"`libra executor {'submit' if given.experiment.cluster.num_nodes > 1 else 'run'} {{}}`"

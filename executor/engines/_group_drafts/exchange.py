@@ -85,7 +85,11 @@ class DraftExchange:
             )
 
     def begin(self, life: Life, replica: RealReplica, turn: Turn, prompt: TurnPrompt) -> None:
-        """Start collecting a submitted turn's output for use as drafts."""
+        """Start collecting a submitted turn's output, as speculative decoding drafts for its prompt's group.
+
+        Args:
+            life: The driver's state for `replica`, which outlasts engine restarts.
+        """
         self._ticking = self._ticking or self._spawn(self._tick())
         if replica not in self._engines:
             self._engines[replica] = _Engine(life)

@@ -22,7 +22,10 @@ from libra.workloads._shaping.prompt_columns import by_prompt, missing_column
 
 
 def fingerprint(tasks: Sequence[Task]) -> dict[str, Any]:
-    """Hash the tasks and their order, so that a resumed run can detect changed data."""
+    """Hash the tasks' prompts and answers in order, so that a resumed run can detect changed data.
+
+    Other fields, such as `meta` and `tools`, are not hashed.
+    """
     prompts, answers = hashlib.sha256(), hashlib.sha256()
     for task in tasks:
         prompts.update(ascii((task.text, [(each.role, each.content) for each in task.messages])).encode())

@@ -62,9 +62,13 @@ class Grader:
     async def grade(self, place: Place) -> tuple[float, ToolResult]:
         """Run the hidden tests, and return the reward and the test output.
 
+        If they time out or report none of the expected tests, they are rerun on an unmodified repository, to
+        tell whether the agent's edits are to blame.
+
         Raises:
-            NoVerdictError: If the tests report no results, both here and on an unmodified repository. Failing
-                to import a name that the fix must add does not count.
+            NoVerdictError: If the rerun also reports none of the expected tests, and either both runs time
+                out or neither does. It is not raised if the rerun merely fails to import a name that the
+                agent was supposed to add.
         """
         result, expected = await self._run_step(place, self._test), self._repair.expected
         reward = credit(read_outcomes(result.payload), expected, partial=self._partial_credit)

@@ -38,7 +38,10 @@ class LeavesOutNodes(Protocol):
     """An environment that excludes nodes on which its subprocesses fail to start."""
 
     def report_nodes_to(self, warn: Callable[[str], None]) -> None:
-        """Register `warn` to be called whenever a node is excluded."""
+        """Register `warn` to get a message whenever a node is excluded from running environment commands.
+
+        A node is excluded if the environment's subprocesses fail to start on it.
+        """
 
     def left_out_nodes(self) -> list[str]:
         """Return the names of the currently excluded nodes."""

@@ -87,7 +87,10 @@ def abilities_of_trainer(resolved: Resolved, layout: tuple[int, ...]) -> Trainer
 
 
 def check_engines_can_change(resolved: Resolved) -> None:
-    """Raise UserError if replanning or GPU lending is enabled with externally started engines."""
+    """Raise UserError if the planner may reconfigure externally started engines or lend their GPUs.
+
+    A planner that only records its plans is allowed.
+    """
     planner = resolved.experiment.global_resource_planner
     if abilities_of(resolved.executor.launcher).starts_engines:
         return

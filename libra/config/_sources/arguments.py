@@ -324,10 +324,13 @@ def _arm_name(role: Role, policy: Policy | None, overrides: Mapping[str, Any]) -
 
 
 def _overrides(role: Role, policy: Policy | None, config: Any, argument: str) -> dict[str, Any]:
-    """Return the config overrides that select a policy for this role.
+    """Return the config overrides that select `policy` for one kind of scheduling decision.
 
-    If `policy` is None, they select the role's default, or disable planning. For routing, `policy` may also
-    be the name of a preset of settings.
+    Args:
+        role: The kind of decision, such as "routing", "admission" or "planning" (GPU allocation).
+        policy: The policy to select. None disables the planner if `role` is "planning", and otherwise selects
+            the role's default. For "routing", it may also name a preset group of settings, such as
+            "streaming".
     """
     if role == "routing" and (method := method_settings(policy)) is not None:
         if config:

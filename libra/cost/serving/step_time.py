@@ -1,14 +1,23 @@
 """The step time of one serving replica, as a function of the batch.
 
 A continuous batching step generates one token for each of `B` decoding sequences, whose contexts sum to `C`
-tokens, and may also prefill `P` prompt tokens. With T = B + P, its GPU time is:
+tokens, and may also prefill `P` prompt tokens. Its GPU time is:
 
     decode step        A(B) + c * C
-    step with prefill  max(base, w + l * T) + c * C + a * sum(chunk * (tokens before + chunk / 2))
+    step with prefill  max(base, w + m * B + l * P + experts) + c * C
+                       + a * sum(chunk * (tokens before + chunk / 2))
 
-A(B) = base + per_seq * (B, padded to the next captured CUDA graph) + the time to read a MoE model's experts.
-A batch reads every expert that one of its tokens is routed to, which is E * (1 - (1 - k / E)^B) of the E
-experts in expectation.
+The sum is over the prompt chunks in the step. The coefficients come from `ReplicaCost`:
+
+    base, w     the fixed time of a decode step, and of a step with prefill
+    per_seq, m  the time per decoding sequence in a decode step, and in a step with prefill
+    c           the time per context token
+    l           the time per prefilled token
+    a           the time per pair of a prefilled token and a token that it attends to
+
+A(B) = base + per_seq * (B, padded to the next captured CUDA graph) + experts, or more if the batch is compute
+bound. `experts` is the time to read a MoE model's experts. A step reads every expert that one of its
+T = B + P tokens is routed to. With k of E experts per token, that is E * (1 - (1 - k / E)^T) in expectation.
 
 A decode step is one CUDA graph, so the host only schedules it and processes its outputs. That per-sequence
 time is a lower bound on the step with asynchronous scheduling, and adds to the step otherwise.
@@ -16,13 +25,14 @@ time is a lower bound on the step with asynchronous scheduling, and adds to the 
 A step with prefill cannot end before the host has spent H launching it. It is launched in piecewise graphs up
 to `capture_tokens` tokens and kernel by kernel above that, so H has two levels. H also grows with the number
 of sequences. With asynchronous scheduling, the launch starts while the previous step is still on the GPU, so
-the host matters only if it is slower than both steps together (rule E6 of `sim.model.engine`).
+the host matters only if it is slower than both steps together. The simulator's exact rule for step
+durations is E6 in `sim.model.engine.base`.
 
 This form was derived from a log of 18,000 scheduler steps on H200 (Qwen3-4B, 8B, 14B; TP 1 and 2; vLLM
 0.26.0). It matches the log within 0.4 % in total, and 1 to 3 % over windows of 20 steps (docs/evidence.md).
 
-Only pure decode steps must be affine in `C` at fixed `B`, because the event-skipping engine advances many of
-them in closed form. Steps with prefill are simulated one by one.
+Only pure decode steps must be affine in `C` at fixed `B`, because the simulator's `SkipEngine` advances many
+of them at once, in closed form. Steps with prefill are simulated one by one.
 
 `ReplicaCost` is in seconds. The simulator quantizes its values to integer ticks once, on loading.
 """

@@ -264,10 +264,11 @@ def _is_fused(gpu: Gpu, layout: TrainLayout, config: ComputeConfig) -> bool:
 
 
 def _fused_attention(gpu: Gpu, sustained_flops: float, config: ComputeConfig) -> float:
-    """Return the attention speed of Libra's Megatron trainer, relative to `config.attention_efficiency`.
+    """Return the multiplier on `config.attention_efficiency` for Libra's Megatron trainer, at most 1.
 
-    The speed was measured on Hopper. A slower GPU is assumed to get closer to its own peak, without
-    overtaking an H100.
+    The multiplier was measured on Hopper. A GPU with fewer FLOP/s is assumed to use a larger fraction of
+    them, so the multiplier grows by the ratio of an H100's FLOP/s to `sustained_flops`. Its attention thus
+    never runs faster than an H100's. This scaling applies only if `config.bounded` is set.
     """
     if not config.bounded:
         return _FUSED_ATTENTION if has_cudnn_attention(gpu) else 1.0

@@ -37,14 +37,15 @@ class Holder:
     Attributes:
         order: Its registration index.
         have, wants: Its current and desired replica counts.
-        level: Its GPUs divided by its weight, which the allocator equalizes.
+        level: Its GPUs divided by its weight, which the allocator equalizes. The `owed` replicas are
+            subtracted first, but a pipeline that has replicas counts at least one.
         level_up, level_down: Its level with one replica more or fewer.
         place: Its sort key in the queue for replicas: lowest level first, then longest without a replica,
-            then longest unchanged. The key ends with its name.
+            then longest unchanged, then by `order`. The key ends with its name.
         gpus: The GPUs that its rollout can use.
         serving: The GPUs of its serving replicas that may be taken.
         spare: The GPUs of replicas that it does not need.
-        waits_since_s: Since when it has had no replica.
+        waits_since_s: Since when it has had no replica, or infinity if it has one.
         changed_s: When it last gained or lost a replica.
         turn_s: The time slice when it takes turns on GPUs with another pipeline. A replica serves at least
             this long before the other gets its turn.

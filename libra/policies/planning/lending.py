@@ -47,12 +47,13 @@ from libra.planner.transition import Transition
 
 
 class Waits(NamedTuple):
-    """The estimated cost of draining one rollout replica.
+    """The drain deadline chosen for one rollout replica, and the estimated cost of draining it.
 
     Attributes:
-        until_s: How long to wait for its in-flight turns before aborting them.
-        turns_s: The expected wait for each of those turns.
-        prefill_gpu_s: The GPU time to recompute their contexts elsewhere, for this turn or the next.
+        until_s: The seconds to wait for the replica's in-flight turns before aborting them.
+        turns_s: The expected wait for each of those turns, at most `until_s`.
+        prefill_gpu_s: The GPU time to recompute their contexts on other replicas. A trajectory pays this when
+            its aborted turn resumes or, if the turn finishes in time, on its next turn.
     """
 
     until_s: float

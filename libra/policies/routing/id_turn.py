@@ -127,7 +127,11 @@ class IdTurn:
         self._placement = Placement(self._choose)
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
-        """Learn from finished trajectories, and assign ready turns to replicas."""
+        """Update the length statistics if a trajectory finished, and route ready turns by predicted length.
+
+        The statistics count the output tokens that finished trajectories had left, by prompt id and turn
+        number. They predict a turn's length bucket, which decides the replicas that it may go to.
+        """
         done = self._histories.on_event(event, view)
         if done is not None:
             self._votes.learn(done)

@@ -155,9 +155,12 @@ def _read_columns(
     limit: int | None = None,
     row_filter: Callable[[], RowFilter] | None = None,
 ) -> Table:
-    """Read `columns` from a file, under the names in the user's `mapping` if it has them.
+    """Read a file into a table whose columns have Libra's names.
 
-    Mapping a column also stops its synonyms (`ALTERNATIVES`) from being read.
+    Args:
+        columns: A map from Libra's name for each column to its default name in the file.
+        mapping: The user's overrides of `columns`, in the same form. Overriding a column also stops its
+            synonyms (`ALTERNATIVES`) from being read.
     """
     replaced = {name for names in ALTERNATIVES if mapping.keys() & set(names) for name in names}
     defaults = {ours: theirs for ours, theirs in columns.items() if ours not in replaced}

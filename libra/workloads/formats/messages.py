@@ -69,10 +69,10 @@ class Message:
     Attributes:
         text: All text that the model reads or writes.
         tool: The tool that is called or that returned this result.
-        failed: Whether this tool result reports a failure.
+        failed: Whether this tool result or user message reports a failure.
         time_s: The message's timestamp.
         usage: An assistant message's recorded prompt and output token counts.
-        output_tokens: The output token count, if recorded without the prompt's.
+        output_tokens: An assistant message's `output_length` field, a token count separate from `usage`.
     """
 
     role: str

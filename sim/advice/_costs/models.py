@@ -26,7 +26,8 @@ class PricedModel:
 
     Attributes:
         config: The value of `model_arch_config`.
-        is_guess: Whether this is a similarly sized substitute for an unknown model.
+        is_guess: Whether this is a substitute for an unknown model: one of similar size or, failing that for
+            a critic or reward model, the policy model.
     """
 
     config: str | dict[str, Any]

@@ -111,13 +111,17 @@ def _is_limit(key: str) -> bool:
 
 
 def _add_turns(fork: Fork, both: Settings, limits: list[str], read: Settings, *, has_tools: bool) -> None:
-    """Guess which key in `limits` caps a trajectory's turns, and record it in `fork`.
+    """Guess from its name which config key of a modified RL framework (a fork) caps a trajectory's turns.
 
-    Keys that the user set are preferred to defaults, and turn limits to other limits. A default needs
-    `has_tools`. A vague name such as `max_rounds` needs `has_tools` and must be set by the user.
+    Keys that the user set are preferred to keys left at their defaults, and turn limits to other limits. A
+    key with a clear name, such as `max_turns`, qualifies if the user set it or the job has tools. One with a
+    vague name, such as `max_rounds`, needs both. If the preferred keys agree on one integer, the first is
+    recorded in `fork`, with a warning.
 
     Args:
-        both: The user's settings, `read`, merged with the framework's defaults.
+        both: The user's settings merged with the framework's defaults.
+        limits: The candidate keys.
+        read: Only the settings that the user gave.
     """
     for is_given in (True, False):
         for role, pattern in (("turns", _TURNS), ("calls", _CALLS), ("turns", _STEPS)):

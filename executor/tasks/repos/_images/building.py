@@ -61,10 +61,11 @@ def _files(image: Path) -> list[Path]:
 
 
 def archives_in(folder: Path) -> tuple[dict[str, Path], list[str]]:
-    """Index a folder's `docker save` archives by the `plain_name` of their image tags.
+    """Find the `docker save` archive of each container image in a folder.
 
     Returns:
-        The index, and a warning for each unreadable archive.
+        A map from image name to archive path, and a warning for each unreadable archive. The names omit the
+        optional `docker://`, `docker.io/`, `library/` and `:latest`.
 
     Raises:
         UserError: If the folder has no archives.
