@@ -100,6 +100,7 @@ class Attempts:
             return False
         if not await self.trial(request):
             return True
+        await self._report_fault(self.fault)  # The engine may have gone silent during the replay.
         if await self.passes_elsewhere(request):
             await self._report_fault(f"it fails a turn that another engine completes: {error}")
         return False
