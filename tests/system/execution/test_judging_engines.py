@@ -3,6 +3,7 @@
 import pytest
 
 from executor.runtime.store.run_state import Exit
+from tests.support.whole_system.engine import Engine
 from tests.support.whole_system.executor_run import ExecutorRun
 from tests.support.whole_system.job import Script, Turn, plain_job
 from tests.support.whole_system.play import captured_output, play_cleanly
@@ -61,6 +62,23 @@ def test_a_single_failure_costs_neither_a_trajectory_nor_an_engine(tmp_path):
     assert "the engine was made to refuse" in played.said
     assert lost(played) == []
     assert drops(played).empty
+
+
+def test_an_only_engine_that_goes_silent_in_the_replay_of_a_turn_costs_no_trajectory(tmp_path, monkeypatch):
+    generate = Engine._generate
+
+    def silent_in_replay(engine, body):
+        if body["request_id"].startswith("trial-"):
+            engine.fault = "silent"
+        return generate(engine, body)
+
+    monkeypatch.setattr(Engine, "_generate", silent_in_replay)
+    job = job_with(["hiccup"], {"policies.recovery.max_turn_failures": 1, "max_concurrent_rollouts": 1})
+    job.set({"heterogeneous_rollout.instances": [{"tp": 2}]})
+    with captured_output() as said:
+        assert ExecutorRun(Scene(job), job.write(tmp_path)).command().status is Exit.DONE
+    assert "it has sent no token" in said.getvalue()
+    assert "too_many_failures" not in said.getvalue()
 
 
 def test_a_limit_on_a_batchs_time_does_not_hide_a_silent_engine(tmp_path):
