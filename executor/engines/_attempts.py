@@ -107,11 +107,26 @@ class Attempts:
 
     async def trial(self, request: GenerateRequest) -> str:
         """Run a copy of a request as a test, discarding its tokens. Return the error message, or "" on success."""
-        copy = replace(request, request_id=f"trial-{uuid.uuid4().hex}")
         try:
-            return await self._run_trial(self._client.open(copy))
+            return await self._run_trial(self._open_copy(request))
         except EngineError as error:
             return str(error)
+
+    async def completes(self, request: GenerateRequest) -> bool:
+        """Return whether a copy of a request shows that this engine can serve it.
+
+        A timeout before the first token, as during a weight load, shows nothing.
+        """
+        copy = self._open_copy(request)
+        try:
+            return (await self.run(copy)).finish_reason in ENDED
+        except AttemptCut:
+            return bool(copy.so_far().token_ids)
+        except EngineError:
+            return False
+
+    def _open_copy(self, request: GenerateRequest) -> Generation:
+        return self._client.open(replace(request, request_id=f"trial-{uuid.uuid4().hex}"))
 
     async def _report_fault(self, fault: str) -> None:
         if fault:

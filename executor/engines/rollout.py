@@ -225,6 +225,10 @@ class VllmEngines:
                 turn.note_load(action.version, recomputed=not keep and life.slots.has_started(key))
 
         async with life.loading:
+            # The controller may issue a load right after it has dropped the last trajectory in flight.
+            aborting = [turn.task for turn in life.turns.values() if turn.aborting and turn.task]
+            if not self._partial_rollout and aborting:
+                await asyncio.wait(aborting)
             if not self._partial_rollout and life.turns:
                 life.pending.discard(action_id)
                 message = f"{replica.name}: {len(life.turns)} turns in flight, and partial_rollout is off"
@@ -245,8 +249,9 @@ class VllmEngines:
     ) -> None:
         await replica.suspect()  # An engine that died meanwhile counts as lost, not as a failed weight sync.
         self._note(str(error))
-        if error.late:  # A hung engine also counts as lost, which fails the action.
+        if error.late or error.torn:  # The turns that are lost with the engine are not to blame.
             replica.attempts.fault = replica.attempts.fault or str(error)
+        if error.late:  # A hung engine also counts as lost, which fails the action.
             self._lose(life, replica, str(error))
             return
         life.pending.discard(action_id)
@@ -376,14 +381,14 @@ class VllmEngines:
         for life in list(self._lives.values()):
             if life is failed or life.replica is None or life.sleeps:
                 continue
-            trial = self._tasks.spawn(life.replica.attempts.trial(replace(request, dp_rank=None)))
+            trial = self._tasks.spawn(life.replica.attempts.completes(replace(request, dp_rank=None)))
             # The trial delays that replica's sleep, and is cancelled if the replica goes down.
             life.add_task(trial)
             try:
                 await asyncio.wait([trial])
             finally:
                 trial.cancel()
-            if not (trial.cancelled() or trial.result()):
+            if not trial.cancelled() and trial.result():
                 return True
         return False
 

@@ -165,7 +165,7 @@ async def execute(
             held_out,
             dashboards,
         )
-        stack.push_async_callback(world.close)
+        stack.push_async_callback(_close_despite_signal, world)
         await world.start(start_version)
         on_world(world)
         outcome = await _run(world, host, folder)
@@ -188,6 +188,16 @@ async def _run(world: RealWorld, host: Host, folder: RunFolder) -> Outcome:
     with suppress(OSError):  # The outcome already reports a full disk.
         remember_files(folder.root, world.files_read(), afresh=False)
     return outcome
+
+
+async def _close_despite_signal(world: RealWorld) -> None:
+    """Stop the engines and episodes, even if one signal cancels the attempt meanwhile. A further one aborts."""
+    closing = asyncio.ensure_future(world.close())
+    try:
+        await asyncio.shield(closing)
+    except asyncio.CancelledError:
+        await closing
+        raise
 
 
 def _enter_environments(stack: AsyncExitStack, plan: RunPlan, launcher: Launcher) -> None:

@@ -354,6 +354,8 @@ class TrainLoop:
             if shared_in(view, ReplicaStatus.ASLEEP):
                 yield from self._wake_for_rollout(view)
                 return
+            if all(each.status is ReplicaStatus.LOST for each in view.replicas.values() if each.wanted):
+                return  # Gradients would keep the GPUs from the replicas that must restart on them.
         taken = self._take_back.replicas_to_take(waiting, view) if waiting else []
         for replica in taken:
             self._has_taken = True

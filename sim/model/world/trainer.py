@@ -5,7 +5,7 @@ from collections.abc import Callable
 from libra.core import events as ev
 from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
 from libra.core.errors import UserError
-from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
+from libra.core.ids import ActionId, FailureKind, GroupId, ReplicaStatus, WeightVersion
 from libra.core.ports import Emit
 from libra.core.views import ClusterView
 from libra.policies.streaming import trajectory_tokens
@@ -117,8 +117,20 @@ class SimTrainer:
         """Simulate a train step, then emit `TrainStepFinished`."""
         if self._changing or self._change is not None:
             self._held.append(lambda: self._step(action_id, action))
+        elif self._has_outdated_replica():
+            # As in the executor, a weight load that the controller issues in the same instant goes first.
+            self._num_running += 1
+            self._clock.call_later(0, lambda: self._deferred_step(action_id, action))
         else:
             self._step(action_id, action)
+
+    def _has_outdated_replica(self) -> bool:
+        replicas = self._view.replicas_in(ReplicaStatus.READY) if self._view else ()
+        return any(each.weight_version < self.published_version and not each.loading for each in replicas)
+
+    def _deferred_step(self, action_id: ActionId, action: StartTrainStep) -> None:
+        self._num_running -= 1
+        self._step(action_id, action)
 
     def _step(self, action_id: ActionId, action: StartTrainStep) -> None:
         if self._sending or self._receivers:

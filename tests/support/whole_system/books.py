@@ -91,7 +91,7 @@ class Books:
         loads: The replica, the version and the end of each weight load.
         saved: The versions of which the trainer wrote a checkpoint.
         engine_faults: The faults that struck an engine.
-        errors: The time and text of each error that an engine returned during a weight load.
+        errors: The time, text and engine of each error during a weight load.
     """
 
     zero_s: float = 0.0
@@ -102,4 +102,4 @@ class Books:
     loads: list[tuple[int, int, float]] = field(default_factory=list)
     saved: list[int] = field(default_factory=list)
     engine_faults: list[str] = field(default_factory=list)
-    errors: list[tuple[float, str]] = field(default_factory=list)
+    errors: list[tuple[float, str, object]] = field(default_factory=list)

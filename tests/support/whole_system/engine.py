@@ -246,7 +246,7 @@ class Engine:
         self.scene.books.loads.append((self.replica_id, self.weights, asyncio.get_running_loop().time()))
 
     def _note_error(self, text):
-        self.scene.books.errors.append((asyncio.get_running_loop().time(), text))
+        self.scene.books.errors.append((asyncio.get_running_loop().time(), text, self))
         return text
 
     async def _work(self, seconds):

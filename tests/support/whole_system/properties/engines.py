@@ -6,7 +6,7 @@ _CAUSES = {
     "PROMPT_TOO_LONG": {"long_prompt"},
     "ENGINE_ERROR": {*ENGINE_FAULTS, "bad_prompt"},
     "TIMEOUT": {"slow", "silent", "hangs", "stalls"},
-    "REPLICA_LOST": {"dies", "hangs", "load_fails", "worker_fails", "trainer_dies"},
+    "REPLICA_LOST": {*ENGINE_FAULTS, "trainer_dies"} - HARMLESS,
 }
 """For each kind of failure that counts against a trajectory, the faults that can cause it."""
 

@@ -10,7 +10,7 @@ from tests.support.whole_system.faults import ENGINE_FAULTS
 _EPISODE_FAILURES = {"reset_fails", "start_fails", "tool_fails", "grader_fails", "grader_hangs", "node_lost"}
 _ENOUGH_COPIES, _SURE_TOKENS = 3, 12
 _RETRY_S = 2.0
-"""How long Libra may retry a transfer before it reports the error. The run can end meanwhile."""
+"""How long Libra may retry a transfer before it reports the error. The run or the engine can be stopped meanwhile."""
 _CAUSES = {
     "no prediction": set(),
     "began as copies": {"copies"},
@@ -122,8 +122,9 @@ def check_messages(scene, said):
     if any(_num_sure_copies(books) >= _ENOUGH_COPIES for books in scene.attempts if books.record):
         scene.require(job.is_playback or "began as copies" in said, "a missing warning: began as copies")
     for books in scene.attempts:
-        for at_s, text in books.errors if books.record and books.steps else ():
+        for at_s, text, engine in books.errors if books.record and books.steps else ():
             is_late = at_s > books.steps[-1].started_s - _RETRY_S
+            is_late |= bool(job.get("global_resource_planner")) and engine.exited_s < at_s + _RETRY_S
             scene.require(text in said or is_late, "an engine's error is not shown", text)
     has_slow_resets = job.get("workload.environment.async_reset") and not job.get("start_ahead.enabled")
     is_due = bool(has_slow_resets and not job.is_playback)

@@ -81,7 +81,8 @@ def _check_estimated_start(scene, books, request, row):
         error_s = abs(request.started_s - started_s)
         is_close = error_s < speeds.engine_step_s(request.replica_id) + 1e-4
         scene.require(is_close, "turns.started_s is off by more than a step", error_s, row)
-    scene.require(started_s < request.started_s + 1e-4, "turns.started_s is after the real start", row)
+    if "bad_prompt" not in scene.job.episode_faults:  # A failed turn keeps its place while it is replayed.
+        scene.require(started_s < request.started_s + 1e-4, "turns.started_s is after the real start", row)
 
 
 def _check_recomputation(scene, books, request, row):
