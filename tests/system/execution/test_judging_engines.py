@@ -81,6 +81,19 @@ def test_an_only_engine_that_goes_silent_in_the_replay_of_a_turn_costs_no_trajec
     assert "too_many_failures" not in said.getvalue()
 
 
+def test_a_trial_that_times_out_during_a_weight_load_does_not_convict_another_engine(tmp_path):
+    settings = {"executor.engines.request_timeout_s": 5, "max_head_offpolicyness": 3}
+    job = job_with(["load_is_slow@1"], settings | {"max_concurrent_rollouts": 2}, ("bad_prompt",))
+    assert lost(play_cleanly(job, tmp_path)) == []
+
+
+def test_turns_are_not_blamed_for_a_weight_load_that_fails_halfway(tmp_path):
+    settings = {"executor.weight_sync.mode": "direct", "policies.recovery.max_turn_failures": 1}
+    played = play_cleanly(job_with(["worker_fails@1"], settings | {"max_head_offpolicyness": 3}), tmp_path)
+    assert "the worker was made to fail" in played.said
+    assert "too_many_failures" not in played.said
+
+
 def test_a_limit_on_a_batchs_time_does_not_hide_a_silent_engine(tmp_path):
     played = play_cleanly(
         job_with(["silent@1"], {"policies.recovery.batch_collection_timeout_s": 300}), tmp_path

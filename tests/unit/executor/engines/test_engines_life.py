@@ -84,6 +84,16 @@ def test_without_partial_rollout_a_load_is_refused_while_a_turn_is_in_flight(tmp
     with_rollout(tmp_path, test, partial_rollout=False)
 
 
+def test_without_partial_rollout_a_load_waits_for_a_turn_that_is_being_aborted(tmp_path):
+    async def test(world: FakeRollout) -> None:
+        world.weights.publish(1)
+        (submit_id,) = await generating(world, 0)
+        world.rollout.abort(0, submit_id)
+        assert type(await world.rollout.end_of(world.rollout.load())) is ev.WeightsLoaded
+
+    with_rollout(tmp_path, test, partial_rollout=False)
+
+
 @pytest.mark.parametrize(
     ("setup", "kind", "text"),
     [
