@@ -5,7 +5,7 @@ from typing import Final
 
 from sim.results._explaining.summary import wrapped
 from sim.results.text import columns_of_text
-from sim.search._tables import Row, causes_line, launch_line, short_choices_table
+from sim.search._tables import Row, causes_line, launch_line, short_choices_table, undecided_legend
 
 INTERRUPTED: Final = "the search was interrupted after it had found its winner; run it again to continue"
 
@@ -44,7 +44,8 @@ def closing_lines(found: Row, directory: Path) -> list[str]:
     steps, seeds = found["choice_steps"], found["choice_seeds"]
     is_same = (steps, seeds) == (found["num_steps"], found["seeds"])
     title = "" if is_same else f"the choices are simulated for {steps} steps on {len(seeds)} of those seeds"
-    return [title, *table, *wrapped([found["trainable"]]), launch_line(found["launch"], directory)]
+    notes = wrapped([undecided_legend(found["choices"]), found["trainable"]])
+    return [title, *table, *notes, launch_line(found["launch"], directory)]
 
 
 def answer_lines(winner: str, found: Row, directory: Path) -> list[str]:

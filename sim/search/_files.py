@@ -7,6 +7,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
+import yaml
+
 from libra.config._completion.planned_file import dumped, planned_experiment, standing_alone
 from libra.config._reading.moved import with_origin
 from libra.config._sampling import sample_trace
@@ -60,7 +62,7 @@ def _write_with_backup(path: Path, text: str) -> None:
 
     The backup gets an unused name, so it overwrites nothing.
     """
-    if path.exists() and path.read_bytes() != text.encode():
+    if path.exists() and not _is_equivalent(path, text):
         say(
             [
                 f"note: the earlier {path.name} differs from the new one, and is kept as {_rename_to_backup(path)}"
@@ -69,6 +71,18 @@ def _write_with_backup(path: Path, text: str) -> None:
     write_whole(path, text)
     digests = _digests(path.parent) | {path.name: sha256(text.encode()).hexdigest()}
     write_whole(path.with_name(_DIGESTS), json.dumps(digests))
+
+
+def _is_equivalent(path: Path, text: str) -> bool:
+    """Return whether a file contains `text`, or is an unedited search result with the same settings.
+
+    A repeated search may write the same keys in another order.
+    """
+    content = path.read_bytes()
+    if content == text.encode():
+        return True
+    is_unedited = sha256(content).hexdigest() == _digests(path.parent).get(path.name)
+    return is_unedited and yaml.safe_load(content) == yaml.safe_load(text)
 
 
 def _digests(directory: Path) -> dict[str, Any]:

@@ -22,6 +22,10 @@ LEGEND: Final = (
     "gain, if the simulator's costs or a preset's times and lengths are off. Sandboxes: the most that are live at "
     "once. Age: the mean of the trained samples, in steps; its effect on learning is not simulated."
 )
+_UNDECIDED_MARK: Final = "~"
+_UNDECIDED_LEGEND: Final = (
+    f"{_UNDECIDED_MARK} marks a gain within the seeds' noise; --details shows the intervals"
+)
 
 
 def changes_table(changes: Sequence[Row]) -> Table:
@@ -75,6 +79,8 @@ def best_choices(choices: Sequence[Row]) -> str:
             f'The fastest choice is "{fastest["choice"]}", with {ratio:.2f} times the winner\'s throughput, on '
             f"samples that are {fastest['staleness_mean']:.1f} steps old."
         )
+        if _is_undecided(fastest):
+            sentences.append("Its gain is within the seeds' noise.")
     if cheapest is not winner and cheapest is not fastest:
         gpus = f"{cheapest['num_gpus']:,} GPU{'s' * (cheapest['num_gpus'] > 1)}"
         sentences.append(
@@ -102,11 +108,23 @@ def choices_table(choices: Sequence[Row]) -> Table:
 
 
 def short_choices_table(choices: Sequence[Row]) -> Table:
-    """Return a compact `choices_table`, with fewer metrics and each setup's file name."""
+    """Return a compact `choices_table`, with fewer metrics and each setup's file name.
+
+    It has no intervals, so a gain whose interval includes zero is marked. See `undecided_legend`.
+    """
     table = choices_table(choices)
+    for cells, row in zip(table[1:], choices, strict=True):
+        if _is_undecided(row):
+            gain = table[0].index("gain")
+            cells[gain] = _UNDECIDED_MARK + cells[gain]
     kept = [number for number, name in enumerate(table[0]) if name not in ("interval", "range", "hours")]
     files = ["file", *(row.get("file", "") for row in choices)]
     return [[row[0], file, *(row[n] for n in kept[1:])] for row, file in zip(table, files, strict=True)]
+
+
+def undecided_legend(choices: Sequence[Row]) -> str:
+    """Return the line that explains the marks in `short_choices_table`, or "" if it has none."""
+    return _UNDECIDED_LEGEND if any(map(_is_undecided, choices)) else ""
 
 
 def files_table(choices: Sequence[Row]) -> Table:
@@ -142,6 +160,10 @@ def detailed_lines(confirmation: Row, directory: Path) -> list[str]:
 
 closing_lines: Final = detailed_lines
 """An alias of `detailed_lines`, kept for compatibility with earlier releases."""
+
+
+def _is_undecided(row: Row) -> bool:
+    return row.get("verdict") == "undecided"
 
 
 def _without_empty_columns(table: Table) -> Table:

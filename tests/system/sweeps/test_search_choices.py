@@ -10,6 +10,9 @@ import pytest
 import sim
 from libra.core.errors import UserError
 from sim.search import _progress
+from sim.search._answer import closing_lines
+from sim.search._files import _write_with_backup
+from sim.search._tables import best_choices
 from sim.search.space import Space
 from tests.support.full_size import for_simulator
 from tests.system.sweeps.test_search import SMALL
@@ -89,6 +92,34 @@ def test_the_reports_first_screen_has_the_job_the_choices_and_the_command(found)
     ]
     assert [each for each in (*wanted, f"libra run {found.job}") if each not in first] == []
     assert len(found.plot_choices().axes[0].patches) == len(found.choices)
+
+
+def test_a_gain_whose_interval_includes_zero_is_marked(found):
+    rows = [dict(row, verdict="better") for row in found.confirmation["choices"]]
+    clear = found.confirmation | {"choices": rows}
+    assert "~" not in "".join(closing_lines(clear, found.directory))
+    assert "noise" not in best_choices(rows)
+
+    fastest = max(rows, key=lambda row: row["tokens_per_s"])
+    fastest["verdict"] = "undecided"
+    marked, legend = [line for line in closing_lines(clear, found.directory) if "~" in line]
+    assert fastest["file"] in marked
+    assert f"~{fastest['gain_percent']:+.0f} %" in marked
+    assert "noise" in legend
+    assert "noise" in best_choices(rows)
+
+
+@pytest.mark.parametrize(
+    ("edit", "again", "is_kept"),
+    [("", "b: 2\na: 1\n", False), ("", "a: 1\nb: 3\n", True), ("# mine\n", "b: 2\na: 1\n", True)],
+)
+def test_an_earlier_file_is_kept_only_if_it_was_edited_or_has_other_settings(tmp_path, edit, again, is_kept):
+    best = tmp_path / "best.yaml"
+    _write_with_backup(best, "a: 1\nb: 2\n")
+    best.write_text(best.read_text() + edit)
+    _write_with_backup(best, again)
+    assert best.read_text() == again
+    assert (tmp_path / "best.1.yaml").exists() == is_kept
 
 
 def test_the_bar_names_the_round_and_the_leader(found, bars):
