@@ -68,8 +68,9 @@ class GroupReward:
         for group_id in list(self._rewards):
             group = self._view.groups.get(group_id)
             if group is None or group.num_finished + group.num_dropped == group.size:
-                score = partial(self._score, self._rewards.pop(group_id))
-                score_group(self._clock, self._queues, self._duration_t, score)
+                rewards = self._rewards.pop(group_id)
+                if any(each in self._view.trajectories for each in rewards):  # All may have been dropped.
+                    score_group(self._clock, self._queues, self._duration_t, partial(self._score, rewards))
 
     def _score(self, rewards: dict[TrajectoryId, float], waited_s: float) -> None:
         for trajectory_id, reward in rewards.items():

@@ -48,9 +48,11 @@ def _at_mock_speed(replica, jitter):
     step_s, spec = speeds.engine_step_s(replica.replica_id) * (1 + 0.03 * jitter()), replica.spec
     cost = ReplicaCost("mock", "mock", 1, step_s, 0, 0, step_s, 0, 0, 0, 0, 1 << 24, async_scheduling=False)
     cost = replace(cost, resubmission_s=0.0, resubmission_wait_s=0.0)
+    table = CostTable.from_cost(cost, spec.max_num_seqs)
+    table.resubmission_token = 0  # No ReplicaCost gives this, and the mocks do not hash a continued prompt.
     return replace(
         replica,
-        cost=CostTable.from_cost(cost, spec.max_num_seqs),
+        cost=table,
         spec=replace(spec, num_blocks=4096, max_num_batched_tokens=1 << 22),
         load_t=to_ticks(speeds.LOAD_S + MAX_JITTER_S * jitter()),
         sleep_t=to_ticks(speeds.SLEEP_S + MAX_JITTER_S * jitter()),
