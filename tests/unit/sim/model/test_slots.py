@@ -1,6 +1,7 @@
 """Simulated starts, tool calls and rewards wait for the slots that the executor has."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -8,9 +9,13 @@ import simpy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from libra.core.actions import DropTrajectory
 from libra.core.errors import UserError
+from libra.core.events import TrajectoryFinished
+from libra.core.ids import DropReason
 from libra.workloads._job_load import EpisodeSlots
 from sim.model.clock import Clock, to_seconds, to_ticks
+from sim.model.world._group_reward import GroupReward
 from sim.model.world._slots import SlotQueues
 from tests.support.examples import examples
 from tests.support.slotted import job, run, table
@@ -112,6 +117,23 @@ def test_an_own_environment_states_its_slots_and_a_groups_reward_takes_one(tmp_p
     result = run(own, **{"sim.group_reward_s": 10})
     assert first_wait_s(result) == pytest.approx(8 * 10 / 2, abs=1)
     assert result.trajectories["reward_wait_s"].max() == pytest.approx(30, abs=0.1)
+
+
+@pytest.mark.parametrize(("dropped", "busy_s"), [([1], 10), ([0, 1], 0)])
+def test_a_group_takes_a_reward_slot_only_if_a_finished_trajectory_remains(dropped, busy_s):
+    clock, group = Clock(), SimpleNamespace(size=2, num_finished=1, num_dropped=0)
+    view = SimpleNamespace(groups={0: group}, trajectories=dict.fromkeys((0, 1), SimpleNamespace(group_id=0)))
+    scorer = GroupReward(clock, view, 10, lambda step: None, SlotQueues(clock, EpisodeSlots(rewards=1), 1))
+    scorer.send = lambda event: None
+    scorer.emit(TrajectoryFinished(0, num_turns=1, reward=1.0))
+
+    for each in dropped:
+        del view.trajectories[each]
+    group.num_finished, group.num_dropped = 2 - len(dropped), len(dropped)
+    drops = [DropTrajectory(each, DropReason.TOO_MANY_FAILURES, "test") for each in dropped]
+    scorer.on_step(SimpleNamespace(event=None, actions=drops))
+    clock.run()
+    assert to_seconds(clock.now) == busy_s
 
 
 def test_the_slots_of_a_built_in_task_cannot_be_stated_twice(tmp_path):
