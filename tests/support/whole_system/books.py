@@ -67,6 +67,7 @@ class RequestEntry:
     versions: list[int] = field(default_factory=list)
     completes_stop: bool = False
     waited_for_pause: bool = False
+    waited_for_trial: bool = False
     num_cache_resets: int = 0
 
 

@@ -144,6 +144,9 @@ class Scheduler:
         while self.waiting and len(self.running) < self._max_num_seqs:
             self.running.append(self.waiting.pop(0))
             self.running[-1].entry.started_s = _now()
+        if any("trial" in each.name for each in self.running):
+            for sequence in self.waiting:
+                sequence.entry.waited_for_trial = True
         step_s = self._step_s * (10 if fault == "slow" else 1)
         asyncio.get_running_loop().call_later(step_s - _SETTLE_S, self._end_step)
 

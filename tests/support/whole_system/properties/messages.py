@@ -46,7 +46,11 @@ def check_endings(scene, endings):
     signals = ["".join(str(int(step.has_signal)) for step in books.steps) for books in scene.attempts]
     is_rejected = any(each and "does not apply an adapter" in each.why for each in endings)
     is_ignored = "adapter_ignored" in scene.struck
-    is_cut_short = is_ignored and ("kill" in scene.happened or "dies" in scene.attempts[1].engine_faults)
+    is_cut_short = is_ignored and (
+        "kill" in scene.happened
+        or "dies" in scene.attempts[1].engine_faults
+        or ("interrupt" in scene.happened and not scene.attempts[1].requests)
+    )
     scene.require(is_rejected == is_ignored or is_cut_short, "the adapter probe is misjudged")
     whys = [each.why for each in endings if each and "nothing to learn from" in each.why]
     scene.require(

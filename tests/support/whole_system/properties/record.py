@@ -75,9 +75,9 @@ def _check_turns(scene, books, turns):
 
 
 def _check_estimated_start(scene, books, request, row):
-    """The driver mirrors the queue, but knows neither when the current step ends nor an evaluation's turns."""
+    """The driver mirrors the queue without evaluation and trial turns, and does not know when a step ends."""
     started_s = row.started_s + books.zero_s
-    if not scene.job.get("executor.evaluation"):
+    if not (scene.job.get("executor.evaluation") or request.waited_for_trial):
         error_s = abs(request.started_s - started_s)
         is_close = error_s < speeds.engine_step_s(request.replica_id) + 1e-4
         scene.require(is_close, "turns.started_s is off by more than a step", error_s, row)
