@@ -36,6 +36,7 @@ def summary(
         medians = np.median(np.abs(refitted[stage]), axis=1)
         table.append([title, str(refitted[stage].shape[1]), *(f"{each:.1f}" for each in medians)])
     _, other_model, other_group = np.median(np.abs(refitted["H100", "step_s"]), axis=1) / 100
+    other_model_p80 = np.percentile(np.abs(refitted["H100", "step_s"][1]), 80) / 100
     pairs = list(_placements([row for row in rows if row.text("id") in errors], errors))
     far = [is_right for ratio, is_right in pairs if ratio > _FAR_APART]
     close = [is_right for ratio, is_right in pairs if ratio <= _FAR_APART]
@@ -50,6 +51,7 @@ def summary(
         values={
             "held_out": percent(other_group),
             "unfamiliar": percent(other_model),
+            "unfamiliar_p80": percent(other_model_p80),
             "as_simulated": percent(float(np.median(np.abs(list(errors.values()))))),
             "most_too_short": percent(min(errors.values())),
             "far_pairs": f"{sum(far)} of {len(far)}",
