@@ -40,6 +40,7 @@ class Cluster:
     def __init__(self, trainer, replicas, node, folder):
         self.trainer, self.replicas, self.folder = trainer, replicas, folder
         self.version, self.sent, self.calls, self.before = 0, [], [], 0.0
+        self.pushes = []
         common = {"mode": "direct", "folder": folder / "weights", "start_path": folder, "start_version": 0}
         common |= {"keep_versions": 1, "vocab_size": 256, "num_probes": 0, "tolerance": 0, "master": node}
         self.split = PublishedWeights(trainer, packing=Packing(BUCKET_BYTES), joint=True, **common)
@@ -51,6 +52,7 @@ class Cluster:
             return await call(name, *arguments)
 
         async def counted(*arguments):
+            self.pushes.append(asyncio.current_task())
             self.sent.append(await push(*arguments))
 
         trainer._call, trainer.push = noted, counted
@@ -66,6 +68,8 @@ class Cluster:
         bring = VersionBringer(weights, 300.0, False)
         loads = (bring(self.replicas[i], self.version) for i in ids)
         ended = dict(zip(ids, await asyncio.gather(*loads, return_exceptions=True), strict=True))
+        # The engines can finish before the trainer's reply, which has the number of bytes, arrives.
+        await asyncio.gather(*self.pushes, return_exceptions=True)
         failed = [i for i in ids if isinstance(ended[i], BaseException)]
         assert all(isinstance(ended[i], LoadFailed) for i in failed), ended
         for i in set(ids) - set(failed):
