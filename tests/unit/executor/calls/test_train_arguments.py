@@ -7,7 +7,6 @@ import re
 import signal
 import tracemalloc
 from contextlib import closing
-from functools import wraps
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -37,13 +36,10 @@ from libra.config.document import load_document
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 from tests.support import light_reward
+from tests.unit.executor.calls.light_rewards import failing, score, wrapped
 
 ROWS = [{"prompt": f"Say {n}."} for n in range(64)]
 MODEL = "Qwen/Qwen3-0.6B"
-
-
-def score(completions):
-    return [len(each) for each in completions]
 
 
 @pytest.fixture
@@ -173,18 +169,6 @@ def test_no_wrong_value_of_any_argument_raises_a_bare_error_or_leaves_a_folder(
     assert bare == []
 
 
-def wrapped(*, with_wraps):
-    """Return a reward behind a wrapper that can take only plain values, and so not TRL's `trainer_state`."""
-
-    def inner(completions):
-        return [1.0] * len(completions)
-
-    def wrapper(*args, **kwargs):
-        return inner(*args, **json.loads(json.dumps(kwargs)))
-
-    return wraps(inner)(wrapper) if with_wraps else wrapper
-
-
 TEXT = [*ROWS[:4], {"text": "x"}]
 SKIP = {"workload.environment.skip_bad_rows": True}
 SPLIT = {
@@ -222,7 +206,7 @@ REFUSALS = [
     ({"data": (1 / 0 for _ in ROWS)}, "^data: reading it raised ZeroDivisionError", {}),
     ({"data": score, "reward": None, "train_dataset": ROWS}, "name every argument after the model", {}),
     ({"reward": "none.py:score"}, "^reward: there is no file", {}),
-    ({"reward": lambda response: 1 / 0}, "reward_function reward_0, task 0 .*ZeroDivisionError", {}),
+    ({"reward": failing()}, "reward_function reward_0, task 0 .*ZeroDivisionError", {}),
     (
         {"reward": wrapped(with_wraps=False)},
         "a wrapper needs functools.wraps",

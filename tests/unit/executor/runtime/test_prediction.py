@@ -1,10 +1,8 @@
 """A run shows its stages beside their prediction, and names the one that is slow. It runs on virtual time."""
 
-import asyncio
-import random
 import re
 import threading
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import pytest
 import yaml
@@ -15,71 +13,21 @@ from executor.runtime._prediction import watch
 from executor.runtime._prediction.prices import Prices, TrainedGroup
 from executor.runtime._prediction.stages import GENERATION, StageTimer, TrainStep
 from executor.runtime.store.run_state import RunState
-from executor.tasks.environments.base import End, Observation, Task, ToolCall, TurnRules
-from executor.tasks.tools.result import ToolResult
 from executor.testing.fake_engine import FakeConfig
 from libra.config.document import Document
 from libra.config.resolve import resolve
 from libra.core import events as ev
 from libra.core.errors import UserError
-from libra.core.ids import ToolStatus
 from sim.model.config import SimConfig
 from sim.validation.calibrate_run import calibrate_run
 from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 from tests.support.virtual_time import use_virtual_time
+from tests.unit.executor.runtime.errands import Errands
 
 FAKE = FakeConfig(max_model_len=64, vocab_size=128, tokens_per_s=20, stream_interval_tokens=4)
 JOB = ("max_head_offpolicyness=0", "executor.metrics_period_s=50", "executor.engines.health_period_s=50")
 PLANTED = ["replica 1", "the tool search", "the reward", "the trainer", "the weight sync"]
-
-
-@dataclass(frozen=True)
-class ErrandsConfig:
-    seed: int = 0
-
-
-class Errands:
-    """Three turns around two tools, and a judge. Their times scatter, and `factors` stretches them."""
-
-    turn_rules = TurnRules(max_tokens=5)
-    factors: dict[str, float]
-
-    def __init__(self, config: ErrandsConfig):
-        self.tasks = [Task(i, f"errand {i}") for i in range(100)]
-        self.random = random.Random(config.seed)
-
-    def reset(self, task, rng):
-        return Errand(self, task)
-
-    async def wait(self, name):
-        await asyncio.sleep(self.factors.get(name, 1) * self.random.choice([0.1, 0.2, 0.2, 0.3, 0.7]))
-
-
-class Errand:
-    def __init__(self, errands, task):
-        self.first_prompt, self.errands, self.tools = (
-            Observation(text=task.text),
-            errands,
-            ["shell", "search"],
-        )
-
-    def step(self, text, token_ids):
-        if not self.tools:
-            return End(score=self.judge)
-        name = self.tools.pop()
-        return ToolCall(name, lambda: self.call(name))
-
-    async def call(self, name):
-        await self.errands.wait(f"the tool {name}")
-        return ToolResult(ToolStatus.SUCCESS, "ok", 0.0)
-
-    async def judge(self):
-        await self.errands.wait("the reward")
-        return self.errands.random.random()
-
-    def observe(self, result):
-        return Observation(text=result.payload)
 
 
 @pytest.fixture
@@ -106,7 +54,7 @@ def play(tmp_path, monkeypatch, capsys):
                 return result
 
         trainer = Trainer()
-        plan = plan_with(tmp_path, {"kind": f"{__name__}:Errands", "seed": seed}, *JOB, *sets)
+        plan = plan_with(tmp_path, {"kind": f"{Errands.__module__}:Errands", "seed": seed}, *JOB, *sets)
         capsys.readouterr()
         run = run_fake(
             tmp_path,

@@ -2,61 +2,15 @@
 
 import asyncio
 import json
-from dataclasses import dataclass
 
 import pytest
 
-from executor.tasks.environments.base import End, Observation, Task, ToolCall, TurnRules
-from executor.tasks.tools.queueing import Slots, SlotWaits, queued, waiting_for_slot
-from executor.tasks.tools.result import ToolResult
-from libra.core.ids import ToolStatus
+from executor.tasks.tools.queueing import SlotWaits, queued, waiting_for_slot
 from libra.record.reader import Run
 from libra.system.attempts import attempts_of
 from tests.support import fake_run
 from tests.support.virtual_time import VirtualLoop
-
-WORK_S = 0.02
-
-
-@dataclass(frozen=True)
-class OneSlotConfig:
-    seed: int = 0
-
-
-class OneSlot:
-    """Each episode's start, call and reward take the environment's only slot."""
-
-    turn_rules = TurnRules()
-
-    def __init__(self, config: OneSlotConfig):
-        self.tasks = [Task(i, f"{i}?", meta={"data_source": "ab"[i % 2]}) for i in range(8)]
-        self.slot = Slots(1)
-
-    def reset(self, task, rng):
-        return Episode(Observation(text=task.text), self.slot)
-
-
-@dataclass
-class Episode:
-    first_prompt: Observation
-    slot: Slots
-    has_called: bool = False
-
-    async def work(self, result):
-        async with self.slot:
-            return await asyncio.sleep(WORK_S, result)
-
-    async def start_sandbox(self):
-        await self.work(None)
-
-    def step(self, turn_text, turn_token_ids):
-        if self.has_called:
-            return End(score=lambda: self.work(float(turn_token_ids[0])))
-        self.has_called = True
-        return ToolCall("work", lambda: self.work(ToolResult(ToolStatus.SUCCESS, "x", 0.0)))
-
-    def observe(self, result):
-        return Observation(text=result.payload)
+from tests.unit.executor.runtime.one_slot import WORK_S, OneSlot
 
 
 def record_of(folder, environment, *sets):
@@ -68,7 +22,7 @@ def record_of(folder, environment, *sets):
 
 def test_the_waits_for_a_slot_are_no_part_of_the_works_own_times(tmp_path):
     sets = ("total_steps=1", "start_ahead.enabled=true", "workload.max_prompts=2")
-    record = record_of(tmp_path, {"kind": f"{__name__}:OneSlot"}, *sets)
+    record = record_of(tmp_path, {"kind": f"{OneSlot.__module__}:OneSlot"}, *sets)
     turns, lives = record.turns, record.trajectories
     assert (turns["tool_latency_s"] >= WORK_S).all()
     assert (turns.groupby("turn")["slot_wait_s"].max() > 0).all()
@@ -97,7 +51,7 @@ def test_a_run_gives_each_source_of_its_data_its_share(tmp_path):
 
 def test_a_step_that_waits_for_an_evaluation_says_so(tmp_path):
     sets = ("total_steps=2", "batch_size=4", "executor.evaluation={interval_steps: 1, n_samples: 4}")
-    summary = record_of(tmp_path, {"kind": f"{__name__}:OneSlot"}, *sets).summary
+    summary = record_of(tmp_path, {"kind": f"{OneSlot.__module__}:OneSlot"}, *sets).summary
     # Only the evaluation of step 1 lies inside the run. Its 32 episodes use the slot twice each.
     assert 64 * WORK_S <= summary["evaluation_s"] < summary["makespan_s"]
     assert 0 < summary["evaluation_hold_s"] < summary["evaluation_s"]

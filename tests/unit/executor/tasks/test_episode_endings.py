@@ -11,7 +11,7 @@ from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, plan_of, run_fake
 from tests.support.scripted import in_turns, read_rows, repair_task, search_task, train, write_rows
 from tests.unit.executor.tasks.agents import test_agents
-from tests.unit.executor.tasks.test_failed_episodes import flaky
+from tests.unit.executor.tasks.flaky_environment import flaky
 
 SEARCH, ANSWER = "<search> tower </search>", "<answer> Eiffel </answer>"
 LONG_PAGE = "Eiffel built the tower. " * 40
@@ -61,7 +61,8 @@ def test_a_run_without_a_signal_blames_the_limit_and_not_the_task(tmp_path):
 
 
 def test_the_limit_shows_even_if_dynamic_sampling_leaves_no_step(tmp_path):
-    run = train(tmp_path, search_task(tmp_path), in_turns(SEARCH), "policies.training.dynamic_sampling=true")
+    sampling = "policies.training={dynamic_sampling: true, max_filtered_groups: 20}"
+    run = train(tmp_path, search_task(tmp_path), in_turns(SEARCH), sampling)
     assert not run.trainer.batches
     assert any("at the limit on turns" in line for line in run.said)
 

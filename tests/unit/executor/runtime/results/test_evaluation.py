@@ -3,59 +3,19 @@
 import asyncio
 import json
 import re
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import pytest
 
 from executor.tasks.builtin.compare import Compare, CompareConfig, compare_reward
-from executor.tasks.environments.base import End, Observation, Task, ToolCall, TurnRules
-from executor.tasks.tools.result import ToolResult
 from executor.testing import fake_engine
-from libra.core.ids import EndReason, ToolStatus
+from libra.core.ids import EndReason
 from libra.record.derived.curves import read_curve
 from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
+from tests.unit.executor.runtime.results.probe import Probe
 
 EVERY_STEP = "executor.evaluation.interval_steps=1"
-
-
-@dataclass(frozen=True)
-class ProbeConfig:
-    split: str = "train"
-
-
-class Probe:
-    """Two turns around a tool. The reward is the mean token / 8, and the engines emit their version as token."""
-
-    turn_rules = TurnRules(max_tokens=2)
-
-    def __init__(self, config: ProbeConfig):
-        self.tasks = [Task(i, f"{config.split} {i}") for i in range(20)]
-
-    def reset(self, task, rng):
-        return ProbeEpisode(task)
-
-    @staticmethod
-    async def in_held_out_tool(version):
-        await asyncio.sleep(0.02)  # Much longer than a train step.
-
-
-class ProbeEpisode:
-    def __init__(self, task):
-        self.first_prompt = Observation(text=task.text)
-        self.tokens = []
-
-    def step(self, text, token_ids):
-        self.tokens += token_ids
-        return End(sum(self.tokens) / 4 / 8) if len(self.tokens) == 4 else ToolCall("wait", self.call)
-
-    async def call(self):
-        if self.first_prompt.text.startswith("test"):
-            await Probe.in_held_out_tool(self.tokens[0])
-        return ToolResult(ToolStatus.SUCCESS, "ok", 0.0)
-
-    def observe(self, result):
-        return Observation(text=result.payload)
 
 
 @pytest.fixture
@@ -80,7 +40,7 @@ def probe(tmp_path, monkeypatch):
 
         if during:
             monkeypatch.setattr(Probe, "in_held_out_tool", interfere)
-        plan = plan_with(tmp_path, {"kind": f"{__name__}:Probe"}, "max_head_offpolicyness=0", *sets)
+        plan = plan_with(tmp_path, {"kind": f"{Probe.__module__}:Probe"}, "max_head_offpolicyness=0", *sets)
         return run_fake(tmp_path, given=plan, on_driver=runs.append, **more)
 
     return run

@@ -7,82 +7,33 @@ import signal
 import subprocess
 import sys
 import time
-from dataclasses import dataclass
 from pathlib import Path
-from typing import ClassVar
 
 import pytest
 
 from executor.runtime._warnings import kept_warnings
 from executor.tasks.builtin import r2e_gym
-from executor.tasks.environments.base import End, EnvironmentFailed, Observation, Task, TurnRules
 from executor.tasks.tools.result import ToolResult
-from executor.testing.fake_engine import FakeConfig
 from libra.core import actions as act
 from libra.core.errors import UserError
 from libra.core.ids import EndReason, ToolStatus
 from libra.record.reader import Run
 from sim.validation.replay import replay
-from tests.support.agents import call, speak
 from tests.support.examples import soak_except
-from tests.support.fake_run import STOP, FakeTrainer, plan_with, run_fake
+from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 from tests.support.virtual_time import use_virtual_time
+from tests.unit.executor.runtime.world.repair_runs import ON, repairs, run_until_signalled
+from tests.unit.executor.runtime.world.sandboxes import Sandboxes
 from tests.unit.executor.tasks.agents.test_agents import train
 from tests.unit.executor.tasks.tools.test_containers import docker, make  # noqa: F401
 
 ROOT = Path(__file__).resolve().parents[5]
-MODULE = "tests.unit.executor.runtime.world.test_start_ahead"
-ON = "start_ahead.enabled=true"
 SYNCHRONOUS = ("max_head_offpolicyness=0", "max_concurrent_rollouts=8")
-
-
-@dataclass(frozen=True)
-class SandboxesConfig:
-    broken_task: int = -1
-    long_task: int = -1
-    task_seed: int = 0
-
-
-class Sandboxes:
-    """Each episode holds a sandbox from the beginning of its `reset` to the end of its slow `close`."""
-
-    turn_rules = TurnRules(max_tokens=2)
-    live: ClassVar[list[int]] = [0]
-
-    def __init__(self, config: SandboxesConfig):
-        self.config = config
-        self.tasks = [
-            Task(i, f"task {config.task_seed} {i}: " * (20 if i == config.long_task else 1))
-            for i in range(20)
-        ]
-
-    async def reset(self, task, rng):
-        self.live.append(self.live[-1] + 1)
-        try:
-            await asyncio.sleep(0.02 * rng.random())
-            if task.prompt_id == self.config.broken_task:
-                raise EnvironmentFailed("no such image")
-        except BaseException:
-            self.live.append(self.live[-1] - 1)
-            raise
-        return Sandbox(task, rng.random())
-
-
-class Sandbox:
-    def __init__(self, task, reward):
-        self.first_prompt, self.reward = Observation(text=task.text), reward
-
-    def step(self, turn_text, turn_token_ids):
-        return End(self.reward)
-
-    async def close(self):
-        await asyncio.sleep(0.03)
-        Sandboxes.live.append(Sandboxes.live[-1] - 1)
 
 
 def sandboxed(folder, *sets, during=None, **settings):
     Sandboxes.live[:] = [0]
-    plan = plan_with(folder, {"kind": f"{__name__}:Sandboxes", **settings}, *SYNCHRONOUS, *sets)
+    plan = plan_with(folder, {"kind": f"{Sandboxes.__module__}:Sandboxes", **settings}, *SYNCHRONOUS, *sets)
     run = run_fake(folder, given=plan, trainer=FakeTrainer(step_s=0.05), during=during)
     assert run.outcome.error is None
     assert Sandboxes.live[-1] == 0
@@ -186,41 +137,6 @@ def test_an_outside_agent_starts_ahead_and_its_first_call_waits_for_admission(tm
     assert rows["version_first"].tolist() == [0, 0, 1, 1]
 
 
-def repairs(folder, environment, *sets, limit_s=300, **options):
-    """Even trajectories call a tool, and odd ones do not."""
-
-    def answer(context, trajectory):
-        return call("shell", command="true") if trajectory % 2 == 0 else "."
-
-    sizes = ("heterogeneous_rollout.max_model_len=2048", "executor.trainer.max_seq_length_tokens=2048")
-    sizes += (
-        "executor.sampling.max_new_tokens=100",
-        "batch_size=2",
-        "n_samples=2",
-        "max_concurrent_rollouts=2",
-    )
-    plan = plan_with(
-        folder, {"kind": "r2e_gym", "chat": False, "max_turns": 1} | environment, ON, *sizes, *sets
-    )
-    return run_fake(
-        folder, given=plan, fake=FakeConfig(max_model_len=2048), limit_s=limit_s,
-        on_servers=lambda servers: [speak(server, answer, STOP) for server in servers], **options,
-    )  # fmt: skip
-
-
-def run_until_signalled(folder, environment):
-    """The first train step never ends, so the second batch's sandboxes keep waiting."""
-
-    async def report(run):
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, run.driver.stop, EndReason.INTERRUPTED)
-        while not run.trainer.calls or run.world.controller.view.num_pending > 1:
-            await asyncio.sleep(0.01)
-        print("waiting", flush=True)
-
-    trainer = FakeTrainer(step_s=300)
-    repairs(Path(folder), json.loads(environment), "max_head_offpolicyness=0", trainer=trainer, during=report)
-
-
 def eventually(holds):
     deadline = time.monotonic() + 60
     while not holds():
@@ -239,7 +155,7 @@ def test_no_repository_is_left_after_a_stop_or_a_kill(tmp_path, docker, backend,
     def sandboxes():
         return [*temporary.glob("libra-episodes-*/*"), *(docker / "containers").iterdir()]
 
-    code = f"import sys; from {MODULE} import run_until_signalled as run; run(*sys.argv[1:])"
+    code = f"import sys; from {run_until_signalled.__module__} import run_until_signalled as run; run(*sys.argv[1:])"
     with subprocess.Popen(
         [sys.executable, "-c", code, str(tmp_path), json.dumps(environment)], cwd=ROOT, stdout=subprocess.PIPE,
         env=os.environ | {"TMPDIR": str(temporary)}, start_new_session=True, text=True,

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import time
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -18,15 +18,14 @@ import pytest
 from executor.startup._checks.prompts import check_prompts
 from executor.tasks._agents.protocols.protocol import read_chat
 from executor.tasks._agents.protocols.replies import reply_of
-from executor.tasks.environments.base import End, Message, Observation, ParsedCall, Task, ToolCall, TurnRules
-from executor.tasks.tools.result import ToolResult
+from executor.tasks.environments.base import ParsedCall
 from executor.testing.fake_engine import FakeConfig
 from executor.trainer.batch import Sample, TrainBatch, divisor_of, plan_step
 from libra.config.document import apply_sets
 from libra.config.resolve import resolve
 from libra.core import events as ev
 from libra.core.errors import UserError
-from libra.core.ids import EndReason, ToolStatus
+from libra.core.ids import EndReason
 from libra.record.evidence import read_evidence
 from libra.record.reader import Run
 from libra.workloads.parquet import RunSource, RunWorkload, write_chunks
@@ -37,6 +36,7 @@ from sim.validation.replay import replay
 from tests.support import outside_agents
 from tests.support.agents import speak
 from tests.support.fake_run import STOP, document, plan_with, run_fake, tokens_of
+from tests.unit.executor.tasks.agents.twin import Twin
 
 ROOT = Path(__file__).resolve().parents[5]
 CALL = 'Let me look.\n<tool_call>{"name": "shell", "arguments": {"n": 1}}</tool_call>'
@@ -125,46 +125,9 @@ def events(run, kind):
     return [step.event for step in Run.open(run.outcome.attempt).steps() if type(step.event) is kind]
 
 
-@dataclass(frozen=True)
-class TwinConfig:
-    block_s: float = 0
-
-
-class Twin:
-    """`use_tools` as a native environment. With `block_s`, the `step` of its first episode blocks."""
-
-    turn_rules = TurnRules()
-
-    def __init__(self, config: TwinConfig):
-        self.block_s, self.tasks = config.block_s, [Task(0, "a")]
-
-    def reset(self, task, rng):
-        episode, self.block_s = TwinEpisode(self.block_s), 0
-        return episode
-
-
-class TwinEpisode:
-    first_prompt = Observation((Message("user", "call call"),))
-
-    def __init__(self, block_s):
-        self.block_s = block_s
-        self.results = ["<returncode>0</returncode> call", "<returncode>1</returncode> call"]
-
-    def step(self, text, token_ids):
-        try:
-            time.sleep(self.block_s)
-        except Exception:
-            time.sleep(self.block_s)
-        result = ToolResult(ToolStatus.SUCCESS, self.results.pop(0), 0) if self.results else None
-        return ToolCall("shell", lambda: result) if result else End(1.0)
-
-    def observe(self, result):
-        return Observation((Message("tool", result.payload),))
-
-
 def test_an_agent_gives_the_batch_of_its_native_twin_and_its_tools_are_inferred(tmp_path):
     run = train(tmp_path, ["use_tools"])
-    native = play(tmp_path, plan_with(tmp_path, {"kind": f"{__name__}:Twin"}, *SIZES), out="native")
+    native = play(tmp_path, plan_with(tmp_path, {"kind": f"{Twin.__module__}:Twin"}, *SIZES), out="native")
     assert run.trainer.batches[1].to_bytes() == native.trainer.batches[1].to_bytes()
     assert sequences(run)[0].count(f"[{CALL}$]") == 3
     assert run.steps[0]["agent_calls"] == {"first": 2, "merged": 4, "forked": 0, "retried": 0}
@@ -419,7 +382,7 @@ def test_tool_calls_are_split_from_the_content(text, content, calls):
 
 
 def test_a_blocking_step_costs_its_episode_and_is_named(tmp_path):
-    environment = {"kind": f"{__name__}:Twin", "block_s": 600}
+    environment = {"kind": f"{Twin.__module__}:Twin", "block_s": 600}
     run = play(tmp_path, plan_with(tmp_path, environment, *SIZES, "executor.hang_timeout_s=5"))
     assert run.outcome.reason is EndReason.STEPS_DONE
     (error,) = (each.error for each in events(run, ev.TrajectoryFinished) if each.error)

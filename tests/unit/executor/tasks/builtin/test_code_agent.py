@@ -50,7 +50,7 @@ def test_an_agent_reads_the_error_and_repairs():
         call("python", code="print(bin(int(input())))", stdin="5"),
         "```python\ndef to_binary(number):\n    return bin(numbr)\n```",
         "<think>def x(): ...</think>Now:\n```py\ndef to_binary(number):\n    return bin(number)\n```",
-        call("submit", code="while True: pass"),
+        call("submit", code="import time; time.sleep(99)"),
         call("submit", code=right),
     ]
     ((reward, results),) = play_all(environment, [(i, turns)])

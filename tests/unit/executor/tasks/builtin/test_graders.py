@@ -10,11 +10,13 @@ from tests.support.scripted import in_turns, repair_task, train
 
 RIGHT, WRONG = "sed -i s/1/2/ m.py", "sed -i s/1/3/ m.py"
 HANGS = "echo 'import time; time.sleep(99)' >> m.py"
+RARE_POLLS = ("executor.metrics_period_s=1", "executor.engines.health_period_s=1")
+"""The engines are idle while a command runs into its time limit."""
 
 
 def repair(folder, shell, *sets, **task):
     script = in_turns(f"<shell>{shell}</shell>", "<test></test>", "<submit></submit>")
-    return train(folder, repair_task(folder, **task), script, *sets)
+    return train(folder, repair_task(folder, **task), script, *RARE_POLLS, *sets)
 
 
 @pytest.mark.parametrize(

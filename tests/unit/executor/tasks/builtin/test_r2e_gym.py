@@ -238,7 +238,8 @@ def test_a_whole_run_with_a_scripted_policy_behind_the_engines(tmp_path):
     )
     run = run_fake(
         tmp_path, environment, "heterogeneous_rollout.max_model_len=512", "executor.sampling.max_new_tokens=300",
-        "executor.trainer.max_seq_length_tokens=512", "total_steps=2", fake=FakeConfig(max_model_len=512),
+        "executor.trainer.max_seq_length_tokens=512", "total_steps=2", "batch_size=4",
+        fake=FakeConfig(max_model_len=512),
         on_servers=lambda servers: [speak(server, answer, STOP) for server in servers], limit_s=120.0,
     )  # fmt: skip
     assert run.outcome.error is None

@@ -7,7 +7,6 @@ import re
 import threading
 
 import numpy as np
-import pandas as pd
 import pytest
 
 import executor
@@ -15,6 +14,7 @@ from executor.tasks._rewards.reward_function import RewardFailed
 from executor.tasks.environments.registry import find_environment
 from libra.config.document import load_document
 from libra.core.errors import UserError
+from tests.unit.executor.tasks.rewards.wrong_rewards import WRONG_REWARDS
 
 CHAT = [{"role": "user", "content": "2 + 2?"}]
 
@@ -43,6 +43,8 @@ def rewards_of(document, text):
 
 
 def test_local_functions_of_both_signatures_are_summed_by_weight_and_each_part_is_kept(written):
+    import pandas as pd  # Each reward's worker would import it.
+
     bonus = 0.25
 
     def exact(response, answer):
@@ -64,18 +66,7 @@ def test_local_functions_of_both_signatures_are_summed_by_weight_and_each_part_i
     assert (second, second.parts) == (0, {"exact": 0, "exact/length": 1})
 
 
-@pytest.mark.parametrize(
-    ("reward", "said"),
-    [
-        (
-            lambda completions: [1.0, 2.0],
-            r"returned \[1.0, 2.0\], not a list with a reward for each of its 1 completions",
-        ),
-        (lambda completions: [float("inf")], "returned inf, not a finite number"),
-        (lambda completions: [None], "returned only None"),
-        (lambda response: 1 / 0, rf"ZeroDivisionError: .*{__file__}"),
-    ],
-)
+@pytest.mark.parametrize(("reward", "said"), WRONG_REWARDS)
 def test_a_wrong_reward_is_named(written, reward, said):
     with pytest.raises(RewardFailed, match=f"job_rewards.py:reward_0.*{said}"):
         rewards_of(written(["A question?"], reward), "4")
