@@ -13,7 +13,7 @@ from libra.core._continuation import ENDED, Continuation
 from libra.core.ids import EndReason
 from libra.record.reader import Run
 from tests.support.cutting import interrupt, scripted_token
-from tests.support.examples import examples, soak_except
+from tests.support.examples import IS_SOAK, examples, soak_except
 from tests.support.fake_run import plan_with, run_fake
 from tests.unit.executor.sharing.test_colocation import SharingTrainer
 
@@ -66,14 +66,15 @@ def test_the_rules_end_a_cut_turn_where_the_engine_ends_a_whole_one(words, stop,
     assert (turn, reason) == generate(script, PROMPT, limit, stop)
 
 
-BATCH = 16
+BATCH = 16 if IS_SOAK else 8
+NUM_TASKS = BATCH // 2
 SIZES = (
     *(f"batch_size={BATCH}", "n_samples=2", "executor.logging.samples=100", "executor.metrics_period_s=0.02"),
     *("heterogeneous_rollout.max_model_len=256", "executor.trainer.max_seq_length_tokens=256"),
     *("executor.sampling.max_new_tokens=70", "heterogeneous_rollout.engine.max_num_seqs=64"),
 )
 ENVIRONMENTS = {
-    "tools": {"kind": "tests.support.cutting:Tools"},
+    "tools": {"kind": "tests.support.cutting:Tools", "num_tasks": NUM_TASKS},
     "agent": {"kind": "agent", "data_path": "rows.jsonl", "function": "tests.support.outside_agents:run"},
 }
 ONE_STEP = ("total_steps=1", "max_head_offpolicyness=0")
@@ -89,14 +90,15 @@ SETS = {
         "total_steps=3",
         "colocate=true",
         "executor.weight_sync.mode=direct",
-        "max_concurrent_rollouts=24",
+        f"max_concurrent_rollouts={BATCH + BATCH // 2}",
     ),
 }
 
 
 def train(folder, environment, *sets, on_servers=lambda servers: None):
     """Return the run, and the distinct trained sequences and logged episodes."""
-    rows = ({"do": "with_stops_and_limits", "number": number} for number in range(8))
+    numbers = range(8)[-NUM_TASKS:]  # In the last four, the agent reaches every stop string.
+    rows = ({"do": "with_stops_and_limits", "number": number} for number in numbers)
     (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     plan = plan_with(folder, ENVIRONMENTS[environment], *SIZES, *sets)
     fake = FakeConfig(max_model_len=256, stream_interval_tokens=1)

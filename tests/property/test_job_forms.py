@@ -47,7 +47,7 @@ def played(resolved):
     return [each.tolist() for each in columns]
 
 
-@settings(max_examples=examples(240, in_ci=16), phases=UNSHRUNK)
+@settings(max_examples=examples(240, in_ci=9), phases=UNSHRUNK)
 @given(
     st.sampled_from(TASKS),
     HARDWARE,
@@ -73,7 +73,7 @@ def test_naming_the_chosen_layout_changes_no_workload(task, hardware, sizes):
     assert played(resolved_of(job | layout)) == played(chosen)
 
 
-@settings(max_examples=examples(80), phases=UNSHRUNK)
+@settings(max_examples=examples(80, in_ci=6), phases=UNSHRUNK)
 @given(
     st.sampled_from(["table", "record", "preset"]),
     NEVER_BINDING,

@@ -27,7 +27,7 @@ from libra.core.errors import UserError
 from libra.cost.hardware import find_model, model_names
 from sim import api
 from sim.cli.main import main
-from tests.support.examples import examples
+from tests.support.examples import IS_SOAK, examples
 
 UNSHRUNK = (Phase.explicit, Phase.generate)
 """Shrinking would take minutes, and the examples are small as they are."""
@@ -239,10 +239,13 @@ def other_spellings(fixed, varied, expected):
 @settings(max_examples=examples(80, in_ci=4), phases=UNSHRUNK)
 @given(st.sampled_from(sorted(WORKLOADS)), PLACEMENTS, some_of(SETTINGS, 4), st.data())
 def test_every_form_and_command_gives_the_same_job_or_the_same_refusal(kind, placement, chosen, data):
+    # Without a layout, each of the forms searches for one, which is faster on two GPUs.
+    cluster = {} if IS_SOAK or "train_gpus" in placement else {"cluster": {"gpus_per_node": 2}}
+
     def fixed():
         form = data.draw(st.sampled_from(WORKLOADS[kind]))
         model = {} if "model" in form else {"executor.model_path": "Qwen/Qwen3-0.6B"}
-        return BASE | form | model
+        return BASE | cluster | form | model
 
     varied = placement | chosen
     flags = [
@@ -355,6 +358,8 @@ def real_jobs(draw):
             ]
         )
     )
+    if not placement and not IS_SOAK:  # The search for a layout of eight nodes takes seconds.
+        num_nodes = min(num_nodes, 2)
     job = {
         "hardware_config": draw(st.sampled_from(["H100", "H200", "A800"])),
         "cluster": {"num_nodes": num_nodes, "gpus_per_node": 8},

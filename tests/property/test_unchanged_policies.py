@@ -65,7 +65,7 @@ def arm_of(role):
     return {section_key(role): {kind_key(role): f"{__name__}:{SAME[role].__name__}"}}
 
 
-@settings(max_examples=examples(24), deadline=None)
+@settings(max_examples=examples(24, in_ci=3), deadline=None)
 @given(changes=SETTINGS, seed=st.integers(0, 99))
 @example(
     changes={"heterogeneous_rollout.scheduling": {"scheduler_type": "round_robin", "max_queue_length": 3}},

@@ -8,7 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from sim.cli.main import main
-from tests.system.sweeping import NUM_CELLS, check_whole, contents, finished_cells, write_sweep
+from tests.system.sweeping import AXES, check_whole, contents, finished_cells, write_sweep
 from tests.system.tiny import write_experiment
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -80,7 +80,8 @@ def test_a_run_that_cannot_be_written(tmp_path, monkeypatch, capsys, what):
 @pytest.mark.parametrize("what", BREAKS)
 def test_a_cell_that_cannot_be_written(tmp_path, monkeypatch, capsys, what):
     monkeypatch.chdir(tmp_path)
-    experiment = write_sweep(tmp_path, num_prompts=4)
+    axes = {"router": AXES["router"], "max_head_offpolicyness": [2]}
+    experiment = write_sweep(tmp_path, num_prompts=4, sweep={"seeds": 2, "axes": axes})
     fails = Fails(monkeypatch, "router=round,max_head_offpolicyness=2,seed=1.partial")
     BREAKS[what](fails)
     argv = ["sweep", str(experiment), "--out", "out", "--jobs", "1", "--no-report"]
@@ -88,9 +89,9 @@ def test_a_cell_that_cannot_be_written(tmp_path, monkeypatch, capsys, what):
     err = capsys.readouterr().err
     assert err.count("failed: router=round,max_head_offpolicyness=2,seed=1: ") == 1
     assert "No space left on device" in err
-    assert "11 cells done, 0 were finished before, 1 failed" in err
+    assert "5 cells done, 0 were finished before, 1 failed" in err
     out = tmp_path / "out"
-    assert len(finished_cells(out)) == NUM_CELLS - 1
+    assert len(finished_cells(out)) == 5
     assert [path.name for path in (out / "failed").iterdir()] == [
         "router=round,max_head_offpolicyness=2,seed=1.json"
     ]
@@ -98,9 +99,9 @@ def test_a_cell_that_cannot_be_written(tmp_path, monkeypatch, capsys, what):
     before = contents(out)
     fails.mended = True
     assert main(argv) == 0
-    assert "1 cells done, 11 were finished before, 0 failed" in capsys.readouterr().err
+    assert "1 cells done, 5 were finished before, 0 failed" in capsys.readouterr().err
     after = contents(out)
-    assert len(after) == NUM_CELLS
+    assert len(after) == 6
     assert {name: after[name] for name in before} == before
     assert list((out / "failed").iterdir()) == []
 

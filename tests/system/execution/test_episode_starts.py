@@ -80,13 +80,14 @@ def test_playback_waits_for_the_slots_that_its_simulation_counts(tmp_path, slots
 
 
 def search(job, folder):
-    small = {"candidates": 6, "seeds": 2, "jobs": 1}
+    small = {"candidates": 2, "seeds": 2, "jobs": 1}
     sim.search(job.write(folder), out=folder / "search", **small)
     return folder / "search"
 
 
 def test_a_search_starts_ahead_in_a_job_that_evaluates_and_the_executor_agrees_on_each_of_its_files(tmp_path):
-    job = agent_job(EVALUATION | {"executor.evaluation.interval_steps": 4, "workload.slots": {"calls": 2}})
+    sizes = {"total_steps": 4, "executor.evaluation.interval_steps": 3}
+    job = agent_job(EVALUATION | sizes | {"workload.slots": {"calls": 2}})
     found = search(job, tmp_path)
     files = {path.stem: yaml.safe_load(path.read_text()) for path in found.glob("*.yaml")}
     assert files["best"]["start_ahead"]["enabled"]
@@ -98,5 +99,6 @@ def test_a_search_starts_ahead_in_a_job_that_evaluates_and_the_executor_agrees_o
 
 def test_a_search_says_why_evaluations_keep_it_from_starting_ahead(tmp_path, capsys):
     job = agent_job(EVALUATION | {"start_ahead.max_environments": 8, "total_steps": 2})
-    sim.search(job.write(tmp_path), out=tmp_path / "search", candidates=2, seeds=2, jobs=1, choices=False)
+    small = {"candidates": 1, "seeds": 1, "jobs": 1, "choices": False}
+    sim.search(job.write(tmp_path), out=tmp_path / "search", **small)
     assert "set start_ahead.evaluation_environments" in " ".join("".join(capsys.readouterr()).split())

@@ -193,7 +193,9 @@ def test_a_search_keeps_the_given_policies_and_its_winner_runs_in_another_proces
     experiment, notebook, tmp_path
 ):
     cell = notebook(CELL.replace("% 2", "% 1") + TRAINING)
-    found = sim.search(experiment, cell.Mine, admission=cell.Gate, candidates=2, seeds=2, static=True)
+    found = sim.search(
+        experiment, cell.Mine, admission=cell.Gate, candidates=2, seeds=2, static=True, choices=False
+    )
     assert found.ranking.index[0] == found.winner
     assert len(found.confirmation["winner_tokens_per_s"]) == 2
     words = ["-m", "sim", "run", found.job, "--out", "again"]

@@ -28,7 +28,9 @@ def run(folder, *words):
 
 
 def test_a_sweep_and_its_workers_find_libra_and_the_users_policy(folder):
-    done = run(folder, "-m", "libra", "sweep", "tiny.yaml", "--set", "sweep.seeds=2", "--jobs", "2")
+    done = run(
+        folder, "-m", "libra", "sweep", "tiny.yaml", "--set", "sweep.seeds=2", "--jobs", "2", "--no-report"
+    )
     assert done.returncode == 0, done.stderr
 
 

@@ -53,7 +53,9 @@ def command(folder, *words):
 
 def test_policies_from_files_are_swept_in_workers_and_replay_elsewhere(tmp_path):
     experiment = with_files(tmp_path / "my job", sweep={"seeds": 2})
-    done = command(tmp_path, "sweep", experiment.relative_to(tmp_path), "--jobs", 2, "--out", "out")
+    done = command(
+        tmp_path, "sweep", experiment.relative_to(tmp_path), "--jobs", 2, "--out", "out", "--no-report"
+    )
     assert done.returncode == 0, done.stderr
     replayed = command(tmp_path / "out", "replay", ".")
     assert replayed.returncode == 0, replayed.stdout + replayed.stderr

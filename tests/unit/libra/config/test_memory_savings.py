@@ -90,8 +90,9 @@ def drawn_savings(rng, job):
 
 
 def test_no_saving_raises_the_planned_peak():
+    num_jobs = examples(2400, in_ci=120)
     num_compared = num_lowered = 0
-    for seed in range(examples(2400)):
+    for seed in range(num_jobs):
         rng = random.Random(seed)
         job = drawn_job(rng)
         if (before := peak_gib(job)) is None:
@@ -106,7 +107,7 @@ def test_no_saving_raises_the_planned_peak():
             )
             num_compared, num_lowered = num_compared + 1, num_lowered + (after < before - 0.5)
             job, before = job | saving, after
-    assert num_compared > examples(2400)
+    assert num_compared > num_jobs
     assert num_lowered > num_compared / 3
 
 
