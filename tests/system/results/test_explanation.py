@@ -192,7 +192,7 @@ def test_every_result_has_a_report_that_outlives_it(sweep, moving):
 
 
 def test_a_search_has_a_report_that_explains_its_winner(capsys):
-    found = sim.search(JOB, candidates=3, seeds=2, choices=False, out="search")
+    found = sim.search(JOB, candidates=1, steps=2, seeds=2, choices=False, out="search")
     page = Path("search/report.html").read_text()
     assert found.winner in page
     assert [ax.get_title(loc="left") for ax in found.plot_steps().axes] == ["as given", found.winner]

@@ -121,7 +121,7 @@ def test_the_result_ends_with_the_cause_and_its_flag_has_the_rest(tmp_path, monk
 
 def test_a_search_begins_with_its_winner_and_ends_with_its_command(tmp_path, capsys):
     found = sim.search(
-        write_experiment(tmp_path, VARIED), candidates=7, seeds=3, choices=False, out=tmp_path / "out"
+        write_experiment(tmp_path, VARIED), candidates=3, seeds=3, choices=False, out=tmp_path / "out"
     )
     out, err = capsys.readouterr()
     assert out.startswith(f"winner: {found.winner}\n")

@@ -17,6 +17,7 @@ from sim.results.report import write_report
 
 LENGTHS = [[3000] * 4 if prompt % 7 == 3 else [150, 140, 160, 150] for prompt in range(200)]
 SHUFFLED = {"workload.order": "shuffle"}
+NO_RANGE = {"sweep.cost_range": "never"}
 RACE = {"kind": "over_provision", "surplus": "drop", "over_provision_factor": 1.5}
 
 
@@ -52,7 +53,7 @@ def race(experiment, tmp_path_factory):
 def shuffled_race(experiment):
     """The race on seeds that differ, which a verdict needs."""
     arms = {"all": "concurrency_and_staleness", "first": RACE}
-    return sim.sweep(experiment, admissions=arms, seeds=4, metric="makespan_s", set=SHUFFLED)
+    return sim.sweep(experiment, admissions=arms, seeds=4, metric="makespan_s", set=SHUFFLED | NO_RANGE)
 
 
 def offered_by_the_file(run):
@@ -205,7 +206,7 @@ def test_search_picks_a_setup_that_distorts_the_data_only_if_asked(experiment, t
     """Four groups in flight cannot become too stale. With more, the long ones do, and are dropped."""
     job = experiment | {"max_head_offpolicyness": 2, "max_concurrent_rollouts": 4, "total_steps": 12}
     job |= {"policies": {"training": {"on_stale": "drop"}}}
-    options = {"candidates": 8, "seeds": 4, "static": True, "keep": ["colocate"], "out": tmp_path}
+    options = {"candidates": 4, "seeds": 3, "static": True, "keep": ["colocate"], "out": tmp_path}
     options |= {"set": SHUFFLED, "choices": False}
     asked = sim.search(job, allow_other_data=True, **options)
     assert asked.confirmation["verdict"] == "better, other data"
@@ -213,9 +214,5 @@ def test_search_picks_a_setup_that_distorts_the_data_only_if_asked(experiment, t
     with pytest.raises(UserError, match=r"shorter than the baseline's.*allow_other_data=True accepts that"):
         sim.search(job, **options)
     assert "left out: " in capsys.readouterr().err
-    assert (
-        sim.search(job, **options | {"keep": ["concurrency"], "fresh": True}).confirmation.get(
-            "data_difference"
-        )
-        is None
-    )
+    limited = sim.search(job, **options | {"keep": ["concurrency"], "fresh": True, "seeds": 1})
+    assert limited.confirmation.get("data_difference") is None

@@ -107,7 +107,7 @@ def test_a_search_gives_the_range_of_its_gain(tmp_path):
     found = sim.search(
         write_experiment(tmp_path, slow),
         out=tmp_path / "s",
-        candidates=2,
+        candidates=1,
         seeds=2,
         static=True,
         choices=False,

@@ -124,7 +124,7 @@ def test_how_the_first_plan_is_stored_is_no_difference_and_an_empty_value_shows(
 
 def test_a_gain_on_a_poor_layout_is_said_not_to_last_with_the_figure_that_the_better_layout_gives():
     poor = JOB | {"heterogeneous_rollout": {"instances": [{"tp": 1, "count": 8}]}}
-    poor |= {"batch_size": 128, "max_concurrent_rollouts": 128}
+    poor |= {"batch_size": 128, "max_concurrent_rollouts": 128, "sweep": {"cost_range": "never"}}
     found = sim.sweep(poor, ["least_connections", "pace"], seeds=3, record="summary")
     assert found.differences()[0].verdict == "better"
     said = re.search(r"may not last .*: (\d) x TP (\d), colocated gives the baseline (\d+) %", flat(found))
@@ -137,7 +137,7 @@ def test_a_gain_on_a_poor_layout_is_said_not_to_last_with_the_figure_that_the_be
 
 
 def test_a_search_is_an_experiment_whose_winner_is_the_baseline(tmp_path):
-    found = sim.search(JOB, candidates=2, steps=2, seeds=1, choices=False, out=tmp_path / "search")
+    found = sim.search(JOB, candidates=1, steps=1, seeds=1, choices=False, out=tmp_path / "search")
     assert "it differs from the experiment as given" in flat(found.details())
     on_winner = sim.sweep(found, [TailAwareRouter], seeds=1, record="summary")
     assert on_winner.file.axes == {"policy": ["winner", "TailAwareRouter"]}

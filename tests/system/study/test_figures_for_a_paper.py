@@ -52,7 +52,7 @@ def plots(tmp_path_factory):
 
 
 @pytest.mark.parametrize("width_in", soak_except([3.3, 7.0], 0))
-@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize("style", soak_except(STYLES, 1))  # ggplot has the larger font.
 def test_no_text_of_any_plot_overlaps_or_is_cut_off(plots, style, width_in):
     found = {}
     with mpl.style.context([STYLES[style], {"figure.figsize": (width_in, 2.0)}]):

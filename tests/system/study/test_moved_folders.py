@@ -99,7 +99,8 @@ def test_a_moved_sweep_grows_and_still_notices_an_edit(laptop, tmp_path):
 def test_a_moved_search_opens_runs_its_winner_and_resumes(laptop, tmp_path):
     def search_in(project):
         job = JOB | {"workload": project / "rollouts.csv", "n_samples": 4}
-        return sim.search(job, router_in(project), candidates=2, steps=2, seeds=1, out=project / "search")
+        options = {"candidates": 2, "steps": 2, "seeds": 1, "choices": False}
+        return sim.search(job, router_in(project), out=project / "search", **options)
 
     first = search_in(laptop)
     rate = sim.run(first, record="summary").summary["trained_tokens_per_s"]

@@ -99,9 +99,9 @@ def test_more_seeds_an_arm_and_an_edit_simulate_only_what_is_new(simulated, mine
     ]
     for seeds, others, width, num_new in stages:
         simulated.clear()
-        grown = sweep([*others, mine(width)], seeds)
+        grown = sweep([*others, mine(width)], seeds, record="summary")
         assert len(simulated) == num_new
-        new = sweep([*others, mine(width)], seeds, out=None)
+        new = sweep([*others, mine(width)], seeds, out=None, record="summary")
         pd.testing.assert_frame_equal(grown.frame, new.frame)
         assert str(grown) == str(new)
 

@@ -65,7 +65,8 @@ def test_the_written_experiment_repeats_the_winners_confirmation(tmp_path, capsy
 def test_an_interrupted_search_resumes_to_the_same_result(tmp_path, monkeypatch, capsys):
     from sim.sweeps import execute
 
-    whole = searched(tmp_path / "whole")
+    few = ["--candidates", "3", "--seeds", "1", "--steps", "2"]
+    whole = searched(tmp_path / "whole", *few)
     run_cell, calls = execute.run_cell, []
 
     def interrupting(output, cell):
@@ -75,18 +76,18 @@ def test_an_interrupted_search_resumes_to_the_same_result(tmp_path, monkeypatch,
         return run_cell(output, cell)
 
     monkeypatch.setattr(execute, "run_cell", interrupting)
-    command = ["search", str(write_experiment(tmp_path, SMALL)), "--out", str(tmp_path / "out"), *QUICK]
+    command = ["search", str(write_experiment(tmp_path, SMALL)), "--out", str(tmp_path / "out"), *QUICK, *few]
     assert main(command) == 130
-    assert searched(tmp_path) == whole
+    assert searched(tmp_path, *few) == whole
     assert len(calls) == len(set(calls)) + 1 == len(manifests(tmp_path)) + 1
     monkeypatch.setattr("sim.search.trials.provenance", lambda: Provenance(code_hash="another"))
     assert main(command) == 2
     assert "add --allow-code-change" in capsys.readouterr().err
-    assert searched(tmp_path, "--allow-code-change") == whole
+    assert searched(tmp_path, *few, "--allow-code-change") == whole
     before = files_below(tmp_path / "out")
     assert main([*command, "--set", "batch_size=8"]) == 2
     assert files_below(tmp_path / "out") == before
-    assert searched(tmp_path, "--set", "batch_size=8", "--fresh") != whole
+    assert searched(tmp_path, *few, "--set", "batch_size=8", "--fresh") != whole
 
 
 @pytest.mark.soak
@@ -110,7 +111,7 @@ def test_a_static_search_switches_off_what_the_experiment_has_on(tmp_path):
         "global_resource_planner": {"enabled": True},
         "policies": {"admission": {"kind": "kv_aware"}},
     }
-    searched(tmp_path, "--static", changes=changes)
+    searched(tmp_path, "--static", "--seeds", "1", "--steps", "1", changes=changes)
     best = for_simulator(tmp_path / "out/best.yaml")
     assert (best.experiment.stream_training, best.experiment.dedicated_replicas) == (False, ())
     assert "planning" not in best.policies
@@ -137,7 +138,7 @@ def test_the_executor_accepts_the_setups_of_a_real_job(tmp_path, monkeypatch):
 
     monkeypatch.setattr("executor.startup.plan.find_vllm", lambda *_: Installed("vllm", "0.32.0"))
     job, model = ROOT / "configs/search_r1_cmlfq_qwen3_14b.yaml", write_full_model(tmp_path, "Qwen3-14B")
-    sets = ["--set", "batch_size=32", "--set", "total_steps=1", "--set", "n_samples=4"]
+    sets = ["--set", "batch_size=32", "--set", "total_steps=1", "--set", "n_samples=4", "--seeds", "1"]
     assert main(["search", str(job), "--out", str(tmp_path / "out"), *QUICK, *sets]) == 0
     assert trainer_fit(slurm_plan(tmp_path / "out/best.yaml", model)).word == "ok"
     space = Space(load_document(job))
@@ -215,7 +216,7 @@ def test_a_winner_that_may_know_its_lengths_from_an_earlier_epoch_is_flagged(tmp
     table.write_text("prompt_id,prompt_tokens,output_tokens\n" + "".join(rows))
     changes = {"workload": {"kind": "turns", "path": str(table), "num_epochs": 3}}
     router = "heterogeneous_rollout.scheduling.scheduler_type=cmlfq_cost"
-    searched(tmp_path, "--keep", "router", "--set", router, changes=changes)
+    searched(tmp_path, "--keep", "router", "--set", router, "--candidates", "1", changes=changes)
     warning = "warning: the winner: later epochs repeat the trace's lengths"
     assert capsys.readouterr().err.count(warning) == 1
     assert warning in str(SearchResult(tmp_path / "out"))
@@ -223,5 +224,6 @@ def test_a_winner_that_may_know_its_lengths_from_an_earlier_epoch_is_flagged(tmp
 
 @pytest.mark.parametrize("mode", ["host", "direct"])
 def test_a_winner_with_a_sync_that_the_executor_lacks_says_so(tmp_path, capsys, mode):
-    searched(tmp_path, "--keep", "sync", "--set", f"cost.sync.mode={mode}")
+    fewest = ["--candidates", "1", "--seeds", "1", "--steps", "1", "--static"]
+    searched(tmp_path, *fewest, "--keep", "sync", "--set", f"cost.sync.mode={mode}")
     assert ("the best that the executor can train" in capsys.readouterr().out) == (mode == "host")

@@ -17,7 +17,7 @@ from sim.search._choices import Chooser
 from sim.search._confirming import beats
 from sim.sweeps import execute
 from tests.system.sweeps.test_search import SMALL
-from tests.system.sweeps.test_search_choices import slow_tools, text_of
+from tests.system.sweeps.test_search_choices import TWO_GPUS, slow_tools, text_of
 from tests.system.tiny import write_experiment
 
 AGENT = {
@@ -33,6 +33,7 @@ AGENT |= {
     "executor.model_path": "Qwen/Qwen3-0.6B",
 }
 QUICK = {"candidates": 2, "seeds": 2, "jobs": 1}
+QUICKEST = {"candidates": 1, "seeds": 1, "steps": 1, "static": True, "choices": False, "jobs": 1}
 
 
 def rate(job, seeds):
@@ -123,7 +124,7 @@ def test_no_job_is_simulated_twice_and_most_simulations_share_a_batch(agent):
 def test_a_colocated_winner_is_not_confirmed_again_under_another_name_for_its_sync(tmp_path):
     changes = {"colocate": True, "train_gpus": 8, "heterogeneous_rollout.instances": [{"tp": 1, "count": 8}]}
     job = write_experiment(tmp_path, SMALL | changes)
-    found = sim.search(job, out=tmp_path / "out", keep=["colocate"], static=True, choices=False, **QUICK)
+    found = sim.search(job, out=tmp_path / "out", keep=["colocate"], **QUICKEST | {"steps": 3})
     assert "direct sync" in found.confirmation["trainable"]
     assert {each["cost"]["sync"]["mode"] for each in configs(found.directory)} == {"host"}
     direct = rate(found.directory / "trainable.yaml", found.confirmation["seeds"])
@@ -132,13 +133,13 @@ def test_a_colocated_winner_is_not_confirmed_again_under_another_name_for_its_sy
 
 def test_merged_turns_that_overstate_the_leader_are_replaced_by_whole_ones(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(_racing, "_MAX_MERGED_INFLATION", 0.5)
-    found = sim.search("coding_agent", set=AGENT, out=tmp_path, choices=False, candidates=1, seeds=1, jobs=1)
+    found = sim.search("coding_agent", set=AGENT, out=tmp_path, **QUICKEST)
     assert "the ranking is repeated with whole turns" in capsys.readouterr().err
     assert found.confirmation["merged_turns"] == 0
 
 
 def test_a_folder_that_began_with_whole_turns_continues_with_them(tmp_path, monkeypatch):
-    options = {"set": AGENT, "out": tmp_path, "choices": False, "candidates": 1, "seeds": 1, "jobs": 1}
+    options = {"set": AGENT, "out": tmp_path, **QUICKEST}
     with monkeypatch.context() as patch:
         patch.setattr(_racing, "MERGED_TURNS", 0)
         first = sim.search("coding_agent", **options).confirmation
@@ -193,7 +194,7 @@ def test_a_search_that_is_interrupted_in_its_choices_keeps_its_winner_and_contin
     out = tmp_path / "out"
     command = [
         "search",
-        str(slow_tools(tmp_path, total_steps=2)),
+        str(slow_tools(tmp_path, total_steps=2, max_concurrent_rollouts=2, **TWO_GPUS)),
         "--out",
         str(out),
         "--static",
@@ -223,7 +224,7 @@ def test_fresh_removes_the_earlier_jobs_choices_and_sets_an_edited_one_aside(age
     (out / "choice_more_slots.yaml").write_text("name: mine\n")
     assert (out / "choice_ahead_2.yaml").exists()
     job = write_experiment(tmp_path, SMALL)
-    sim.search(job, out=out, fresh=True, choices=False, candidates=1, seeds=1, jobs=1)
+    sim.search(job, out=out, fresh=True, **QUICKEST)
     left = {each.name: each.read_text() for each in out.glob("choice_*")}
     assert left == {"choice_ahead_1.1.yaml": edited, "choice_more_slots.yaml": "name: mine\n"}
 

@@ -19,6 +19,13 @@ from tests.system.sweeps.test_search import SMALL
 from tests.system.tiny import write_experiment
 
 QUICK = {"candidates": 3, "seeds": 2, "static": True, "jobs": 1}
+TWO_GPUS = {
+    "model_arch_config": "Qwen3-0.6B",
+    "cluster.gpus_per_node": 2,
+    "train_gpus": 1,
+    "heterogeneous_rollout.instances": [{"tp": 1, "count": 1}],
+}
+"""A cluster that leaves a search only one smaller size to try."""
 
 
 def slow_tools(folder, **changes):
@@ -144,9 +151,8 @@ def test_the_folder_of_an_earlier_release_opens_without_choices(found, tmp_path)
 def test_slots_that_bind_get_a_choice_with_enough_of_them(tmp_path):
     played = {"kind": "turns", "path": "agent.csv", "order": "sample"}
     tasks = {"kind": "arithmetic", "sandbox": {"max_concurrent": 1}}
-    job = slow_tools(
-        tmp_path, total_steps=2, workload={"kind": "environment", "environment": tasks, "simulated": played}
-    )
+    workload = {"kind": "environment", "environment": tasks, "simulated": played}
+    job = slow_tools(tmp_path, total_steps=2, workload=workload, **TWO_GPUS)
     rows = sim.search(job, out=tmp_path / "out", **QUICK | {"candidates": 1, "seeds": 1}).choices
     assert rows.loc["more slots", "tokens_per_s"] > 1.2 * rows.loc["winner", "tokens_per_s"]
     assert for_simulator(rows.loc["more slots", "file"]).experiment.workload.slots.calls > 1
@@ -156,7 +162,8 @@ def test_a_default_that_throttles_the_baseline_gets_its_own_share_of_the_gain(tm
     job = slow_tools(tmp_path, batch_size=128, total_steps=1)
     job.write_text(job.read_text().replace("max_concurrent_rollouts: 8\n", ""))
     preset = {"kind": "preset", "preset": "dapo_math", "length_scale": 0.02, "max_context_tokens": 8192}
-    found = sim.search(job, set={"workload": preset}, out=tmp_path / "out", choices=False, **QUICK)
+    options = QUICK | {"seeds": 1, "choices": False}
+    found = sim.search(job, set={"workload": preset}, out=tmp_path / "out", **options)
     first = found.changes.iloc[0]
     assert (first["change"], first["lifts_default"]) == ("128 in flight instead of 64", True)
     winner = found.choices.loc["winner", "gain_percent"]

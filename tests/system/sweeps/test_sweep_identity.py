@@ -153,6 +153,9 @@ NAMED_CHANGES = {
 @pytest.mark.parametrize("named", NAMED_CHANGES)
 @pytest.mark.filterwarnings("ignore:.*has no effect")
 def test_a_changed_input_is_named_and_simulated_anew_and_loses_no_cell(project, named, capsys):
+    if named != "order of the axes":  # Only that change needs axes that overlap.
+        project.tree["sweep"]["axes"] = {"workload.path": AXES["workload.path"]}
+        (project.folder / "e.yaml").write_text(yaml.safe_dump(project.tree, sort_keys=False))
     first = project.sweep("out")
     before = results(first)
     project.change(NAMED_CHANGES[named])
