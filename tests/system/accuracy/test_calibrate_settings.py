@@ -270,7 +270,7 @@ def arguments_for(verb, folder, job):
     more = {
         "run": [*out, "--record", "summary"],
         "sweep": [*out, "--set", "sweep.seeds=1"],
-        "search": [*out, "--candidates", "1", "--seeds", "1", "--static"],
+        "search": [*out, "--candidates", "1", "--seeds", "1", "--static", "--no-choices", "--jobs", "1"],
         "plan": ["--gpus", "2"],
     }
     return [verb, file, *more[verb]]

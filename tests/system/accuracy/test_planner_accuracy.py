@@ -6,19 +6,20 @@ import pytest
 from benchmarks.studies.planner_accuracy import compare
 
 SPLITS = ((32, {4: 2, 2: 4}), (24, {8: 3}), (16, {8: 4}), (16, {2: 16}), (8, {4: 10}), (8, {1: 40}))
+HALF_BATCH = ("batch_size=128", "n_samples=8", "max_concurrent_rollouts=256")
 
 
 @pytest.mark.parametrize(
-    ("preset", "router", "splits", "seeds"),
+    ("preset", "router", "splits", "seeds", "sets"),
     [
-        pytest.param("r2e_gym", "load_balance", SPLITS[::2], 1, id="three splits"),
-        pytest.param("r2e_gym", "load_balance", SPLITS, 1, id="r2e_gym", marks=pytest.mark.soak),
+        pytest.param("r2e_gym", "load_balance", SPLITS[::2], 1, HALF_BATCH, id="three splits"),
+        pytest.param("r2e_gym", "load_balance", SPLITS, 1, (), id="r2e_gym", marks=pytest.mark.soak),
         # Its two best splits are tied, and one seed moves their simulated steps by 6 %.
-        pytest.param("search_r1", "cmlfq_cost", SPLITS, 3, id="search_r1", marks=pytest.mark.soak),
+        pytest.param("search_r1", "cmlfq_cost", SPLITS, 3, (), id="search_r1", marks=pytest.mark.soak),
     ],
 )
-def test_predicted_steps_rank_plans_as_simulated_ones_do(preset, router, splits, seeds):
-    found = [compare(preset, router, splits, steps=24, sets=[f"seed={seed}"]) for seed in range(seeds)]
+def test_predicted_steps_rank_plans_as_simulated_ones_do(preset, router, splits, seeds, sets):
+    found = [compare(preset, router, splits, steps=24, sets=[*sets, f"seed={seed}"]) for seed in range(seeds)]
     predicted, simulated = (
         np.mean([[getattr(each, name) for each in one] for one in found], axis=0)
         for name in ("predicted_s", "simulated_s")

@@ -8,6 +8,7 @@ import sim
 from libra.core.errors import UserError
 from sim.advice._preparing import prepare
 from sim.advice._request import Request, read_inputs
+from tests.support.advice import shrink_search
 from tests.unit.sim.advice import jobs
 
 SLIME = """python3 train.py --hf-checkpoint /models/GLM-4.5-Air --colocate --actor-num-nodes 4 \\
@@ -78,8 +79,9 @@ def priced(text):
     return prepared.study.given().tree["heterogeneous_rollout"], said
 
 
-def test_a_measured_engine_decodes_as_fast_in_a_slime_job():
+def test_a_measured_engine_decodes_as_fast_in_a_slime_job(monkeypatch):
     """SGLang decodes 950 sequences of 1,382 tokens of DeepSeek-R1 on 32 GB200 in 17.9 ms a step (InferenceX)."""
+    shrink_search(monkeypatch, steady_steps=2)  # All steps have the same lengths.
     batch, output = 950, 2 * (1382 - 64)
     rows = [f"{n},{n // 2},0,64,{output}" for n in range(4 * batch)]
     Path("lengths.csv").write_text(
@@ -98,7 +100,8 @@ def test_a_measured_engine_decodes_as_fast_in_a_slime_job():
     assert 0.85 * generating_s < step_s < 1.15 * generating_s + 120  # The rest is the weight sync.
 
 
-def test_nemo_rl_spreads_experts_beyond_a_tp_group():
+def test_nemo_rl_spreads_experts_beyond_a_tp_group(monkeypatch):
+    shrink_search(monkeypatch, 1000)
     given = sim.advise(written(NEMO), gpu="H100", mean_response_tokens=1000, max_staleness=0).options[0]
     assert (given.problem, given.rollout_tp, given.attention_dp) == ("", [32] * 4, ((32, 8),))
 

@@ -259,8 +259,8 @@ def test_a_plan_needs_no_split_to_start_from(libra, experiment):
 @pytest.mark.parametrize("fastest", ["colocated", "split"])
 def test_a_plan_shows_the_best_split_beside_a_colocated_setup(libra, fastest):
     slow_handover = ["cost.sync.handover_fixed_s=1000"] * (fastest == "split")
-    job = REAL_JOB | {"cluster": {"num_nodes": 2}, "colocate": True, "train_gpus": 16, "batch_size": 16}
-    sets = (f"{ROLLOUT}.instances=[{{tp: 8, count: 2}}]", "executor.model_path=Qwen/Qwen3-8B", *slow_handover)
+    job = REAL_JOB | {"cluster": {"num_nodes": 1}, "colocate": True, "train_gpus": 8, "batch_size": 16}
+    sets = (f"{ROLLOUT}.instances=[{{tp: 4, count: 2}}]", "executor.model_path=Qwen/Qwen3-8B", *slow_handover)
     libra("plan", job, *sets, "--json", "plan.json", "--write", "plan.yaml", "--simulate", "1")
     assert {"best split", "configured"} <= {
         each["name"] for each in json.loads(Path("plan.json").read_text())["options"]

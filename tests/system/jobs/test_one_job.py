@@ -277,7 +277,7 @@ def test_a_stored_sweep_resumes_with_the_job_that_it_began_with(release, name, m
     for variable, value in stored["variables"].items():
         monkeypatch.setenv(variable, value)
     (removed,) = Path("removed", name).glob("**/manifest.json")
-    assert main([*stored["commands"][name], "--allow-code-change"]) == 0
+    assert main([*stored["commands"][name], "--allow-code-change", "--jobs", "1"]) == 0
     before, now = (
         json.loads(each.read_text())["config"] for each in (removed, removed.relative_to("removed"))
     )

@@ -1,7 +1,9 @@
 """The record of a verl job is simulated as that job ran, and answers in verl's own flags."""
 
 import itertools
+import json
 import re
+from functools import cache
 
 import numpy as np
 import pytest
@@ -30,8 +32,14 @@ def growing(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def filtering(tmp_path_factory):
-    job = TimedJob([800] * 12, equal_share=0.4, settings=FILTERING)
-    return job, job.record(tmp_path_factory.mktemp("filtering") / "job")
+    """Return a function that records a job that filters groups, once for each share and seed."""
+
+    @cache
+    def recorded(equal_share, seed):
+        job = TimedJob([800] * 12, equal_share=equal_share, settings=FILTERING, seed=seed)
+        return job, job.record(tmp_path_factory.mktemp("filtering") / "job")
+
+    return recorded
 
 
 def short(tmp_path, settings=None, **libra):
@@ -48,11 +56,10 @@ def test_each_later_step_of_a_job_with_growing_answers_is_predicted_within_a_ten
 
 @pytest.mark.parametrize(("equal_share", "seed"), soak_except([(0.15, 1), (0.4, 2), (0.6, 3)], 1))
 def test_the_mean_later_step_of_a_job_that_filters_groups_is_predicted_within_a_tenth(
-    tmp_path, equal_share, seed
+    filtering, equal_share, seed
 ):
     """Its simulated steps all have the mean size, so they match the recorded ones only on average."""
-    job = TimedJob([800] * 12, equal_share=equal_share, settings=FILTERING, seed=seed)
-    record = job.record(tmp_path / "job")
+    job, record = filtering(equal_share, seed)
     simulated_s, _ = later_steps_s(record, 4, "verl", {})
     print("error:", error := simulated_s.mean() / np.mean(job.steps_s[4:-1]) - 1)
     assert abs(error) < 0.1
@@ -79,7 +86,7 @@ def test_a_fit_of_the_engines_that_swings_ends_at_its_nearest_round(tmp_path, mo
 
 
 def test_a_job_that_filters_groups_keeps_its_steps_and_says_what_they_hold(filtering):
-    job, record = filtering
+    job, record = filtering(0.4, 2)
     run = sim.run({"workload": record}, set={"total_steps": 12}).record
     assert len(run.train_steps) == 12
     assert run.config["batch_size"] == pytest.approx(len(job.lengths) / 12, abs=8)
@@ -217,18 +224,19 @@ def test_a_search_stays_within_what_verl_can_do(tmp_path, choices):
 @pytest.fixture
 def small_advice(monkeypatch):
     """Search only the job's own number of GPUs, within a small budget."""
-    shrink_search(monkeypatch, 4000)
+    shrink_search(monkeypatch, 2000, steady_steps=12)
 
 
 @pytest.mark.usefixtures("small_advice")
 def test_advice_fits_the_recorded_steps_and_names_verls_own_flags(growing, tmp_path, capsys):
     job, record = growing
-    assert main(["advise", str(record), "--out", str(tmp_path)]) == 0
+    file = tmp_path / "advice.json"
+    assert main(["advise", str(record), "--max-staleness=1", f"--json={file}", "--out", str(tmp_path)]) == 0
     print(said := capsys.readouterr().out)
     assert "trainer.v1.trainer_mode=" in said
-    advice = sim.advise(record, max_staleness=0)
-    assert (advice.job["model"], advice.job["gpu"]) == ("Qwen3-8B", "H100")
-    assert advice.options[0].step_s == pytest.approx(np.mean(job.steps_s), rel=0.1)
+    advice = json.loads(file.read_text())
+    assert (advice["job"]["model"], advice["job"]["gpu"]) == ("Qwen3-8B", "H100")
+    assert advice["options"][0]["step_s"] == pytest.approx(np.mean(job.steps_s), rel=0.1)
 
 
 def test_an_asynchronous_record_has_both_of_verls_limits_unless_the_experiment_gives_its_own(tmp_path):

@@ -78,7 +78,7 @@ def test_after_a_swap_of_all_replicas_the_first_one_up_does_not_keep_all_the_wor
         "batch_size": 256,
         "n_samples": 8,
         "max_concurrent_rollouts": 768,
-        "total_steps": 6,
+        "total_steps": 4,
     }
     job |= {"workload": {"kind": "preset", "preset": "polytrace_long_math", "num_prompts": 400}}
     job["heterogeneous_rollout"] = {

@@ -1,5 +1,6 @@
 """The planner counts all of a job's work, keeps a good split, and undoes a change that lost. The simulator judges."""
 
+import json
 from dataclasses import replace
 
 import pandas as pd
@@ -180,7 +181,8 @@ def test_a_run_says_when_it_kept_a_layout_that_its_planner_would_have_left():
 def test_a_plan_names_what_its_model_leaves_out(tmp_path, capsys, setting, named):
     path = tmp_path / "job.yaml"
     path.write_text(yaml.safe_dump(CODE))
-    assert main(["plan", "--simulate", "0", str(path), "--set", setting]) == 0
+    small = [f"--set={key}={json.dumps(value)}" for key, value in SMALL.items()]
+    assert main(["plan", "--simulate", "0", str(path), *small, "--set", setting]) == 0
     printed = capsys.readouterr()
     warning = f"the step time model leaves out {named}, so another layout may be faster; check it with"
     assert (warning in printed.err) if named else ("leaves out" not in printed.err)

@@ -44,7 +44,7 @@ def test_the_manuals_swap_is_reported_as_the_loss_that_it_is(tmp_path, monkeypat
 
 
 def test_a_loan_that_pays_has_its_gain_and_no_warning():
-    alone = sim.run(test_lending.TREE)
+    alone = sim.run(test_lending.TREE, record="summary")
     lent = sim.run(test_lending.TREE | {PLANNER: test_lending.PLANNER})
     saved_s = alone.summary["makespan_s"] - lent.summary["makespan_s"]
     assert lent.summary["plan_gain_realised"] == pytest.approx(saved_s / alone.summary["makespan_s"])
@@ -59,7 +59,7 @@ class ScriptConfig:
 
 
 class Script:
-    """Changes between four replicas at TP 2 and two at TP 4, every five steps."""
+    """Changes between four replicas at TP 2 and two at TP 4, every three steps."""
 
     def __init__(self, config: ScriptConfig, rng, splitter):
         self.num_left, self.splitter = config.num_changes, splitter
@@ -69,14 +69,14 @@ class Script:
         return self.splitter.on_event(now, event, view, self.choose)
 
     def choose(self, split, sizes, view):
-        if not self.num_left or view.trainer.version < self.last_step + 5:
+        if not self.num_left or view.trainer.version < self.last_step + 3:
             return None
         self.num_left, self.last_step = self.num_left - 1, view.trainer.version
         return Split(8, [4, 4] if split.rollout_tp[0] == 2 else [2, 2, 2, 2])
 
 
 SCRIPTED = test_replan.TREE | {
-    "total_steps": 34,
+    "total_steps": 22,
     "batch_size": 8,
     "max_concurrent_rollouts": 8,
     "max_head_offpolicyness": 0,
@@ -98,7 +98,7 @@ def test_each_change_is_judged_against_the_run_that_stops_short_of_it():
 
 def test_a_sweep_has_the_net_gain_of_each_cell():
     arms = {"still": (Script, {"num_changes": 0}), "twice": (Script, {"num_changes": 2})}
-    sweep = sim.sweep(SCRIPTED | {"total_steps": 14}, planners=arms, seeds=1, jobs=1)
+    sweep = sim.sweep(SCRIPTED | {"total_steps": 10}, planners=arms, seeds=1, jobs=1)
     still, twice = (sweep.run(name) for name in arms)
     assert len(twice.manifest["twins"]["changes"]) == 1
     assert twice.manifest["twins"]["without_s"] == still.summary["makespan_s"]

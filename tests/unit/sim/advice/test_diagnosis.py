@@ -12,6 +12,7 @@ import sim
 from libra.core.errors import UserError
 from sim.advice._readers.logs import read_log
 from sim.advice._request import Request, read_inputs
+from tests.support.advice import shrink_search
 from tests.support.examples import examples, soak_except
 from tests.unit.sim.advice.jobs import log, prepared, script, step_s
 
@@ -191,7 +192,8 @@ def test_a_slower_log_does_not_halve_what_the_advice_saves(tmp_path):
     assert 5 < saved[0] <= saved[1] < 1.1 * saved[0]
 
 
-def test_an_asynchronous_job_is_fitted_to_its_wait_and_not_to_the_rest_of_its_step(tmp_path):
+def test_an_asynchronous_job_is_fitted_to_its_wait_and_not_to_the_rest_of_its_step(tmp_path, monkeypatch):
+    shrink_search(monkeypatch, steady_steps=12)
     path = script(tmp_path, {"trainer.v1.trainer_mode": "separate_async", **EAGER})
     times = {"gen": 9.0, "old_log_prob": 0.3, "update_actor": 1.2}
     quick, slow = (prepared(path, log=log(tmp_path, times | {"step": each})) for each in (11.0, 60.0))

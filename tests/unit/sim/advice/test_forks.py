@@ -19,6 +19,8 @@ JOB = (
     "actor_rollout_ref.actor.ppo_mini_batch_size=64 actor_rollout_ref.actor.ppo_micro_batch_size_per_gpu=2"
 )
 GRPO = f"{JOB} algorithm.adv_estimator=grpo {ROLLOUT}n=4 {ROLLOUT}name=vllm"
+SMALL = f"{GRPO} trainer.n_gpus_per_node=2"
+"""A job that is quick to prepare, because the planner has few layouts to compare on two GPUs."""
 
 
 @pytest.fixture(autouse=True)
@@ -96,8 +98,8 @@ def test_a_log_with_its_configuration_is_a_job():
 
 
 def test_an_unknown_key_is_listed_and_one_that_could_set_a_default_is_asked_about():
-    assert prepared(f"{MAIN} {GRPO} +trainer.warp=3").not_understood == ["trainer.warp"]
-    assert "switches on code" in prepared(f"{MAIN} {GRPO} +{ROLLOUT}noisy=true").warnings[0]
+    assert prepared(f"{MAIN} {SMALL} +trainer.warp=3").not_understood == ["trainer.warp"]
+    assert "switches on code" in prepared(f"{MAIN} {SMALL} +{ROLLOUT}noisy=true").warnings[0]
     with pytest.raises(UserError, match=rf"group_size .* not understood.*--set {ROLLOUT}n=VALUE"):
         job_of(f"{MAIN} {JOB} +data.group_size=8")
 
@@ -105,10 +107,10 @@ def test_an_unknown_key_is_listed_and_one_that_could_set_a_default_is_asked_abou
 @pytest.mark.parametrize(
     "script",
     [
-        f"{MAIN} {GRPO} +loop.max_rounds=4",
-        f"{MAIN} {GRPO} +{ROLLOUT}tools.class_path=a.B",
-        f"{MAIN} {GRPO} {ROLLOUT}mode=sync_with_tool",
-        f"python3 -m mine.train {GRPO} trainer.nnodes=1",
+        f"{MAIN} {SMALL} +loop.max_rounds=4",
+        f"{MAIN} {SMALL} +{ROLLOUT}tools.class_path=a.B",
+        f"{MAIN} {SMALL} {ROLLOUT}mode=sync_with_tool",
+        f"python3 -m mine.train {SMALL} trainer.nnodes=1",
     ],
 )
 def test_what_could_give_several_turns_is_asked_about(script):
@@ -148,31 +150,31 @@ def cost_of(script):
 
 
 def test_a_critic_a_reward_model_and_lora_are_priced():
-    plain_s, plain_gib = cost_of(f"{MAIN} {GRPO}")
-    critic_s, critic_gib = cost_of(f"{MAIN} {GRPO} algorithm.adv_estimator=gae")
+    script = f"{MAIN} {GRPO} trainer.n_gpus_per_node=4"
+    plain_s, plain_gib = cost_of(script)
+    critic_s, critic_gib = cost_of(f"{script} algorithm.adv_estimator=gae")
     assert critic_s > 1.5 * plain_s
-    assert critic_gib > plain_gib + 6  # 16 bytes for each of 4e9 parameters, on 8 GPUs
-    packed = (
-        f"{MAIN} {GRPO} actor_rollout_ref.actor.use_dynamic_bsz=True"  # else launches hide a forward pass
-    )
+    assert critic_gib > plain_gib + 12  # 16 bytes for each of 4e9 parameters, on 4 GPUs
+    packed = f"{script} actor_rollout_ref.actor.use_dynamic_bsz=True"  # else launches hide a forward pass
     assert cost_of(f"{packed} reward_model.enable=True")[0] > 1.05 * cost_of(packed)[0]
-    assert cost_of(f"{MAIN} {GRPO} actor_rollout_ref.model.lora_rank=16")[1] < plain_gib - 3
+    assert cost_of(f"{script} actor_rollout_ref.model.lora_rank=16")[1] < plain_gib - 6
 
 
 def test_checkpointing_stays_on_for_a_gain_within_the_error_or_beside_unpriced_memory():
-    trainers = prepared(f"{MAIN} {GRPO}").study.trainers
-    assert trainers.best(8, True).recompute == "none"
-    trainers = prepared(f"{MAIN} {GRPO}").study.trainers
+    trainers = prepared(f"{MAIN} {SMALL}").study.trainers
+    assert trainers.best(2, True).recompute == "none"
+    trainers = prepared(f"{MAIN} {SMALL}").study.trainers
     trainers.least_gain_s = 1e3
-    assert trainers.best(8, True).recompute == "full"
+    assert trainers.best(2, True).recompute == "full"
     assert (
-        prepared(f"{MAIN} {GRPO} distillation.enabled=True").study.trainers.best(8, True).recompute == "full"
+        prepared(f"{MAIN} {SMALL} distillation.enabled=True").study.trainers.best(2, True).recompute == "full"
     )
 
 
 def test_a_verl_split_leaves_room_for_the_engines_on_the_trainers_gpus():
-    study = prepared(f"{MAIN} {GRPO} trainer.nnodes=2").study
-    space = study.space(Mode(False, 1, True, max_age=7, drops=True), 16)
+    # The model is small, so that the trainer's own memory does not lower the ceiling.
+    study = prepared(f"{MAIN} {SMALL} trainer.nnodes=2 actor_rollout_ref.model.path=Qwen/Qwen3-0.6B").study
+    space = study.space(Mode(False, 1, True, max_age=7, drops=True), 4)
     assert space.ceiling(space.first(1)[0]) <= 0.8
 
 
@@ -204,7 +206,7 @@ def test_slimes_extra_forward_pass_is_priced(flags):
 
 @pytest.mark.parametrize("by_std", [True, False])
 def test_the_executors_job_keeps_the_normalisation_of_advantages(by_std):
-    executor = prepared(f"{MAIN} {GRPO} algorithm.norm_adv_by_std_in_grpo={by_std}").executor
+    executor = prepared(f"{MAIN} {SMALL} algorithm.norm_adv_by_std_in_grpo={by_std}").executor
     assert executor.original.tree["executor"]["trainer"]["grpo"]["normalize_advantage_std"] is by_std
 
 
@@ -215,8 +217,8 @@ def test_dynamic_sampling_takes_its_number_of_batches_from_the_log():
 
 
 def test_the_error_bar_is_wider_where_nothing_was_scored():
-    trl = "accelerate launch --num_processes 4 grpo.py --num_generations 4"
-    scored, unscored = (prepared(script, model="Qwen3-4B") for script in (f"{MAIN} {GRPO}", trl))
+    trl = "accelerate launch --num_processes 2 grpo.py --num_generations 4"
+    scored, unscored = (prepared(script, model="Qwen3-4B") for script in (f"{MAIN} {SMALL}", trl))
     assert scored.evidence.step_range(1.0)[1] < unscored.evidence.step_range(1.0)[1]
 
 
@@ -235,7 +237,7 @@ def test_a_search_loop_needs_no_limit_on_its_results():
 
 
 def test_verl_agent_generates_once_for_each_turn_and_trains_on_every_turn():
-    single = f"{MAIN} {GRPO} {ROLLOUT}enforce_eager=False"
+    single = f"{MAIN} {SMALL} {ROLLOUT}enforce_eager=False"
     agent = f"{single} {ROLLOUT}n=1 env.env_name=maze env.rollout.n=4 env.max_steps=6"
     assert sizes(job_of(agent)) == (64, 4, 6, "grpo")
     both = prepared(f"{single} actor_rollout_ref.actor.ppo_mini_batch_size=16"), prepared(agent, mean_turns=3)
@@ -361,7 +363,7 @@ def test_nemos_slurm_command_is_read_with_its_programs_default_config():
     ("name", "model"), [("job.sh", "/m/qwen7B_sft/actor/global_step_9"), ("train_7b.sh", "/path/to/model")]
 )
 def test_a_size_in_a_name_gives_a_stand_in_with_a_warning(name, model):
-    path = write(name, f"{MAIN} {GRPO} actor_rollout_ref.model.path={model}")
+    path = write(name, f"{MAIN} {SMALL} actor_rollout_ref.model.path={model}")
     assert "stands in" in str(prepared(path).warnings)
 
 

@@ -382,7 +382,7 @@ def test_an_answer_counts_although_the_script_has_a_variable_of_its_name(tmp_pat
 
 def test_an_open_learning_rate_is_not_replaced_by_the_default(tmp_path):
     path = written(tmp_path, UNJUDGED.format("args.learning_rate = rate()"))
-    job = prepared(path, for_executor=True, gpus=8, mean_response_tokens=50)
+    job = prepared(path, for_executor=True, gpus=2, mean_response_tokens=50)
     assert "learning_rate" in str(job.assumptions)
 
 
