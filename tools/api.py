@@ -12,6 +12,7 @@ from typing import Any, Final, cast
 
 import griffe
 import griffe2md
+import mdformat
 
 from libra.api import PUBLIC
 from tools._api_stub import stub
@@ -39,6 +40,8 @@ _OPTIONS: Final[dict[str, Any]] = {
     "show_signature_annotations": True,
     "summary": False,
 }
+_TEMPLATES: Final = griffe2md.prepare_env()
+"""Shared by all names. `griffe2md.render_object_docs` would compile the templates again for each."""
 _CROSS_REFERENCE: Final = re.compile(r"\[([^][]+)\]\(#[^)]*\)")
 """A link from a type or an attribute to its definition. Most of those definitions are not on the page."""
 _INTRO: Final = """\
@@ -87,7 +90,9 @@ def _import_path(module: str, name: str) -> str:
 
 def _rendered(module: str, name: str) -> str:
     found = documented(module, name)
-    _, _, body = griffe2md.render_object_docs(found, cast(Any, _OPTIONS), format_md=True).partition("\n")
+    context = griffe2md.prepare_context(found, cast(Any, _OPTIONS))
+    text = _TEMPLATES.get_template(f"{found.kind.value}.md.jinja").render(**context)
+    _, _, body = mdformat.text(text).partition("\n")
     head, heading, members = _CROSS_REFERENCE.sub(r"\1", body.strip()).partition("\n#### ")
     # griffe2md omits members without a docstring, such as an enum's values or a named tuple's fields.
     unmentioned = [
