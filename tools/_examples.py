@@ -56,7 +56,7 @@ def missing_output(blocks: list[Block], printed: str) -> list[str]:
 def _run(commands: str, folder: Path) -> str:
     """Run shell commands with this interpreter's `python` and `libra`, on this checkout's code."""
     programs, code = shlex.quote(str(Path(sys.executable).parent)), shlex.quote(str(ROOT))
-    script = f'export PATH={programs}:"$PATH" PYTHONPATH={code}\n{commands}'
+    script = f'export PATH={programs}:"$PATH" PYTHONPATH={code}${{PYTHONPATH:+:$PYTHONPATH}}\n{commands}'
     done = subprocess.run(["bash", "-ec", script], cwd=folder, capture_output=True, text=True, check=False)
     if done.returncode:
         raise RuntimeError(f"{commands}\n{done.stdout}{done.stderr}")

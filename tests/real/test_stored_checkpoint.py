@@ -7,11 +7,12 @@ import sys
 
 import pytest
 
+from executor.system.launchers.base import import_path
 from libra.record.reader import Run
 from sim.runner.attempts import attempts_of
 from sim.validation.replay import replay
 from tests.support.examples import soak_except
-from tests.support.stored import FIXTURES, unpack, versions_with
+from tests.support.stored import unpack, versions_with
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
 
@@ -25,7 +26,7 @@ def test_a_stored_run_trains_one_more_step(tmp_path, version):
     done = subprocess.run(
         [sys.executable, "-m", "executor", *arguments.split()],
         cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(FIXTURES.parents[1])},
+        env=os.environ | {"PYTHONPATH": import_path()},
         capture_output=True,
         text=True,
     )

@@ -35,7 +35,8 @@ from tests.support.preloaded.sitecustomize import FOLDER_VARIABLE
 ROOT = Path(__file__).resolve().parents[3]
 PER_PROCESS = re.compile(
     rf"(LOCAL_)?RANK|TMPDIR|PYTEST_\w+|LIBRA_TEST_\w+|{SECRET_VARIABLE}|VLLM_API_KEY|GLOO_SOCKET_IFNAME|PYTHONPATH"
-    "|CUDA_VISIBLE_DEVICES|NCCL_HOSTID|HOSTGPU_COUNT"
+    "|CUDA_VISIBLE_DEVICES|NCCL_HOSTID|HOSTGPU_COUNT|LIBRA_CACHE_DIR|CRC32C_SW_MODE|OPENBLAS_THREAD_TIMEOUT"
+    "|PATH|_|SHLVL|(OLD)?PWD"
 )
 MOST_PRELOADED = 6
 """Each holds up to 0.7 GB. The one that was used longest ago makes room."""

@@ -3,6 +3,7 @@
 Python runs this file at every start while its folder is on PYTHONPATH, so it imports little until it has work.
 """
 
+import gc
 import os
 import sys
 
@@ -74,5 +75,8 @@ def _stand_in(folder, module, arguments):
     os._exit(status)
 
 
+if sys.orig_argv[1:2] == ["-m"] and sys.orig_argv[2].startswith("tests.support."):
+    # As in the commands. With the default thresholds, garbage collection takes a quarter of the import time.
+    gc.set_threshold(250_000, 20, 100)
 if os.environ.get(FOLDER_VARIABLE) and sys.orig_argv[1:2] == ["-m"] and sys.orig_argv[2] in PROGRAMS:
     _stand_in(os.environ[FOLDER_VARIABLE], sys.orig_argv[2], sys.orig_argv[3:])
