@@ -76,7 +76,11 @@ def test_the_guide_shows_the_tutorials_own_files():
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("page", OTHER_PAGES)
+@pytest.mark.parametrize(
+    "page",
+    # The second notebook, which CI runs, benchmarks the same router in the same scenario.
+    [pytest.param(page, marks=[pytest.mark.soak] * (page == "how-to/benchmark")) for page in OTHER_PAGES],
+)
 def test_the_opening_example(page, tmp_path):
     (tmp_path / "rollouts.csv").symlink_to(ROOT / "examples/tutorial/rollouts.csv")
     for name in ("libra", "benchmarks"):

@@ -20,9 +20,10 @@ def test_a_cell_shows_each_of_its_charts_once(tmp_path, monkeypatch):
     write_experiment(tmp_path)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    import nbformat  # takes seconds
-
-    notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in PICTURES_OF_CELLS])
+    # The notebook is written by hand, because importing nbformat takes seconds.
+    empty = {"cell_type": "code", "execution_count": None, "metadata": {}, "outputs": []}
+    cells = [empty | {"source": source} for source in PICTURES_OF_CELLS]
+    notebook = {"cells": cells, "metadata": {}, "nbformat": 4, "nbformat_minor": 4}
     Path("cells.ipynb").write_text(json.dumps(notebook))
     command = [sys.executable, "-c", "from nbclient.cli import main; main()", "--inplace", "cells.ipynb"]
     subprocess.run(command, check=True, capture_output=True)
