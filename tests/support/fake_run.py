@@ -229,6 +229,24 @@ class FakeTrainer:
         self.calls.append("stop")
 
 
+class PatientTrainer(FakeTrainer):
+    """Begins a step only when the checkpoint that is being written in the background is complete."""
+
+    partial_checkpoint: Path | None = None
+
+    async def begin_save(self, folder: Path) -> None:
+        self.partial_checkpoint = folder.parent
+        await super().begin_save(folder)
+
+    async def wait_for_checkpoint(self) -> None:
+        while self.partial_checkpoint and self.partial_checkpoint.exists():
+            await asyncio.sleep(0.005)
+
+    async def step(self, batch: TrainBatch, version: int) -> StepResult:
+        await self.wait_for_checkpoint()
+        return await super().step(batch, version)
+
+
 def this_machine() -> LocalLauncher:
     """With the default address and ports."""
     return LocalLauncher(EnginesConfig().host, EnginesConfig().ports)

@@ -13,12 +13,12 @@ from libra.record.results._attempts import last_attempt
 from libra.system.locks import take_lock
 from sim.cli.main import main
 from sim.results import open_result
-from tests.support.fake_run import FakeTrainer, plan_of, run_fake
+from tests.support.fake_run import PatientTrainer, plan_of, run_fake
 
 JOB = ("total_steps=5", "executor.checkpoint.interval_steps=2", "max_head_offpolicyness=0")
 
 
-class Watched(FakeTrainer):
+class Watched(PatientTrainer):
     """Calls `look` in the middle of each step."""
 
     def __init__(self, look):
@@ -26,6 +26,7 @@ class Watched(FakeTrainer):
         self.look = look
 
     async def step(self, batch, version):
+        await self.wait_for_checkpoint()
         self.look(version)
         return await super().step(batch, version)
 

@@ -19,7 +19,7 @@ from libra.system.locks import take_lock
 from sim.cli.main import main as sim_main
 from sim.runner.attempts import attempts_of, trained_trajectories
 from sim.validation.replay import replay
-from tests.support.fake_run import FakeTrainer, run_fake
+from tests.support.fake_run import FakeTrainer, PatientTrainer, run_fake
 
 SIX_STEPS = ("total_steps=6", "workload.max_prompts=12", "executor.checkpoint.interval_steps=2")
 
@@ -42,7 +42,7 @@ def killed(tmp_path, monkeypatch):
             shutil.copytree(tmp_path / "run", tmp_path / "killed")
 
     monkeypatch.setattr(Checkpoints, "save", save_and_die)
-    run_fake(tmp_path, *SIX_STEPS, trainer=FakeTrainer(fail_at=3))
+    run_fake(tmp_path, *SIX_STEPS, trainer=PatientTrainer(fail_at=3))
     return tmp_path / "killed"
 
 
@@ -99,7 +99,7 @@ def test_a_disk_that_is_full_for_a_moment_leaves_no_gap_in_the_record(tmp_path, 
 
     monkeypatch.setattr(journal, "step_line", fail_once)
     with pytest.raises(OSError, match="No space left"):
-        run_fake(tmp_path, *SIX_STEPS)
+        run_fake(tmp_path, *SIX_STEPS, trainer=PatientTrainer())
     monkeypatch.setattr(journal, "step_line", step_line)
     assert_each_trained_once(run_fake(tmp_path, *SIX_STEPS).root, {"001": [1, 2], "002": [3, 4, 5, 6]})
 
