@@ -1,6 +1,5 @@
 """Settings for all tests. `LIBRA_SOAK=1` adds those marked `soak`, and the full example counts."""
 
-import contextlib
 import gc
 import os
 import re
@@ -28,10 +27,6 @@ def pytest_configure(config):
         del os.environ[name]
     # Tests run side by side, and the idle threads of OpenMP and OpenBLAS spin on the cores that the others need.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    # On busy cores, Gloo's network thread preempts the thread that holds its lock, and then spins. Threads of the
-    # batch class, which child processes inherit, do not preempt others when they wake up.
-    with contextlib.suppress(AttributeError, OSError):  # Only Linux has that class.
-        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     # Parsed dumps are kept apart from the user's own.
     kept = tempfile.TemporaryDirectory(prefix="libra-cache-", ignore_cleanup_errors=True)
     config.add_cleanup(kept.cleanup)

@@ -30,7 +30,7 @@ from unittest import mock
 from executor.system.access import SECRET_VARIABLE
 from executor.system.importing import lasting_imports
 from executor.system.launchers.guard import descendants
-from tests.support.preloaded.sitecustomize import FOLDER_VARIABLE
+from tests.support.preloaded.sitecustomize import FOLDER_VARIABLE, use_less_cpu
 
 ROOT = Path(__file__).resolve().parents[3]
 PER_PROCESS = re.compile(
@@ -225,6 +225,7 @@ def _become(request):
 
 if __name__ == "__main__":
     if sys.argv[1] == "broker":
+        use_less_cpu()  # The preloaded processes and their forks inherit its scheduling class.
         _broker(socket.socket(fileno=int(sys.argv[2])))
     elif given := _serve(socket.socket(fileno=int(sys.argv[2])), sys.argv[1]):
         _become(given)

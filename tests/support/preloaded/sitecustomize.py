@@ -20,6 +20,18 @@ PROGRAMS = {
 """The preloading that suits each module. A rank's depends on its backend."""
 
 
+def use_less_cpu():
+    """Tune a program of the tests that runs ranks or engines."""
+    import contextlib
+
+    # With the default thresholds, garbage collection takes a quarter of the import time.
+    gc.set_threshold(250_000, 20, 100)
+    # On busy cores, Gloo's network thread preempts the thread that holds its lock, and then spins. A thread of the
+    # batch class, which children inherit, does not preempt others when it wakes up.
+    with contextlib.suppress(OSError):  # Some sandboxes forbid it, which only costs time.
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
 def _preloading(module, arguments):
     import json
 
@@ -76,7 +88,6 @@ def _stand_in(folder, module, arguments):
 
 
 if sys.orig_argv[1:2] == ["-m"] and sys.orig_argv[2].startswith("tests.support."):
-    # As in the commands. With the default thresholds, garbage collection takes a quarter of the import time.
-    gc.set_threshold(250_000, 20, 100)
+    use_less_cpu()
 if os.environ.get(FOLDER_VARIABLE) and sys.orig_argv[1:2] == ["-m"] and sys.orig_argv[2] in PROGRAMS:
     _stand_in(os.environ[FOLDER_VARIABLE], sys.orig_argv[2], sys.orig_argv[3:])
