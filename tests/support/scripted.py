@@ -6,6 +6,8 @@ from executor.testing.fake_engine import FakeConfig
 from tests.support import fake_run
 
 UNITTEST = "python3 -m unittest discover -v -s . -p 'test_*.py'"
+RARE_POLLS = ("executor.metrics_period_s=1", "executor.engines.health_period_s=1")
+"""Settings for a run whose engines are idle while a command runs into its time limit."""
 
 
 def speaking(script):

@@ -19,9 +19,6 @@ from tests.support.failures import IN_REAL_CONTAINERS, MISTAKES, WRONG
 from tests.unit.executor.tasks.repos.test_all_nodes import cluster  # noqa: F401 - a fixture
 from tests.unit.executor.tasks.tools.test_containers import docker  # noqa: F401 - a fixture
 
-RARE_POLLS = ("executor.metrics_period_s=1", "executor.engines.health_period_s=1")
-"""The engines are idle while a command runs into its time limit."""
-
 
 def task_on(backend, request, folder):
     if backend in ("apptainer", "docker"):
@@ -46,7 +43,7 @@ def test_a_mistake_earns_no_more_than_a_wrong_answer(tmp_path, request, backend)
     mistakes = MISTAKES | (IN_REAL_CONTAINERS if backend == "apptainer" else {})
     commands = {"repairs": REPAIR, "is wrong": WRONG, **mistakes}
     task = task_on(backend, request, tmp_path)
-    run, samples = failures.train_on(tmp_path, task, [*commands.values()], *RARE_POLLS)
+    run, samples = failures.train_on(tmp_path, task, [*commands.values()], *scripted.RARE_POLLS)
     assert run.steps[0]["dropped"] == {}
     rewards = {name: samples[command].reward for name, command in commands.items()}
     assert rewards == dict.fromkeys(commands, 0) | {"repairs": 1}
@@ -63,7 +60,9 @@ def test_a_program_that_makes_a_mistake_earns_nothing(name):
 def test_an_agent_that_runs_out_of_time_gets_the_limit_reward(tmp_path):
     commands = [REPAIR, MISTAKES["hangs"]]
     task = failures.agent_task(tmp_path)
-    run, samples = failures.train_on(tmp_path, task, commands, "executor.limit_reward=-1", *RARE_POLLS)
+    run, samples = failures.train_on(
+        tmp_path, task, commands, "executor.limit_reward=-1", *scripted.RARE_POLLS
+    )
     assert [samples[each].reward for each in commands] == [1, -1]
     assert (run.steps[0]["limits"], run.steps[0]["endings"]) == ({"time": 1}, {"answer": 1, "time": 1})
 
@@ -71,7 +70,7 @@ def test_an_agent_that_runs_out_of_time_gets_the_limit_reward(tmp_path):
 def test_a_reward_that_was_posted_stands(tmp_path, caplog):
     task = failures.agent_task(tmp_path, posts=0.5)
     commands = [MISTAKES[name] for name in ("hangs", "deletes its folder", "floods its output")]
-    run, samples = failures.train_on(tmp_path, task, commands, *RARE_POLLS)
+    run, samples = failures.train_on(tmp_path, task, commands, *scripted.RARE_POLLS)
     assert [samples[each].reward for each in commands] == [0.5] * 3
     assert (run.steps[0]["limits"], run.steps[0]["endings"]) == ({}, {"time": 1, "answer": 1, "context": 1})
     assert "an agent failed after it posted its reward, which stands" in caplog.text

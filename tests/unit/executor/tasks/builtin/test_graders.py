@@ -6,12 +6,10 @@ import pytest
 
 from executor.tasks.builtin.code_agent import CodeAgent, CodeAgentConfig
 from executor.tasks.environments._endings import ending_in
-from tests.support.scripted import in_turns, repair_task, train
+from tests.support.scripted import RARE_POLLS, in_turns, repair_task, train
 
 RIGHT, WRONG = "sed -i s/1/2/ m.py", "sed -i s/1/3/ m.py"
 HANGS = "echo 'import time; time.sleep(99)' >> m.py"
-RARE_POLLS = ("executor.metrics_period_s=1", "executor.engines.health_period_s=1")
-"""The engines are idle while a command runs into its time limit."""
 
 
 def repair(folder, shell, *sets, **task):
