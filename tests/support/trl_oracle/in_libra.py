@@ -9,6 +9,7 @@ from unittest import mock
 import numpy as np
 import torch
 import torch.distributed as dist
+from libra.config._completion.released import complete_job
 
 import executor
 from executor.config import resolve_for_executor
@@ -22,7 +23,6 @@ from executor.trainer._fsdp.loading import local
 from executor.trainer._plans import plan_of
 from executor.trainer.batch import Softmax, TrainBatch
 from executor.trainer.spec import TrainerSpec
-from libra.config._completion.released import complete_job
 from libra.config.document import load_document
 
 ROOT, BACKEND = Path(sys.argv[1]), sys.argv[2]

@@ -13,12 +13,12 @@ import pyarrow.parquet as pq
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from libra.workloads.csv_table import CsvTable
 
 from libra.core.errors import UserError
 from libra.cost.serving.fit import read_points
 from libra.system.tables import json_values
 from libra.system.tables.reader import TableFile, read_table
-from libra.workloads.csv_table import CsvTable
 from tests.support.examples import examples
 
 NAMES = ("run_id", "time_s", "tokens")

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from libra.workloads.csv_table import read_csv
 
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.workloads.check import drain
-from libra.workloads.csv_table import read_csv
 from libra.workloads.request_trace import RequestTraceSource, RequestTraceWorkload
 
 DATA = Path(__file__).parents[5] / "shared" / "data"
