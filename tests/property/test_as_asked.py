@@ -6,7 +6,6 @@ import random
 import pytest
 
 import sim
-from libra.config.job._profiles import with_recorded_costs
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.workloads.check import drain, open_trace
@@ -128,14 +127,6 @@ def test_a_drift_spans_the_run_or_the_run_says_so(tmp_path, over_groups, last_to
     last = result.trajectories.query("36 <= group_id < 40")["output_tokens"].mean()
     assert last == pytest.approx(last_tokens, rel=0.3)
     assert [warning in line for line in result.warnings if "drift" in line] == [True] * bool(warning)
-
-
-def test_a_configuration_from_before_these_rules_keeps_its_workload(tmp_path):
-    stored = run(tmp_path, {}).record.config
-    del stored["workload"]["regroup"]
-    assert with_recorded_costs(stored)["workload"]["regroup"] is False
-    stored["workload"] = PRESET | {"num_prompts": 50, "num_epochs": 3, "drift": {"payload_factor": 2}}
-    assert with_recorded_costs(stored)["workload"]["drift"]["over_groups"] == 150
 
 
 def test_a_run_is_played_again_with_the_prefixes_that_its_requests_shared(tmp_path):

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from libra.core.errors import UserError
 from libra.planner import replica_sets
-from libra.planner.infeasible import SETTINGS
+from libra.planner.infeasible import _CONSTRAINT_HINTS
 from libra.planner.search import CLOSE_ENOUGH, solve
 from libra.planner.step_model import StepModel
 from tests.support.examples import examples
@@ -67,7 +67,7 @@ def _followed(problem, told):
     if setting := re.search(
         r"global_resource_planner\.(\w+) is .*?; .*?([\d,]+(?: and \d+)*|false) would do$", told
     ):
-        name = next(name for name, known in SETTINGS.items() if known == setting[1])
+        name = next(name for name, (known, _) in _CONSTRAINT_HINTS.items() if known == setting[1])
         values = tuple(int(value) for value in re.findall(r"\d+", setting[2].replace(",", "")))
         is_list = isinstance(getattr(problem.constraints, name), tuple)
         changed = {name: values if is_list else values[0] if values else False}

@@ -3,11 +3,12 @@
 import math
 
 import hypothesis.strategies as st
+import numpy as np
 import pytest
 from hypothesis import given, settings
 
-from libra.record.rows import actions_to_rows, events_to_rows, rows_to_actions, rows_to_events
-from libra.record.schema import ACTION_FIELDS, EVENT_FIELDS, FieldSpec
+from libra.record.rows import RowBuffer, rows_to_actions, rows_to_events
+from libra.record.schema import ACTION_FIELDS, ACTIONS, EVENT_FIELDS, EVENTS, FieldSpec
 from tests.support.examples import examples
 
 INTS = st.integers(-(2**63), 2**63 - 1)
@@ -19,6 +20,18 @@ BY_ARROW = {
     "list<item: int64>": st.lists(INTS, max_size=4).map(tuple),
     "list<item: double>": st.lists(st.floats(), max_size=4).map(tuple),
 }
+
+
+def events_to_rows(seqs, times_s, events):
+    buffer = RowBuffer(EVENTS)
+    buffer.add((np.array(seqs, np.int64), np.array(times_s, np.float64)), events)
+    return buffer.take()
+
+
+def actions_to_rows(ids, causes, times_s, actions):
+    buffer = RowBuffer(ACTIONS)
+    buffer.add((np.array(ids, np.int64), np.array(causes, np.int64), np.array(times_s, np.float64)), actions)
+    return buffer.take()
 
 
 def values_of(spec: FieldSpec):

@@ -1,7 +1,5 @@
 """A policy that changes nothing ties exactly with its control, whatever the experiment sets for that role."""
 
-import json
-
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -15,7 +13,6 @@ from libra.policies.planning.replan import Replan
 from libra.policies.recovery import Recovery
 from libra.policies.routing.load_balance import LoadBalance
 from libra.policies.train_loop import TrainLoop
-from sim.sweeps._choices import ARMS_INHERIT
 from tests.support.examples import examples
 from tests.system.sweeps.test_search import SMALL
 from tests.system.tiny import write_experiment
@@ -105,20 +102,3 @@ def test_an_arm_keeps_what_it_names_and_the_executor_selects_the_same_cell(tmp_p
         select_cell(document, f"arm={arm}")
         assert value_at(document, BEYOND) is wanted
         assert sweep.run(arm).record.config["policies"]["admission"]["beyond_last_step"] is wanted
-
-
-def test_a_stored_sweep_keeps_its_cells_and_grows_by_the_earlier_rule(tmp_path, monkeypatch):
-    job, out = write_experiment(tmp_path, {BEYOND: False}), tmp_path / "out"
-    with monkeypatch.context() as earlier:
-        earlier.setattr("sim.sweeps.grid.inherit_settings", lambda *_, **__: [])
-        first = sim.sweep(job, admissions=[SameAdmission], seeds=1, out=out).run().directory
-    described = json.loads((out / "sweep.json").read_text())
-    del described[ARMS_INHERIT]
-    (out / "sweep.json").write_text(json.dumps(described))
-    written_ns = (first / "summary.json").stat().st_mtime_ns
-    grown = sim.sweep(job, admissions=[SameAdmission, "kv_aware"], seeds=2, out=out)
-    assert (first / "summary.json").stat().st_mtime_ns == written_ns
-    assert {run.record.config["policies"]["admission"]["beyond_last_step"] for run in grown.runs({})} == {
-        True
-    }
-    assert ARMS_INHERIT not in json.loads((out / "sweep.json").read_text())

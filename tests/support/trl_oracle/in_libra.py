@@ -9,7 +9,6 @@ from unittest import mock
 import numpy as np
 import torch
 import torch.distributed as dist
-from libra.config._completion.released import complete_job
 
 import executor
 from executor.config import resolve_for_executor
@@ -23,6 +22,7 @@ from executor.trainer._fsdp.loading import local
 from executor.trainer._plans import plan_of
 from executor.trainer.batch import Softmax, TrainBatch
 from executor.trainer.spec import TrainerSpec
+from libra.config._completion.job import complete
 from libra.config.document import load_document
 
 ROOT, BACKEND = Path(sys.argv[1]), sys.argv[2]
@@ -44,7 +44,7 @@ def planned(name, case):
             out=ROOT / f"{name}-{BACKEND}",
             set=own,
         )
-    complete_job(document := load_document(run.job))
+    complete(document := load_document(run.job))
     return make_plan(resolve_for_executor(document))
 
 

@@ -2,7 +2,6 @@
 
 import argparse
 import json
-import shutil
 
 import pytest
 import yaml
@@ -14,7 +13,6 @@ from executor.runtime.store.run_folder import RunFolder
 from libra.config.policies.sections import as_recorded
 from libra.core.errors import UserError
 from libra.methods.residual_cost import ResidualCost
-from sim.sweeps._identity import AUTHORS_RULES
 from tests.support.cmlfq_options import LIBRAS_OPTIONS
 from tests.support.fake_fleet import for_both, run_fake_fleet
 from tests.support.fake_run import FakeTrainer, document, run_fake
@@ -86,23 +84,6 @@ def test_a_record_of_an_earlier_release_is_read_with_its_rules():
     earlier = {key: value for key, value in LIBRAS_OPTIONS.items() if key not in ADDED}
     config = {"heterogeneous_rollout": {"scheduling": {"scheduler_type": "cmlfq", **earlier}}}
     assert rules_of(as_recorded(config, {})) == LIBRAS_OPTIONS
-
-
-def test_a_sweep_keeps_the_rules_that_it_began_with_and_says_so(tmp_path):
-    def sweep(**options):
-        sets = {"sweep": None, ROUTER: {"scheduler_type": "cmlfq"}}
-        found = sim.sweep(
-            authors.FOLDER / "routers.yaml", set=sets, seeds=2, out=tmp_path / "out", jobs=1, **options
-        )
-        return rules_of(found.run(seed=1).record.config)
-
-    assert sweep()["cmlfq_count_tool_tokens"]
-    file = tmp_path / "out/sweep.json"
-    file.write_text(json.dumps({k: v for k, v in json.loads(file.read_text()).items() if k != AUTHORS_RULES}))
-    shutil.rmtree(next(tmp_path.glob("out/cells/*seed=1")))
-    with pytest.warns(UserWarning, match="began under the earlier defaults of cmlfq"):
-        assert sweep() == LIBRAS_OPTIONS
-    assert sweep(fresh=True)["cmlfq_count_tool_tokens"]
 
 
 @pytest.mark.parametrize("missing", [ADDED, ()], ids=["first resume", "second resume"])

@@ -32,7 +32,7 @@ ROOT = Path(__file__).resolve().parents[3]
 WATCHED = """
 import os, re, sys, time
 from pathlib import Path
-from executor import liveness
+from executor.system import liveness
 from executor.runtime.store.run_state import RunState
 
 def score():

@@ -8,7 +8,6 @@ import pytest
 import yaml
 
 import sim
-from libra.config._sources.arguments import document_of
 from libra.config.document import load_document
 from libra.core.errors import UserError
 from sim.cli.main import main
@@ -16,6 +15,7 @@ from sim.results import SweepResult
 from sim.results._explaining.bottleneck import Bottleneck
 from sim.sweeps.grid import expand
 from tests.support.full_size import for_simulator
+from tests.support.shorthands import completed_document
 from tests.system.tiny import write_experiment
 
 ROLLOUT = "heterogeneous_rollout"
@@ -342,7 +342,7 @@ def test_an_axis_over_the_trained_model_prices_each_model(tmp_path, given, price
         "{model: {small: {executor.model_path: Qwen/Qwen3-4B}, large: {executor.model_path: Qwen/Qwen3-8B}}}"
     )
     (tmp_path / "a.yaml").write_text(f"name: a\n{given}\nsweep: {{seeds: 1, axes: {axes}}}\n")
-    cells = expand(document_of(tmp_path / "a.yaml", None, None)).cells
+    cells = expand(completed_document(tmp_path / "a.yaml")).cells
     assert [cell.document.tree["model_arch_config"] for cell in cells] == priced
 
 

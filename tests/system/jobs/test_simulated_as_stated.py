@@ -1,14 +1,11 @@
 """A simulation obeys the job's limit on prompts and the router that it is given, and a comparison states its job."""
 
-import json
-
 import pandas as pd
 import pytest
 
 import sim
 from libra.record.reader import Run
 from libra.system.attempts import attempts_of
-from sim.sweeps._choices import OBEYS_NAMES
 from tests.support import fake_run, slotted
 from tests.system.tiny import write_experiment
 
@@ -50,18 +47,11 @@ def test_a_note_says_if_a_router_keeps_the_strategy_that_the_job_sets(tmp_path, 
     assert "load_balance_strategy=round_robin" in capsys.readouterr().err
 
 
-def test_a_sweep_obeys_the_name_too_unless_an_earlier_release_began_it(tmp_path):
-    job, out = write_experiment(tmp_path, ROUND_ROBIN), tmp_path / "out"
-
-    def strategies(seeds):
-        runs = sim.sweep(job, ["load_balance"], seeds=seeds, out=out).runs({})
-        return [router_of(run)["load_balance_strategy"] for run in runs]
-
-    assert strategies(1) == ["least_connections"]
-    described = json.loads((out / "sweep.json").read_text())
-    del described[OBEYS_NAMES]
-    (out / "sweep.json").write_text(json.dumps(described))
-    assert strategies(2) == strategies(3)[:2] == ["round_robin"] * 2
+def test_a_sweep_obeys_the_name_too(tmp_path):
+    run = sim.sweep(
+        write_experiment(tmp_path, ROUND_ROBIN), ["load_balance"], seeds=1, out=tmp_path / "out"
+    ).run()
+    assert router_of(run)["load_balance_strategy"] == "least_connections"
 
 
 def test_a_printed_comparison_states_its_job_and_marks_what_libra_chose():

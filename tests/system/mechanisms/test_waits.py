@@ -6,7 +6,6 @@ import pytest
 
 import sim
 from libra.api import AbortTurn, Place, Placement, RunStarted, SetTimer, TimerFired
-from libra.record.frames import turns_by_tp
 from tests.system.tiny import write_experiment
 
 
@@ -45,5 +44,3 @@ def test_generating_before_an_abort_is_no_waiting_but_the_engines_queue_is(tmp_p
     for name in ("queue_mean_s", "queue_p95_s", "replica_wait_mean_s"):
         assert chunked.summary[name] == pytest.approx(plain.summary[name], abs=0.02)
     assert chunked.summary["turn_latency_p99_s"] > plain.summary["turn_latency_p99_s"]
-    for name in ("ttft_mean_s", "queue_mean_s") if record == "full" else ():
-        assert turns_by_tp(chunked.record)[name].item() == pytest.approx(chunked.summary[name])

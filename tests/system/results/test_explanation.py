@@ -20,10 +20,11 @@ from libra.fleet.gpus import gpu_set
 from libra.record.fleet_runs.timeline import Slice, Use
 from libra.record.results._plots.rows import replica_rows, waiting_rows
 from libra.record.results._plots.style import png_bytes
-from libra.record.timeline import FIRST_REPLICA_PID, trace
+from libra.record.timeline import FIRST_REPLICA_PID
 from sim.cli.main import main
 from sim.fleet._plot import plot_gpus
 from sim.search.setups import KEEPABLE, MECHANISMS, Setup, keepable_name
+from tests.support.shorthands import timeline_entries
 from tests.system.tiny import EXPERIMENT, write_experiment
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
@@ -133,7 +134,7 @@ def test_a_pipelines_start_up_is_not_painted_as_training():
 
 @pytest.fixture(scope="module")
 def entries(moving):
-    return trace(moving.record, moving.record.events, moving.record.actions)["traceEvents"]
+    return timeline_entries(moving.record, moving.record.actions)
 
 
 def test_the_trace_follows_the_trace_event_format(entries):

@@ -14,7 +14,6 @@ from executor.tasks._prompts.tool_calls import (
     Call,
     Parameter,
     Tool,
-    read_call,
     read_calls,
     tool_call,
     tool_messages,
@@ -37,6 +36,10 @@ VIEW = Tool(
 )
 TOOLS = (SEARCH, VIEW)
 FOUND = Call("search", {"query": "who?"})
+
+
+def first_call(*arguments):
+    return next(iter(read_calls(*arguments)), None)
 
 
 def tagged(call):
@@ -73,7 +76,7 @@ GOOD = {"name": "search", "arguments": {"query": "who?"}}
     ],
 )
 def test_a_call_is_read_however_the_model_was_taught_to_write_it(text, call):
-    assert read_call(text, TOOLS) == call
+    assert first_call(text, TOOLS) == call
 
 
 @pytest.mark.parametrize(
@@ -90,7 +93,7 @@ def test_a_call_is_read_however_the_model_was_taught_to_write_it(text, call):
     ],
 )
 def test_what_calls_nothing_is_no_call(text):
-    assert read_call(text, TOOLS) is None
+    assert first_call(text, TOOLS) is None
 
 
 @pytest.mark.parametrize(
@@ -109,7 +112,7 @@ def test_what_calls_nothing_is_no_call(text):
     ],
 )
 def test_a_call_that_cannot_be_carried_out_fails_and_says_why(text, name, reason):
-    bad = read_call(text, TOOLS)
+    bad = first_call(text, TOOLS)
     assert isinstance(bad, BadCall)
     assert bad.name == name
     assert reason in bad.reason
@@ -134,7 +137,7 @@ PIECES = [*TAGS, "</think>", "view>", "{", "}", '"name"', ":", '"search"', '"arg
 
 @given(st.lists(st.one_of(st.sampled_from(PIECES), st.text(max_size=5)), max_size=20).map("".join))
 def test_nothing_that_a_model_writes_is_an_error(text):
-    assert read_call(text, TOOLS) is None or isinstance(read_call(text, TOOLS), Call | BadCall)
+    assert first_call(text, TOOLS) is None or isinstance(first_call(text, TOOLS), Call | BadCall)
 
 
 def test_a_good_call_is_carried_out_with_its_arguments():

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from executor.trainer.batch import Sample, TrainBatch, mini_batches, plan_step, split
+from executor.trainer.batch import Sample, TrainBatch, mini_batches, plan_step
 from executor.trainer.buckets import buckets
 from executor.trainer.packing import Packer
 from tests.support.examples import examples
@@ -73,13 +73,6 @@ def test_padding_is_under_three_percent_and_ranks_get_equal_work(preset):
 def test_a_pipeline_gets_a_micro_batch_for_each_stage():
     assert Packer(1000, pp_size=4).deal([10] * 8) == [[[0, 4], [1, 5], [2, 6], [3, 7]]]
     assert Packer(1000).deal([10] * 8) == [[list(range(8))]]
-
-
-def test_a_padded_micro_batch_keeps_its_order_when_it_is_packed():
-    samples = samples_of([4, 7])
-    (padded,) = split(samples, dp_size=1, dp_rank=0, micro_batch_size=2, same_length=False)
-    assert list(Packer(0).repack(padded).targets) == list(padded.tokens[padded.mask])
-    assert list(Packer(0).repack(padded, whole=True).targets) == list(padded.tokens[:, 1:].ravel())
 
 
 @pytest.mark.parametrize("aggregation", ["token_mean", "sequence_mean"])

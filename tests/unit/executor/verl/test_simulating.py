@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import sim
-from libra.config._sources.arguments import document_of
 from libra.core.errors import UserError
 from sim.validation.calibrate_run import calibrate_run
+from tests.support.shorthands import completed_document
 from tests.support.verl_stand_in import FAULTY, Job
 
 HOUR_S = 3600.0
@@ -66,11 +66,11 @@ def test_the_benchmark_ranks_a_router_on_it(killed, tmp_path):
 
 
 def test_an_experiment_keeps_what_it_gives(killed):
-    placed = document_of("quickstart", {"workload": killed}, None).tree
-    assert placed == document_of("quickstart", {}, None).tree | {
+    placed = completed_document("quickstart", {"workload": killed}).tree
+    assert placed == completed_document("quickstart").tree | {
         "workload": {"kind": "run", "path": str(killed)}
     }
-    other = document_of({"workload": killed, "cluster": {"num_nodes": 2}, "batch_size": 64}, {}, None).tree
+    other = completed_document({"workload": killed, "cluster": {"num_nodes": 2}, "batch_size": 64}).tree
     assert (other["cluster"]["num_nodes"], other["max_concurrent_rollouts"], other["total_steps"]) == (
         2,
         64,
@@ -94,11 +94,11 @@ def test_a_stored_record_simulates_and_calibrates_and_cannot_name_code(version, 
     stored = json.loads((record / "job.json").read_text())
     stored.get("config", stored)["policies.admission.kind"] = "mine.py:Mine"
     (record / "job.json").write_text(json.dumps(stored))
-    assert "mine.py" not in str(document_of({"workload": record}, {}, None).tree)
+    assert "mine.py" not in str(completed_document({"workload": record}).tree)
     for text, said in (("[]", "cannot be read"), ('{"schema_version": 3}', "has version 3.*upgrade")):
         (record / "job.json").write_text(text)
         with pytest.raises(UserError, match=rf"job\.json: {said}"):
-            document_of({"workload": record}, {}, None)
+            completed_document({"workload": record})
 
 
 def test_the_simulated_host_serves_what_verl_serves(killed, tmp_path):

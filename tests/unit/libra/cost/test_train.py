@@ -16,8 +16,9 @@ from libra.cost.training.step_time import (
     TrainCost,
     TrainCostConfig,
     TrainStepTime,
+    _kernels_s,
+    _rates,
     forward_time,
-    layer_kernels_s,
 )
 
 STEP_ONLY = TrainCostConfig(recompute_logprobs=False, fixed_s=0.0)
@@ -80,6 +81,12 @@ LAYERS = [
         if line.startswith("Qwen3-")
     )
 ]
+
+
+def layer_kernels_s(gpu, model, layout, config, tokens):
+    """Return the bare kernel time of a layer's forward and backward pass, without attention."""
+    ((layer, _),) = model.kinds
+    return _kernels_s(gpu, layer, model.hidden, layout, config, tokens, _rates(gpu, layout, config))
 
 
 def test_kernels_as_measured_on_h200():

@@ -11,10 +11,12 @@ from libra.cost.hardware import GIB, find_gpu, find_model
 from libra.cost.training.layout import TrainLayout, check_layout, stage_params
 from libra.cost.training.memory import (
     AUTO_MEMORY_SHARE,
+    FUSED_BF16,
+    _linear_bytes,
+    _scores_bytes,
     activation_bytes_per_token,
     feasibility,
     fit_recompute,
-    layer_bytes_per_token,
     train_memory,
 )
 from libra.cost.training.step_time import TrainCost
@@ -23,6 +25,10 @@ GB = 1e9 / GIB
 UNSHARDED = TrainLayout(use_distributed_optimizer=False)
 QWEN14 = find_model("Qwen3-14B")
 MIXTURE = find_model("Qwen3-30B-A3B")
+
+
+def layer_bytes_per_token(model, layout, sequence_tokens):
+    return _linear_bytes(model, layout, FUSED_BF16) + _scores_bytes(model, layout, sequence_tokens)
 
 
 def states_gib(memory):

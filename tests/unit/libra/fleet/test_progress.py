@@ -9,7 +9,9 @@ from hypothesis import strategies as st
 from libra.core.errors import UserError
 from libra.fleet.demand import Demand
 from libra.fleet.events import DemandClosed, ProgressReported
-from libra.fleet.progress import TRAIN, Progress, Reports, StreamKey, read_report
+from libra.fleet.progress import Progress, Reports, StreamKey, read_report
+
+TRAIN = StreamKey()
 
 A, B = StreamKey("train", "a"), StreamKey("train", "b")
 

@@ -7,7 +7,7 @@ from libra.core import events as ev
 from libra.core.ids import NO_ACTION, FailureKind, NextStep
 from libra.core.step import Step
 from libra.record import writer
-from libra.record.frames import summary, turns_by_tp
+from libra.record.frames import summary
 from libra.record.reader import Run
 
 
@@ -76,6 +76,5 @@ def test_the_tables_count_chunks_as_the_summary_does(tmp_path, info):
     figures = summary(run)
     assert {name: figures[name] for name in EXPECTED} == EXPECTED
     assert run.trajectories[["num_failed_turns", "num_aborted_turns"]].to_numpy().tolist() == [[1, 2]]
-    by_tp = turns_by_tp(run)
-    assert by_tp["output_tokens"].to_dict() == {1: 100, 2: 20}
-    assert by_tp["num_turns"].to_dict() == {1: 0, 2: 1}
+    assert run.turns.groupby("tp")["output_tokens"].sum().to_dict() == {1: 100, 2: 20}
+    assert run.turns[run.turns["status"] == "finished"]["tp"].tolist() == [2]

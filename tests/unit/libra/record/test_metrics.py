@@ -7,7 +7,7 @@ import pytest
 
 from libra.record._summary.figures import headline
 from libra.record._summary.metrics import METRICS, SummaryBuilder, publication_s, tail_share
-from libra.record.frames import finished_over_time, step_times, summary, turns_by_tp, usage_by_tp
+from libra.record.frames import step_times, summary
 from libra.record.reader import Run
 from libra.record.writer import RunWriter
 
@@ -322,14 +322,9 @@ def run(tmp_path_factory, story, info):
 
 def test_frames_agree_with_the_summary(run):
     figures = summary(run)
-    usage = usage_by_tp(run)
-    assert list(usage.index) == [1, 4]
-    shares = usage[["busy_share", "paused_share", "idle_share"]].sum(axis=1)
-    assert shares.to_numpy() == pytest.approx([1.0, 1.0])
-    assert usage.loc[4, "busy_share"] == pytest.approx(figures["rollout_busy_share_tp4"])
-    by_tp = turns_by_tp(run)
-    assert by_tp["num_turns"].sum() == figures["num_turns"]
-    assert (by_tp["latency_p50_s"] < by_tp["latency_p99_s"]).all()
+    wide = run.replicas[run.replicas["tp"] == 4][["busy_s", "paused_s", "idle_s"]].sum()
+    assert wide["busy_s"] / wide.sum() == pytest.approx(figures["rollout_busy_share_tp4"])
+    assert (run.turns["status"] == "finished").sum() == figures["num_turns"]
     steps = step_times(run)
     assert steps["step_s"].mean() == pytest.approx(figures["step_s"])
     parts = steps["rollout_wait_s"] + steps["publish_s"] + steps["train_s"]
@@ -343,6 +338,5 @@ def test_frames_agree_with_the_summary(run):
     assert figures["trained_tokens_per_s"] == pytest.approx(trained / run.end_s)
     assert figures["wasted_output_tokens"] == run.turns["output_tokens"].sum() - trained
     assert steps["tail_share"].mean() == pytest.approx(figures["step_tail_share"])
-    curve = finished_over_time(run)
-    assert curve["t_s"].is_monotonic_increasing
-    assert curve["finished_share"].iloc[-1] == figures["num_finished"] / figures["num_trajectories"]
+    assert run.trajectories["finished_s"].count() == figures["num_finished"]
+    assert len(run.trajectories) == figures["num_trajectories"]

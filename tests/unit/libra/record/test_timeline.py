@@ -6,8 +6,9 @@ from collections import Counter
 import pytest
 
 from libra.record.reader import Run
-from libra.record.timeline import FIRST_REPLICA_PID, TRAINER_PID, trace, write_trace
+from libra.record.timeline import FIRST_REPLICA_PID, TRAINER_PID, trace_json
 from libra.record.writer import RunWriter
+from tests.support.shorthands import timeline_entries
 
 
 @pytest.fixture(scope="module")
@@ -22,7 +23,7 @@ def run(tmp_path_factory, story, info):
 
 @pytest.fixture(scope="module")
 def entries(run):
-    return trace(run, run.events)["traceEvents"]
+    return timeline_entries(run)
 
 
 REQUIRED = {
@@ -83,7 +84,7 @@ def test_tracks(entries, run):
 
 def test_file_is_strict_json_and_reproducible(run, tmp_path):
     for name in ("a", "b"):
-        write_trace(run, run.events, tmp_path / f"{name}.json")
+        (tmp_path / f"{name}.json").write_text(trace_json(run, run.events))
     text = (tmp_path / "a.json").read_text()
     assert text == (tmp_path / "b.json").read_text()
     json.loads(text, parse_constant=lambda token: pytest.fail(f"{token} is not JSON"))

@@ -13,12 +13,12 @@ import pyarrow.parquet as pq
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from libra.workloads.csv_table import CsvTable
 
 from libra.core.errors import UserError
 from libra.cost.serving.fit import read_points
 from libra.system.tables import json_values
 from libra.system.tables.reader import TableFile, read_table
+from libra.system.tables.table import Table
 from tests.support.examples import examples
 
 NAMES = ("run_id", "time_s", "tokens")
@@ -192,7 +192,7 @@ def test_calibration_grids_are_read_in_the_same_forms(tmp_path, content):
 
 
 def test_the_released_table_class_is_built_from_lists():
-    table = CsvTable(Path("x.csv"), {"n": ["1", "x"]}, [2, 5])
+    table = Table(Path("x.csv"), {"n": ["1", "x"]}, [2, 5])
     assert table.columns["n"] == ["1", "x"]
     with pytest.raises(UserError, match=r"x\.csv, line 5, column n: 'x' is not a number"):
         table.ints("n")

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from libra.workloads.csv_table import read_csv
 
 from libra.core.errors import UserError
 from libra.core.ids import Supply
+from libra.system.tables.reader import read_table
 from libra.workloads.check import drain
 from libra.workloads.request_trace import RequestTraceSource, RequestTraceWorkload
 
@@ -87,7 +87,7 @@ def test_mooncake_reuse_is_the_recorded_one():
     assert sum(c.num_turns for c in chunks) == 12031
     shared, prompt = check_links(chunks)
     recorded = np.array(
-        read_csv(DATA / "mooncake_conversation.csv").columns["reused_prefix_blocks"], dtype=int
+        read_table(DATA / "mooncake_conversation.csv").columns["reused_prefix_blocks"], dtype=int
     )
     want = np.minimum(recorded * 512, prompt)
     # The heuristic may name another request than the real one, never another amount.

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from libra.workloads.csv_table import read_csv
 
 from libra.core.errors import UserError
 from libra.core.ids import Supply
+from libra.system.tables.reader import read_table
 from libra.workloads.check import drain
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 
@@ -165,7 +165,7 @@ def test_rewards_and_tasks_from_the_table_beside(tmp_path):
     [("terminalbench_miniswe_turns.csv", 2250, 117), ("taubench_airline_turns.csv", 1229, 100)],
 )
 def test_every_recorded_turn_appears_exactly_once(name, turns, trajectories):
-    table = read_csv(DATA / name)
+    table = read_table(DATA / name)
     want = sorted(
         zip(
             *(table.columns[k] for k in ("trajectory_id", "turn", "prompt_tokens", "output_tokens")),

@@ -1,0 +1,19 @@
+"""Short forms of product calls that several test files need."""
+
+import json
+
+from libra.config._completion.job import complete
+from libra.config._sources.arguments import given_document
+from libra.record.timeline import trace_json
+
+
+def completed_document(experiment, overrides=None):
+    """Return an experiment's config with the overrides applied and the omitted settings filled in."""
+    document = given_document(experiment, overrides, None)
+    complete(document)
+    return document
+
+
+def timeline_entries(run, actions=None):
+    """Return the entries of a run record's Chrome trace."""
+    return json.loads(trace_json(run, run.events, actions))["traceEvents"]
