@@ -1,4 +1,4 @@
-"""Two tables that are taken from the rows of the key reference: the common keys, and those for old releases."""
+"""The table of the most common keys, which is taken from the rows of the key reference."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -16,11 +16,6 @@ _COMMON: Final = """
     executor.sampling.max_new_tokens executor.sampling.temperature executor.weight_sync.mode
     executor.trainer.optimizer.lr trainer.lora.rank seed slurm.partition slurm.time
 """
-_FOR_OLD_RELEASES: Final = """
-    streaming_rule tidy details recorded_usage counts_all_work slow_kernels network_latency full_b200_bandwidth
-    weighted_attention fitted_to_ranks
-"""
-"""The last part of each key whose only use is to reproduce an earlier release."""
 _HEADS: Final = ("key", "type", "default", "meaning")
 _HEADING: Final = re.compile(r"## (?:`([^`]+)`|Top level)")
 _ROW: Final = re.compile(r"\| `(\w+)` \| (.*) \|")
@@ -43,19 +38,3 @@ def common_keys(lines: Iterable[str]) -> Iterator[str]:
     rows = _rows(lines)
     yield from ("## The keys that most jobs need", "")
     yield from table(_HEADS, ((f"`{key}`", *rows[key]) for key in _COMMON.split()))
-
-
-def old_release_keys(lines: Iterable[str]) -> Iterator[str]:
-    """Yield the table of the keys that only reproduce an earlier release."""
-    rows = _rows(lines)
-    keys = [
-        min((key for key in rows if key.rpartition(".")[2] == name), key=len)
-        for name in _FOR_OLD_RELEASES.split()
-    ]
-    yield from table(_HEADS, ((f"`{key}`", *rows[key]) for key in keys))
-
-
-def without_old_release_keys(lines: Iterable[str]) -> Iterator[str]:
-    """Yield the lines of the key reference, except the rows of `old_release_keys`."""
-    names = _FOR_OLD_RELEASES.split()
-    return (line for line in lines if not ((row := _ROW.fullmatch(line)) and row[1] in names))

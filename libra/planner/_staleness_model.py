@@ -59,7 +59,7 @@ def is_paced(problem: Problem) -> bool:
     if problem.has_two_limits:
         return True
     has_slack = problem.batches_ahead > 0 and problem.sync.config.mode != "none"
-    return problem.counts_all_work and (has_slack or problem.kept_share < 1)
+    return has_slack or problem.kept_share < 1
 
 
 class _BatchSlots(NamedTuple):

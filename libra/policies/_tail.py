@@ -1,6 +1,6 @@
 """The choice of how much a colocated trainer trains on at a time while rollout finishes a batch.
 
-Under `streaming_rule: large_parts`, a train step is split into gradient accumulation passes ("parts"). Each
+With `stream_training`, a train step is split into gradient accumulation passes ("parts"). Each
 pass has a fixed overhead, which favors long passes. But data-parallel ranks that become free during a pass
 cannot join it, which favors short ones. The least time is lost if a pass's duration is proportional to
 sqrt(busy ranks / other ranks).

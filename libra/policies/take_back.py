@@ -61,11 +61,11 @@ class TakeBack:
     the complete groups and, in on-policy runs, the groups expected next.
 
     The trainer thus takes few GPUs early in a batch, and all but one replica's near the end. Taking an empty
-    replica costs nothing. Trainer speed and batch progress are estimated from earlier steps.
+    replica costs nothing. Trainer speed and batch progress are estimated from earlier steps. An on-policy
+    run also takes GPUs in its first step, before there are estimates.
 
     Args:
         wait_s: Returns the policy's own estimate of the time until the batch is complete, or None.
-        guesses: Whether an on-policy run also reclaims GPUs in the first step, before there are estimates.
     """
 
     def __init__(
@@ -74,11 +74,8 @@ class TakeBack:
         group_size: int,
         max_staleness: int,
         wait_s: Callable[[ClusterView], float | None] = _no_estimate,
-        *,
-        guesses: bool = False,
     ) -> None:
         self._wait_s = wait_s
-        self._guesses = guesses and not max_staleness
         self._groups_per_step, self._max_staleness = groups_per_step, max_staleness
         self._batch_size = groups_per_step * group_size
         self._progress = [_Point(0.0, 0, 0)]  # Snapshots since the last train step.
@@ -185,7 +182,7 @@ class TakeBack:
                 * sum([group.num_tokens for group in waiting])
                 / max(wait_s, 1e-9)
             )
-        if self._guesses and not self._token_gpu_s:
+        if not (self._max_staleness or self._token_gpu_s):
             return self._guessed_gpus(view)
         finished = self._progress[-1].finished
         if not self._remaining_s[finished] > 0:

@@ -23,8 +23,6 @@ def streamed(draw):
     tree["batch_size"] = tree["n_samples"] * draw(st.integers(2, 4))
     tree["max_concurrent_rollouts"] += 3
     tree["workload"] |= {"repeat": None} if "repeat" in tree["workload"] else {}
-    if place != "split" and tree["stream_training"]:
-        tree["streaming_rule"] = draw(st.sampled_from(["large_parts", "large_parts", "small_parts"]))
     if place != "split":
         tree["heterogeneous_rollout"]["instances"].append({"tp": 1, "count": 1})
         tree["train_gpus"] += place == "all"

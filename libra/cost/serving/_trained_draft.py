@@ -57,7 +57,7 @@ def pass_cost(gpu: Gpu, model: Model, method: str, tp: int) -> ReplicaCost:
     require_head(model, method)
     draft = draft_of(model, method)
     sampling_s = SHARES.seq_s * draft.vocabulary / model.vocabulary
-    # No draft model was measured on a B200, so keep the lower bandwidth, which stored records need to replay.
+    # No draft model was measured on a B200, so assume the lower bandwidth.
     return analytic_cost(gpu, draft, tp, 1, replace(SHARES, seq_s=sampling_s, has_full_b200_bandwidth=False))
 
 

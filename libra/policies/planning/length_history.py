@@ -141,26 +141,18 @@ class LengthHistory:
         ahead_steps: How many train steps ahead to forecast, counted from the newest started batch.
         batch_size: The trajectories per train step.
         is_linear: Whether to extrapolate growth linearly rather than exponentially.
-        keeps_groups: Whether to sample whole groups, including those that dynamic sampling drops.
     """
 
-    def __init__(
-        self,
-        most: int,
-        ahead_steps: float,
-        batch_size: int,
-        is_linear: bool = False,
-        *,
-        keeps_groups: bool = False,
-    ) -> None:
-        self._keeps_groups = keeps_groups
+    def __init__(self, most: int, ahead_steps: float, batch_size: int, is_linear: bool = False) -> None:
         self._is_linear = is_linear
         self._batch_size = batch_size
         self._most = most
         self._ahead_steps = ahead_steps
         # The first prompt's tokens, the total wait so far, the start wait and the reward wait.
         self._live: dict[TrajectoryId, list[float]] = {}
-        self._views: dict[TrajectoryId, TrajectoryView] = {}  # Filled only if `keeps_groups`.
+        self._views: dict[
+            TrajectoryId, TrajectoryView
+        ] = {}  # Kept because dynamic sampling may drop a group.
         self._turn_ends_s: dict[TrajectoryId, float] = {}  # Trajectories waiting for their environment.
         self._groups: dict[GroupId, _Group] = {}  # Groups not yet counted, in start order.
         # Each entry is paired with its group's position.
@@ -222,8 +214,7 @@ class LengthHistory:
                 if trajectory is not None:
                     start_s = _without_queueing_s(trajectory.start_latency_s, event.waited_s)
                     self._live[event.trajectory_id] = [trajectory.prompt_tokens, start_s, start_s, 0.0]
-                    if self._keeps_groups:
-                        self._views[event.trajectory_id] = trajectory
+                    self._views[event.trajectory_id] = trajectory
                     if trajectory.group_id not in self._groups:
                         self._groups[trajectory.group_id] = _Group(self._position)
                         self._position += view.groups[trajectory.group_id].size / self._batch_size
@@ -257,7 +248,7 @@ class LengthHistory:
 
     def _finished(self, event: ev.TrajectoryFinished, view: ClusterView) -> None:
         live = self._live.pop(event.trajectory_id, None)
-        trajectory = self._views.pop(event.trajectory_id, None) or view.trajectories.get(event.trajectory_id)
+        trajectory = self._views.pop(event.trajectory_id, None)
         if live is None or trajectory is None or trajectory.output_tokens < 1:
             return
         # An agent that rewrote its history may end with less context than its first prompt and its outputs.
@@ -304,10 +295,7 @@ class LengthHistory:
         until = next((group.position for group in self._groups.values()), self._position)
         counted = [each for each in self._recent if each[0] < until]
         known = counted if 2 * len(counted) >= len(self._recent) else self._recent
-        share = self._most / len(known)
-        if self._keeps_groups:
-            return _whole_groups(known, share)
-        return [each for number, each in enumerate(known) if number * GOLDEN % 1.0 < share]
+        return _whole_groups(known, self._most / len(known))
 
     def expected(self, view: ClusterView) -> History:
         """Return a sample of recent trajectory sizes for `SolvePlan`, extrapolated up to the context limit."""

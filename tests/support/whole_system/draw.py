@@ -187,8 +187,6 @@ def _placement(job, dice):
             rollout["instances"] = [singles, dice.pick(singles, {"tp": 2})]
         elif not job.get("stream_training") and dice.maybe(0.3):
             rollout["instances"] = [{"tp": 2}]
-        if job.get("stream_training") and dice.maybe(0.3):
-            job.set({"streaming_rule": "small_parts"})
     else:
         job.set({"rollout_weight_reload_strategy": dice.pick("parallel", "parallel", "serial")})
         if job.get("max_head_offpolicyness") and dice.maybe(0.3):

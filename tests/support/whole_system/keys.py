@@ -47,7 +47,7 @@ NOT_DRAWN = {
         *_under(_PLANNER, "micro_batch_tokens rollout_node_tp_pattern require_heterogeneous_rollout_tp"),
         *_under(_PLANNER, "allocation_granularity_gpus min_train_gpus min_rollout_gpus evaluate_turns"),
         *_under(_PLANNER, "evaluate_min_gain_ratio max_history min_gain_ratio reconfiguration_cost_s"),
-        *_under(_PLANNER, "plain_gain_ratio length_trend counts_all_work undo_losing_changes"),
+        *_under(_PLANNER, "plain_gain_ratio length_trend undo_losing_changes"),
         *_under(_PLANNER, "runtime_online_replanning runtime_replan_cooldown_steps runtime_drift_threshold"),
         *_under(_PLANNER, "runtime_queue_pressure_threshold runtime_active_rollout_pressure_threshold"),
         *_under(

@@ -68,7 +68,6 @@ CASES = {
         "stream_training": True,
         "trainer.share_prompts": True,
     },
-    "streaming in small parts": COLOCATED | {"stream_training": True, "streaming_rule": "small_parts"},
     "streaming in large parts": COLOCATED | {"stream_training": True},
     "loans": {
         f"{PLANNER}.elastic_hybrid_planning_enabled": True,

@@ -256,7 +256,6 @@ def test_an_exchange_between_experts_takes_longer_across_nodes():
     assert 44e-6 < (far_s - near_s) / 48 < 100e-6
     assert "across nodes" in far
     assert "across nodes" not in near
-    assert token_s(32, **{"cost.rollout.network_latency": False})[0] < near_s
 
 
 def test_int4_experts_are_read_from_a_compressed_tensors_config():

@@ -131,7 +131,6 @@ def test_a_kv_cache_that_overflows_is_counted(preset, staleness, batch_size, blo
     job = resolved(settings)
     step_s = pace_of(job).step_s
     assert predicted_s(job) == pytest.approx(step_s, rel=0.12)
-    assert predicted_s(job, counts_all_work=False) < 0.85 * step_s
 
 
 def test_a_change_that_lost_is_undone_and_not_tried_again():

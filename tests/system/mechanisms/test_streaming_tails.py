@@ -1,16 +1,10 @@
 """How much training a colocated trainer hides in the tail of a batch, under today's rule and that of version 0.5."""
 
-import tarfile
-from pathlib import Path
-
 import numpy as np
 import pandas as pd
 import pytest
 
 import sim
-from libra.core.errors import UserError
-from libra.record.reader import Run
-from sim.validation.replay import replay
 from tests.fixtures.write_streamed import JOB
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
@@ -52,8 +46,8 @@ def with_slow_reward(folder, reward_s, num_steps=3):
     return job_of(folder, table, 256, "Qwen2.5-14B", 8, 4, 1)
 
 
-def hidden_share(job, **settings):
-    plain, streamed = (sim.run(each, record="summary").summary for each in (job, job | STREAM | settings))
+def hidden_share(job):
+    plain, streamed = (sim.run(each, record="summary").summary for each in (job, job | STREAM))
     return (plain["step_s"] - streamed["step_s"]) / plain["step_train_s"]
 
 
@@ -61,7 +55,6 @@ def test_all_gpus_train_while_only_a_reward_is_outstanding(tmp_path):
     train_s = sim.run(with_slow_reward(tmp_path, 0.01), record="summary").summary["step_train_s"]
     job = with_slow_reward(tmp_path, round(train_s))
     assert hidden_share(job) > 0.85
-    assert hidden_share(job, streaming_rule="small_parts") < 0.7
 
 
 def test_parts_are_large_enough_to_finish_the_complete_groups_behind_a_straggler(tmp_path):
@@ -69,7 +62,7 @@ def test_parts_are_large_enough_to_finish_the_complete_groups_behind_a_straggler
     lengths[::512] = (6000, 9000, 7000, 10000)
     table = pd.DataFrame({"prompt_tokens": 1300, "output_tokens": lengths})
     job = job_of(tmp_path, table, 512, "Qwen2.5-7B", 4, 1, 4)
-    assert hidden_share(job) > 0.75 > hidden_share(job, streaming_rule="small_parts")
+    assert hidden_share(job) > 0.75
 
 
 @pytest.mark.parametrize(("bound", "sleeps"), [(0, True), (1, False)])
@@ -87,17 +80,3 @@ def test_the_last_replica_stays_awake_while_a_group_may_be_replaced():
     run = sim.run(JOB, set={"workload.num_prompts": 200, "policies.training.dynamic_sampling": True})
     parts = run.record.actions.query("type == 'AccumulateGradients'")
     assert {len(ranks) for ranks in parts["dp_ranks"]} == {1}
-
-
-def test_a_released_record_replays_under_its_own_rule(tmp_path):
-    with tarfile.open(Path(__file__).parents[2] / "fixtures/66fb8e66/streamed.tar.xz") as tar:
-        tar.extractall(tmp_path, filter="data")
-    assert replay(tmp_path / "run").difference == ""
-    released = Run.open(tmp_path / "run").actions["type"].tolist()
-    assert sim.run(JOB, set={"streaming_rule": "small_parts"}).record.actions["type"].tolist() == released
-    assert sim.run(JOB).record.actions["type"].tolist() != released
-
-
-def test_the_earlier_rule_is_refused_where_it_would_do_nothing():
-    with pytest.raises(UserError, match="small_parts has no effect without stream_training and colocate"):
-        sim.check(JOB | {"stream_training": False, "streaming_rule": "small_parts"})

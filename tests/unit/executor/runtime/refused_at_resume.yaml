@@ -16,7 +16,7 @@ policies.recovery: batch_collection_max_retries batch_collection_timeout_s kind 
 policies.training: dynamic_sampling kind min_group_size on_stale
 workload: block_tokens columns failure_lengthens group_correlation kind length_scale limit max_context_tokens
   max_new_tokens max_prompts num_epochs num_prompts order path preset rate_scale rebase_times regroup repeat tidy
-  details recorded_usage reward_probability shuffle tail_weight time_unit tokenizer tool_timeout_s trajectories_path
+  reward_probability shuffle tail_weight time_unit tokenizer tool_timeout_s trajectories_path
   start_time_scale tool_time_scale
 workload.drift: from_mean_tokens over_groups payload_factor to_mean_tokens tool_latency_factor
 workload.environment: allowed_characters answer_length answer_share backend bare_command case_time_limit_s

@@ -18,14 +18,9 @@ LIBRA = TrainLayout(micro_batch_tokens=8192, recompute="none", implementation="l
 
 def test_the_fitted_train_step_is_met():
     row = json.loads((DATA / "train_qwen3-4b.json").read_text())["rows"][0]
-
-    def step_s(compute):
-        config = TrainCostConfig(compute, recompute_logprobs=False, fixed_s=0.0)
-        return TrainCost(find_gpu("H200"), find_model("Qwen3-4B"), LIBRA, config).step_s(8 * 8192, 8192)
-
-    assert step_s(ComputeConfig(fitted_to_ranks=False)) == pytest.approx(row["step_s"], rel=0.02)
-    # The default's attention is fitted to other timings.
-    assert step_s(ComputeConfig()) == pytest.approx(row["step_s"], rel=0.05)
+    config = TrainCostConfig(recompute_logprobs=False, fixed_s=0.0)
+    step_s = TrainCost(find_gpu("H200"), find_model("Qwen3-4B"), LIBRA, config).step_s(8 * 8192, 8192)
+    assert step_s == pytest.approx(row["step_s"], rel=0.05)  # Attention is fitted to other timings.
 
 
 def test_the_memory_estimate_covers_the_measured_peak_of_mixed_lengths():

@@ -182,7 +182,8 @@ def test_compute_by_hand():
     )
     cost = TrainCost(gpu, model, TrainLayout(dp=4), dataclasses.replace(STEP_ONLY, compute=compute))
     step = cost.step(40_000)
-    inside = 36 * (model.attention_params + model.ffn_params) + model.embedding_params
+    ((layer, _),) = model.kinds
+    inside = 36 * (layer.mixer.params + layer.ffn.params) + model.embedding_params
     expected_s = 6 * inside * 10_000 / (989e12 * 0.4)
     assert step.compute_s == pytest.approx(expected_s)
     assert step.recompute_s == pytest.approx(

@@ -182,7 +182,8 @@ def test_parts_of_a_model_are_on_their_gpus():
     """Every projection once over the GPUs of a replica, norms and router on each, experts by EP and ETP."""
     layout = TrainLayout(tp=4, dp=8, ep=8)
     held = stage_params(MIXTURE, layout, first=True, last=True)
-    experts = 48 * 128 * MIXTURE.ffn_params
+    ((layer, _),) = MIXTURE.kinds
+    experts = 48 * 128 * layer.ffn.expert_params
     copied = 48 * (MIXTURE.norm_params + MIXTURE.router_params) + MIXTURE.hidden
     split = MIXTURE.num_params - experts - copied
     assert held.expert == experts / 8

@@ -100,11 +100,7 @@ def test_the_integer_program_finds_replicas_for_exactly_the_steps_that_some_repl
     routing, limit, in_flight
 ):
     costs = (replica_cost(1), replica_cost(2, base_s=0.012, each_s=6e-5))
-    changes = {
-        "max_head_offpolicyness": limit,
-        "max_concurrent_rollouts": in_flight,
-        "counts_all_work": False,
-    }
+    changes = {"max_head_offpolicyness": limit, "max_concurrent_rollouts": in_flight}
     given = problem(replicas=costs, routing=routing, **changes)
     model, sets = StepModel(given, history()), ReplicaSets.of(given)
     every_set = np.array(

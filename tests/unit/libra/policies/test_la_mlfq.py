@@ -219,7 +219,7 @@ def test_memory_is_that_of_live_trajectories():
             board.does(act.DropTrajectory(trajectory, DropReason.STALE, ""))
     board.complete(99)
     board.ask(policy, board.train(99))
-    assert (len(policy._levels), len(policy._scouts), policy._scouts.num_held) == (0, 0, 0)
+    assert (len(policy._levels), len(policy._scouts), policy._scouts._held) == (0, 0, {})
 
 
 @pytest.mark.parametrize(

@@ -38,8 +38,8 @@ def test_of_a_long_history_the_planner_gets_a_fair_share():
     for group in range(16):  # in each the short ones finish first
         finish(board, history, group, *range(10, 170, 10))
     outputs = history.expected(board.state)[2]
-    assert len(outputs) == pytest.approx(64, abs=2)
-    assert np.mean(outputs) == pytest.approx(85, rel=0.1)
+    assert len(outputs) in (48, 64, 80)  # Whole groups.
+    assert np.mean(outputs) == 85
 
 
 def test_the_start_of_an_environment_is_waited_for_as_tools_are():

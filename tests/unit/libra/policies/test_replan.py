@@ -58,13 +58,11 @@ def test_the_next_plan_may_use_its_gpus():
     ],
 )
 def test_a_plan_is_declined_with_its_reason_and_nothing_else_happens(settings, reason):
-    settings = settings | {
-        "counts_all_work": False
-    }  # The made-up turns' shares would add to the made-up gain.
     world = world_without_one(enabled=True, elastic_hybrid_planning_enabled=False, **settings)
     world.train()
     times = (1.0, 1.0, 0.5, 2.0, 0.5, 0.1)
-    (declined,) = world.send(ev.PlanReady(world.one(act.SolvePlan), layout(sum(TRAINER)), (8,), *times))
+    mixed = (6, 2)  # With one TP size, the made-up turns' shares would add to the made-up gain.
+    (declined,) = world.send(ev.PlanReady(world.one(act.SolvePlan), layout(sum(TRAINER)), mixed, *times))
     assert isinstance(declined, act.DeclinePlan)
     assert reason in declined.reason
 

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from libra.config.policies.sections import as_recorded
 from libra.workloads.check import drain
 from libra.workloads.opening import open_workload, workload_notes, workload_warnings
 from libra.workloads.parquet import RunSource, RunWorkload, write_chunks
@@ -42,11 +41,6 @@ def test_a_prompt_is_known_by_its_source_and_id(tmp_path, column, has_ids):
     assert groups_of(source) == [
         {(name, base + i)} for i in range(3) for name, base in (("math", 120), ("code", 900))
     ]
-
-
-def test_old_records_keep_their_merged_groups(tmp_path):
-    (chunk,) = drain(opened(write_sources(tmp_path / "rollouts.csv"), n_samples=8, details=False))
-    assert (chunk.data_source, len(set(chunk.group_id))) == (None, 3)
 
 
 def test_sources_survive_sampling_epochs_and_a_stored_workload(tmp_path):
@@ -105,8 +99,6 @@ def test_a_dump_of_prime_rl_keeps_its_starts_its_scoring_and_its_source(tmp_path
     assert chunk.start_latency_s.tolist() == [60, 40]
     assert chunk.tool_latency_s.tolist() == [3, 120, 3, 120]
     assert chunk.data_source == ("swe", "swe")
-    (chunk,) = drain(prime_rl(tmp_path, [TIMING], details=False))
-    assert (chunk.start_latency_s.tolist(), chunk.tool_latency_s.tolist()) == ([0], [3, 0])
 
 
 def test_negative_and_missing_times_are_counted_and_named(tmp_path):
@@ -192,18 +184,6 @@ def test_usage_may_be_saved_as_floats_or_text(tmp_path, saved):
     (chunk,) = drain(opened(reasoning_log(tmp_path, QUESTION, saved(20), saved(6000)), 1))
     assert (chunk.prompt_tokens.tolist(), chunk.output_tokens.tolist()) == ([20], [6000])
     assert drain(responses(tmp_path, saved(3000)))[0].output_tokens.sum() == 3000
-
-
-def test_a_record_from_before_recorded_usage_replays_with_its_estimates(tmp_path):
-    workload = {
-        "kind": "turns",
-        "path": str(reasoning_log(tmp_path, QUESTION)),
-        "tidy": True,
-        "details": True,
-    }
-    stored = as_recorded({"workload": workload}, ())["workload"]
-    (chunk,) = drain(opened(tmp_path / "rollouts.jsonl", 1, recorded_usage=stored["recorded_usage"]))
-    assert chunk.output_tokens.tolist() == [6]  # As the release before read it.
 
 
 def with_column(tmp_path, name, **options):
