@@ -269,12 +269,8 @@ class FakeServer:
         method, given = body["method"], body["kwargs"]
         if "weights" in self.discarded:
             return _error("its weights have no memory", 500)
-        if "snapshot" in given or "handles" in given:
-            handle = (
-                json.loads(given["handles"])[0]
-                if "handles" in given
-                else json.loads(given["snapshot"])["handles"][0]
-            )
+        if "handles" in given:
+            handle = json.loads(given["handles"])[0]
             if "version" not in handle:
                 return web.json_response({"results": [{"error": "a mock maps no memory"}]})
             self.engine.weights = handle["version"]

@@ -156,21 +156,6 @@ class TrainerClient:
             raise ValueError(f"mode {mode} needs a folder")
         await self._call("publish", {"version": version, "mode": mode, "folder": path})
 
-    async def share(self, version: int, engine_bytes: int) -> dict[str, Any]:
-        """Copy the current weights, which must be `version`, to memory shared with colocated engines.
-
-        Args:
-            engine_bytes: The size of an engine's weights on one GPU, which must fit beside the copy.
-
-        Returns:
-            A dict with tensor `entries` and per-rank buffer `handles`, or with `error`.
-        """
-        return json.loads(await self._call("share", {"version": version, "engine_bytes": engine_bytes}))
-
-    async def unshare(self, ranks: Sequence[int]) -> None:
-        """Make the given ranks free the weight copy that they share with colocated engines, and wait."""
-        await self._call("unshare", {"ranks": list(ranks)})
-
     async def open_handover(self, version: int, ranks: Sequence[int], bucket_bytes: int) -> dict[str, Any]:
         """Begin a weight sync to colocated engines, by making each given rank allocate a shared buffer.
 

@@ -587,10 +587,6 @@ class EngineClient:
         elif part == "kv_cache":
             await self.resume()
 
-    async def load_snapshot(self, snapshot: str) -> str:
-        """Load a colocated trainer's shared weights, and return why a worker could not map them, or ""."""
-        return await self.call_workers("libra_load_snapshot", snapshot=snapshot)
-
     async def call_workers(self, method: str, **arguments: str) -> str:
         """Call a method of Libra's worker extension on every worker, and return the first error, or ""."""
         await self._need("reload")

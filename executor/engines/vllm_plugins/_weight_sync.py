@@ -23,7 +23,6 @@ from executor.engines.vllm_plugins._frozen_draft import FrozenDraft
 from executor.engines.vllm_plugins._group_drafts import GroupDrafts
 from executor.engines.vllm_plugins._rank_seeds import RankSeeds
 from executor.sharing.colocation._bucket_loader import BucketLoader
-from executor.sharing.colocation.loader import SnapshotLoader
 from executor.trainer._communicators import ABORT_KEY, Abortable, join_unless
 
 _CONNECT_TIMEOUT: Final = timedelta(seconds=30)
@@ -87,7 +86,7 @@ def _is_aborted(store: Any) -> bool:
         return True
 
 
-class WeightSyncExtension(BucketLoader, SnapshotLoader, GroupDrafts, AdapterLoader, FrozenDraft, RankSeeds):
+class WeightSyncExtension(BucketLoader, GroupDrafts, AdapterLoader, FrozenDraft, RankSeeds):
     """A vLLM worker extension whose weight sync methods are called through /collective_rpc."""
 
     _libra_membership: _AbortableGroup | None = None

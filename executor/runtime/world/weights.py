@@ -12,21 +12,12 @@ import numpy as np
 
 from executor.engines._http.client import EngineClient
 from executor.engines.errors import EngineError
-from executor.engines.weights import (
-    UNPACKED,
-    BroadcastUpdate,
-    DiskUpdate,
-    JointUpdate,
-    Packing,
-    SnapshotUpdate,
-    WeightUpdate,
-)
+from executor.engines.weights import UNPACKED, BroadcastUpdate, DiskUpdate, JointUpdate, Packing, WeightUpdate
 from executor.runtime.store.removal import remove_in_background
 from executor.runtime.world._broadcast import Broadcasts, abort_group
 from executor.runtime.world._handover import Handover
 from executor.runtime.world._rounds import Rounds
 from executor.runtime.world.turn_taking import TrainerTurns
-from executor.sharing.colocation.handover import Snapshots
 from executor.system.launchers.base import Node
 from executor.trainer._models.any_family import MAX_PROBE_ERROR, PROBE_TOKENS, random_sample, short_tokens
 from executor.trainer.batch import Sample
@@ -96,8 +87,6 @@ class PublishedWeights:
         master: The node of trainer rank 0.
         deadline_s: The timeout for one load or broadcast.
         backend: `gloo` or `nccl`, for direct transfers.
-        snapshots: Shares the whole model in memory with colocated replicas, instead of streaming it in
-            buckets.
         dedicated: The non-colocated replicas under partial colocation, which get a broadcast.
         joint: Whether one broadcast serves all engines, which requires Libra's worker extension. Otherwise
             they sync in sequence.
@@ -120,7 +109,6 @@ class PublishedWeights:
         master: Node,
         deadline_s: float = 300.0,
         backend: str = "gloo",
-        snapshots: Snapshots | None = None,
         packing: Packing = UNPACKED,
         dedicated: tuple[ReplicaId, ...] = (),
         joint: bool = False,
@@ -128,9 +116,8 @@ class PublishedWeights:
         say: Callable[[str], None] = lambda text: None,
     ) -> None:
         self._trainer = trainer
-        self._mode = "disk" if mode == "none" or snapshots or colocated_ranks else mode
-        self._snapshots = snapshots
-        self._dedicated = dedicated if snapshots or colocated_ranks else ()
+        self._mode = "disk" if mode == "none" or colocated_ranks else mode
+        self._dedicated = dedicated if colocated_ranks else ()
         self._say = say
         self._broadcasts = Broadcasts(trainer, master, backend, packing, deadline_s)
         self._broadcast_rounds = Rounds(self._broadcasts.transfer) if joint else None
@@ -163,8 +150,7 @@ class PublishedWeights:
 
     async def publish(self, version: int) -> None:
         """Make the trainer's current weights loadable by engines as `version`, or raise `UserError`."""
-        shared = self._snapshots is not None and await self._snapshots.publish(version)
-        self._unwritten = shared or self._handover_rounds is not None
+        self._unwritten = self._handover_rounds is not None
         if not self._unwritten:
             await self._trainer.publish(version, self._mode, self._folder if self._mode == "disk" else None)
         if self._dedicated:
@@ -229,8 +215,6 @@ class PublishedWeights:
     async def update(self, replica_id: ReplicaId, version: WeightVersion, tp: int) -> WeightUpdate:
         """Return how a replica should load `version`: from disk, by broadcast or from shared memory."""
         self._told[replica_id] = int(version)
-        if self._snapshots and (snapshot := self._snapshots.held_for(replica_id)):
-            return SnapshotUpdate(snapshot, partial(self.release, replica_id), self._fall_back)
         handover = None if replica_id in self._dedicated else self._handover_rounds
         if self._mode == "disk" and replica_id not in self._dedicated and not handover:
             return await self._from_disk(int(version))
@@ -311,17 +295,10 @@ class PublishedWeights:
         return DiskUpdate(str(path))
 
     async def _fall_back(self, why: str) -> DiskUpdate:
-        if self._snapshots is not None:
-            self._snapshots.disable(why)
-        elif self._handover_rounds is not None:
+        if self._handover_rounds is not None:
             self._handover_rounds = None
             self._say(f"warning: weights cannot be shared in memory, so they go through the disk: {why}")
         return await self._from_disk(self._published)
-
-    async def release(self, replica_id: ReplicaId) -> None:
-        """Free the weight snapshot on a replica's GPUs, if there is one."""
-        if self._snapshots is not None:
-            await self._snapshots.release(replica_id)
 
     async def verify(self, replica_id: ReplicaId, version: WeightVersion, client: EngineClient) -> None:
         """Raise `UserError` if the engine's log-probs differ from the trainer's, if verification is on."""

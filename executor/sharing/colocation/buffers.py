@@ -7,12 +7,11 @@ lifetime, and the kernel frees a killed owner's memory.
 
 import ctypes
 import functools
-import math
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import torch
 from torch import Tensor
@@ -21,21 +20,6 @@ Handle: TypeAlias = dict[str, Any]
 
 _LAZY_PEER_ACCESS: Final = 1
 _CLOSE_ON_EXEC: Final = 1
-
-
-class Entry(NamedTuple):
-    """The location of one tensor in a buffer, with its torch dtype name and byte offset."""
-
-    name: str
-    dtype: str
-    shape: Sequence[int]
-    offset: int
-
-    def view(self, buffer: Tensor) -> Tensor:
-        """Return the tensor as a zero-copy view of `buffer`."""
-        dtype: torch.dtype = getattr(torch, self.dtype)
-        end = self.offset + math.prod(self.shape) * dtype.itemsize
-        return buffer[self.offset : end].view(dtype).view(*self.shape)
 
 
 @contextmanager

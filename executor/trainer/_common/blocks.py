@@ -80,11 +80,6 @@ def read_blocks(folder: Path, blocks: list[Block]) -> None:
         )
 
 
-def keep_gathered(weights: Iterator[tuple[str, Tensor]], rank: int) -> dict[str, Tensor]:
-    """Consume a collective weight iterator, returning CPU copies on rank 0 and {} on other ranks."""
-    return {name: tensor.to("cpu", copy=True) for name, tensor in weights if rank == 0}
-
-
 def write_gathered(
     weights: Iterator[tuple[str, Tensor]], write: Callable[[Iterator[Tensor]], None], group: Any
 ) -> None:

@@ -204,7 +204,7 @@ def _execute_command(trainer: Any, publisher: Any, command: Any) -> Any:
         return pack_arrays(trainer.logprobs(TrainBatch.from_bytes(command.body).samples, **given))
     if command.name == "score_written":
         return trainer.score_written(given["folder"], TrainBatch.from_bytes(command.body).samples)
-    if command.name in ("push", "weight_info", "hand_over", "publish", "share", "open_handover"):
+    if command.name in ("push", "weight_info", "hand_over", "publish", "open_handover"):
         return _sync_weights(trainer, publisher, command.name, given)
     if command.name in ("invite", "admit", "dismiss"):
         start_s = time.perf_counter()
@@ -219,8 +219,6 @@ def _execute_command(trainer: Any, publisher: Any, command: Any) -> Any:
             trainer.finish_save()
     elif command.name == "write_kept":
         trainer.write_weights(given["folder"], publisher.kept(given["version"]))
-    elif command.name == "unshare":
-        trainer.unshare(given["ranks"])
     elif command.name == "empty_cache":
         trainer.vacate(for_engine_start=True)
     return {}
@@ -239,8 +237,6 @@ def _sync_weights(trainer: Any, publisher: Any, name: str, given: dict[str, Any]
         )
     if name == "open_handover":
         return publisher.handover.open(given["ranks"], given["bucket_bytes"])
-    if name == "share":
-        return trainer.snapshot.share(given["engine_bytes"])
     if (mode := given["mode"]) == "direct":
         publisher.publish(given["version"])
     else:

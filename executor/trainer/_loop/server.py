@@ -18,8 +18,6 @@ COLLECTIVE = (
     "step",
     "accumulate",
     "publish",
-    "share",
-    "unshare",
     "empty_cache",
     "open_handover",
     "hand_over",
