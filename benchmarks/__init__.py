@@ -3,8 +3,6 @@
 import os
 import sys
 
-import libra as libra  # installs the finder for old import paths
-
 # Python prefers this package to a user's folder of the same name without `__init__.py`, so that folder joins it.
 _folders = (os.path.abspath(os.path.join(entry, __name__)) for entry in sys.path)
 __path__[:0] = [

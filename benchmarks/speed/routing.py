@@ -261,9 +261,12 @@ class Bound(NamedTuple):
 
 GATED: Final = {"cmlfq": Bound(4.0, 130.0), "cmlfq_cost": Bound(11.0, 245.0)}
 """When the bounds were set: 2.6 and 124, 9 and 219 (CPython 3.11)."""
-# The release runs this program too, so it imports from the old path.
+# The release runs this program too, and has the module at the second path.
 _TIMED: Final = """
-import benchmarks.routing as routing
+try:
+    import benchmarks.speed.routing as routing
+except ModuleNotFoundError:
+    from benchmarks import routing
 timed = routing.prepare(routing.Script({num_trajectories}), ["{name}"])["{name}"]
 for _ in range(3):
     timed.repeat()

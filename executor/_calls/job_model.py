@@ -171,13 +171,6 @@ class JobModel:
         """Return whether this call saved a different model than the one at `first`, where the run started."""
         return self._copy is not None and first not in (None, str(self._copy))
 
-    def explain(self, error: str) -> str:
-        """Return "". This method is kept for compatibility, and `JobWriter.wording` explains errors instead.
-
-        A plain string has no structured parts to explain.
-        """
-        return ""
-
     def out_of_the_way(self) -> AbstractContextManager[None]:
         """Return a context manager that temporarily moves an in-memory model off the GPUs."""
         return self._loaded.off_the_gpus() if self._loaded else nullcontext()

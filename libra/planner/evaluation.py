@@ -82,12 +82,12 @@ class Simulated:
         return self.plans[self.step_s.index(best_s) if is_better else 0]
 
 
-def turns_of_a_plan(problem: Problem, sizes: TrajectorySizes, num_steps: int = NUM_STEPS) -> float:
+def turns_of_a_plan(problem: Problem, sizes: TrajectorySizes) -> float:
     """Estimate the maximum number of agent turns needed to simulate one plan.
 
     This includes the batches that the staleness bound allows to be in flight when the last step ends.
     """
-    num_batches = num_steps + problem.batches_ahead
+    num_batches = NUM_STEPS + problem.batches_ahead
     return num_batches * problem.batch_size * float(sizes.num_turns.mean())
 
 

@@ -1,6 +1,6 @@
 """The experimental features, as the help, the manual's navigation and the status page mark them.
 
-The mark says that a feature lacks evidence. The compatibility promise covers it like any other feature.
+The mark says that a feature lacks evidence. What the manual shows of it stays compatible all the same.
 """
 
 from typing import Final, NamedTuple

@@ -594,11 +594,11 @@ class EngineClient:
         results = (await self._json("POST", "/collective_rpc", body, None))["results"]
         return next((result["error"] for result in results if result), "")
 
-    async def reload_from_disk(self, path: str, timeout_s: float | None = None) -> None:
+    async def reload_from_disk(self, path: str) -> None:
         """Load weights from a Hugging Face folder that the engine's host can read. Pause the engine first."""
         await self._need("reload")
         body = {"method": "reload_weights", "kwargs": {"weights_path": path}}
-        await self._http.read("POST", "/collective_rpc", timeout_s=timeout_s, body=body)
+        await self._http.read("POST", "/collective_rpc", timeout_s=None, body=body)
 
     async def init_weight_transfer(
         self,
@@ -606,7 +606,6 @@ class EngineClient:
         master_port: int,
         rank_offset: int,
         world_size: int,
-        timeout_s: float | None = None,
         more: Mapping[str, object] | None = None,
     ) -> None:
         """Make the engine join the trainer's process group for weight sync, and wait for all ranks.
@@ -621,7 +620,7 @@ class EngineClient:
             "world_size": world_size,
             **(more or {}),
         }
-        await self._json("POST", "/init_weight_transfer_engine", {"init_info": info}, timeout_s)
+        await self._json("POST", "/init_weight_transfer_engine", {"init_info": info}, timeout_s=None)
 
     async def receive_weights(
         self,
@@ -629,7 +628,6 @@ class EngineClient:
         dtypes: Sequence[str],
         shapes: Sequence[Sequence[int]],
         version: int,
-        timeout_s: float | None = None,
         more: Mapping[str, object] | None = None,
     ) -> None:
         """Receive the trainer's concurrent weight broadcast, in the order of `names`, and tag it as `version`.
@@ -643,9 +641,9 @@ class EngineClient:
             "shapes": [list(shape) for shape in shapes],
             **(more or {}),
         }
-        await self._json("POST", "/start_weight_update", None, timeout_s)
-        await self._json("POST", "/update_weights", {"update_info": info}, timeout_s)
-        await self._json("POST", "/finish_weight_update", {"weight_version": str(version)}, timeout_s)
+        await self._json("POST", "/start_weight_update", None, timeout_s=None)
+        await self._json("POST", "/update_weights", {"update_info": info}, timeout_s=None)
+        await self._json("POST", "/finish_weight_update", {"weight_version": str(version)}, timeout_s=None)
 
     async def set_version(self, version: int) -> None:
         """Set the weight version that the engine attaches to subsequently generated tokens."""
@@ -657,10 +655,10 @@ class EngineClient:
         await self._need("weight_versions")
         return read_version((await self._json("GET", "/weight_info"))["weight_version"])
 
-    async def reset_prefix_cache(self, running_too: bool = True) -> None:
-        """Clear the prefix cache, including offloaded KV. With `running_too`, running requests are recomputed."""
+    async def reset_prefix_cache(self) -> None:
+        """Clear the prefix cache, including offloaded KV. Running requests are recomputed."""
         await self._need("reset_cache")
-        params = {"reset_running_requests": "true" if running_too else "false", "reset_external": "true"}
+        params = {"reset_running_requests": "true", "reset_external": "true"}
         answer = await self._json("POST", "/reset_prefix_cache", params=params)
         if isinstance(answer, dict) and answer.get("success") is False:
             raise RequestRefused(f"{self.base_url}: its prefix cache is in use and was not reset", 200)
@@ -696,10 +694,10 @@ def _payload(body: Any) -> aiohttp.Payload | None:
     return aiohttp.BytesPayload(data, content_type="application/json")
 
 
-async def is_up(client: EngineClient, timeout_s: float = _HEALTH_TIMEOUT_S) -> bool:
+async def is_up(client: EngineClient) -> bool:
     """Return whether the engine passes a health check."""
     try:
-        await client.health(timeout_s)
+        await client.health(_HEALTH_TIMEOUT_S)
     except EngineError:
         return False
     return True

@@ -24,14 +24,14 @@ class Mount:
         return self.kind in _LOCAL_KINDS
 
 
-def mount_of(path: Path, table: Path = Path("/proc/self/mounts")) -> Mount:
+def mount_of(path: Path) -> Mount:
     """Return the mounted file system that contains `path`, which need not exist."""
     real, found = path.resolve(), Mount(Path("/"), "")
     try:
-        rows = [line.split() for line in table.read_text(errors="surrogateescape").splitlines()]
+        table = Path("/proc/self/mounts").read_text(errors="surrogateescape")
     except OSError:
         return found
-    for _, escaped, kind, *_ in rows:
+    for _, escaped, kind, *_ in map(str.split, table.splitlines()):
         point = Path(re.sub(r"\\([0-7]{3})", lambda digits: chr(int(digits[1], 8)), escaped))
         if real.is_relative_to(point) and len(point.parts) >= len(found.point.parts):
             found = Mount(point, kind)

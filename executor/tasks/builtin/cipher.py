@@ -81,11 +81,6 @@ class Cipher:
         """A token limit equal to the answer's length in characters, since later tokens cannot earn reward."""
         return TurnRules(max_tokens=self.config.answer_length)
 
-    @property
-    def blind_reward(self) -> float:
-        """The highest mean reward achievable by a policy that ignores the prompt."""
-        return 1 / self.config.num_keys
-
     def reset(self, task: Task, rng: np.random.Generator) -> "CipherEpisode":
         """Start an episode for `task`."""
         return CipherEpisode(self.config, task)

@@ -32,8 +32,7 @@ class Rank(IntEnum):
 class Origin(str):
     """The source of a config value, such as a file and line or a command-line override.
 
-    It subclasses `str` because code written for earlier releases treats origins as text. The string is its
-    label.
+    The string is its label, so messages can use an origin as text.
 
     Attributes:
         folders: The directories to search, in order, if the value is a relative path. An entry of None means
@@ -112,7 +111,7 @@ def argument(label: str) -> Origin:
 def typed(origin: str) -> Origin:
     """Convert a plain string label to an `Origin`, or return an `Origin` unchanged.
 
-    Code written for earlier releases passes plain strings, which keep their original meaning.
+    A label such as `--set a`, `$A` or `job.yaml:2` gives the rank and folders of that kind of source.
     """
     if isinstance(origin, Origin):
         return origin

@@ -1,4 +1,4 @@
-# Coefficients of ReplicaCost, in seconds; made by libra.cost.serving.operator_tables.fit_tables
+# Coefficients of ReplicaCost, in seconds; made by tools.operator_tables.fit_tables
 # decode_mean_error: mean absolute relative error of the decode fit; the one prefill row is met.
 entries:
 - gpu: A100

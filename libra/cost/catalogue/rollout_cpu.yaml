@@ -18,7 +18,7 @@ entries:
   host_per_seq_s: 0.0
   admission_s: 0.0
   admission_per_seq_s: 0.0
-  resubmission_s: 0.0025  # gives the slowdown of chunks of 16 tokens in `python -m benchmarks.chunks`
+  resubmission_s: 0.0025  # gives the slowdown of chunks of 16 tokens in `python -m benchmarks.accuracy.chunks`
   dispersed_kv_factor: 1.0
   async_scheduling: false
   capture_tokens: 0

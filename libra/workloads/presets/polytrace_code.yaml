@@ -1,5 +1,5 @@
 # Data: PolyTrace (Zhou et al., arXiv 2509.25279), Zhou-jiecheng/PolyTrace at 4246156: DeepCoder-14B, 80 prompts x 8.
-# "fit" = computed from that log, as `python -m benchmarks.fitted_presets` prints it. Correlations are those of normal scores.
+# "fit" = computed from that log, as `python -m benchmarks.accuracy.fitted_presets` prints it. Correlations are those of normal scores.
 description: Programming on a reasoning model, fitted to a real run; 15 % reach the limit, alike groups, slow rewards.
 turns: {quantiles: {0.25: 1, 0.75: 1}, min: 1, max: 1, source: definition}
 first_prompt_tokens:

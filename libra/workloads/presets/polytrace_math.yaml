@@ -1,5 +1,5 @@
 # Data: PolyTrace (Zhou et al., arXiv 2509.25279), Zhou-jiecheng/PolyTrace at 4246156: DAPO on Qwen2.5-32B, 576 prompts x 8.
-# "fit" = computed from that log, as `python -m benchmarks.fitted_presets` prints it. Correlations are those of normal scores.
+# "fit" = computed from that log, as `python -m benchmarks.accuracy.fitted_presets` prints it. Correlations are those of normal scores.
 description: Mathematics on a base model, fitted to a real run; short responses, rare stragglers, unalike groups.
 turns: {quantiles: {0.25: 1, 0.75: 1}, min: 1, max: 1, source: definition}
 first_prompt_tokens:

@@ -1,5 +1,5 @@
 # Data: PolyTrace (Zhou et al., arXiv 2509.25279), Zhou-jiecheng/PolyTrace at 4246156: Search-R1 on Qwen2.5-7B, 512 prompts x 8.
-# "fit" = computed from that log, as `python -m benchmarks.fitted_presets` prints it. Correlations are those of normal scores.
+# "fit" = computed from that log, as `python -m benchmarks.accuracy.fitted_presets` prints it. Correlations are those of normal scores.
 description: Question answering with a retriever, fitted to a real run; very short turns, so prefill and training weigh most.
 turns:
   quantiles: {0.075: 1.5, 0.497: 2.5, 0.841: 3.5, 0.95: 4.5}

@@ -2,7 +2,6 @@
 
 import numpy as np
 import numpy.typing as npt
-from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatter
 
@@ -15,14 +14,13 @@ def plot_measured_simulated(
     simulated_s: npt.NDArray[np.float64],
     *,
     title: str = "",
-    ax: Axes | None = None,
 ) -> Figure:
     """Plot each turn's simulated against measured latency, in seconds on log axes.
 
     The diagonal marks equality, with a 10 % band. Individual turns scatter because each turn's timing affects
     later ones, amplifying small differences. Only the overall distribution must match.
     """
-    figure, ax = place(ax, 5.4, 5.0)
+    figure, ax = place(None, 5.4, 5.0)
     both = np.isfinite(measured_s) & np.isfinite(simulated_s) & (measured_s > 0) & (simulated_s > 0)
     if not both.any():
         empty(ax, "no turn ran in both runs")

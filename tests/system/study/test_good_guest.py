@@ -66,9 +66,7 @@ except OSError:
 
 def test_a_users_folder_of_benchmarks_is_not_hidden_and_ours_stay(tmp_path):
     (tmp_path / "benchmarks").mkdir()
-    (tmp_path / "benchmarks" / "latency.py").write_text(
-        "import benchmarks.speed.cases, benchmarks.cases; print('mine')"
-    )
+    (tmp_path / "benchmarks" / "latency.py").write_text("import benchmarks.speed.cases; print('mine')")
     assert run_script("", tmp_path, "-m", "benchmarks.latency").stdout == "mine\n"
 
 

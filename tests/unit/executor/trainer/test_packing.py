@@ -1,5 +1,7 @@
 """Packing trajectories into micro-batches, and sharing these among DP and CP ranks."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -8,6 +10,9 @@ from hypothesis import strategies as st
 from executor.trainer.batch import Sample, TrainBatch, mini_batches, plan_step
 from executor.trainer.buckets import buckets
 from executor.trainer.packing import Packer
+from libra.planner.history import sizes_of
+from libra.workloads.opening import open_workload
+from libra.workloads.synthetic import PresetWorkload
 from tests.support.examples import examples
 
 
@@ -62,12 +67,23 @@ def test_each_trained_token_is_scored_once_and_sees_exactly_its_own_past(lengths
 
 @pytest.mark.parametrize("preset", ["r2e_gym", "search_r1", "dapo_math", "tau_dialogue", "terminal_agent"])
 def test_padding_is_under_three_percent_and_ranks_get_equal_work(preset):
-    from benchmarks.studies.padding import LAYOUTS, measure, preset_lengths
-
-    for packer in LAYOUTS.values():
-        found = measure(preset_lengths(preset), packer)
-        assert found.padding < 0.03
-        assert found.imbalance < 0.1
+    source = open_workload(
+        PresetWorkload(preset=preset, num_prompts=192), seed=0, n_samples=8, base_dir=Path()
+    )
+    lengths = sizes_of(source, 192).context_tokens.tolist()
+    for layout in (
+        {"dp_size": 2, "sequence_shards": 4},
+        {"dp_size": 2, "pp_size": 8},
+        {"dp_size": 4, "cp_size": 4, "sequence_shards": 2},
+    ):
+        packer = Packer(32768, attention_tokens=72_000.0, **layout)  # As for Qwen3-14B.
+        by_rank = [
+            [size for rows in rank for size in packer.padded_lengths([lengths[i] for i in rows])]
+            for rank in packer.deal(lengths)
+        ]
+        work = [sum(size * (1 + size / packer.attention_tokens) for size in sizes) for sizes in by_rank]
+        assert sum(lengths) > 0.97 * sum(map(sum, by_rank))
+        assert max(work) < 1.1 * np.mean(work)
 
 
 def test_a_pipeline_gets_a_micro_batch_for_each_stage():

@@ -6,7 +6,6 @@ import re
 import subprocess
 import sys
 import tomllib
-from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -250,10 +249,6 @@ def test_a_function_that_gives_verls_settings_plans_the_same_job():
     given = {"out": "out", "hardware": "H100", "policy": "srpt"}
     by_key, whole = (plan_job(given, each).resolved().tree() for each in (VERL_SETTINGS.get, VERL_SETTINGS))
     assert by_key == whole
-
-
-def test_the_earlier_import_path_is_the_same_class():
-    assert import_module("executor.runtime.verl").Libra is Libra
 
 
 def test_the_extra_and_the_soak_pin_the_tested_version():

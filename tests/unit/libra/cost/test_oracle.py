@@ -9,10 +9,10 @@ import yaml
 from libra.core.errors import UserError
 from libra.cost.hardware import catalogue, find_gpu, find_model
 from libra.cost.serving.fit import read_points
-from libra.cost.serving.operator_tables import fit_tables, oracle_costs, read_rows, scale_allreduce, to_yaml
 from libra.cost.serving.sources import rollout_costs
 from libra.cost.serving.step_time import ReplicaCost
 from tests.support.costs import DATA, needs_data
+from tools.operator_tables import fit_tables, oracle_costs, read_rows, scale_allreduce, to_yaml
 
 
 def oracle_rows(ttft_ms, step_ms=lambda batch, context: 5 + 0.01 * batch + 3e-5 * batch * context):

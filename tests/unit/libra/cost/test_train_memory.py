@@ -208,13 +208,12 @@ def test_stages_share_the_layers_and_the_ends(name):
 
 
 def test_the_first_stage_holds_as_many_micro_batches_as_there_are_stages():
-    def activations(pp, **given):
+    def activations(pp):
         layout = TrainLayout(pp=pp, recompute="none", micro_batch_tokens=8192, logits_chunk_tokens=1)
-        return train_memory(QWEN14, layout, **given).activations_gib
+        return train_memory(QWEN14, layout).activations_gib
 
     one_layer = activations(1) / 41
     assert activations(4) == pytest.approx(one_layer * (10 * 4 + 1))
-    assert activations(4, num_micro_batches=2) == pytest.approx(one_layer * (10 * 2 + 1))
 
 
 layouts = st.builds(
@@ -242,7 +241,7 @@ def total_gib(model, layout):
 
 @given(models, layouts)
 def test_parts_are_never_negative_and_sum_to_the_total(model, layout):
-    memory = train_memory(model, layout, longest_sequence_tokens=4096, buffered_tokens=1000.0)
+    memory = train_memory(model, layout, longest_sequence_tokens=4096)
     parts = dataclasses.asdict(memory)
     assert min(parts.values()) >= 0
     assert memory.total_gib == pytest.approx(sum(parts.values()) - memory.host_gib)

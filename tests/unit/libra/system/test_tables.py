@@ -191,7 +191,7 @@ def test_calibration_grids_are_read_in_the_same_forms(tmp_path, content):
     assert (points.decode, points.prefill) == ([(8, 8400.0, 0.0125)], [(2000, 0.25)])
 
 
-def test_the_released_table_class_is_built_from_lists():
+def test_a_table_is_built_from_lists():
     table = Table(Path("x.csv"), {"n": ["1", "x"]}, [2, 5])
     assert table.columns["n"] == ["1", "x"]
     with pytest.raises(UserError, match=r"x\.csv, line 5, column n: 'x' is not a number"):

@@ -143,7 +143,7 @@ def fit_tables(path: Path) -> list[TableEntry]:
 def to_yaml(entries: Sequence[TableEntry]) -> str:
     """Serialize entries as the text of `catalogue/rollout.yaml`."""
     head = (
-        "# Coefficients of ReplicaCost, in seconds; made by libra.cost.serving.operator_tables.fit_tables\n"
+        "# Coefficients of ReplicaCost, in seconds; made by tools.operator_tables.fit_tables\n"
         "# decode_mean_error: mean absolute relative error of the decode fit; the one prefill row is met.\n"
     )
     return head + yaml.safe_dump(
