@@ -21,7 +21,7 @@ _HEADING: Final = re.compile(r"## (?:`([^`]+)`|Top level)")
 _ROW: Final = re.compile(r"\| `(\w+)` \| (.*) \|")
 
 
-def _rows(lines: Iterable[str]) -> dict[str, list[str]]:
+def key_rows(lines: Iterable[str]) -> dict[str, list[str]]:
     """Return the type, default and meaning of each key, by its dotted path. The first row of a path counts."""
     rows: dict[str, list[str]] = {}
     section = ""
@@ -35,6 +35,6 @@ def _rows(lines: Iterable[str]) -> dict[str, list[str]]:
 
 def common_keys(lines: Iterable[str]) -> Iterator[str]:
     """Yield the section with the keys that most jobs need, given the lines of the whole key reference."""
-    rows = _rows(lines)
+    rows = key_rows(lines)
     yield from ("## The keys that most jobs need", "")
     yield from table(_HEADS, ((f"`{key}`", *rows[key]) for key in _COMMON.split()))

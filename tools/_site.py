@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.exceptions import PluginError
-from mkdocs.plugins import event_priority
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
@@ -72,7 +71,6 @@ def _output(output: dict[str, Any]) -> str:
     return f"```text\n{data.get('text/plain') or ''.join(output['text']).rstrip()}\n```"
 
 
-@event_priority(1)  # before the redirects, which may point to these pages
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the home page, and every file outside docs/ that a page links to, directly or through another."""
     files.append(File.generated(config, _HOME, abs_src_path=str(_ROOT / "README.md")))

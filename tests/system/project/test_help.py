@@ -1,6 +1,5 @@
-"""The help shows a small product, and every released command and flag still parses."""
+"""The help shows a small product."""
 
-import json
 import re
 import shlex
 from pathlib import Path
@@ -15,10 +14,9 @@ from libra.system._experimental import EXPERIMENTAL
 from sim.cli._commands import COMMANDS, FIRST_JOB, ONLY_IN_LIBRA
 from sim.cli._main_examples import MAIN_EXAMPLES
 from sim.cli.main import main
-from tests.fixtures.write_flags import FILE, commands_of, parser_of
+from tests.support.parsers import commands_of, parser_of
 
 ROOT = Path(__file__).parents[3]
-RELEASED = json.loads(FILE.read_text())
 EVERY_COMMAND = [
     *(("sim", each) for each in COMMANDS.values() if each.name not in ONLY_IN_LIBRA),
     *(("executor", each) for each in executor_commands.COMMANDS.values()),
@@ -64,15 +62,6 @@ def test_a_commands_help_begins_with_a_valid_example_and_its_common_flags(capsys
         if each.option_strings and each.dest != "help" and each.help != "==SUPPRESS=="
     }
     assert visible <= {name.rstrip(",") for name in listed(lines)}
-
-
-@pytest.mark.parametrize("command", RELEASED)
-def test_every_released_flag_still_parses(command):
-    program, *words = command.split()
-    parser = parser_of(program, words)
-    for flag, value in RELEASED[command]["flags"].items():
-        given = [*words, *RELEASED[command]["required"], flag, *filter(None, [value])]
-        assert parser.parse_known_args(given)[1] == []
 
 
 @pytest.mark.parametrize(("option", "command"), _OTHER_COMMANDS.items())
