@@ -20,9 +20,8 @@ from executor.runtime._files_read import changed_files
 from executor.runtime.store.checkpoints import version_reached
 from executor.runtime.store.run_folder import (
     CHECKPOINTS,
-    EVALUATES_REPEATS,
-    RUN_FILE,
     RunFolder,
+    read_run_file,
     with_new_defaults,
 )
 from executor.runtime.world.source import fingerprint
@@ -35,10 +34,10 @@ from executor.trainer.checkpoint_facts import MODEL_FILES
 from libra.config.resolve import hash_tree
 from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
+from libra.migrations.hashes import differs
+from libra.migrations.run_folder import EARLIER_CONFIG, sampling_of, unchecked_notes
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived.curves import EVAL_FILE, read_curve
-from libra.record.versions import VERSION_KEY
-from libra.system._usercode.snapshot import differs, is_older
 
 _ENVIRONMENT: Final = "workload.environment."
 _EVALUATION: Final = "executor.evaluation."
@@ -70,7 +69,7 @@ _Values = Mapping[str, Any]
 class _Inputs(NamedTuple):
     """The config values and content hashes that are compared when a run resumes.
 
-    Keys are the names shown in warnings. Runs from earlier releases lack some keys.
+    Keys are the names shown in warnings. A key that the last attempt did not store is not compared.
     """
 
     model: _Values
@@ -88,7 +87,6 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
     """
     known, entry = _read(folder.root), _entry(plan)
     before = _inputs_before(known, entry, folder.checkpoint)
-    earlier = known.get("rewards") or {}
     now = _inputs(plan, entry, plan.model_path)
     now = now._replace(training=_without_outputs(now.training, before.training))
     if folder.checkpoint is not None:
@@ -115,34 +113,17 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
     digests = dict(rewards.digests) if rewards else known.get("rewards")
     folder.store({"rewards": digests, "inputs": now._asdict(), "curves": curves}, warnings)
     lines = [f"warning: {each}" for each in (*of_data, *warnings)]
-    if folder.checkpoint and (labels := [each for each, was in earlier.items() if is_older(was)]):
-        lines.append(
-            f"note: an earlier release identified the reward {' and '.join(labels)} in another way, so only its "
-            "files were compared"
-        )
-    is_unchecked = folder.checkpoint and _WEIGHTS not in before.model and not plan.trainer.fsdp
-    if is_unchecked and plan.trainer.grpo.kl_coef:
-        lines.append(
-            f"note: an earlier release did not record this run's start weights, so those now in {plan.model_path} "
-            "are taken for its KL reference"
+    if folder.checkpoint:
+        needs_weights = bool(plan.trainer.grpo.kl_coef) and not plan.trainer.fsdp
+        lines += unchecked_notes(
+            known, plan.model_path if needs_weights and _WEIGHTS not in before.model else None
         )
     return lines
 
 
-def with_tasks_of(plan: RunPlan, is_version_1: bool) -> RunPlan:
-    """Return the plan, with the evaluation tasks of run folder format 1 if `is_version_1`.
-
-    That format takes the first `max_tasks` held-out tasks, and a resumed run must keep them.
-    """
-    return replace(plan, splits=plan.splits.in_version_1()) if is_version_1 else plan
-
-
 def with_held_out_of(plan: RunPlan, root: Path) -> RunPlan:
     """Return the plan with the held-out tasks that the run in `root` originally used."""
-    known = _read(root)
-    if known.get(VERSION_KEY, 1) == 1:
-        return with_tasks_of(plan, is_version_1=True)
-    return plan if known.get(EVALUATES_REPEATS) else replace(plan, splits=plan.splits.without_repeats())
+    return replace(plan, splits=plan.splits.drawn_by(sampling_of(_read(root))))
 
 
 def check_resume(plan: RunPlan, root: Path) -> None:
@@ -257,11 +238,11 @@ def _settings(config: _Values, entry: EnvironmentEntry | None, keys: tuple[str, 
 
 
 def _read(root: Path) -> _Values:
-    return json.loads((root / RUN_FILE).read_bytes())
+    return read_run_file(root) or {}
 
 
 def _earlier_config(known: _Values) -> _Values:
-    return with_new_defaults(known.get("earlier_config", known["config"]))
+    return with_new_defaults(known.get(EARLIER_CONFIG, known["config"]))
 
 
 def _inputs_before(known: _Values, entry: EnvironmentEntry | None, checkpoint: Path | None) -> _Inputs:
@@ -339,7 +320,7 @@ def _check_model(before: _Values, now: _Values, plan: RunPlan, root: Path) -> No
 
 
 def _fingerprints(plan: RunPlan) -> tuple[_Values, _Values | None]:
-    """Return a hash of the training tasks, and their hash as earlier releases computed it.
+    """Return a hash of the training tasks, and their hash with each row's fields in the file's order.
 
     The second value is None if the two cannot differ.
     """
@@ -361,8 +342,7 @@ def _first_job_difference(plan: RunPlan, known: _Values) -> str:
         return "other data"
     if (was := known["config"].get("total_steps")) != resolved.experiment.total_steps:
         return f"total_steps {was}"
-    own = [role for role, chosen in resolved.policies.items() if chosen.entry.is_own]
-    edited = resolved.changed_policies({role: recorded[role] for role in own if role in recorded})
+    edited = resolved.edited_policies(recorded)
     return f"another version of the {edited[0]} policy" if edited else ""
 
 

@@ -508,7 +508,7 @@ class RealWorld:
         )
         if limits is None:
             port.on_async_reset = cache(lambda: self.status.say(_ASYNC_RESET_WARNING))
-        port.on_limit, port.shares_problems = self._tally.on_limit, not self._folder.is_version_1
+        port.on_limit, port.shares_problems = self._tally.on_limit, self._folder.sampling.shares_problems
         port.groups = GroupRewards(
             self.store, self._folder.progress, self.driver.emit, self.driver.spawn, self._schedule
         )
@@ -548,7 +548,7 @@ class RealWorld:
         experiment, config = self._plan.resolved.experiment, self._plan.config
         rollout = experiment.heterogeneous_rollout
         player = EpisodePlayer(held_out, tokens, config, rollout.max_model_len, self._open_episodes)
-        player.schedule, player.has_own_streams = self._schedule, not self._folder.is_version_1
+        player.schedule, player.has_own_streams = self._schedule, self._folder.sampling.separates_evaluation
         player.check_prompts()
         if max_open := evaluation_limit(experiment):
             player.limit(max_open)
@@ -793,7 +793,7 @@ class RealWorld:
         if log.num_mixed_groups and not (self._has_warned_of_prompts or self._plan.config.playback):
             self._has_warned_of_prompts = True
             self.status.say(
-                mixed_groups_warning(log.num_mixed_groups, log.version, self._folder.is_version_1)
+                mixed_groups_warning(log.num_mixed_groups, log.version, self._folder.sampling.shares_problems)
             )
         lora = self._plan.trainer.lora
         # A log-prob gap is expected.

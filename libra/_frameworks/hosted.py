@@ -12,6 +12,7 @@ from libra._frameworks.settings import Release, Settings, flat_entries, leaves
 from libra._frameworks.verl.keys import ROLLOUT
 from libra.core.errors import UserError
 from libra.cost.hardware import find_model
+from libra.migrations.verl_job import stored_settings
 from libra.system.attempts import HOST_JOB_FILE
 
 POLL_S: Final = 1.0
@@ -24,9 +25,7 @@ _EXCLUDED_PREFIXES: Final = (
 )
 _VERSION_KEY: Final = "schema_version"
 _VERSION: Final = 2
-"""The schema version of `job.json`. Version 1 has no version key, and stores a few experiment settings by
-dotted key.
-"""
+"""The schema version of `job.json`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,20 +100,21 @@ def by_key_path(tree: dict[str, Any]) -> dict[str, Any]:
 def stored_job(record: Path) -> HostedJob | dict[str, Any] | None:
     """Load a run record's `job.json`, or return None if it has none.
 
-    A version 1 file is returned as a dict of settings. An unreadable or newer one raises `UserError`.
+    A file without verl's config is returned as Libra's settings by dotted key. An unreadable or newer one
+    raises `UserError`.
     """
     path = record / HOST_JOB_FILE
     if not path.is_file():
         return None
     try:
         stored: dict[str, Any] = {**json.loads(path.read_bytes())}
-        version = stored.pop(_VERSION_KEY, 1)
+        if (settings := stored_settings(stored)) is not None:
+            return settings
+        version = stored.pop(_VERSION_KEY)
         if version > _VERSION:
             raise UserError(
                 f"has version {version}, which is newer than this Libra", place=path, fix="upgrade Libra"
             )
-        if version == 1:
-            return stored
         return HostedJob(config={**stored.pop("config")}, **stored)
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise unreadable(path, error) from None

@@ -1,17 +1,14 @@
 """The format of a run attempt's write-ahead journal, and recovery of the run record from it.
 
-Version 2 is JSON Lines: a header, then one line per controller step. Version 1, which is still readable, is a
-sequence of pickles. Both are read by class and field name, so classes may move and gain fields with defaults.
-The last entry may be truncated.
+It is JSON Lines: a header, then one line per controller step. Steps are read by class and field name, so
+classes may move and gain fields with defaults. The last entry may be truncated.
 """
 
 import base64
 import contextlib
 import dataclasses
 import json
-import pickle
 from collections.abc import Callable, Generator, Iterator, Mapping
-from functools import cache
 from io import BufferedReader
 from pathlib import Path
 from typing import Any, Final, cast
@@ -21,9 +18,11 @@ import numpy as np
 from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, EndReason
 from libra.core.step import Step
+from libra.migrations.config import CONFIG_VERSION_KEY, config_version
+from libra.migrations.journal import is_pickled, pickled_entries
 from libra.record.manifest import RunInfo
+from libra.record.rows import recorded_class
 from libra.record.schema import ACTION_FIELDS, EVENT_FIELDS
-from libra.record.upgrades import recorded_class
 from libra.record.versions import VERSION_KEY, stored_version
 from libra.record.writer import RunWriter
 
@@ -71,14 +70,16 @@ def read_journal(file: BufferedReader) -> Journal | None:
     Raises:
         UserError: If the journal is damaged or too new.
     """
-    entries = _pickled_entries(file) if file.peek(1).startswith(pickle.PROTO) else _json_entries(file)
+    entries = pickled_entries(file) if is_pickled(file) else _json_entries(file)
     with _as_unreadable(file.name):
         header = next(({**entry} for entry in entries), None)
     if header is None:
         return None
     stored_version(header, file.name, newest=JOURNAL_VERSION)
     with _as_unreadable(file.name):
-        stored = header["info"]
+        stored = {**header["info"]}
+    stored[CONFIG_VERSION_KEY] = config_version(stored, file.name)
+    with _as_unreadable(file.name):
         info = RunInfo(**stored | {"exit_reason": EndReason(stored["exit_reason"])})
         files = {name: base64.b64decode(text) for name, text in header["files"].items()}
     return Journal(info, files, _steps(entries, file.name))
@@ -151,57 +152,6 @@ def _json_entries(file: BufferedReader) -> Iterator[Any]:
             if not line.endswith(b"\n") or b"\0" in line:
                 return
             raise ValueError(f"line {number} is not JSON") from None
-
-
-# -- version 1 --------------------------------------------------------------------------------------------
-
-_PICKLED_INFO_FIELDS: Final = (
-    "world", "config", "seed", "exit_reason", "commit", "dirty", "calibration_id", "policies", "packages",
-    "code_hash", "compiled", "notes", "cell",
-)  # fmt: skip
-"""The order of the `RunInfo` values in a version 1 journal, which pickled them as a list."""
-
-
-class _Pickled(dict[str, Any]):
-    """A dict that replaces a Libra object when a legacy (version 1) journal is unpickled.
-
-    It collects the class name and fields, as the current JSON format stores them.
-    """
-
-    def __new__(cls, *enum_value: str) -> Any:
-        if enum_value:
-            return enum_value[0]
-        made = super().__new__(cls)
-        # Set here, because `__setstate__` is not called for a class without fields.
-        made["type"] = cls.__name__
-        return made
-
-    def __setstate__(self, state: Any) -> None:
-        if isinstance(state, list):
-            self.clear()
-            self.update(zip(_PICKLED_INFO_FIELDS, cast(list[Any], state), strict=True))
-        else:  # The state of a class with slots is (None, values).
-            self.update(state[1])
-
-
-@cache
-def _placeholder_class(name: str) -> type:
-    return type(name, (_Pickled,), {})
-
-
-class _Unpickler(pickle.Unpickler):
-    def find_class(self, module: str, name: str) -> Any:
-        if module.startswith("libra."):
-            return _placeholder_class(name)
-        return super().find_class(module, name)
-
-
-def _pickled_entries(file: BufferedReader) -> Iterator[Any]:
-    with contextlib.suppress(EOFError, pickle.UnpicklingError):  # The last entry may be truncated.
-        info, files = _Unpickler(file).load()
-        yield {"info": info, "files": _base64(files)}
-        while True:
-            yield _Unpickler(file).load()
 
 
 _STEPS_PER_HEARTBEAT: Final = 10_000

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from libra.core.ids import EndReason
+from libra.migrations.config import CONFIG_VERSION, CONFIG_VERSION_KEY
 from libra.record.schema import SCHEMA_VERSION
 
 World = Literal["sim", "executor"]
@@ -44,6 +45,7 @@ class RunInfo:
         job: The main settings that Libra chose automatically, and any reasons why the job can only be
             simulated.
         twins: The gain from reallocating GPUs, measured against simulated baseline runs, or None if none ran.
+        config_version: The version of `config`, which a record rebuilt from a journal takes from there.
     """
 
     world: World
@@ -64,6 +66,7 @@ class RunInfo:
     cost_error: Mapping[str, Any] | None = None
     job: Mapping[str, Any] = field(default_factory=dict[str, Any])
     twins: Mapping[str, Any] | None = None
+    config_version: int = CONFIG_VERSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +157,7 @@ def manifest(
         **({"twins": dict(info.twins)} if info.twins else {}),
         "policies": dict(info.policies),
         "packages": dict(info.packages),
+        CONFIG_VERSION_KEY: info.config_version,
         "config_sha256": config_sha256(info.config),
         "config": dict(info.config),
     }

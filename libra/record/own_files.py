@@ -6,18 +6,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from libra.migrations.record import unindexed_report
+
 POLICIES_FILE: Final = "policies.pickle"
 """The file that stores a run's policy classes if they were defined in a notebook or script."""
 
 REPORT_INDEX: Final = ".libra-report.json"
 """The index file that lists a report's files."""
 
-FIRST_RELEASE_MARK: Final = b"ul.verdicts {"
-"""A CSS snippet in every report page, which identifies first-release reports that have no index file."""
-_FIRST_RELEASE_FIGURES: Final = (
-    *("gantt", "utilisation", "pools", "throughput", "regret", "learning"),
-    *("latency_cdf", "latency_cdf_1", "latency_cdf_2", "latency_cdf_3"),
-)
 _SIDECAR_FILES: Final = (POLICIES_FILE, "host.json", "summary.json")
 _HISTORY_FORMAT: Final = b'"libra evidence '
 """The marker near the start of every trajectory history file."""
@@ -34,17 +30,11 @@ def record_files(directory: Path) -> list[Path]:
 
 
 def report_files(directory: Path) -> list[Path]:
-    """Return the files of the HTML report in `directory`, as listed in its index file.
-
-    Libra's first release wrote no index, so its reports are matched by their fixed file names.
-    """
+    """Return the files of the HTML report in `directory`, as listed in its index file."""
     try:
         names = [*map(str, json.loads((directory / REPORT_INDEX).read_bytes())["files"]), REPORT_INDEX]
     except (OSError, ValueError, KeyError, TypeError):
-        page = directory / "report.html"
-        if not page.is_file() or FIRST_RELEASE_MARK not in page.read_bytes():
-            return []
-        names = [page.name, "timeline.json", *(f"figures/{name}.png" for name in _FIRST_RELEASE_FIGURES)]
+        names = unindexed_report(directory)
     inside = [Path(name) for name in names if not Path(name).is_absolute() and ".." not in Path(name).parts]
     return [directory / path for path in inside if (directory / path).is_file()]
 

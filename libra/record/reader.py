@@ -3,7 +3,7 @@
 # pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
 """Reads a run directory, as lazily loaded DataFrames or as exact controller steps for replay.
 
-Records of older releases are converted as they are read (`libra.record.upgrades`). An unknown schema version,
+Records are converted to the current formats as they are read (`libra.migrations`). An unknown schema version,
 an incomplete directory or a corrupt file raises a `UserError` that names the file.
 """
 
@@ -24,11 +24,14 @@ from libra.core.errors import UserError
 from libra.core.events import Event
 from libra.core.ids import ActionId, EventSeq
 from libra.core.step import Step
+from libra.migrations.config import config_version
+from libra.migrations.record import with_missing_metrics
+from libra.migrations.tables import OLDEST_VERSION, UnreadableRow, upgrade_batch
+from libra.record._summary.figures import METRICS
 from libra.record.directory import EDITED, first_change, read_json
 from libra.record.manifest import file_sha256
-from libra.record.rows import rows_to_actions, rows_to_events, stored_digests
+from libra.record.rows import recorded_class, rows_to_actions, rows_to_events, stored_digests
 from libra.record.schema import ACTIONS, DERIVED, EVENTS, SCHEMA_VERSION, derived_schema
-from libra.record.upgrades import OLDEST_VERSION, UnreadableRow, upgrade_batch
 from libra.record.versions import VERSION_KEY, stored_version
 
 if TYPE_CHECKING:  # pandas is imported lazily, so that showing only a summary does not load it.
@@ -114,13 +117,14 @@ class Run:
                 "report.html and summary.json"
             )
         stored_version(manifest, path / "manifest.json", oldest=OLDEST_VERSION, newest=SCHEMA_VERSION)
+        config_version(manifest, path / "manifest.json")
         if missing := [key for key in REQUIRED_KEYS if key not in manifest]:
             raise UserError(f"{path / 'manifest.json'}: lacks {missing[0]!r}; run it again")
         return cls(path, manifest)
 
     @property
     def config(self) -> dict[str, Any]:
-        """The run's resolved config."""
+        """The run's resolved config as stored. To use it again, see `libra.migrations.config.recorded_config`."""
         return self.manifest["config"]
 
     @property
@@ -180,9 +184,16 @@ class Run:
 
     @cached_property
     def summary(self) -> dict[str, float]:
-        """The summary metrics computed during recording (`libra.record._summary.metrics.METRICS`)."""
+        """Every summary metric (`METRICS`): as recorded, or else computed from the tables, or else nan."""
         content = self._open_with_retry("summary.json", read_json)
-        return {name: nan if value is None else float(value) for name, value in content.items()}
+        stored = {name: nan if value is None else float(value) for name, value in content.items()}
+        return with_missing_metrics(stored, METRICS, self._summary_of_tables)
+
+    def _summary_of_tables(self) -> dict[str, float]:
+        from libra.record.frames import summary  # Loads pandas.
+
+        # A second reader, so that a sweep does not keep the tables of all its runs in memory.
+        return summary(Run(self.directory, self.manifest))
 
     @cached_property
     def events(self) -> pd.DataFrame:
@@ -268,7 +279,7 @@ class Run:
             raise UserError(f"{path}: missing; run it again") from error
         except (pa.ArrowInvalid, OSError) as error:
             raise UserError(f"{path}: damaged ({str(error).splitlines()[0]}); run it again") from error
-        # An older record may lack columns, but then the file still matches its manifest hash. Events and
+        # A record lacks the columns added since, but then the file still matches its manifest hash. Events and
         # actions need only their leading columns here, because row digests locate any other change.
         needed = schema.names if name in DERIVED else schema.names[: schema.names.index("digest") + 1]
         lacks_columns = not set(needed) <= set(file.schema_arrow.names)
@@ -281,7 +292,7 @@ class Run:
         file, path = self._parquet(name, schema), self.directory / f"{name}.parquet"
         try:
             for batch in file.iter_batches():
-                yield upgrade_batch(name, batch, self.manifest[VERSION_KEY], schema)
+                yield upgrade_batch(name, batch, self.manifest[VERSION_KEY], schema, recorded_class)
         except (pa.ArrowInvalid, OSError) as error:
             raise UserError(f"{path}: damaged ({str(error).splitlines()[0]}); run it again") from error
         except UnreadableRow as error:

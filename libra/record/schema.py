@@ -19,7 +19,7 @@ from libra.core.actions import Action
 from libra.core.events import LAYOUT, Event
 
 SCHEMA_VERSION: Final = 8
-"""The record format's version. Additions do not change it; `libra.record.upgrades` says what does."""
+"""The record format's version. Additions do not change it; `libra.migrations.tables` says what does."""
 
 EVENT_TYPES: Final[tuple[type, ...]] = get_args(Event)
 ACTION_TYPES: Final[tuple[type, ...]] = get_args(Action)

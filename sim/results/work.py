@@ -12,10 +12,10 @@ from typing import Final
 
 from libra.core._asynchrony import AGE, stored_batches_ahead
 from libra.core.ids import EndReason
+from libra.migrations.record import with_estimates
 from libra.record._summary.data_text import Metrics, mean_of, percent
 from libra.record.reader import Run
 from sim.results._data.conditions import setting
-from sim.results._trained_data import with_estimates
 from sim.results.labels import number
 
 TOLERANCE: Final = 0.01

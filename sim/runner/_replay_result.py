@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from libra.migrations.releases import commit_of
 from libra.record.host import WORLD_PACKAGES, code_hash
 
 
@@ -29,8 +30,8 @@ def version_note(manifest: Mapping[str, Any], changed_roles: Sequence[str] = ())
     fix = "use that version"
     if packages and recorded and recorded != code_hash(packages):
         older.append("Libra")
-        if manifest.get("commit") and not manifest.get("dirty"):
-            fix = f"check out commit {manifest['commit']:.12}"
+        if commit := commit_of(manifest):
+            fix = f"check out commit {commit}"
     if not older:
         return ""
     return f" (recorded with another version of {' and '.join(older)}; {fix} for an exact replay)"

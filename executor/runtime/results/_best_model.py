@@ -14,6 +14,7 @@ from executor.runtime.store.removal import remove_in_background
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments._serving import write_stop_tokens, write_template_defaults
 from executor.trainer.client import TrainerClient, weights_folder
+from libra.migrations.run_folder import scored_failures
 from libra.record.derived._evaluations import failures_of
 from libra.record.derived.curves import read_curve
 
@@ -95,12 +96,10 @@ def _beats(row: Mapping[str, Any], best: Mapping[str, Any]) -> bool:
     """Return whether evaluation `row` has a higher mean reward than the earlier evaluation `best`.
 
     For fairness, `best`'s failed episodes are rescored with the reward that `row` gives failures, which may
-    be lower. Releases up to 0.7 left failed episodes out of the mean.
+    be lower.
     """
     mean, num_failed = best["reward_mean"], best.get("num_failed", 0)
     if num_failed:
-        num_episodes = best["num_tasks"] * best["n_samples"] + (
-            0 if "unsolved_reward" in best else num_failed
-        )
-        mean += (row["unsolved_reward"] - best.get("unsolved_reward", mean)) * num_failed / num_episodes
+        num_episodes, failure_reward = scored_failures(best)
+        mean += (row["unsolved_reward"] - failure_reward) * num_failed / num_episodes
     return row["reward_mean"] > mean

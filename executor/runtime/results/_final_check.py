@@ -71,7 +71,7 @@ def _excerpt(tokens: list[int], generated: list[bool]) -> Sample | None:
 
 
 def kept_samples(root: Path) -> tuple[Sample, ...]:
-    """Load the excerpts last saved by `keep_samples`. Runs trained by earlier releases have none."""
+    """Load the excerpts last saved by `keep_samples`, if any."""
     path = root / _SAMPLES_FILE
     return TrainBatch.from_bytes(path.read_bytes()).samples if path.is_file() else ()
 

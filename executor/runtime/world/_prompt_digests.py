@@ -29,14 +29,14 @@ def count_trained(shown: Mapping[int, set[str]], steps: Sequence[Mapping[str, An
     return sum(not prompts.isdisjoint(trained) for prompts in shown.values())
 
 
-def mixed_groups_warning(count: int, version: int, is_version_1: bool) -> str:
+def mixed_groups_warning(count: int, version: int, shares_problems: bool) -> str:
     """Return the warning about groups whose samples got different first prompts.
 
     Args:
-        is_version_1: Whether the run directory has format version 1.
+        shares_problems: Whether a group's episodes share the random stream of `reset`.
     """
     fix = "let the prompt depend only on the task, and on the rng of reset"
-    if is_version_1:
+    if not shares_problems:
         fix = "this run keeps an rng for each sample, as when it began, and a new run shares one in a group"
     return (
         f"warning: step {version}: the samples of {count} groups got different first prompts, so their advantages "

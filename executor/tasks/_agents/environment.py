@@ -120,7 +120,7 @@ class Agent:
     def tasks_in_key_order(self) -> list[Task]:
         """The tasks with each row serialized in its original key order instead of sorted.
 
-        Runs from release 35b1faf hashed their dataset in this form, so resuming them needs it.
+        A stored hash of the dataset in this form also counts as a match when a run resumes.
         """
         return [
             replace(task, text=json.dumps(task.meta["row"], ensure_ascii=False, default=str))

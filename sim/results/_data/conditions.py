@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
 from pathlib import PurePath
@@ -13,6 +12,7 @@ from libra.config._findings.statement import PLACEMENT, job_lines, placement_of
 from libra.config.job._profiles import VERSIONS
 from libra.core._names import listed
 from libra.cost.hardware import find_gpu
+from libra.migrations.record import cost_methods_of
 
 if TYPE_CHECKING:  # This loads pandas, which would delay error messages.
     from libra.config.schema import ExperimentConfig
@@ -28,11 +28,6 @@ _PROFILE, _IMPLEMENTATION = "cost.profile", "trainer.implementation"
 _ENGINE_FACTORS: Final = "cost.rollout.step_time_factors"
 _FACTORS: Final[Mapping[str, object]] = {_ENGINE_FACTORS: {}, "cost.train.time_factor": 1}
 """The config keys that scale modelled times, with their neutral values."""
-_OLD_SOURCES: Final = (
-    ("analytic:", "analytic"),
-    ("(measured)", "measured"),
-    ("(transferred)", "transferred"),
-)
 
 
 def setting(run: Run, path: str, default: Any = None) -> Any:
@@ -125,18 +120,8 @@ def setup_parts(run: Run) -> tuple[str, ...]:
 
 
 def cost_methods(run: Run) -> dict[int, str]:
-    """Return the source of a run's inference timings, such as "measured" or "analytic", by TP size.
-
-    Records from the first release store this only inside `calibration_id`.
-    """
-    stored: Mapping[str, str] | None = run.manifest.get("cost_methods")
-    if stored is not None:
-        return {int(tp): method for tp, method in stored.items()}
-    parts = re.split(r"(?:^|; )tp (\d+): ", str(run.manifest.get("calibration_id", "")))[1:]
-    return {
-        int(tp): next((method for mark, method in _OLD_SOURCES if mark in source), "table")
-        for tp, source in zip(parts[::2], parts[1::2], strict=True)
-    }
+    """Return the source of a run's inference timings, such as "measured" or "analytic", by TP size."""
+    return {int(tp): method for tp, method in cost_methods_of(run.manifest).items()}
 
 
 def costs_line(runs: Sequence[Run]) -> str:
@@ -158,7 +143,7 @@ def costs_line(runs: Sequence[Run]) -> str:
 def largest_error(runs: Sequence[Run]) -> Mapping[str, Any] | None:
     """Return the largest expected cost model error recorded among the runs.
 
-    Returns None for real runs and for records from earlier releases.
+    Returns None if none of them has one, as with real runs.
     """
     errors = [error for run in runs if (error := run.manifest.get("cost_error"))]
     return least_certain(errors) if errors else None

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from libra.core.errors import UserError
-from libra.record.own_files import FIRST_RELEASE_MARK
+from libra.migrations.record import unindexed_report
 from libra.record.own_files import REPORT_INDEX as INDEX
 from libra.system import atomic
 
@@ -53,8 +53,7 @@ def _own_files(folder: Path, wanted: Collection[str]) -> set[str]:
         names = {str(name) for name in cast(list[Any], listed)}
         return {name for name in names if not Path(name).is_absolute() and ".." not in Path(name).parts}
     except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
-        page = folder / PAGE
-        if not page.is_file() or FIRST_RELEASE_MARK not in page.read_bytes():
+        if not unindexed_report(folder):
             return set()
         return {name for name in wanted if name in (PAGE, TIMELINE) or name.endswith(".png")}
 

@@ -10,9 +10,9 @@ import sim
 from benchmarks.accuracy import cmlfq_authors as authors
 from executor.cli.loading import load
 from executor.runtime.store.run_folder import RunFolder
-from libra.config.policies.sections import as_recorded
 from libra.core.errors import UserError
 from libra.methods.residual_cost import ResidualCost
+from libra.migrations.config import migrated
 from tests.support.cmlfq_options import LIBRAS_OPTIONS
 from tests.support.fake_fleet import for_both, run_fake_fleet
 from tests.support.fake_run import FakeTrainer, document, run_fake
@@ -83,7 +83,7 @@ def rules_of(config):
 def test_a_record_of_an_earlier_release_is_read_with_its_rules():
     earlier = {key: value for key, value in LIBRAS_OPTIONS.items() if key not in ADDED}
     config = {"heterogeneous_rollout": {"scheduling": {"scheduler_type": "cmlfq", **earlier}}}
-    assert rules_of(as_recorded(config, {})) == LIBRAS_OPTIONS
+    assert rules_of(migrated(config, 1)) == LIBRAS_OPTIONS
 
 
 @pytest.mark.parametrize("missing", [ADDED, ()], ids=["first resume", "second resume"])
@@ -91,6 +91,7 @@ def test_a_real_run_resumes_with_the_rules_that_it_began_with(tmp_path, capsys, 
     router = {"scheduler_type": "cmlfq", "cmlfq_buckets": [{"name": "all", "tp": [1], "max_tokens": 99}]}
     root = run_fake(tmp_path, f"{ROUTER}={json.dumps(router | LIBRAS_OPTIONS)}").root
     known = json.loads((root / "run.json").read_text())
+    del known["config_version"]
     for key in missing:
         del known["config"]["heterogeneous_rollout"]["scheduling"][key]
     (root / "run.json").write_text(json.dumps(known))
@@ -123,6 +124,7 @@ def test_a_fleet_resumes_with_the_rules_that_it_began_with(tmp_path, caplog):
 
     file = run(router | LIBRAS_OPTIONS, trainers={"b": FakeTrainer(fail_at=2)}).root / "pipelines/b/run.json"
     known = json.loads(file.read_text())
+    del known["config_version"]
     for key in ADDED:
         del known["config"]["heterogeneous_rollout"]["scheduling"][key]
     file.write_text(json.dumps(known))

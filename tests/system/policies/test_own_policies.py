@@ -13,9 +13,10 @@ import pytest
 import sim
 from executor.cli.main import main as executor_main
 from libra.core.errors import UserError
+from libra.migrations.hashes import differs
 from libra.policies.registry import find_policy
-from libra.system._usercode.digest import _hash_code, code_of
-from libra.system._usercode.snapshot import differs, identity
+from libra.system._usercode.digest import code_of
+from libra.system._usercode.snapshot import identity
 from sim.cli.main import main
 from tests.system.tiny import write_experiment
 
@@ -275,7 +276,7 @@ def test_a_script_with_a_guard_may_hold_what_cannot_be_pickled(experiment):
 )
 def test_functions_beside_an_eval_count_only_if_it_can_call_them(notebook, call, counts_others):
     reward = notebook(f"def reward(text): return {call}\ndef other(): return 1").reward
-    before, released = identity(reward)[0], _hash_code(reward, opens_every_eval=True)[0].digest
+    before, released = identity(reward)[0], code_of(reward, isolates_eval=False).digest
     assert not differs(f"snapshot:{released}", before), "a released run resumes"
     notebook("def other(): return 2")
     assert differs(before, identity(reward)[0]) == counts_others

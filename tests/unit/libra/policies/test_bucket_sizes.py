@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libra.config.policies.sections import as_recorded
+from libra.migrations.config import migrated
 from libra.policies.routing.buckets import DEFAULT_BUCKETS, Bucket
 from libra.policies.routing.cmlfq_config import CmlfqConfig
 
@@ -43,9 +43,9 @@ def test_buckets_that_follow_accept_any_replicas_and_give_longer_ones_no_smaller
 def test_a_record_without_the_new_keys_replays_under_the_earlier_rules():
     stored = {
         "heterogeneous_rollout": {"scheduling": {"scheduler_type": "cmlfq"}},
-        "global_resource_planner": {},
+        "global_resource_planner": {"enabled": True},
     }
-    read = as_recorded(stored, ["routing", "planning"])
+    read = migrated(stored, 1)
     assert read["heterogeneous_rollout"]["scheduling"]["cmlfq_buckets_follow_plan"] is False
     planner = read["global_resource_planner"]
     assert (planner["plain_gain_ratio"], planner["length_trend"]) == (None, "exponential")

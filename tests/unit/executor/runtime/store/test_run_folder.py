@@ -294,5 +294,5 @@ def test_a_folder_keeps_its_version_when_it_is_resumed(tmp_path):
         (tmp_path / "run.json").write_text(json.dumps(known | {"schema_version": version}))
         folder = opened(tmp_path)
         folder.close()
-        assert folder.is_version_1 == (version == 1)
+        assert folder.sampling.shares_problems == folder.sampling.separates_evaluation == (version == 2)
         assert json.loads((tmp_path / "run.json").read_text())["schema_version"] == version

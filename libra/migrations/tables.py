@@ -16,7 +16,6 @@ import numpy as np
 import pyarrow as pa
 
 from libra.core.errors import UserError
-from libra.record.schema import ACTION_TYPES, EVENT_TYPES, SCHEMA_VERSION
 
 OLDEST_VERSION: Final = 8
 """The oldest readable schema version, which the first release wrote."""
@@ -27,32 +26,22 @@ Upgrade: TypeAlias = Callable[[str, Any], Any]
 UPGRADES: Final[dict[int, Upgrade]] = {}
 """The function that upgrades each schema version to the next."""
 
-_CLASSES: Final = {cls.__name__: cls for cls in (*EVENT_TYPES, *ACTION_TYPES)}
-
 
 class UnreadableRow(UserError):
     """Raised if a recorded event or action matches none of the current classes."""
 
 
-def recorded_class(name: str) -> type:
-    """Return the event or action class called `name`, raising `UnreadableRow` if there is none."""
-    if name not in _CLASSES:
-        raise UnreadableRow(
-            f"unknown event or action {name!r}; upgrade Libra to the version that recorded it"
-        )
-    return _CLASSES[name]
-
-
-def upgrade_batch(table: str, batch: Any, version: int, schema: Any) -> Any:
+def upgrade_batch(table: str, batch: Any, version: int, schema: Any, class_of: Callable[[str], type]) -> Any:
     """Upgrade a record batch stored under schema `version` to exactly the columns of `schema`.
 
-    A missing event or action field gets its default, and a missing derived column is null.
+    A missing event or action field gets its default, and a missing derived column is null. `class_of`
+    returns the event or action class of a name.
 
     Raises:
         UnreadableRow: If a row's type is unknown, or a missing field has no default.
     """
-    for older in range(version, SCHEMA_VERSION):
-        if older in UPGRADES:
+    for older in sorted(UPGRADES):
+        if older >= version:
             batch = UPGRADES[older](table, batch)
     stored = dict(zip(batch.schema.names, batch.columns, strict=True))
     columns = {
@@ -60,11 +49,11 @@ def upgrade_batch(table: str, batch: Any, version: int, schema: Any) -> Any:
         for field in schema
     }
     if table in ("events", "actions"):
-        _fill_defaults(columns)
+        _fill_defaults(columns, class_of)
     return pa.RecordBatch.from_pydict(columns)
 
 
-def _fill_defaults(columns: dict[str, Any]) -> None:
+def _fill_defaults(columns: dict[str, Any], class_of: Callable[[str], type]) -> None:
     """Fill in default values for event or action fields that an older record did not store.
 
     Classes share a column for fields of the same name, so a missing field may have a column that is null in
@@ -76,7 +65,7 @@ def _fill_defaults(columns: dict[str, Any]) -> None:
         rows = np.flatnonzero(codes == code)
         if not len(rows):
             continue
-        for field in dataclasses.fields(recorded_class(name)):
+        for field in dataclasses.fields(class_of(name)):
             column = columns[field.name]
             if column[int(rows[0])].is_valid:
                 continue

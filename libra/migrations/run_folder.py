@@ -1,0 +1,114 @@
+"""Converts a training run's `run.json`, and reads the rows that earlier releases logged beside it."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from libra.migrations.config import (
+    CONFIG_VERSION,
+    CONFIG_VERSION_KEY,
+    config_version,
+    kept_defaults,
+    migrated,
+)
+from libra.migrations.hashes import is_comparable
+
+KEPT_DEFAULTS: Final = "kept_defaults"
+"""The `run.json` key that lists the config keys whose defaults have changed since the run began."""
+EARLIER_CONFIG: Final = "earlier_config"
+"""The `run.json` key with the last attempt's config, which stands in for the `inputs` that it did not store."""
+_VERSION: Final = "schema_version"
+_EVALUATES_REPEATS: Final = "evaluates_repeats"
+
+
+@dataclass(frozen=True, slots=True)
+class Sampling:
+    """How a run draws its problems and held-out tasks. No config key sets this, and a run keeps it for good.
+
+    Attributes:
+        shares_problems: Whether a group's episodes share the random stream of `reset`.
+        separates_evaluation: Whether evaluation has random streams of its own.
+        samples_held_out: Whether `max_tasks` takes a random sample, instead of the first tasks.
+        evaluates_repeats: Whether each row of a repeated evaluation question is a task.
+    """
+
+    shares_problems: bool = True
+    separates_evaluation: bool = True
+    samples_held_out: bool = True
+    evaluates_repeats: bool = True
+
+
+def sampling_of(known: Mapping[str, Any]) -> Sampling:
+    """Return the sampling of the run whose `run.json` has this content."""
+    if (known.get(_VERSION) or 1) == 1:
+        return Sampling(False, False, False, False)
+    return Sampling(evaluates_repeats=bool(known.get(_EVALUATES_REPEATS)))
+
+
+def format_fields(known: Mapping[str, Any] | None, newest: int) -> dict[str, Any]:
+    """Return the `run.json` fields that say which format a run has. It keeps the one with which it began.
+
+    Args:
+        known: The result of `migrated_run`, or None for a new run.
+        newest: The version of a new run's folder.
+    """
+    if known is None:
+        return {_VERSION: newest, _EVALUATES_REPEATS: True, CONFIG_VERSION_KEY: CONFIG_VERSION}
+    fields = {_VERSION: known.get(_VERSION) or 1, _EVALUATES_REPEATS: bool(known.get(_EVALUATES_REPEATS))}
+    return fields | {
+        key: known[key] for key in (CONFIG_VERSION_KEY, KEPT_DEFAULTS, EARLIER_CONFIG) if key in known
+    }
+
+
+def migrated_run(stored: Mapping[str, Any], path: Path) -> dict[str, Any]:
+    """Return the content of the `run.json` at `path`, with today's config version.
+
+    Raises:
+        UserError: If a newer Libra wrote its config.
+    """
+    version = config_version(stored, path)
+    known = {**stored, CONFIG_VERSION_KEY: CONFIG_VERSION, "config": migrated(stored["config"], version)}
+    if kept := kept_defaults(stored["config"], version):
+        known[KEPT_DEFAULTS] = list(dict.fromkeys([*stored.get(KEPT_DEFAULTS, ()), *kept]))
+    known.pop(EARLIER_CONFIG, None)
+    if (stored.get(_VERSION) or 1) == 1 and not stored.get("inputs"):
+        known[EARLIER_CONFIG] = migrated(stored.get(EARLIER_CONFIG, stored["config"]), version)
+    return known
+
+
+def unchecked_notes(known: Mapping[str, Any], reference: Path | None) -> list[str]:
+    """Return a note on each input of a resumed run that cannot be compared with what its release stored.
+
+    Args:
+        reference: The model that becomes the KL reference, if the run stored no hash of its start weights.
+    """
+    notes: list[str] = []
+    rewards: Mapping[str, str] = known.get("rewards") or {}
+    if labels := [label for label, digest in rewards.items() if not is_comparable(digest)]:
+        notes.append(
+            f"note: an earlier release identified the reward {' and '.join(labels)} in another way, so only its "
+            "files were compared"
+        )
+    if reference is not None:
+        notes.append(
+            f"note: an earlier release did not record this run's start weights, so those now in {reference} "
+            "are taken for its KL reference"
+        )
+    return notes
+
+
+def changed_weights(metrics: Mapping[str, Any]) -> bool:
+    """Return whether a logged train step changed the weights. Release 0.1 did not log `updated`."""
+    return bool(metrics.get("updated", metrics.get("num_tokens")))
+
+
+def scored_failures(evaluation: Mapping[str, Any]) -> tuple[int, float]:
+    """Return a logged evaluation's number of episodes, and the reward with which its failed ones count.
+
+    Releases up to 0.7 left failed episodes out of the mean, which equals scoring them with that mean.
+    """
+    num_episodes = evaluation["num_tasks"] * evaluation["n_samples"]
+    if "unsolved_reward" in evaluation:
+        return num_episodes, evaluation["unsolved_reward"]
+    return num_episodes + evaluation.get("num_failed", 0), evaluation["reward_mean"]
