@@ -46,7 +46,6 @@ class VllmEngines:
         fail: Called with an exception caused by a bug. It must end the run.
         kv_folder: The directory for KV cache transfers, or None.
         gpus: The GPU indices that replicas may use on each node, empty on CPU.
-        before_launch: Frees a colocated trainer's memory on a replica's GPUs.
         attention_dp: (GPU count, DP ranks) pairs for replicas with data-parallel attention.
     """
 
@@ -71,14 +70,12 @@ class VllmEngines:
         fail: Callable[[BaseException], None],
         kv_folder: Path | None = None,
         gpus: Sequence[range] = (),
-        before_launch: Callable[[ReplicaId], Awaitable[None]] | None = None,
         attention_dp: AttentionDp = (),
     ) -> None:
         self._lives = Lives(
             plans, gpus, engine.max_num_seqs, launches_more=launcher.launches_more, attention_dp=attention_dp
         )
         self._launcher = launcher
-        self._before_launch = before_launch
         self._all_started: asyncio.Barrier | None = None
         self._weights = weights
         self._config = config
@@ -346,8 +343,6 @@ class VllmEngines:
 
     async def _start_and_load(self, life: Life) -> tuple[RealReplica, ModelInfo]:
         replica = RealReplica(life.plan, self._launcher, self._session, self._config, self._now)
-        if self._before_launch is not None:
-            await self._before_launch(life.plan.replica_id)
         path, version = self._weights.launch_from()
         model = await replica.start(path, version)
         if why := replica.client.fallback:

@@ -204,7 +204,6 @@ class RealWorld:
             fail=self.driver.fail,
             kv_folder=empty_kv_folder(plan, folder),
             gpus=plan.layout.replica_gpus,
-            before_launch=weights.release,
         )
         self.gpus = GpuLedger(self.engines.lives, plan.layout.gpus_per_node)
         self.restarts = self._build_restarts(launcher)
