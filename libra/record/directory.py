@@ -47,12 +47,24 @@ class RecordDraft:
     def commit(self, manifest: Mapping[str, Any], host_info: HostInfo, summary: Mapping[str, Any]) -> None:
         """Write the JSON files and give the directory its final name."""
         write_json(self.folder / "manifest.json", manifest)
-        write_json(self.folder / "host.json", host(host_info))
         write_json(self.folder / "summary.json", summary)
+        of_cell = self._for_reuse(manifest, host_info) if manifest.get("cell") else {}
+        write_json(self.folder / "host.json", host(host_info) | of_cell)
         if self._overwrite and self._directory.exists():
             self._replace()
         else:
             atomic.commit_folder(self._directory, overwrite=False)
+
+    def _for_reuse(self, manifest: Mapping[str, Any], info: HostInfo) -> dict[str, Any]:
+        """Return the keys of `host.json` by which a sweep decides whether to reuse this record."""
+        files = {
+            str(path.relative_to(self.folder)): path for path in self.folder.rglob("*") if path.is_file()
+        }
+        contents = {
+            name: (path.stat().st_size, manifest["files"].get(name) or file_sha256(path))
+            for name, path in sorted(files.items())
+        }
+        return {"working_folder": info.working_folder, "untracked": info.untracked, "contents": contents}
 
     def _replace(self) -> None:
         """Replace the existing record's files with the new ones, keeping unrelated files.

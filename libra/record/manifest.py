@@ -78,6 +78,8 @@ class HostInfo:
         shape: A free-form hardware description (cores, memory, GPUs).
         workload_folder: The base of the workload's relative paths, or empty if the workload is not a file.
         files: In a sweep, the SHA-256 by path of each file that this run read besides the sweep's inputs.
+        working_folder: The working directory in which it read those files.
+        untracked: In a sweep, the reason why this run may have further inputs, if any.
         warnings: In a sweep, this run's warnings.
     """
 
@@ -88,6 +90,8 @@ class HostInfo:
     workload_folder: str = ""
     files: Mapping[str, str] = field(default_factory=dict[str, str])
     warnings: tuple[str, ...] = ()
+    working_folder: str = ""
+    untracked: str = ""
 
 
 def canonical_json(value: Any) -> str:

@@ -1,7 +1,8 @@
 """Identifies the files that Libra wrote in a directory, so that overwriting a run deletes no others."""
 
 import json
-from collections.abc import Iterable
+import shutil
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -54,3 +55,12 @@ def remove(files: Iterable[Path], root: Path) -> None:
     for folder in sorted(folders, reverse=True):
         with suppress(OSError):
             folder.rmdir()
+
+
+def move(files: Sequence[Path], source: Path, target: Path) -> None:
+    """Move files below `source` to the same places below `target`, and remove the emptied directories."""
+    for path in files:
+        moved = target / path.relative_to(source)
+        moved.parent.mkdir(parents=True, exist_ok=True)
+        shutil.move(path, moved)
+    remove(files, source)

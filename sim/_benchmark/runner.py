@@ -1,8 +1,8 @@
 """Runs one benchmarked method's sweep, reusing cached simulations until the code or settings change."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,7 +11,6 @@ from urllib.parse import quote
 import pandas as pd
 
 from libra.config.resolve import Resolved
-from libra.core.errors import UserError
 from libra.record.frames import Frame
 from libra.record.reader import Run
 from sim._benchmark import records, rules
@@ -24,7 +23,7 @@ from sim.results._progress import progress_bar
 from sim.results.sweep import SweepResult
 from sim.runner.provenance import Provenance
 from sim.sweeps.config import CELLS
-from sim.sweeps.execute import Backend, Output, run_cells, stored_results
+from sim.sweeps.execute import Backend, Output, is_finished, run_cells
 from sim.sweeps.grid import Grid, entries_of, expand
 from sim.sweeps.opening import opened_sweep
 
@@ -41,6 +40,7 @@ class Simulations:
     backend: Backend
     fresh: bool
     entry: str = ""
+    _opened: set[str] = field(default_factory=set[str])
 
     def outcomes(self, method: str, sweep: MethodSweep, scenarios: Sequence[Scenario]) -> list[Outcome]:
         if not sweep.cases:
@@ -67,10 +67,15 @@ class Simulations:
 
     @contextmanager
     def _runner(self, method: str, sweep: MethodSweep) -> Iterator["_Runner"]:
-        is_entry, grid = method == self.entry, expand(sweep.document)
-        directory = self.folder / ("entries" if is_entry else "references") / _folder_name(method)
-        with _opened(directory, sweep, grid, self.code, self.fresh) as output:
-            yield _Runner(method, sweep, grid, output, self.backend, is_entry=is_entry)
+        grid, is_first = expand(sweep.document), method not in self._opened
+        self._opened.add(method)
+        directory = self.folder / ("entries" if method == self.entry else "references") / _folder_name(method)
+        settled = set() if is_first else {cell.name for cell in grid.cells}
+        fresh = self.fresh and is_first
+        with opened_sweep(
+            directory, grid, sweep.document, self.code, level="full", fresh=fresh, settled=settled
+        ) as output:
+            yield _Runner(method, sweep, grid, output, self.backend)
 
 
 def _broken_rules(run: Run, setup: Mapping[str, Any], resolved: Resolved) -> str:
@@ -82,37 +87,11 @@ def _folder_name(method: str) -> str:
     return quote(method, safe="+").replace(".", "%2E")
 
 
-@contextmanager
-def _opened(
-    directory: Path, sweep: MethodSweep, grid: Grid, code: Provenance, fresh: bool
-) -> Iterator[Output]:
-    """Resume the method's sweep, or replace it if its code, settings or inputs have changed."""
-
-    def refuse_old_cells(warning: str) -> None:
-        if warning not in grid.warnings:
-            raise UserError(warning)
-
-    arguments = (directory, grid, sweep.document, sweep.resolved, code)
-    begin = partial(opened_sweep, *arguments, level="full", allow_code_change=False, warn=refuse_old_cells)
-    with ExitStack() as stack:
-        try:
-            output = stack.enter_context(begin(fresh=fresh))
-        except UserError:
-            output = stack.enter_context(begin(fresh=True))
-        yield output
-
-
 class _Runner:
-    """Runs the simulations that the benchmark needs for one method.
+    """Runs the simulations that the benchmark needs for one method."""
 
-    Failed simulations are retried only for the user's method.
-    """
-
-    def __init__(
-        self, method: str, sweep: MethodSweep, grid: Grid, output: Output, backend: Backend, *, is_entry: bool
-    ) -> None:
-        self._method, self._sweep, self._output = method, sweep, output
-        self._backend, self._is_entry = backend, is_entry
+    def __init__(self, method: str, sweep: MethodSweep, grid: Grid, output: Output, backend: Backend) -> None:
+        self._method, self._sweep, self._output, self._backend = method, sweep, output, backend
         self._cells = {(cell.point[AXIS], cell.seed): cell for cell in grid.cells}
 
     def outcomes(self, scenarios: Sequence[Scenario]) -> Iterator[Outcome]:
@@ -196,9 +175,7 @@ class _Runner:
         Each key is ("SCENARIO-LAYOUT", seed). `phase` labels the progress bar.
         """
         directory, cells = self._output.directory, [self._cells[key] for key in keys]
-        stored = stored_results(directory, [cell.name for cell in cells])
-        kept = {each.name for each in stored if not (each.error and self._is_entry)}
-        if missing := [cell for cell in cells if cell.name not in kept]:
+        if missing := [cell for cell in cells if not is_finished(directory, cell.name)]:
             with progress_bar("cell", total=len(missing), desc=f"{self._method}: {phase}", delay=0) as bar:
                 run_cells(self._output, missing, self._backend, lambda _: bar.update())
         frame = SweepResult(directory).frame.set_index([AXIS, "seed"])

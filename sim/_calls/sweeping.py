@@ -44,3 +44,9 @@ def run_sweep(
 def every_cell_failed(failed: Sequence[CellResult]) -> UserError:
     """Return the error to raise when every simulation of a sweep has failed."""
     return UserError(f"every cell failed; the first: {failed[0].error}")
+
+
+def retired_option_notes(allow_code_change: bool) -> list[str]:
+    """Return a note if the user asked to keep the cells of other code."""
+    note = "note: allowing a code change is not needed; cells of other code are always simulated again"
+    return [note] if allow_code_change else []

@@ -366,7 +366,7 @@ def _add_cell_options(parser: argparse.ArgumentParser, command: str) -> None:
     parser.add_argument(
         "--allow-code-change",
         action="store_true",
-        help=f"resume a {command} that another version of Libra or of a policy began",
+        help="not needed: cells of other code are always simulated again",
     )
 
 

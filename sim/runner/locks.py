@@ -1,7 +1,7 @@
 """A file lock that allows one writer at a time per run directory (`libra.system.locks`)."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from libra.core._error_parts import ANOTHER_OUT
@@ -47,3 +47,24 @@ def only_writer(directory: Path) -> Iterator[None]:
 def wait_for_writer(directory: Path) -> None:
     """Block until no process is writing the run directory."""
     wait_until_free(lock_file(directory))
+
+
+@contextmanager
+def next_writer(path: Path, on_wait: Callable[[], None] = lambda: None) -> Iterator[None]:
+    """Hold the write lock on a path like `only_writer`, but wait for it, and do without it if it cannot be made.
+
+    Args:
+        on_wait: Called before each wait.
+    """
+    with ExitStack() as stack:
+        while True:
+            try:
+                stack.enter_context(only_writer(path))
+            except BusyError:
+                on_wait()
+                wait_for_writer(path)
+                continue
+            except UserError:
+                pass  # A finished sweep may be read-only. Any later write reports the error.
+            break
+        yield

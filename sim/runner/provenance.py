@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from libra.record.host import WORLD_PACKAGES, code_hash, git_state
+from libra.record.manifest import package_versions
 
 PACKAGES: Final = WORLD_PACKAGES["sim"]
 """The packages whose source code affects simulation results."""
@@ -34,8 +35,20 @@ def provenance(warn: Callable[[str], None] = lambda warning: None) -> Provenance
     new code.
     """
     commit, dirty = git_state(PACKAGES)
-    digest = code_hash(PACKAGES)
-    if digest != _IMPORTED_HASH:
+    if (digest := source_hash()) != _IMPORTED_HASH:
         warn("Libra's source files changed since they were imported; restart Python to run the new code")
-        digest, dirty = hashlib.sha256((_IMPORTED_HASH + digest).encode()).hexdigest(), True
+        dirty = True
     return Provenance(commit=commit, dirty=dirty, code_hash=digest)
+
+
+def source_hash() -> str:
+    """Return the `code_hash` of `provenance`, without asking git."""
+    digest = code_hash(PACKAGES)
+    return (
+        digest if digest == _IMPORTED_HASH else hashlib.sha256((_IMPORTED_HASH + digest).encode()).hexdigest()
+    )
+
+
+def software_hash(source: str) -> str:
+    """Combine the hash of Libra's source with the versions of Python and the numerical libraries."""
+    return hashlib.sha256(f"{source}{package_versions()}".encode()).hexdigest()

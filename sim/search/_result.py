@@ -14,6 +14,7 @@ from libra.record.directory import read_json
 from libra.record.reader import Run
 from libra.record.results._arguments import folder_of
 from libra.record.results._plots.steps import plot_steps
+from libra.record.versions import OUTPUT_VERSION, stored_version
 from sim.results._explaining.summary import wrapped
 from sim.results._report_folder import report_folder
 from sim.results.plots._choices import plot_choices
@@ -54,6 +55,7 @@ class SearchResult:
     def __init__(self, directory: Path | str) -> None:
         self.directory = folder_of("directory", directory)
         content = read_json(self.directory / RESULT_FILE)
+        stored_version(content, self.directory / RESULT_FILE, newest=OUTPUT_VERSION)
         self.job = self.directory / BEST_FILE
         self.winner: str = content["ranking"][0]["setup"]
         self.ranking = pd.DataFrame(content["ranking"]).set_index("setup")

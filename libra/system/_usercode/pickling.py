@@ -185,8 +185,7 @@ class _Pickler(cloudpickle.Pickler):
     def _choose_imports(self, scope: dict[str, Any], members: dict[str, Any]) -> None:
         """Mark the globals that cannot be copied, so that unpickling imports them from their module."""
         for name, value in members.items():
-            is_code = isinstance(value, FunctionType | type | ModuleType)
-            if not is_code and id(value) not in self._imported and not can_copy(value):
+            if id(value) not in self._imported and is_shared(value):
                 digest = code_of(value).digest if name in self._reads(scope) else ""
                 self._imported[id(value)] = source_of(scope), name, digest
 
@@ -201,6 +200,11 @@ class _Unpickler(pickle.Unpickler):
                 "change in the file and restart Python, or create that object where it is used"
             )
         return value
+
+
+def is_shared(value: Any) -> bool:
+    """Return whether copies of user code share this global, because it cannot be copied itself."""
+    return not isinstance(value, FunctionType | type | ModuleType | _CACHED_FUNCTION) and not can_copy(value)
 
 
 def cached(function: Any, parameters: dict[str, Any]) -> Any:

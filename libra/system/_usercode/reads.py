@@ -2,7 +2,7 @@
 
 The hook sees every file that Python code opens, wherever the path came from, but misses files opened by
 native code. To cover those, workload readers declare their files (`sim.sweeps.grid.file_digests`), and paths
-in a policy's settings count as read.
+in a policy's settings count as read. `untracked.py` detects code that may have other inputs.
 
 Imported modules are not tracked here, since they are hashed as code. A Python file that user code reads or
 runs by path is tracked.
@@ -53,6 +53,12 @@ class Reads:
             if (stamp or not os.path.lexists(path)) and path not in self.written and is_input(path)
         ]
 
+    def rewritten(self) -> list[str]:
+        """Return the user's files that the code changed after it had read them, or had found them missing."""
+        return [
+            path for path in self.opened if path in self.written and self.has_changed(path) and is_input(path)
+        ]
+
     def add_named(self, texts: Iterable[object]) -> None:
         """Count any existing file paths in `texts` as read, since native code opens files undetected.
 
@@ -79,18 +85,6 @@ def watching_reads() -> Generator[Reads]:
         yield reads
     finally:
         _current.reset(token)
-
-
-def is_unchanged(path: str, digest: str, folder: Path) -> bool:
-    """Return whether a file still has this SHA-256 digest.
-
-    If the file is gone, its project may have moved, so each trailing part of `path` is tried under `folder`.
-    """
-    if os.path.exists(path) or not digest:
-        return digest_of(path) == digest
-    parts = Path(path).parts
-    moved = (folder.joinpath(*parts[start:]).absolute() for start in range(1, len(parts)))
-    return any(digest_of(str(each)) == digest for each in moved)
 
 
 def digest_of(path: str) -> str:
@@ -129,7 +123,7 @@ def _on_audit(event: str, arguments: tuple[Any, ...]) -> None:
             path = source_from_cache(path)
     if arguments[2] & (os.O_WRONLY | os.O_RDWR):
         reads.written.add(path)
-    elif path not in reads.opened:
+    if not arguments[2] & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL) and path not in reads.opened:
         reads.opened[path] = _file_signature(path)
 
 

@@ -42,8 +42,7 @@ def run_share(folder: Path, index: int) -> None:
         inputs.check_unchanged(cells)  # The code hash in `inputs` doubles as the pickle's format version.
     except (ImportError, AttributeError) as error:
         raise UserError(
-            f"{path}: was submitted by another version of Libra ({error}); "
-            "start the sweep again with --allow-code-change"
+            f"{path}: was submitted by another version of Libra ({error}); start the sweep again"
         ) from error
     run_cells(output, cells, LocalProcesses(1), _log)
 

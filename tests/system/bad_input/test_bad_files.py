@@ -1,6 +1,5 @@
 """Files and folders that are not what they should be: one line that says which and what to do, nothing lost."""
 
-import json
 import os
 import pickle
 import shutil
@@ -156,15 +155,6 @@ def test_an_out_without_permission(refused, tmp_path, verb):
     assert "Permission denied" in refused(verb, "tiny.yaml", "--out", "closed/x")
 
 
-def test_a_sweep_made_by_other_code_is_not_continued(refused, copied):
-    for path in (copied / "sweep" / "cells").glob("*/manifest.json"):
-        path.write_text(json.dumps(json.loads(path.read_bytes()) | {"code_hash": "0"}), encoding="utf-8")
-    assert refused("sweep", "tiny.yaml", "--out", "sweep", "--no-report", "--seeds", "2") == (
-        "sweep: holds the sweep of another version of the code; add --allow-code-change to keep its cells and run "
-        "the rest, give another --out, or --fresh, which deletes its finished cells"
-    )
-
-
 @pytest.mark.parametrize("verb", ["report", "replay", "compare", "validate", "check"])
 @pytest.mark.parametrize("given", ["nothing", ".", "tiny.yaml"])
 def test_a_verb_that_reads_finds_nothing_to_read(refused, tmp_path, verb, given):
@@ -200,11 +190,9 @@ def test_a_damaged_manifest(refused, copied, verb, text, expected):
     assert expected in message
 
 
-@pytest.mark.parametrize("verb", ["sweep", "report"])
-def test_a_damaged_sweep_file(refused, copied, verb):
+def test_a_damaged_sweep_file(refused, copied):
     (copied / "sweep" / "sweep.json").write_text("{", encoding="utf-8")
-    argv = ["tiny.yaml", "--out", "sweep", "--no-report"] if verb == "sweep" else ["sweep"]
-    assert refused(verb, *argv).startswith("sweep/sweep.json: ")
+    assert refused("report", "sweep").startswith("sweep/sweep.json: ")
 
 
 def test_a_summary_holds_no_events_to_replay(refused, copied, capsys):

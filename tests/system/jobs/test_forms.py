@@ -1,19 +1,13 @@
 """A job's workload follows from its task, and only the listed defaults depend on its form."""
 
-import contextlib
-from pathlib import Path
-
 import pytest
 
 import sim
 from libra.config._completion.job import job_of
 from libra.config.document import mapping_document
 from libra.core.errors import UserError
-from sim.cli.main import main
 from sim.model.config import SimConfig
 from tests.support.agent_table import agent_table
-from tests.support.stored import unpack
-from tests.system.tiny import files_below
 
 CLUSTER = {"hardware_config": "H100", "cluster": {"num_nodes": 1, "gpus_per_node": 2}}
 SMALL = CLUSTER | {"model": "Qwen/Qwen3-0.6B", "total_steps": 2, "batch_size": 8}
@@ -126,18 +120,3 @@ def test_slots_under_simulated_are_refused_with_their_place(table):
     workload = task("mine.py:Task")["workload"] | {"simulated": table | {"slots": {"calls": 2}}}
     with pytest.raises(UserError, match=r"workload\.simulated\.slots: .* move them to workload\.slots"):
         sim.check(SMALL | {"workload": workload})
-
-
-@pytest.mark.parametrize(("name", "preset"), [("open", "dapo_math"), ("placed", "r2e_gym")])
-def test_a_released_sweep_keeps_its_preset_and_its_cells_when_it_grows(tmp_path, capsys, name, preset):
-    unpack("88d391a7", "agent_sweep", tmp_path)
-    command = ["sweep", f"{name}.yaml", "--out", name, "--jobs", "1", "--no-report", "--record", "summary"]
-    with contextlib.chdir(tmp_path):
-        (cell,) = Path(name, "cells").iterdir()
-        before = files_below(cell)
-        for seeds in (1, 2, 3):
-            assert main([*command, "--set", f"sweep.seeds={seeds}", "--allow-code-change"]) == 0
-            assert ("with the preset dapo_math, which stays" in capsys.readouterr().err) == (name == "open")
-        assert files_below(cell) == before
-        runs = sim.reopen(name).runs({})
-        assert [run.manifest["config"]["workload"]["simulated"]["preset"] for run in runs] == [preset] * 3

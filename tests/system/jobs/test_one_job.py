@@ -5,7 +5,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -268,32 +267,7 @@ def test_a_job_that_fits_nowhere_is_not_told_to_change_a_tp_size_that_it_never_s
     assert "larger tp" not in str(error.value)
 
 
-@pytest.mark.parametrize("release", ["66fb8e66", "chosen-v1"])
-@pytest.mark.parametrize("name", ["table", "episodes", "smallest", "search"])
-def test_a_stored_sweep_resumes_with_the_job_that_it_began_with(release, name, monkeypatch):
-    with tarfile.open(ROOT / "tests/fixtures" / release / "sweeps.tar.xz") as tar:
-        tar.extractall(filter="data")
-    stored = json.loads(Path("commands.json").read_text())
-    for variable, value in stored["variables"].items():
-        monkeypatch.setenv(variable, value)
-    (removed,) = Path("removed", name).glob("**/manifest.json")
-    assert main([*stored["commands"][name], "--allow-code-change", "--jobs", "1"]) == 0
-    before, now = (
-        json.loads(each.read_text())["config"] for each in (removed, removed.relative_to("removed"))
-    )
-    keys = (
-        "batch_size",
-        "n_samples",
-        "max_head_offpolicyness",
-        "max_concurrent_rollouts",
-        "total_steps",
-        "train_gpus",
-    )
-    assert [now[key] for key in keys] == [before[key] for key in keys]
-    assert now["heterogeneous_rollout"]["instances"] == before["heterogeneous_rollout"]["instances"]
-
-
-def test_a_sweep_keeps_its_setup_when_the_planner_would_choose_another(monkeypatch):
+def test_a_sweep_plans_its_setup_again_only_when_libra_has_changed(monkeypatch):
     job = CLUSTER | {"workload": "rollouts.csv", "total_steps": 1}
     first = sim.sweep(job, ["least_connections"], seeds=1, out="sweep", record="summary")
     other = {"train_gpus": 1, "heterogeneous_rollout.instances": [{"tp": 1, "count": 1}]}
@@ -303,6 +277,9 @@ def test_a_sweep_keeps_its_setup_when_the_planner_would_choose_another(monkeypat
         sim.sweep(job, ["least_connections"], seeds=1, out="sweep", record="summary").job_summary
         == first.job_summary
     )
+    monkeypatch.setattr("sim.runner.provenance.package_versions", dict)
+    upgraded = sim.sweep(job, ["least_connections"], seeds=1, out="sweep", record="summary")
+    assert upgraded.run().record.config["train_gpus"] == 1 != first.run().record.config["train_gpus"]
 
 
 def test_no_gate_of_make_bench_counts_the_drivers_calls_which_move_with_load():

@@ -3,7 +3,6 @@
 import json
 import random
 import re
-import shutil
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
@@ -216,31 +215,6 @@ def as_released(monkeypatch, call, file):
     described = json.loads(file.read_text())
     del described["samples_traces"]
     file.write_text(json.dumps(described))
-
-
-def test_a_released_sweep_resumes_in_file_order(table, tmp_path, monkeypatch):
-    def sweep(**options):
-        return sim.sweep(OF_TABLE, ROUTERS[:1], seeds=2, out="old", **options)
-
-    as_released(monkeypatch, sweep, tmp_path / "old/sweep.json")
-    shutil.rmtree(next(tmp_path.glob("old/cells/*seed=1")))
-    assert draws(sweep(), ROUTERS[0]) == [table.output_tokens[:32].tolist()] * 2
-    first, second = draws(sweep(fresh=True), ROUTERS[0])
-    assert first != second
-
-
-def test_a_released_search_resumes_in_file_order_and_a_new_one_samples(table, tmp_path, monkeypatch):
-    def rates(seeds=1, **options):
-        found = sim.search(
-            OF_TABLE, candidates=1, seeds=seeds, choices=False, static=True, out="old", jobs=1, **options
-        )
-        again = sim.run(found.job, set={"seed": found.confirmation["seeds"][-1]}).summary
-        assert again["trained_tokens_per_s"] == pytest.approx(found.confirmation["winner_tokens_per_s"][-1])
-        return set(found.confirmation["winner_tokens_per_s"])
-
-    as_released(monkeypatch, rates, tmp_path / "old/trials/sweep.json")
-    assert len(rates(seeds=2)) == 1
-    assert len(rates(seeds=2, fresh=True)) == 2
 
 
 @pytest.mark.parametrize(

@@ -66,6 +66,10 @@ def test_a_sweep_that_is_too_dear_for_a_range_says_so_and_gets_it_when_asked(tmp
     assert (sweep.differences()[0].verdict, sweep.differences()[0].cost_low_percent) == ("worse", None)
     assert "Its interval covers only seeds" in " ".join(str(sweep).split())
     assert swept(tmp_path, arms).differences()[0].verdict == "too close to call"
+    assert swept(tmp_path, arms, "auto").differences() == sweep.differences()
+    with monkeypatch.context() as patch:
+        patch.setattr("sim.sweeps.execute.simulate", pytest.fail)
+        assert swept(tmp_path, arms).differences()[0].verdict == "too close to call"
     swept(tmp_path, arms, "never", fresh=True)
     assert not (tmp_path / "sweep/moved_costs.json").exists()
 
@@ -91,7 +95,7 @@ def test_two_spellings_of_one_job_get_one_verdict_and_one_range(tmp_path):
 def test_a_damaged_file_is_named(gpus, tmp_path, content):
     folder = shutil.copytree(gpus.directory, tmp_path / "sweep")
     (folder / "moved_costs.json").write_text(content)
-    with pytest.raises(UserError, match=r"moved_costs\.json: is damaged; delete it"):
+    with pytest.raises(UserError, match=r"moved_costs\.json: is damaged; run the sweep again"):
         sim.reopen(folder).differences()
 
 
@@ -152,6 +156,7 @@ def test_a_continued_sweep_replaces_the_whole_step_of_an_earlier_release(gpus, t
     for rows in content["cells"].values():
         del rows[1:], rows[0]["cost"]["family"]
         rows[0]["cost"]["name"] = "the engines' step at TP 2"
+    del content["reruns"]
     file.write_text(json.dumps(content))
     assert "the engines' step" in sim.reopen(file.parent).differences()[0].across_costs
     assert swept(tmp_path, GPUS).differences() == gpus.differences()

@@ -10,7 +10,6 @@ from types import ModuleType
 
 import pandas as pd
 import pytest
-import yaml
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -19,13 +18,13 @@ from libra.core.errors import UserError
 from sim.cli.main import main
 from sim.sweeps import _incremental, execute
 from tests.support.examples import IS_SOAK, examples
-from tests.support.stored import unpack
-from tests.system.tiny import EXPERIMENT, files_below, write_experiment
+from tests.system.tiny import EXPERIMENT, write_experiment
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 WORKLOAD = {"workload": {"kind": "preset", "preset": "single_turn", "num_prompts": 4, "length_scale": 0.05}}
 POLICY = """
+import runpy
 from dataclasses import dataclass
 from importlib import util
 from libra.api import Placement
@@ -127,7 +126,7 @@ def test_a_result_whose_runs_were_deleted_says_so(mine):
 @pytest.mark.parametrize(
     "read",
     [
-        "__import__('runpy').run_path('knobs.py')['WIDTH']",
+        "runpy.run_path('knobs.py')['WIDTH']",
         "(lambda scope: exec(open('knobs.py').read(), scope) or scope['WIDTH'])({})",
         "by_spec('knobs.py').WIDTH",
     ],
@@ -163,30 +162,6 @@ def test_a_cell_is_not_stored_in_a_folder_that_another_sweep_has_taken(monkeypat
     with pytest.raises(UserError, match="another sweep has taken this folder"):
         sweep(["round_robin"])
     assert not list(Path("out/cells").iterdir())
-
-
-@pytest.mark.parametrize(
-    ("release", "archive", "name"), [("8777ddf", "formats", "sweep"), ("66fb8e66", "sweeps", "table")]
-)
-def test_a_released_folder_grows(release, archive, name, tmp_path, simulated, refused):
-    unpack(release, archive, tmp_path)
-    options = ["--record", "summary"] if name == "table" else []
-    command = ["sweep", f"{name}.yaml", "--out", name, "--jobs", "1", "--no-report", *options]
-    (cell,) = Path(name, "cells").iterdir()
-    before = files_below(cell)
-    assert "another experiment" in refused(*command, "--set", "total_steps=1")
-    experiment = yaml.safe_load(Path(f"{name}.yaml").read_text())
-    experiment["sweep"]["seeds"] = 3
-    for points in experiment["sweep"].get("axes", {}).values():
-        points.append("length_aware")
-    Path(f"{name}.yaml").write_text(yaml.safe_dump(experiment))
-    assert "--allow-code-change" in refused(*command)
-    assert main([*command, "--allow-code-change"]) == 0
-    assert len(simulated) == len(sim.reopen(name).frame.query("status == 'finished'")) - 1
-    assert cell.name not in simulated
-    assert main([*command, "--allow-code-change", "--set", "total_steps=1"]) == 0
-    assert main([*command, "--allow-code-change"]) == 0
-    assert files_below(cell) == before
 
 
 GRIDS = st.tuples(

@@ -146,23 +146,6 @@ def test_a_folder_that_another_process_has_just_begun_is_joined(folder, begun):
     check_whole(folder / "out")
 
 
-def test_of_two_sweeps_that_begin_in_one_folder_the_second_is_refused(folder, refused, monkeypatch):
-    """The other's file comes up after this one has looked and before it gives its own its name."""
-    assert main([*SWEEP[:3], "whole", *SWEEP[4:]]) == 0
-    right = execute._publish
-
-    def late(part, file):
-        described = json.loads(part.read_text(encoding="utf-8"))
-        file.write_text(json.dumps(described | {"experiment_hash": "0"}), encoding="utf-8")
-        right(part, file)
-
-    monkeypatch.setattr(execute, "_publish", late)
-    assert main(SWEEP) == 2
-    assert json.loads((folder / "out" / "sweep.json").read_text(encoding="utf-8"))["experiment_hash"] == "0"
-    assert finished_cells(folder / "out") == []
-    assert [path.name for path in (folder / "out").iterdir() if path.name.startswith(".")] == []
-
-
 def test_the_note_of_a_failure_goes_when_the_cell_is_there_whoever_made_it(folder):
     assert main(SWEEP) == 0
     failed = folder / "out" / "failed"

@@ -156,6 +156,7 @@ def test_a_changed_input_is_named_and_simulated_anew_and_loses_no_cell(project, 
     if named != "order of the axes":  # Only that change needs axes that overlap.
         project.tree["sweep"]["axes"] = {"workload.path": AXES["workload.path"]}
         (project.folder / "e.yaml").write_text(yaml.safe_dump(project.tree, sort_keys=False))
+    project.edit("NAME.py", "os.environ", "VARIABLES")  # The router's inputs must all be known.
     first = project.sweep("out")
     before = results(first)
     project.change(NAMED_CHANGES[named])

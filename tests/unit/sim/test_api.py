@@ -142,7 +142,7 @@ def test_a_sweep_pairs_policies_and_keeps_the_other_axes():
     assert (row.point, row.baseline_point, row.metric, row.num_pairs) == ("least", "pin", "makespan_s", 2)
 
 
-def test_a_finished_sweep_is_completed_and_keeps_other_code_only_if_allowed(tmp_path, monkeypatch):
+def test_a_finished_sweep_is_reused_until_its_policy_is_edited(tmp_path, monkeypatch):
     out = tmp_path / "grid"
     first = sim.sweep(QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary")
     written = {path: path.stat().st_mtime_ns for path in out.rglob("manifest.json")}
@@ -150,13 +150,10 @@ def test_a_finished_sweep_is_completed_and_keeps_other_code_only_if_allowed(tmp_
     assert again.frame.equals(first.frame)
     assert {path: path.stat().st_mtime_ns for path in out.rglob("manifest.json")} == written
     monkeypatch.setattr(Pin, "on_event", Places.on_event)
-    with pytest.warns(UserWarning, match="finished cells are kept"):
+    with pytest.raises(UserError, match="stalled"):  # The edit runs, and it breaks the policy.
         sim.sweep(
             QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary", allow_code_change=True
         )
-    assert {path: path.stat().st_mtime_ns for path in out.rglob("manifest.json")} == written
-    with pytest.raises(UserError, match="stalled"):  # The edit runs, and it breaks the policy.
-        sim.sweep(QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary")
 
 
 def test_two_classes_of_one_name_are_not_compared_with_each_other():

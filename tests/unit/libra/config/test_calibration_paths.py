@@ -5,7 +5,7 @@ from pathlib import Path
 from libra.config.document import load_document
 from libra.config.resolve import resolve
 from sim.model.config import SimConfig
-from sim.sweeps.grid import hash_files
+from sim.sweeps.grid import file_digests
 
 COMMITTED = Path(__file__).parents[4] / "libra" / "cost" / "calibrations"
 EXPERIMENT = """\
@@ -31,7 +31,7 @@ def test_a_relative_path_is_of_the_experiment_and_its_content_counts(tmp_path, m
     assert resolved.experiment.cost.rollout.calibrations == (str(calibration),)
     assert document.tree["cost"]["rollout"]["calibrations"] == ["cals/one.yaml"]
     assert resolved.experiment.rollout_costs()[1].decode_base_s == 0.0084655
-    before = hash_files([resolved])
+    before = file_digests([resolved])
     calibration.write_text(text.replace("0.0084655", "0.009"), encoding="utf-8")
-    assert hash_files([resolved]) != before
+    assert file_digests([resolved]) != before
     assert resolved.experiment.rollout_costs()[1].decode_base_s == 0.009
