@@ -14,9 +14,10 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
-from torch.distributed.checkpoint.filesystem import FileSystemReader
+from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
 
+from executor.trainer._checkpoint_reader import CheckpointReader
 from executor.trainer._models import mapping
 from executor.trainer._models.shape import ModelShape
 from libra.core.errors import UserError
@@ -79,13 +80,13 @@ def read_weights(folder: Path, shape: ModelShape) -> dict[str, Tensor]:
 
 
 def _read_tensors(folder: Path) -> dict[str, Tensor]:
-    reader = FileSystemReader(folder)
+    reader = CheckpointReader(folder)
     try:
         entries: dict[str, Any] = reader.read_metadata().state_dict_metadata
         tensors = {
             key: torch.empty(entry.size, dtype=entry.properties.dtype)
             for key, entry in entries.items()
-            if _WEIGHT.fullmatch(key)
+            if _WEIGHT.fullmatch(key) and isinstance(entry, TensorStorageMetadata)
         }
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", message=".*single process")

@@ -12,11 +12,12 @@ from torch import Tensor
 from torch.distributed.checkpoint import state_dict_loader, state_dict_saver
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
-from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
+from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
 from torch.distributed.checkpoint.planner import LoadPlan, SavePlan, TensorWriteData, WriteItem, WriteItemType
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 
+from executor.trainer._checkpoint_reader import CheckpointReader
 from executor.trainer._common.exchange import broadcast_bytes
 from executor.trainer._models.hf_folder import copy_small_files
 from executor.trainer.checkpoint_facts import MODEL_FILES
@@ -76,7 +77,7 @@ def read_blocks(folder: Path, blocks: list[Block]) -> None:
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message=".*single process")
         state_dict_loader.load(
-            {}, storage_reader=FileSystemReader(folder), planner=_Loader(blocks), no_dist=True
+            {}, storage_reader=CheckpointReader(folder), planner=_Loader(blocks), no_dist=True
         )
 
 
