@@ -12,6 +12,7 @@ from typing import Any, Final
 from libra.config._trl.table import ONLY, SETTINGS
 from libra.config._trl.translation import chooses_algorithm
 from libra.core.errors import UserError
+from libra.system._hub_retries import retried
 
 UNQUANTISED: Final = "an adapter then trains on the unquantised weights, which need more memory"
 _UNSUPPORTED_ARGUMENTS: Final = {
@@ -150,9 +151,8 @@ def pretrained(loader: str, model: str, fix: str) -> Any:
 
     name, _, revision = (model, "", "") if os.path.isdir(model) else model.partition("@")
     try:
-        return getattr(transformers, loader).from_pretrained(
-            name, revision=revision or None, trust_remote_code=False
-        )
+        load = getattr(transformers, loader).from_pretrained
+        return retried(lambda: load(name, revision=revision or None, trust_remote_code=False))
     except Exception as error:
         why = str(error).strip().partition("\n")[0]
         raise UserError(f"model: {loader} cannot read {model} ({why:.200}); {fix}") from None

@@ -27,6 +27,7 @@ from libra.config._models.hub_config import cached_snapshot
 from libra.config.job._adapter import ADAPTER_CONFIG
 from libra.core.errors import UserError
 from libra.cost.model_config import ModelConfig, is_hub_id
+from libra.system._hub_retries import passing_refusal, retried
 
 TOKENIZER_FILES: Final = ("tokenizer.json", "vocab.json", "tokenizer.model")
 """The tokenizer file names, at least one of which must be in a model folder."""
@@ -64,11 +65,9 @@ class ModelSource:
         """Download and validate any missing weights, or raise `UserError`."""
         if not self.needs_download:
             return
-        from huggingface_hub import hf_hub_download
-
         for name in shard_names(self.folder):
             with _hub_errors(f"cannot download {name} of {self.repo_id}:"):
-                hf_hub_download(self.repo_id, name, revision=self.folder.name)
+                _download(self.repo_id, name, self.folder.name)
         read_shape(self.folder, fsdp=fsdp)
 
 
@@ -90,7 +89,7 @@ def find_source(name: str, base: Path, commit: str = "") -> ModelSource:
             f"{place} hub ids need huggingface_hub; correct the path, or pip install huggingface-hub",
             key="executor.model_path",
         )
-    from huggingface_hub import hf_hub_download, model_info
+    from huggingface_hub import model_info
 
     repo_id, _, wanted = name.partition("@")
     revision = commit or wanted or None
@@ -99,8 +98,8 @@ def find_source(name: str, base: Path, commit: str = "") -> ModelSource:
             source = ModelSource(cached.resolve(), repo_id)
             if source.has_tokenizer and not source.needs_download:
                 return source
-        # Unlike a download, this request is not retried, so an unreachable Hub is reported immediately.
-        info = model_info(repo_id, revision=revision, timeout=_TIMEOUT_S)
+        # Unlike a download, this request reports an unreachable Hub immediately.
+        info = retried(lambda: model_info(repo_id, revision=revision, timeout=_TIMEOUT_S))
         files = [sibling.rfilename for sibling in info.siblings or ()]
         if ADAPTER_CONFIG in files:
             raise UserError(
@@ -108,11 +107,11 @@ def find_source(name: str, base: Path, commit: str = "") -> ModelSource:
                 "folder",
                 key="executor.model_path",
             )
-        snapshot = Path(hf_hub_download(repo_id, "config.json", revision=revision)).parent.resolve()
+        snapshot = _download(repo_id, "config.json", revision).parent.resolve()
         # Fetch tokenizer files last, because they mark the snapshot as complete.
         for file in sorted(files, key=lambda file: file in TOKENIZER_FILES):
             if "/" not in file and file.endswith(SMALL_FILE_SUFFIXES):
-                hf_hub_download(repo_id, file, revision=snapshot.name)
+                _download(repo_id, file, snapshot.name)
     if missing := [shard for shard in shard_names(snapshot) if shard not in files]:
         raise UserError(
             f"{name} has no {missing[0]}; use a model with safetensors weights", key="executor.model_path"
@@ -131,6 +130,12 @@ def commit_of_run(root: Path, name: str) -> str:
     repo = re.escape(name.partition("@")[0].replace("/", "--"))
     found = re.search(rf"/models--{repo}/snapshots/([0-9a-f]{{40}})$", path)
     return found[1] if found else ""
+
+
+def _download(repo_id: str, file: str, revision: str | None) -> Path:
+    from huggingface_hub import hf_hub_download
+
+    return Path(retried(lambda: hf_hub_download(repo_id, file, revision=revision)))
 
 
 @contextmanager
@@ -153,6 +158,8 @@ def _hub_errors(place: str) -> Iterator[None]:
 def _explain(error: BaseException) -> str:
     from huggingface_hub import errors
 
+    if (refusal := passing_refusal(error)) is not None:
+        return f"the hub still answers HTTP {refusal.status_code} after several tries; try again later"
     if isinstance(error, errors.LocalEntryNotFoundError) and error.__cause__:
         error = error.__cause__
     status = getattr(getattr(error, "response", None), "status_code", None)

@@ -10,6 +10,7 @@ from typing import Any
 from libra.core.errors import UserError
 from libra.cost.hardware import catalogue_name_of_hub_id, config_keys
 from libra.cost.model_config import ModelConfig, is_hub_id, is_model_path
+from libra.system._hub_retries import retried
 
 _first_cache: ContextVar[Path | None] = ContextVar("first_cache", default=None)
 
@@ -69,7 +70,7 @@ def _download(hub_id: str, folder: Path) -> dict[str, Any]:
         if snapshot := cached_snapshot(repo, revision or None):
             path = snapshot / "config.json"
         else:
-            path = hub.hf_hub_download(repo, "config.json", revision=revision or None)  # pyright: ignore[reportUnknownMemberType]
+            path = retried(lambda: hub.hf_hub_download(repo, "config.json", revision=revision or None))  # pyright: ignore[reportUnknownMemberType]
     except Exception as error:  # The hub client's errors have no common base class.
         raise UserError(
             f"{hub_id} is not in the cost catalogue, there is no such file or folder in {folder}, and the hub gave "

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import UserError
+from libra.system._hub_retries import retried
 from libra.workloads.formats._estimate import estimated_tokens
 
 CHARS_PER_TOKEN: Final = 4
@@ -97,4 +98,4 @@ def load_tokenizer(source: str) -> Any:
 
 @lru_cache(maxsize=2)
 def _from_hub(tokenizers: Any, name: str) -> Any:
-    return tokenizers.Tokenizer.from_pretrained(name)
+    return retried(lambda: tokenizers.Tokenizer.from_pretrained(name))
