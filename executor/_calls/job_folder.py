@@ -9,6 +9,7 @@ from typing import Final, Self
 from executor.runtime.store.run_state import RunState
 from libra.core.errors import UserError
 from libra.system import atomic
+from libra.system._usercode.snapshot import SUFFIX
 from libra.system.attempts import ATTEMPTS, LOCK_FILE
 from libra.system.locks import take_lock
 
@@ -56,9 +57,9 @@ class JobFolder:
         return has_attempts or RunState.read(self.root) != self._state
 
     def write(self, files: Mapping[str, bytes]) -> None:
-        """Write files to the staging folder."""
+        """Write files to the staging folder. Snapshots are private, because a function may capture a key."""
         for name, content in files.items():
-            (self.draft / name).write_bytes(content)
+            atomic.write_file(self.draft / name, content, private=name.endswith(SUFFIX))
 
     def install(self) -> None:
         """Move the staged files into place, backing up any replaced files for `undo`."""

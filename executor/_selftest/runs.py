@@ -25,6 +25,7 @@ from libra.core.errors import UserError
 from libra.record.derived.curves import STEPS_FILE, read_curve
 from libra.record.reader import Run
 from libra.record.results._attempts import last_attempt
+from libra.system import atomic
 from libra.system._usercode.shadowing import module_command
 
 MAX_LOGPROB_DIFF: Final = 0.05
@@ -262,7 +263,7 @@ async def _train(
         is_over: A callback that stops the run early by returning True.
     """
     file, root, log = folder / "experiment.yaml", folder / _RUN, folder / "driver.log"
-    file.write_text(yaml.safe_dump(site.with_settings(settings).document.tree), encoding="utf-8")
+    atomic.write_file(file, yaml.safe_dump(site.with_settings(settings).document.tree), private=True)
     argv = [*module_command(sys.executable, "executor"), "run", str(file), "--out", str(root)]
     process = await ManagedProcess.start("the run", argv, {}, log)
     expected = Exit.DONE

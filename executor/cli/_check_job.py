@@ -15,6 +15,7 @@ from executor.startup._hub_copy import with_shared_model
 from executor.startup.plan import RunPlan
 from libra.core._error_parts import Place
 from libra.core.errors import UserError, changed
+from libra.system import atomic
 from libra.system.slurm import commands, script
 from libra.system.slurm._clusters import stored_cluster
 from libra.system.slurm._pending import PendingReasons
@@ -63,7 +64,7 @@ def run_in_job(
         UserError: If a Slurm command fails, or the wait exceeds `timeout_s`.
     """
     job_log(folder).parent.mkdir()
-    (folder / "job.sbatch").write_text(text, encoding="utf-8")
+    atomic.write_file(folder / "job.sbatch", text)
     job_id = script.submit(folder / "job.sbatch")
     say(f"job {job_id} checks the nodes; waiting for it, and Ctrl-C cancels it")
     cluster = stored_cluster(folder)

@@ -32,6 +32,7 @@ from libra.config.policies._roles import check_role
 from libra.core.errors import UserError
 from libra.record.derived._learning import describe_step
 from libra.record.derived.curves import STEPS_FILE, read_curve
+from libra.system import atomic
 from libra.system.slurm import script
 
 _POLL_S = 1.0
@@ -90,7 +91,7 @@ def queue_job(folder: RunFolder, text: str, total_steps: int) -> None:
     root = folder.root
     folder.logs.mkdir(exist_ok=True)
     path = folder.logs / "job.sbatch"
-    path.write_text(text, encoding="utf-8")
+    atomic.write_file(path, text)
     state = RunState.read(root)
     job_id = script.submit(path)
     state.begin(root, "submitted", job_id, total_steps, str(job_log(root, job_id)))

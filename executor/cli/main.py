@@ -8,13 +8,14 @@ import argparse
 import os
 import sys
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, redirect_stderr
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO, cast
 
 from executor.cli._commands import COMMANDS, PROG, help_page
 from executor.cli._error_file import report
+from executor.cli._redacted_stream import RedactedStream
 from executor.system import _progress
 from executor.system.importing import lasting_imports
 from libra.config._install_paths import install_executor
@@ -43,7 +44,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         report(error, args.error_file)
         return 2
     try:
-        with _progress.reporting(_say) if args.verb == ("running", "run") else nullcontext():
+        with (
+            redirect_stderr(cast(TextIO, RedactedStream(sys.stderr))),
+            _progress.reporting(_say) if args.verb == ("running", "run") else nullcontext(),
+        ):
             return _dispatch(args)
     except ModuleNotFoundError as error:
         package = (error.name or "").partition(".")[0]

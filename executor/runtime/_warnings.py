@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from libra.system._secrets.removing import without_secrets
 from libra.system.attempts import RUN_FILE
 
 _FILE: Final = "logs/warnings.log"
@@ -26,7 +27,7 @@ def keep_warning(root: Path, line: str) -> None:
         with suppress(OSError):
             (root / _FILE).parent.mkdir(exist_ok=True)
             with (root / _FILE).open("a", encoding="utf-8", errors="replace") as file:
-                print(*line.removeprefix(_PREFIX).splitlines(), file=file)
+                print(*without_secrets(line).removeprefix(_PREFIX).splitlines(), file=file)
 
 
 def keeping_warnings(root: Path, say: Callable[[str], None]) -> Callable[[str], None]:

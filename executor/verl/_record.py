@@ -18,6 +18,7 @@ from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.record._journal import header_line, read_journal, rebuild
 from libra.record.manifest import RunInfo
+from libra.system import atomic
 from libra.system.attempts import ATTEMPTS, LOCK_FILE, RUN_FILE, journals_in
 from libra.system.locks import take_lock
 
@@ -75,7 +76,7 @@ class Attempt:
         number = 1 + max((int(name) for name in names if name.isdecimal()), default=0)
         self._lock, self._folder = lock, attempts / f"{number:03d}"
         self.journal = attempts / f".{self._folder.name}.journal"
-        job_file(self.journal).write_bytes(job)
+        atomic.write_file(job_file(self.journal), job)
         self.journal.write_bytes(header_line(info, files).rstrip() + b" " * _SPARE_BYTES + b"\n")
 
     def close(self, reason: EndReason) -> None:

@@ -33,6 +33,7 @@ from libra.record.manifest import file_sha256
 from libra.record.rows import recorded_class, rows_to_actions, rows_to_events, stored_digests
 from libra.record.schema import ACTIONS, DERIVED, EVENTS, SCHEMA_VERSION, derived_schema
 from libra.record.versions import VERSION_KEY, stored_version
+from libra.system._secrets.removing import remember_secrets, without_secrets
 
 if TYPE_CHECKING:  # pandas is imported lazily, so that showing only a summary does not load it.
     import pandas as pd
@@ -120,12 +121,16 @@ class Run:
         config_version(manifest, path / "manifest.json")
         if missing := [key for key in REQUIRED_KEYS if key not in manifest]:
             raise UserError(f"{path / 'manifest.json'}: lacks {missing[0]!r}; run it again")
+        remember_secrets(manifest["config"])  # Its notes may quote them.
         return cls(path, manifest)
 
-    @property
+    @cached_property
     def config(self) -> dict[str, Any]:
-        """The run's resolved config as stored. To use it again, see `libra.migrations.config.recorded_config`."""
-        return self.manifest["config"]
+        """The run's resolved config as stored, but without any secret that an earlier release left in it.
+
+        To use it again, see `libra.migrations.config.recorded_config`.
+        """
+        return without_secrets(self.manifest["config"])
 
     @property
     def policies(self) -> dict[str, str]:

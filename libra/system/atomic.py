@@ -5,25 +5,38 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from libra.system._secrets.removing import holds_secret
+
 
 def partial_path(final: Path) -> Path:
     """Return the hidden temporary path that is written first and then renamed to `final`."""
     return final.with_name(f".{final.name}.partial")
 
 
-def write_file(path: Path, content: str | bytes, *, partial: Path | None = None, sync: bool = False) -> None:
+def write_file(
+    path: Path,
+    content: str | bytes,
+    *,
+    partial: Path | None = None,
+    sync: bool = False,
+    private: bool = False,
+) -> None:
     """Write a file atomically. On `OSError`, delete the temporary file and re-raise.
+
+    A file that holds a secret can be read only by its owner.
 
     Args:
         partial: The temporary file. Concurrent writers each need their own.
         sync: Whether to fsync, so that the new content survives a machine crash.
+        private: Whether to treat the content as a secret, whatever it looks like.
     """
     partial = partial or partial_path(path)
     try:
-        if isinstance(content, str):
-            partial.write_text(content, encoding="utf-8")
-        else:
-            partial.write_bytes(content)
+        data = content.encode() if isinstance(content, str) else content
+        if private or holds_secret(data):
+            partial.unlink(missing_ok=True)  # A leftover would keep its mode.
+            partial.touch(mode=0o600)
+        partial.write_bytes(data)
         if sync:
             _sync(partial)
         partial.replace(path)

@@ -4,9 +4,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._inputs import named_files, refuse_to_delete
 from libra.config.resolve import Resolved
 from libra.core.ids import EndReason
 from libra.record.host import HostClock
+from libra.record.own_files import record_files
 from sim.runner.simulation import simulate
 from sim.sweeps._removable import check_removable
 
@@ -31,6 +33,12 @@ def simulate_into(
     """
     if fresh:
         check_removable(directory, "manifest.json")
+        if (directory / "manifest.json").exists():
+            from sim.sweeps.grid import declared_files
+
+            refuse_to_delete(
+                record_files(directory), [*named_files(resolved.document), *declared_files(resolved)]
+            )
     problems: list[str] = []
     reason, figures = simulate(
         resolved,

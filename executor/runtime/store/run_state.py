@@ -17,6 +17,7 @@ from typing import Final, Literal, Self
 from executor.runtime.store.run_folder import STATE_FILE, STOP_FILE, write_json
 from libra.core.errors import UserError
 from libra.record.versions import VERSION_KEY
+from libra.system._secrets.removing import without_secrets
 
 Phase = Literal["new", "submitted", "starting", "running", "saving", "requeued", "done", "stopped", "failed"]
 
@@ -99,6 +100,10 @@ class RunState:
     def write(self, root: Path) -> None:
         """Write `status.json` atomically, keeping only recent incidents. Raises OSError."""
         del self.incidents[:-_INCIDENTS_KEPT]
+        self.first_error, self.incidents = (
+            without_secrets(self.first_error),
+            [*map(without_secrets, self.incidents)],
+        )
         write_json(root / STATE_FILE, {VERSION_KEY: STATE_VERSION, **dataclasses.asdict(self)})
 
     def begin(self, root: Path, phase: Phase, job_id: str, total_steps: int, log: str = "") -> None:

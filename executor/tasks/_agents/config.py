@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from executor.tasks._rewards.weighted_rewards import Part
+from libra.system._secrets.removing import without_secrets
 
 MAX_BODY_BYTES: Final = 8 * 2**20
 
@@ -75,4 +76,4 @@ class AgentConfig:
     @property
     def name(self) -> str:
         """The agent's name in error messages."""
-        return self.function or repr(self.command[:60])
+        return self.function or repr(without_secrets({"command": self.command})["command"][:60])

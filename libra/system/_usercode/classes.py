@@ -7,9 +7,11 @@ from types import ModuleType
 from typing import Any, Final
 
 from libra.core.errors import UserError
+from libra.system._secrets.removing import without_secrets
 from libra.system._usercode.digest import MAIN, code_of
 from libra.system._usercode.edits import remember
 from libra.system._usercode.loading import is_file, load_module, module_name
+from libra.system._usercode.trust import check_may_load
 
 _import_time_digests: Final[dict[str, str]] = {}
 """The import-time digest of each class whose user modules were all first imported by Libra, by class name."""
@@ -17,6 +19,7 @@ _import_time_digests: Final[dict[str, str]] = {}
 
 def load_class(name: str) -> type[Any]:
     """Import and return the class `file.py:Class` or `package.module:Class`, or raise `UserError`."""
+    check_may_load(name)
     source, _, class_name = name.rpartition(":")
     parts = () if is_file(source) else source.split(".")
     if not all(part.isidentifier() for part in (*parts, class_name)):
@@ -82,7 +85,7 @@ def described(error: BaseException, module: str, otherwise: str = "") -> str:
     Args:
         otherwise: The location to show if no frame is in `module`. Defaults to the innermost frame.
     """
-    lines = str(error).splitlines()
+    lines = without_secrets(str(error)).splitlines()
     text = f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
     places = [
         (frame.f_globals.get("__name__") == module, f"{frame.f_code.co_filename}:{line}")

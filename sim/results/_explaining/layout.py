@@ -13,6 +13,7 @@ from libra.planner.search import solve
 from libra.planner.sharing import SharedModel, best_shared
 from libra.planner.step_model import predict
 from libra.record.reader import Run
+from libra.system._usercode.trust import without_user_code
 from sim.results._data.conditions import setting
 from sim.results._data.job_differences import own_roles
 from sim.results._explaining.reruns import baseline_metrics, shortened, simulated, variant
@@ -52,7 +53,8 @@ def better_layout(run: Run) -> BetterLayout | None:
     key = hash_tree([run.manifest, str(run.directory)])
     if key not in _found:
         try:
-            _found[key] = _try_plan(run)
+            with without_user_code():
+                _found[key] = _try_plan(run)
         except (UserError, OSError):
             return None
     return _found[key]

@@ -11,6 +11,8 @@ from html import escape
 from itertools import chain, repeat
 from typing import Any, Final
 
+from libra.system._secrets.removing import without_secrets
+
 STYLE: Final = """
 :root { color-scheme: light dark; --fg: #1b1f24; --bg: #fff; --muted: #59636e; --line: #d8dee4; --soft: #f6f8fa;
   --good: #116329; --bad: #a40e26; --warn: #fff4ce; }
@@ -92,7 +94,7 @@ def links(paths: Iterable[str]) -> str:
 
 def notes(lines: Iterable[str]) -> str:
     """Return each line as an HTML paragraph in small type."""
-    return "\n".join(f'<p class="note">{escape(line)}</p>' for line in lines)
+    return "\n".join(f'<p class="note">{escape(without_secrets(line))}</p>' for line in lines)
 
 
 def items(lines: Iterable[tuple[str, str]], details: Iterable[str] = ()) -> str:

@@ -7,6 +7,7 @@ from typing import Final
 
 from libra.record._summary.data_text import describe_data
 from libra.record.frames import step_times
+from libra.system._secrets.removing import without_secrets
 from sim.results._data.conditions import setup_line
 from sim.results._explaining.explanation import featured, gpu_time_rows, movers
 from sim.results._explaining.fairness import difference_lines, reservations
@@ -233,8 +234,14 @@ def provenance(result: ShownRun | AnySweep) -> Iterator[str]:
     rows["packages"] = list(packages)
     mixed = len(set(rows["code hash"])) > 1
     warning = ["Cells were made by different versions of the code: compare them with care."] if mixed else []
-    configs = [page.folded("Configuration", runs[0].manifest.get("config", {}))] if runs else []
+    configs = (
+        [page.folded("Configuration", without_secrets(runs[0].manifest.get("config", {})))] if runs else []
+    )
     if runs and isinstance(result, ShownSweep):
         first = result.representative() or runs[0]
-        configs = [page.folded(f"Configuration of cell {first.cell}", first.manifest.get("config", {}))]
+        configs = [
+            page.folded(
+                f"Configuration of cell {first.cell}", without_secrets(first.manifest.get("config", {}))
+            )
+        ]
     yield page.section("Configuration and provenance", page.notes(warning), page.facts(rows), *configs)

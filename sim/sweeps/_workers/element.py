@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from libra.core.errors import UserError
+from libra.system import atomic
 from sim.sweeps.execute import CellResult, LocalProcesses, Output, run_cells
 from sim.sweeps.grid import Cell
 from sim.sweeps.inputs import Inputs
@@ -19,7 +20,7 @@ from sim.sweeps.inputs import Inputs
 
 def write_share(folder: Path, index: int, output: Output, inputs: Inputs, cells: Sequence[Cell]) -> None:
     """Write the files that assign these simulations to Slurm array task `index`."""
-    (folder / f"{index}.pickle").write_bytes(pickle.dumps((output, inputs, cells)))
+    atomic.write_file(folder / f"{index}.pickle", pickle.dumps((output, inputs, cells)), private=True)
     (folder / f"{index}.cells").write_text("".join(f"{cell.name}\n" for cell in cells), encoding="utf-8")
 
 

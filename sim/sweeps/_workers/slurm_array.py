@@ -17,6 +17,7 @@ from typing import Final
 
 from libra.core._error_parts import SLURM, option
 from libra.core.errors import UserError
+from libra.system import atomic
 from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import script
 from libra.system.slurm._clusters import clusters_asked, stored_cluster
@@ -156,7 +157,7 @@ class SlurmArray:
         for cell in cells:
             forget_failure(output.directory, cell)  # An old error would be mistaken for this array's result.
         file = folder / "job.sbatch"
-        file.write_text(self._script(folder, count), encoding="utf-8")
+        atomic.write_file(file, self._script(folder, count))
         if self._left_out:
             self._note(
                 f"note: a simulated cell needs one core and no GPU, so the job leaves out {' '.join(self._left_out)}"

@@ -78,9 +78,7 @@ def test_nothing_of_the_earlier_result_is_left(verb):
 def test_a_sweep_does_not_delete_its_own_workload(refused):
     assert main([*VERBS["sweep"], "--out", "out"]) == 0
     workload = "workload={kind: run, path: out/cells/seed=0}"
-    assert "the sweep reads this file" in refused(
-        *VERBS["sweep"], "--out", "out", "--fresh", "--set", workload
-    )
+    assert "the job reads this" in refused(*VERBS["sweep"], "--out", "out", "--fresh", "--set", workload)
 
 
 def test_a_notebook_cell_can_be_run_twice():

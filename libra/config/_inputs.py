@@ -1,0 +1,67 @@
+"""Finds the files that a job reads, so that `--fresh` never deletes one of them."""
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from libra.config._key_tree import leaves
+from libra.config._reading.tree import Document
+from libra.core._error_parts import ANOTHER_OUT, FRESH
+from libra.core.errors import UserError
+
+_SEPARATORS: Final = re.compile(r"""[\s=,:;"']+""")
+"""Splits a command, an option or `file.py:name` into the words that may be paths."""
+_MAX_LINKS: Final = 40
+_MAX_ENTRIES: Final = 10_000
+"""The number of entries of a folder that are searched for links. A data folder may have millions."""
+
+
+def named_files(document: Document) -> set[Path]:
+    """Return a job's config files, and each existing file or folder that one of its values names.
+
+    Every string counts, because users' own settings and commands can name files too.
+    """
+    found = {origin.file for origin in map(document.origin, document.origins) if origin.file}
+    for place, value in leaves(document.tree, lambda _, each: isinstance(each, dict | list | tuple)):
+        if isinstance(value, str) and value and place != ("name",):
+            folder = document.folder_of(place)
+            words = filter(None, {value, *_SEPARATORS.split(value)})
+            found.update(folder / os.path.expanduser(word) for word in words if "\0" not in word)
+    return set(filter(os.path.exists, found))
+
+
+def refuse_to_delete(doomed: Iterable[Path], inputs: Iterable[Path]) -> None:
+    """Raise UserError if deleting the files and folders `doomed` would take away one of a job's `inputs`.
+
+    An input is also lost if it is reached through a deleted link, or is a folder with links to deleted files.
+    """
+    entries = {path.parent.resolve() / path.name for path in doomed}
+    for path in sorted(set(inputs)) if entries else ():
+        for each in (path, *_links_in(path)):
+            if not entries.isdisjoint(_entries_on_the_way(each)):
+                raise UserError(
+                    ("the job reads this, and ", FRESH, " would delete it"),
+                    place=os.path.abspath(each),
+                    fix=("copy it elsewhere, or ", ANOTHER_OUT),
+                )
+
+
+def _links_in(folder: Path) -> list[Path]:
+    """Return the links in a folder, as a model that shares another's weights has them."""
+    with suppress(OSError), os.scandir(folder) as entries:
+        return [Path(each.path) for each in islice(entries, _MAX_ENTRIES) if each.is_symlink()]
+    return []
+
+
+def _entries_on_the_way(path: Path, depth: int = 0) -> Iterator[Path]:
+    """Yield the real location of each folder, link and file through which `path` is opened."""
+    path = path.absolute()
+    for each in (path, *path.parents):
+        entry = Path(os.path.realpath(each.parent), each.name)
+        yield entry
+        if depth < _MAX_LINKS and os.path.islink(entry):
+            yield from _entries_on_the_way(entry.parent / entry.readlink(), depth + 1)

@@ -1,0 +1,128 @@
+"""Recognizes secrets in settings and environment variables, by their names and by their form."""
+
+import os
+import re
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Final
+
+_SECRET_NAME: Final = re.compile(
+    r"(secret|passw(or)?d|passphrase|credential|cookie|apikey|apitoken|accesstoken|authtoken"
+    r"|(^|_)(pwd?|pass|auth|authorization|bearer|jwt|sig|signature|dsn|webhook(_url)?)"
+    r"|(^|_)(api|access|secret|private|auth|bearer|hf|hub|refresh|licen[cs]e)_(key|token)(_id)?)s?(_value)?_?\d*$"
+    r"|(^|_)api_key_(?!variable|var|env|file|path|name|header)"
+)
+_KEY_NAME: Final = re.compile(r"(^|_)(key|token)s?_?\d*$")
+"""Names that a secret may have, but also a column or a special token."""
+_ORDINARY_NAME: Final = re.compile(
+    r"(^|_)(eos|bos|pad|unk|sep|cls|mask|stop|start|end|special|new|max|min|num|think|answer|prompt|question"
+    r"|response|label|text|column|sort|group|cache|input|output|image|video|audio|fn|metric)_(key|token)s?$"
+    r"|_tokens$"
+)
+_NUMERIC_SECRET_NAME: Final = re.compile(r"(secret|passw(or)?d|pwd|api_?key)$")
+_DIGEST_NAME: Final = re.compile(r"(revision|commit|sha\d*|md5|hash|digest|checksum|(^|_)(id|ref|name))s?$")
+_ORDINARY_VALUE: Final = re.compile(
+    r"[A-Za-z][a-z]{0,11}([_. /][A-Za-z][a-z]{0,11})*|\d{0,7}|[<\[\s].*|.{,3}", re.S
+)
+
+WELL_KNOWN: Final = re.compile(
+    r"(?<=://)(?!git@)[^/\s<>\"']+(?=@(?!sha256:))"
+    r"|(?<![\w-])((sk|glpat|nvapi|xai|xox[abp])-(?=[a-z_-]*[A-Z\d])[\w-]{16,}|(hf|gh[opsu]|gsk)_[A-Za-z\d]{16,}"
+    r"|(github_pat|wandb_v1)_\w{20,}|AKIA[A-Z\d]{16}|AIza[\w-]{35}|eyJ[\w-]{8,}\.eyJ[\w-]{4,}\.[\w-]+)"
+)
+"""Matches credentials in URLs, and the API keys of well-known services."""
+_RANDOM_WORD: Final = re.compile(r"(?<!\S)(?=\S*\d)(?=\S*[A-Za-z])[A-Za-z\d+=]{32,}(?!\S)")
+_ASSIGNMENT: Final = re.compile(
+    r"""(?<![\w-])(?=(?:--(?P<flag>[\w-]+)(?:", *|\s+)(?!-)|(?P<name>[\w-]+)\\?["']?\s*[=:]\s*)"""
+    r"""(?:"(?P<double>[^"]*)"|'(?P<single>[^']*)'|(?:Bearer |Basic |Token )?(?P<bare>[^\s"'&;,]+)))"""
+)
+"""Matches `--flag VALUE`, `NAME=VALUE` and `name: VALUE` in a command, a URL or JSON, also if nested."""
+_LOGIN: Final = re.compile(r"""(?:\bBearer |(?<!\S)(?:-u|--user)[ =]["']?[^\s:]+:(?!\d+\b))([^\s"']+)""")
+_FLAG: Final = re.compile(r"--[\w-]+")
+SHORTEST_SECRET: Final = 8
+"""The length from which a secret is sought wherever it may appear. Shorter strings are too common."""
+
+
+@lru_cache(maxsize=4096)
+def secrets_in_setting(parent: str, name: str, value: str) -> tuple[str, ...]:
+    """Return the secrets in a setting's text: the whole text, parts of it such as a command's, or none.
+
+    Args:
+        parent: The name of the section that holds the setting.
+    """
+    in_headers = _words(parent).endswith("headers") and not re.match(r"content|accept|user.agent", name, re.I)
+    is_whole = _is_secret("key" if in_headers else "", value) or _is_secret(name, value)
+    if is_whole or (_SECRET_NAME.search(_words(parent)) and _is_literal(value)):
+        return value, *_parts(name, value)
+    return tuple(_parts(name, value))
+
+
+def is_secret_number(name: str, value: int) -> bool:
+    """Return whether a setting is a password that YAML has read as a number."""
+    return value >= 10_000 and bool(_NUMERIC_SECRET_NAME.search(_words(name)))
+
+
+def is_flag(word: object) -> bool:
+    """Return whether a list's item is a flag, such as `--api-key`, which then names the next item."""
+    return isinstance(word, str) and bool(_FLAG.fullmatch(word))
+
+
+def secrets_in_environment() -> set[str]:
+    """Return the values of the environment variables whose names suggest secrets."""
+    values = (os.environ[name] for name in os.environ if is_secret_variable(name))  # noqa: TID251 - no setting
+    # PWD has such a name too.
+    return {value for value in values if is_distinctive(value) and not os.path.exists(value)}
+
+
+@lru_cache(maxsize=1024)
+def is_secret_variable(name: str) -> bool:
+    """Return whether the name of an environment variable suggests a secret."""
+    words = _words(name)
+    is_key = _KEY_NAME.search(words) and not _ORDINARY_NAME.search(words)
+    return words not in ("pwd", "oldpwd") and bool(is_key or _SECRET_NAME.search(words))
+
+
+def is_distinctive(secret: str) -> bool:
+    """Return whether a secret can be sought in any text, without finding an ordinary word or number."""
+    is_word = ((secret.isalpha() and secret.islower()) or secret.isdecimal()) and len(secret) <= 12
+    return len(secret) >= SHORTEST_SECRET and not is_word
+
+
+def _assigned_secrets(text: str) -> Iterator[str]:
+    """Yield the secrets that follow their names in a command, a URL or JSON."""
+    yield from filter(_is_literal, _LOGIN.findall(text))
+    for found in _ASSIGNMENT.finditer(text):
+        value = found["double"] or found["single"] or found["bare"] or ""
+        if _is_secret(found["flag"] or found["name"], value):
+            yield value
+
+
+def _parts(name: str, text: str) -> Iterator[str]:
+    for found in WELL_KNOWN.finditer(text):
+        yield found[0]
+        yield from found[0].split(":", 1)[1:]  # A program may print a URL's password alone.
+    yield from _assigned_secrets(text)
+    if not _DIGEST_NAME.search(_words(name)):
+        for found in _RANDOM_WORD.finditer(text):
+            before = text[: found.start()].split()[-1:]
+            if not any(_DIGEST_NAME.search(_words(word)) for word in before):
+                yield found[0]
+
+
+def _is_secret(name: str, value: str) -> bool:
+    if not (is_secret_variable(name) or _words(name) == "pwd") or not _is_literal(value):
+        return False
+    return name.isupper() or bool(_SECRET_NAME.search(_words(name))) or not _ORDINARY_VALUE.fullmatch(value)
+
+
+def _is_literal(value: str) -> bool:
+    """Return whether a value is given as it is, and is not empty, a switch, a flag or a reference to a variable."""
+    return bool(value) and not re.fullmatch(
+        r"\$[A-Z_][A-Z\d_]*|(\$[({]|`|--[a-z]).*|<removed>|[Nn]one|true|false", value
+    )
+
+
+@lru_cache(maxsize=4096)
+def _words(name: str) -> str:
+    """Convert `apiKey`, `--api-key` and `API_KEY` to `api_key`."""
+    return re.sub(r"(?<=[a-z])(?=[A-Z])|\W+", "_", name).strip("_").lower()
