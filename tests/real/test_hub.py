@@ -34,7 +34,9 @@ class Handler(BaseHTTPRequestHandler):
         verb, revision, *name = rest or ("revision", "main")
         commit = hub.main if revision == "main" else revision
         folder = hub.root / "served" / model / commit
-        if not folder.is_dir():
+        if hub.refusals:
+            self.answer(hub.refusals.pop(), b"", {"Retry-After": 0})
+        elif not folder.is_dir():
             self.answer(404, b"", {"X-Error-Code": "RepoNotFound"})
         elif verb == "revision":
             files = [{"rfilename": path.name} for path in folder.iterdir()]
@@ -57,7 +59,7 @@ class Handler(BaseHTTPRequestHandler):
 class Hub(ThreadingHTTPServer):
     def __init__(self, root):
         super().__init__(("127.0.0.1", 0), Handler)
-        self.root, self.requests, self.main = root, [], FIRST
+        self.root, self.requests, self.main, self.refusals = root, [], FIRST, []
         (root / "fake.yaml").write_text(EXPERIMENT)
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
@@ -144,6 +146,15 @@ def test_a_mistyped_folder_names_both_readings(hub, tmp_path):
     assert f"no folder {tmp_path / 'models/tyni'}, and the hub has no such model" in hub.refusal(
         "models/tyni"
     )
+
+
+def test_a_passing_refusal_is_retried(hub):
+    hub.upload(FIRST)
+    hub.refusals = [429] * 7
+    assert "still answers HTTP 429 after several tries; try again later" in hub.refusal()
+    hub.refusals = [429, 503]
+    done = hub.check()
+    assert done.returncode == 0, done.stderr
 
 
 def test_an_unreachable_hub(hub):

@@ -81,6 +81,12 @@ def test_a_sweep_does_not_delete_its_own_workload(refused):
     assert "the job reads this" in refused(*VERBS["sweep"], "--out", "out", "--fresh", "--set", workload)
 
 
+def test_a_run_does_not_delete_its_own_workload(refused):
+    assert main([*VERBS["run"], "--out", "out"]) == 0
+    workload = "workload={kind: run, path: out}"
+    assert "the job reads this" in refused(*VERBS["run"], "--out", "out", "--fresh", "--set", workload)
+
+
 def test_a_notebook_cell_can_be_run_twice():
     for seed in (1, 2):
         assert sim.run("tiny.yaml", seed=seed, out="out", fresh=True).manifest["seed"] == seed
