@@ -49,6 +49,7 @@ def earlier_run(tmp_path, monkeypatch):
     monkeypatch.setattr(running, "look_at_environment", start)
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
     monkeypatch.setattr(sys, "path", list(sys.path))
     RunFolder.open(Path("run"), {}, {}, fresh=False).close()
     for folder in ("kept", "run/final", "run/mine"):
