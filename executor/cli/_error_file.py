@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from libra.core.errors import RunFinished, UserError
+from libra.system import atomic
 
 
 def report(error: UserError, file: Path | None) -> None:
@@ -13,7 +14,9 @@ def report(error: UserError, file: Path | None) -> None:
     if file is not None:
         with suppress(OSError):
             # Other subclasses may be user-defined, and the caller might be unable to import them.
-            file.write_bytes(pickle.dumps(error if isinstance(error, RunFinished) else UserError(error)))
+            atomic.write_file(
+                file, pickle.dumps(error if isinstance(error, RunFinished) else UserError(error))
+            )
             return
     print(f"error: {error}", file=sys.stderr, flush=True)
 

@@ -21,7 +21,7 @@ _MAX_ENTRIES: Final = 10_000
 
 
 def named_files(document: Document) -> set[Path]:
-    """Return a job's config files, and each existing file or folder that one of its values names.
+    """Return a job's config files, and each existing file, folder or pattern that one of its values names.
 
     Every string counts, because users' own settings and commands can name files too.
     """
@@ -31,7 +31,7 @@ def named_files(document: Document) -> set[Path]:
             folder = document.folder_of(place)
             words = filter(None, {value, *_SEPARATORS.split(value)})
             found.update(folder / os.path.expanduser(word) for word in words if "\0" not in word)
-    return set(filter(os.path.exists, found))
+    return {path for path in found if os.path.exists(path) or "*" in str(path)}
 
 
 def refuse_to_delete(doomed: Iterable[Path], inputs: Iterable[Path]) -> None:

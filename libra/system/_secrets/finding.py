@@ -12,7 +12,10 @@ _SECRET_NAME: Final = re.compile(
     r"|(^|_)(api|access|secret|private|auth|bearer|hf|hub|refresh|licen[cs]e)_(key|token)(_id)?)s?(_value)?_?\d*$"
     r"|(^|_)api_key_(?!variable|var|env|file|path|name|header)"
 )
-_KEY_NAME: Final = re.compile(r"(^|_)(key|token)s?_?\d*$")
+_KEY_NAME: Final = re.compile(
+    r"(^|_)(key|token)s?(_?\d*|_for_\w+)$"
+    r"|(secret|password|credential)s?_(?!(\w+_)?(var|variable|env|file|path|dir|name|id)s?$)"
+)
 """Names that a secret may have, but also a column or a special token."""
 _ORDINARY_NAME: Final = re.compile(
     r"(^|_)(eos|bos|pad|unk|sep|cls|mask|stop|start|end|special|new|max|min|num|think|answer|prompt|question"
@@ -32,6 +35,7 @@ WELL_KNOWN: Final = re.compile(
 )
 """Matches credentials in URLs, and the API keys of well-known services."""
 _RANDOM_WORD: Final = re.compile(r"(?<!\S)(?=\S*\d)(?=\S*[A-Za-z])[A-Za-z\d+=]{32,}(?!\S)")
+_RANDOM_QUERY: Final = re.compile(r"[?&][\w-]+=(?=[\w%=-]*\d)(?=[\w%=-]*[A-Z])([\w%=-]{24,})")
 _ASSIGNMENT: Final = re.compile(
     r"""(?<![\w-])(?=(?:--(?P<flag>[\w-]+)(?:", *|\s+)(?!-)|(?P<name>[\w-]+)\\?["']?\s*[=:]\s*)"""
     r"""(?:"(?P<double>[^"]*)"|'(?P<single>[^']*)'|(?:Bearer |Basic |Token )?(?P<bare>[^\s"'&;,]+)))"""
@@ -102,6 +106,7 @@ def _parts(name: str, text: str) -> Iterator[str]:
         yield found[0]
         yield from found[0].split(":", 1)[1:]  # A program may print a URL's password alone.
     yield from _assigned_secrets(text)
+    yield from _RANDOM_QUERY.findall(text)
     if not _DIGEST_NAME.search(_words(name)):
         for found in _RANDOM_WORD.finditer(text):
             before = text[: found.start()].split()[-1:]

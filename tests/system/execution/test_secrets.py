@@ -145,6 +145,13 @@ def test_a_run_stores_and_uploads_no_secret(place, wandb, capsys):
     assert MARK not in repr([wandb.mock_calls, run.said, run.plan.resolved.shown(), capsys.readouterr()])
 
 
+def test_an_agent_that_prints_a_variable_leaves_it_in_a_private_log():
+    task = DATA | {"kind": "agent", "command": "echo ${JUDGE_TOKEN} >&2"}
+    scripted.train(Path.cwd(), task, scripted.in_turns("7"))
+    assert holders("run") == [Path("run/logs/agents.log")]
+    assert not Path("run/logs").stat().st_mode & 0o077
+
+
 def test_an_error_that_quotes_the_secret_is_stored_without_it():
     run = train(TASKS["reward_kwargs"] | {"reward_function": "with_secrets.py:refused"})
     assert "wrong key <removed>" in f"{run.outcome.error} {run.said}"
@@ -152,7 +159,7 @@ def test_an_error_that_quotes_the_secret_is_stored_without_it():
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_a_rotated_secret_resumes_and_any_other_edit_does_not(is_old, monkeypatch):
+def test_a_rotated_secret_resumes_and_any_other_edit_does_not(is_old, monkeypatch, capsys):
     first = train(TASKS["reward_kwargs"], "executor.evaluation.enabled=false")
     if is_old:  # As an earlier release wrote it.
         config = first.plan.resolved.tree_with_secrets()
@@ -162,6 +169,7 @@ def test_a_rotated_secret_resumes_and_any_other_edit_does_not(is_old, monkeypatc
                 stored["inputs"]["training"]["executor.engines.extra_args"] = ["--hf-token", f"{MARK}-engine"]
             file.write_text(json.dumps(stored))
         assert sim_main(["report", "run"]) == 0
+        assert MARK not in repr(capsys.readouterr())
     monkeypatch.setenv("EXPECTED", f"{MARK}-rotated")
     task = TASKS["reward_kwargs"] | {"reward_kwargs": {"api_key": f"{MARK}-rotated"}}
     sets = ("total_steps=2", "executor.evaluation.enabled=false")
@@ -217,11 +225,16 @@ def test_the_job_folder_of_a_python_call(monkeypatch):
 def test_simulations_of_a_job_with_secrets(capsys):
     file = write_experiment(Path.cwd(), {"description": f"{MARK}-shell"})
     assert sim_main(["run", str(file), "--out", "out/run", "--set", SETS[0]]) == 0
-    assert sim_main(["report", "out/run"]) == 0
     sweep = ["sweep", str(file), "--out", "out/sweep", "--jobs", "1", "--no-report"]
     assert sim_main([*sweep, "--set", SETS[0]]) == 0
     assert sim_main([*sweep, "--set", SETS[0].replace("-url", "-rotated")]) == 0
     assert_private("out")
+    assert MARK not in repr(capsys.readouterr())
+
+
+@pytest.mark.soak
+def test_a_search_keeps_secrets_only_in_the_jobs_that_it_writes(capsys):
+    file = write_experiment(Path.cwd(), {"description": f"{MARK}-shell"})
     found = sim.search(file, out="search", candidates=2, seeds=2, steps=2, jobs=1, choices=False)
     assert found.report().is_file()
     assert {file.suffix for file in holders("search")} == {".yaml"}

@@ -10,6 +10,7 @@ import pytest
 from executor.cli.main import main as executor_main
 from libra.record.manifest import config_sha256
 from sim.cli.main import main
+from tests.support.examples import soak_except
 from tests.support.fake_run import run_fake, write_model
 from tests.system.tiny import write_experiment
 
@@ -28,7 +29,9 @@ def nothing_ran(tmp_path, monkeypatch):
     assert not Path("ran").exists()
 
 
-@pytest.mark.parametrize("name", ["sent.py", "libra.sent.py", "libra.methods.py", "libra.x/sent.pickle"])
+@pytest.mark.parametrize(
+    "name", soak_except(["libra.sent.py", "sent.py", "libra.methods.py", "libra.x/sent.pickle"], 0)
+)
 def test_a_policy_that_a_record_names_is_not_loaded(name):
     file = write_experiment(Path.cwd())
     for out in ("run", "other"):

@@ -48,8 +48,6 @@ def earlier_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(running, "look_at_environment", start)
     monkeypatch.setattr(signal, "signal", lambda *_: None)
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
     monkeypatch.setattr(sys, "path", list(sys.path))
     RunFolder.open(Path("run"), {}, {}, fresh=False).close()
     for folder in ("kept", "run/final", "run/mine"):
@@ -87,6 +85,7 @@ def test_an_input_in_the_run_is_refused(words, capsys):
     before = files_below(Path("run"))
     assert main(["run", *words.split(), "--out", "run", "--fresh"]) == 2
     assert "the job reads this, and --fresh would delete it" in capsys.readouterr().err
+    shutil.rmtree("run/final/__pycache__", ignore_errors=True)  # Python's own, from importing the job's code.
     assert files_below(Path("run")) == before
 
 

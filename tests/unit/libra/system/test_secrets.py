@@ -18,6 +18,8 @@ SECRETS = [
         for name in ["key", "token", "judge_key", "api_key_2", "OPENAI_KEY", "credentials"]
     ),
     ("password: @", "48291736"),
+    ("password_of_judge: @", "Zq81x-77Lm"),
+    ("url: https://judge.example/api?code=@", "Zq81x77Lm_Zq81x77Lm-Zq81x77Lm"),
     ("api_keys: [other, @]", "hunter"),
     ("auth: {user: me, pin: @}", "Zq81x"),
     ("headers: {X-Team: @}", "Zq81x-77Lm"),
@@ -56,6 +58,8 @@ author: Qwen-2507
 api_key_variable: JUDGE_API_KEY
 api_key: ""
 secret: 42
+secret_word: apple
+password_file: /home/me/judge-1.txt
 revision: 0f3a9c1e77d24b6a8e5f0c1d2b3a4e5f6a7b8c9d
 model: Qwen/Qwen3-8B@0f3a9c1e77d24b6a8e5f0c1d2b3a4e5f6a7b8c9d
 image: docker://ubuntu@sha256:0f3a9c1e77d24b6a8e5f0c1d2b3a4e5f
