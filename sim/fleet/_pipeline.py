@@ -24,9 +24,9 @@ from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
 from libra.record.fleet_runs.outcome import Standing, StepTimes
 from libra.record.fleet_runs.timeline import Timeline
+from sim.fleet._ranks import TurnRanks
 from sim.fleet.faults import Breakage, Fault
 from sim.fleet.tenant import work_times
-from sim.fleet.turns import TurnRanks
 from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.config import SimConfig
 from sim.model.driver import World
@@ -180,7 +180,7 @@ class PooledPipeline:
     def _build_ports(self, episodes: dict[int, Episode]) -> None:
         clock, config, world, emit = self._clock, self._config, self._plan.world, self._events.emit
         environment = SimEnvironment(clock, episodes, config.tool_timeout_s, emit, world.slot_queues(clock))
-        self._ranks = TurnRanks(clock, self.spec.costs, self._times.load_s, emit)
+        self._ranks = TurnRanks(clock, self.spec.costs, self._times.load_s)
         self._engines = self._ranks.engines = SimEngines(
             clock,
             config.engine,

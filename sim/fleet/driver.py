@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final
+from typing import Final, TypeAlias
 
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
@@ -39,21 +39,22 @@ MAX_EVENTS_AT_ONCE: Final = 100_000
 
 
 @dataclass(frozen=True, slots=True)
-class Guest:
-    """The description of one pipeline to run in a fleet simulation.
+class FluidPipeline:
+    """The inputs for simulating a pipeline whose rollouts are modelled as a rate, under a fixed training loop.
 
     Attributes:
         make_tenant: Creates its simulated backend on the shared clock.
         holds_s: The expected duration of its GPU requests, by role and priority.
-        ordinary: The inputs for a turn-level simulation under its own training policy. If set, `loop` and
-            `make_tenant` are unused.
     """
 
     spec: PipelineSpec
     loop: LoopConfig
     make_tenant: Callable[[Clock], Tenant]
     holds_s: Mapping[tuple[Role, Priority], float] = field(default_factory=dict[tuple[Role, Priority], float])
-    ordinary: PipelinePlan | None = None
+
+
+Guest: TypeAlias = FluidPipeline | PipelinePlan
+"""The description of one pipeline to run in a fleet simulation."""
 
 
 class FleetDriver:
@@ -92,11 +93,11 @@ class FleetDriver:
         self._buckets: dict[str, tuple[int, int]] = dict.fromkeys(self.seats, (-1, 0))
 
     def _make_runner(self, guest: Guest) -> Seat | PooledPipeline:
-        if guest.ordinary is None:
+        if isinstance(guest, FluidPipeline):
             tenant = guest.make_tenant(self.clock)
             return Seat(guest.spec, guest.loop, tenant, self.emit, self.now_s, guest.holds_s)
         self._timeline = self._timeline or Timeline(self.controller.view)
-        return PooledPipeline(guest.ordinary, self.clock, self.emit, self._timeline)
+        return PooledPipeline(guest, self.clock, self.emit, self._timeline)
 
     def now_s(self) -> float:
         """Return the simulated seconds since the start."""

@@ -1,7 +1,7 @@
 """The interface of a pipeline's simulated backend, and the durations of its non-rollout work.
 
 A backend (`Tenant`) performs the work that `libra.fleet.member` requests, on the pool's clock.
-`sim.fleet.fluid` and `sim.fleet.turns` implement it.
+`sim.fleet.fluid` implements it.
 """
 
 from collections.abc import Callable, Sequence

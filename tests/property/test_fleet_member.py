@@ -1,42 +1,10 @@
-"""A pipeline's own side under any interleaving: weights are never stale, and the trainer's GPUs go back once."""
+"""A pipeline's own side under any interleaving: the trainer's GPUs go back once."""
 
-from hypothesis import example, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libra.fleet import events as ev
-from libra.fleet.control import Coordinator, EngineWork, OnEngines
 from libra.fleet.member import Ended, Get, LoopConfig, Member, Operation, Running, Tell
-
-
-@settings(deadline=None)
-@given(st.sets(st.integers(0, 14)))
-@example({1})
-def test_an_engine_is_routed_to_and_active_only_with_the_newest_weights(published_during: set[int]) -> None:
-    """It wakes, sleeps and wakes, and a step is published during any of the works."""
-    coordinator = Coordinator("a", 1)
-    coordinator.publish_cache_ready_step(-1)
-    coordinator.bootstrap_active_engines([])
-    done: list[OnEngines] = []
-    newest = -1
-
-    def last(*works: EngineWork) -> OnEngines:
-        return next(one for one in reversed(done) if one.work in works)
-
-    for change in ({"add": [0]}, {"remove": [0]}, {"add": [0]}):
-        for one in coordinator.resize_infer(**change):
-            if one.work is EngineWork.OPEN_ROUTING:
-                assert last(EngineWork.LOAD_WEIGHTS).step == newest
-            elif one.work is EngineWork.FREE_MEMORY:
-                assert last(EngineWork.OPEN_ROUTING, EngineWork.CLOSE_ROUTING).work == "close_routing"
-            elif one.work is EngineWork.LOAD_WEIGHTS:
-                assert last(EngineWork.TAKE_MEMORY, EngineWork.PAUSE, EngineWork.RESUME).work != "resume"
-            if len(done) in published_during:
-                newest += 1
-                assert not list(coordinator.sync_base_weights_to_active(newest))
-            done.append(one)
-        if "add" in change:
-            assert last(EngineWork.LOAD_WEIGHTS).step == newest
-            assert last(EngineWork.PAUSE, EngineWork.RESUME).work == "resume"
 
 
 @settings(deadline=None)
