@@ -23,8 +23,6 @@ from executor.system.launchers._connector import PatientConnector
 from executor.trainer.batch import Sample, StepResult, TrainBatch, unpack_arrays
 from libra.core.errors import UserError
 
-__all__ = ["StepResult", "TrainerClient", "TrainerLost"]
-
 _POLL_S = 0.25
 _HEARTBEAT_INTERVAL_S = 2.0
 _DEATH_WAIT_S = 5.0

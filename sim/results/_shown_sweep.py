@@ -9,8 +9,11 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from libra.core.errors import UserError
+from libra.record.results._plots.gpu_time import plot_gpu_time
+from libra.record.results._plots.latency import plot_latency_cdf, turn_latencies
 from libra.record.results._plots.steps import plot_steps
-from sim.results import _curves, _sweep_text, plots
+from libra.record.results._plots.style import colours_of
+from sim.results import _curves, _sweep_text
 from sim.results._data.conditions import (
     basis_line,
 )
@@ -21,6 +24,8 @@ from sim.results._naming import Arm, points_of
 from sim.results._shown_run import ShownRun
 from sim.results.labels import label
 from sim.results.plots._curves import plot_curves
+from sim.results.plots.differences import plot_differences
+from sim.results.plots.throughput import plot_bars
 from sim.results.regret import MAKESPAN, makespan_frame, policy_axis
 from sim.results.table import sweep_footnotes, sweep_rows
 
@@ -62,7 +67,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         return sweep_footnotes(self)
 
     def _colours(self, axis: str) -> dict[str, str]:
-        return plots.colours_of(self.file.axes.get(axis, [self.name]))
+        return colours_of(self.file.axes.get(axis, [self.name]))
 
     def plot_differences(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
         """Plot each variant's paired difference from the baseline, with its interval and a dot per seed."""
@@ -75,7 +80,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         shown = label(chosen)
         colours = [self._colours(row.axis)[row.point] for row in rows]
         remarks = [self._data_difference(*row.points).brief() for row in rows]
-        return plots.plot_differences(
+        return plot_differences(
             rows, seeds, colours, shown.name, unit=shown.unit, scale=shown.scale, remarks=remarks, ax=ax
         )
 
@@ -123,7 +128,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
     def plot_gpu_time(self, points: Sequence[Arm] | Arm | None = None, *, ax: Axes | None = None) -> Figure:
         """Plot each variant's GPU time by activity as a stacked bar."""
         frame = self.gpu_time(points)
-        return plots.plot_gpu_time(frame, *explanation.gpu_time_unit(frame), ax=ax)
+        return plot_gpu_time(frame, *explanation.gpu_time_unit(frame), ax=ax)
 
     def plot_throughput(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
         """Plot a bar chart of a metric, by default the sweep's main one, with intervals over seeds.
@@ -133,7 +138,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         chosen = self._metric(metric)
         shown = label(chosen)
         frame = self.frame if self.axis else self.frame.assign(sweep=self.name)
-        return plots.plot_bars(
+        return plot_bars(
             frame,
             chosen,
             shown.text,
@@ -159,7 +164,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
             raise UserError(f"{self.directory}: no axis changes the router, so there is no regret to plot")
         others = [name for name in self.axes if name != axis]
         text = label(MAKESPAN).text
-        return plots.plot_bars(
+        return plot_bars(
             makespan_frame(self),
             MAKESPAN,
             text,
@@ -184,12 +189,12 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         parts: dict[str, Any] = {}
         for name in self.file.axes.get(self.axis, [self.name]):
             runs = self.runs(at | ({self.axis: name} if self.axis else {}))
-            found = [plots.turn_latencies(r.turns) for r in runs if r.is_full and status_of(r) == "finished"]
+            found = [turn_latencies(r.turns) for r in runs if r.is_full and status_of(r) == "finished"]
             if found:
                 parts[name] = np.concatenate(found)
         place = ", ".join(f"{axis}: {name}" for axis, name in at.items())
         title = f"Turn latency, {place}" if place else ""
-        return plots.plot_latency_cdf(parts, title=title, colours=self._colours(self.axis), ax=ax)
+        return plot_latency_cdf(parts, title=title, colours=self._colours(self.axis), ax=ax)
 
     def __str__(self) -> str:
         return _sweep_text.answer(self, basis_line(self._records()))

@@ -11,7 +11,7 @@ from typing import Any
 
 
 class _CallablePackage(ModuleType):
-    # `sim.search` was released as a package, but users also call it as a function, like `sim.run`.
+    # Users call `sim.search` like `sim.run`, and importing this package would hide a function of that name.
 
     @property
     def __call__(self) -> Any:

@@ -11,7 +11,7 @@ import pytest
 
 import executor
 from executor.testing.tiny_model import make_tiny_model
-from sim.results.report.build import write_report
+from sim.results import open_result
 
 pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.timeout(1800)]
 
@@ -56,7 +56,7 @@ def test_a_script_trains_survives_an_interrupt_and_resumes(tmp_path):
     for row in map(json.loads, (root / "steps.jsonl").read_text().splitlines()):
         parts = row["reward_parts"]
         assert row["reward_mean"] == pytest.approx(parts["vowels"] + 0.1 * parts["short"])
-    html = write_report(root).read_text()
+    html = open_result(root).report().read_text()
     assert "Evaluation samples at step 0" in html
     assert "The parts of the training reward" in html
 

@@ -9,12 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from executor.system.launchers._reverse_connection import abort_when_lost, address_seen_from, call_from
+from executor.system.launchers._reverse_connection import abort_when_lost, call_from
 from executor.system.launchers.base import Launcher, Node, Process, Program, last_words
 from executor.tasks._agents import worker
 from executor.tasks.tools.result import EnvironmentFailed
-
-__all__ = ["RemoteProcess", "address_seen_from", "start_on"]
 
 
 @dataclass

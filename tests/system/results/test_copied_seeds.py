@@ -9,7 +9,6 @@ import sim
 from libra.core.errors import ResultWarning
 from sim.results._verdicts import copies_warning, seeds_are_copies
 from sim.results.regret import regrets
-from sim.results.report import write_report
 from sim.results.wins import duels
 
 ARMS = ["round_robin", "least_connections"]
@@ -44,7 +43,7 @@ def test_a_trace_in_file_order_gives_no_interval_and_no_verdict_anywhere(job):
     assert (row["verdict"], row["interval"], isnan(row["low [%]"])) == ("undecided", "none", True)
     assert {duel.outcome for duel in duels(sweep)} == {"undecided"}
     assert {each.to_bound[0].method for each in regrets(sweep)} == {"none"}
-    for text in (str(sweep), sweep._repr_html_(), write_report(sweep.directory).read_text()):
+    for text in (str(sweep), sweep._repr_html_(), sweep.report(sweep.directory).read_text()):
         assert " ".join(text.split()).count(WARNING) == 1
         assert "run more seeds for a verdict" not in text
     for figure in (sweep.plot_differences(), sweep.plot_throughput()):

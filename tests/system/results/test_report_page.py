@@ -16,9 +16,8 @@ from matplotlib.colors import to_hex
 
 import sim
 from libra.record.results._plots import fonts
+from libra.record.results._plots.style import png_bytes, svg_bytes
 from sim.cli.main import main
-from sim.results.plots import png_bytes, svg_bytes
-from sim.results.report import write_report
 from tests.support import fake_run
 from tests.support.advice import shrink_search
 from tests.system.tiny import write_experiment
@@ -79,7 +78,7 @@ def sweep(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def report(sweep):
-    return write_report(sweep.directory)
+    return sweep.report(sweep.directory)
 
 
 def svg_text(data):

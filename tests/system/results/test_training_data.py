@@ -13,7 +13,6 @@ from libra.record._summary.data_text import describe_data
 from libra.record._summary.metrics import SummaryBuilder
 from libra.record.frames import frame_columns
 from libra.record.timeline import FIRST_REPLICA_PID
-from sim.results.report import write_report
 
 LENGTHS = [[3000] * 4 if prompt % 7 == 3 else [150, 140, 160, 150] for prompt in range(200)]
 SHUFFLED = {"workload.order": "shuffle"}
@@ -94,7 +93,7 @@ def test_equal_batches_get_a_verdict_on_time_that_names_the_other_data(race, shu
 
 def test_the_report_shows_both_arms_with_their_data_stragglers_and_decisions(shuffled_race):
     race = shuffled_race
-    page = write_report(race.directory).read_text()
+    page = race.report(race.directory).read_text()
     assert "better, other data" in page
     assert 'class="better"' not in page
     assert "Training data of first" in page

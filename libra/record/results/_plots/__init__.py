@@ -1,1 +1,1 @@
-"""Plots of a single run, which `sim.results.plots` exports along with the plots of sweeps."""
+"""Plots of a single run. Those of sweeps are in `sim.results.plots`."""

@@ -8,10 +8,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from matplotlib.figure import Figure
 
-from libra.record.results._plots.gantt import MAX_BARS, MAX_LANES, MAX_REPLICAS, sample_turns
-from libra.record.results._plots.utilisation import time_mean
+from libra.record.results._plots.gantt import MAX_BARS, MAX_LANES, MAX_REPLICAS, plot_gantt, sample_turns
+from libra.record.results._plots.latency import plot_latency_cdf
+from libra.record.results._plots.style import png_bytes
+from libra.record.results._plots.utilisation import outages, time_mean, utilisation
 from sim.results import RunResult, SweepResult
-from sim.results.plots import outages, plot_bars, plot_gantt, plot_latency_cdf, png_bytes, utilisation
+from sim.results.plots.throughput import plot_bars
 
 SPANS = st.lists(st.tuples(st.floats(0, 90), st.floats(0, 10)), max_size=20)
 

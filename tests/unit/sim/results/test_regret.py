@@ -6,9 +6,8 @@ from math import isfinite
 import numpy as np
 import pytest
 
-from sim.results import SweepResult
+from sim.results import SweepResult, open_result
 from sim.results.regret import LOWER_BOUND, makespan_frame, policy_axis, regret_notes, regret_rows, regrets
-from sim.results.report import write_report
 from sim.results.text import MAX_WIDTH, columns_of_text
 from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
 
@@ -145,7 +144,7 @@ def test_the_plot_has_the_bound_then_the_oracle_then_the_policies(sweep):
 
 
 def test_the_page_has_regret_wins_and_their_figure(sweep, tmp_path):
-    page = write_report(sweep.directory, tmp_path).read_text()
+    page = open_result(sweep.directory).report(tmp_path).read_text()
     assert (tmp_path / "figures" / "regret.png").is_file()
     assert "<h2>Regret</h2>" in page
     assert "<h2>Wins</h2>" in page

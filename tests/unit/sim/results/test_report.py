@@ -10,8 +10,7 @@ import pandas as pd
 import pytest
 
 from libra.core.errors import UserError
-from sim.results import SweepResult
-from sim.results.report import write_report
+from sim.results import SweepResult, open_result
 from sim.results.report.files import csv_bytes, write_files
 from tests.system.tiny import files_below
 
@@ -46,7 +45,7 @@ def read(path):
 
 @pytest.fixture(scope="module")
 def sweep_report(sweep_dir, tmp_path_factory):
-    return write_report(sweep_dir, tmp_path_factory.mktemp("report") / "new" / "folder")
+    return open_result(sweep_dir).report(tmp_path_factory.mktemp("report") / "new" / "folder")
 
 
 def test_sweep_report_has_page_figures_and_timeline(sweep_report):
@@ -82,7 +81,7 @@ def test_page_tells_verdict_failure_and_provenance(sweep_report):
 
 
 def test_same_inputs_same_bytes(sweep_dir, sweep_report, tmp_path):
-    again = write_report(sweep_dir, tmp_path)
+    again = open_result(sweep_dir).report(tmp_path)
     assert again.read_bytes() == sweep_report.read_bytes()
     for name in ("timeline.json", "figures/steps.png", "figures/steps.svg", "tables/cells.csv"):
         assert (again.parent / name).read_bytes() == (sweep_report.parent / name).read_bytes()
@@ -92,14 +91,14 @@ def test_a_report_removes_its_own_old_files_and_keeps_the_users(make_run, tmp_pa
     paper = tmp_path / "paper"
     (paper / "figures").mkdir(parents=True)
     (paper / "figures" / "mine.png").write_bytes(b"mine")
-    write_report(make_run(tmp_path / "full"), paper)
+    open_result(make_run(tmp_path / "full")).report(paper)
     assert (paper / "figures" / "steps.png").is_file()
     summary = make_run(tmp_path / "summary", level="summary")
-    write_report(summary, paper)
+    open_result(summary).report(paper)
     assert [path.name for path in (paper / "figures").iterdir()] == ["mine.png"]
     assert not (paper / "timeline.json").exists()
     (paper / "timeline.json").write_text("mine")
-    write_report(summary, paper)
+    open_result(summary).report(paper)
     assert (paper / "timeline.json").read_text() == "mine"
 
 
@@ -110,7 +109,7 @@ def test_a_users_file_with_a_name_of_the_report_is_not_overwritten(make_run, tmp
     (paper / name).write_text("mine")
     before = files_below(paper)
     with pytest.raises(UserError, match=f"{name}: was not written by Libra.*give another --out"):
-        write_report(make_run(tmp_path / "run", level="summary"), paper)
+        open_result(make_run(tmp_path / "run", level="summary")).report(paper)
     assert files_below(paper) == before
 
 
@@ -147,7 +146,7 @@ def test_timelines_show_the_winner_beside_its_baseline(sweep_report):
 
 def test_run_report_goes_beside_the_data_by_default(make_run, tmp_path):
     run = make_run(tmp_path / "run", name="a <b> & c")
-    path = write_report(run)
+    path = open_result(run).report()
     assert "Plans" not in read(path).text  # it never planned
     assert path == run / "report.html"
     page = read(path)
@@ -162,15 +161,15 @@ def test_run_report_goes_beside_the_data_by_default(make_run, tmp_path):
 def test_a_run_that_was_cut_off_says_so(make_run, tmp_path):
     told = "This run was ended before its work was done"
     run = make_run(tmp_path / "run", level="summary")
-    assert told not in " ".join(read(write_report(run)).text)
+    assert told not in " ".join(read(open_result(run).report()).text)
     manifest = json.loads((run / "manifest.json").read_text()) | {"exit_reason": "time_limit"}
     (run / "manifest.json").write_text(json.dumps(manifest))
-    assert told in " ".join(read(write_report(run)).text)
+    assert told in " ".join(read(open_result(run).report()).text)
 
 
 def test_summary_only_sweep_says_what_it_cannot_show(make_sweep, tmp_path):
     sweep = make_sweep(tmp_path / "s", {"slow": 1.0, "fast": 1.5}, level="summary")
-    path = write_report(sweep)
+    path = open_result(sweep).report()
     text = " ".join(read(path).text)
     assert "Recorded as summaries only" in text
     assert "fast makes" in text
@@ -179,14 +178,14 @@ def test_summary_only_sweep_says_what_it_cannot_show(make_sweep, tmp_path):
 
 
 def test_summary_only_run_has_its_figures_of_merit(make_run, tmp_path):
-    path = write_report(make_run(tmp_path / "run", level="summary"))
+    path = open_result(make_run(tmp_path / "run", level="summary")).report()
     text = " ".join(read(path).text)
     assert "Recorded as summaries only" in text
     assert "tail share" in text
 
 
 def test_sweep_with_nothing_but_failures_still_reports(make_sweep, tmp_path):
-    path = write_report(make_sweep(tmp_path / "s", {"a": 1.0}, seeds=1, failed=[("a", "mixed", 0)]))
+    path = open_result(make_sweep(tmp_path / "s", {"a": 1.0}, seeds=1, failed=[("a", "mixed", 0)])).report()
     text = " ".join(read(path).text)
     assert "No cell has finished." in text
     assert "trace.csv:3" in text
@@ -196,12 +195,12 @@ def test_mixed_code_is_pointed_out(make_sweep, tmp_path):
     sweep = make_sweep(tmp_path / "s", {"slow": 1.0, "fast": 1.5}, seeds=1, level="summary")
     manifest = sweep / "cells" / "policy=fast,layout=mixed,seed=0" / "manifest.json"
     manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"code_hash": "other"}))
-    assert "different versions of the code" in " ".join(read(write_report(sweep)).text)
+    assert "different versions of the code" in " ".join(read(open_result(sweep).report()).text)
 
 
 def test_no_data_and_no_room_are_the_users_to_mend(run_dir, tmp_path):
     with pytest.raises(UserError, match="holds neither"):
-        write_report(tmp_path)
+        open_result(tmp_path).report()
     (tmp_path / "file").write_text("")
     with pytest.raises(UserError, match=r"cannot be written .*give another --out"):
-        write_report(run_dir, tmp_path / "file")
+        open_result(run_dir).report(tmp_path / "file")
