@@ -1,6 +1,6 @@
 """Runs Slurm's client commands (sbatch, squeue, scancel, scontrol, sinfo) to completion.
 
-A missing, failing or hanging command raises a `UserError`, which quotes the first line of any error message.
+A missing, failing or hanging command raises a `UserError`, which quotes its error message on one line.
 Job steps, which last as long as an engine, are run by the executor's launchers instead.
 """
 
@@ -16,6 +16,8 @@ from libra.core.errors import UserError
 
 TIMEOUT_S = 60.0
 """The timeout for a Slurm command. Slurm's clients wait about this long for a busy controller."""
+_FRAME = " \t=*#|"
+_MAX_LINES = 12
 
 
 def is_here() -> bool:
@@ -66,13 +68,25 @@ def ask(
     except subprocess.TimeoutExpired:
         raise UserError(f"{argv[0]}: no answer within {timeout_s:.0f} s; is Slurm's controller up?") from None
     if done.returncode:
-        words = (done.stderr or done.stdout).strip().splitlines()
-        message = (
-            words[0].removeprefix(f"{argv[0]}: ").removeprefix("error: ") if words else "it said nothing"
-        )
+        message = _reason(argv[0], done.stderr or done.stdout)
         fix = "; is Slurm's controller up? `scontrol ping` tells" if "Unable to contact" in message else ""
         raise UserError(f"{argv[0]} ended with status {done.returncode}: {message}{fix}")
     return re.sub(r"(?m)^CLUSTER: \S+\n", "", done.stdout).rstrip("\n")
+
+
+def _reason(program: str, output: str) -> str:
+    """Join a failed command's output into one line, without prefixes, frames and repeated lines.
+
+    A site's submit plugin prints its notices and its own reason first, and Slurm's reason comes last. So a
+    long message keeps its end.
+    """
+    lines = (
+        line.removeprefix(f"{program}: ").removeprefix("error: ").strip(_FRAME)
+        for line in output.splitlines()
+    )
+    kept = list(dict.fromkeys(line for line in lines if any(map(str.isalnum, line))))
+    shown = ["...", *kept[-_MAX_LINES:]] if len(kept) > _MAX_LINES else kept
+    return "; ".join(shown) or "it said nothing"
 
 
 def _environment(program: str, without: Collection[str]) -> dict[str, str]:

@@ -187,3 +187,18 @@ def test_a_job_on_another_cluster_is_found_and_cancelled_there(slurm, tmp_path, 
     assert job.status == "queued"
     job.cancel()
     assert not (slurm / "queued").exists()
+
+
+@pytest.mark.parametrize("num_notices", [1, 200])
+def test_a_refusal_gives_the_sites_reason_and_slurms_after_any_banner(slurm, num_notices):
+    notices = [f"sbatch: *** Reminder {number}: maintenance on Tuesday ***" for number in range(num_notices)]
+    frame = "sbatch: error: " + "=" * 40
+    reasons = ["GPU jobs need an account that ends in _gpu", "allocation failure: Invalid account"]
+    (slurm / "said").write_text(
+        "\n".join([*notices, "", frame, f"sbatch: error: {reasons[0]}", frame, reasons[1]])
+    )
+    (slurm / "sbatch").write_text(f"#!/bin/sh\ncat {slurm}/said >&2; exit 1\n")
+    with pytest.raises(UserError) as raised:
+        script.check(SlurmConfig(), "")
+    assert f"maintenance on Tuesday; {'; '.join(reasons)}" in str(raised.value)
+    assert len(str(raised.value)) < 600
