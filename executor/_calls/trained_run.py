@@ -6,14 +6,14 @@ import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Self
+from typing import Self
 
 import pandas as pd
 
 from executor.cli._control import find_run, stop_run
 from executor.runtime._dead_job import cause_of_death
 from executor.runtime._warnings import kept_warnings
-from executor.runtime.batch_job import job_of, phase_of
+from executor.runtime.batch_job import ACTIVE_PHASES, job_of, phase_of
 from executor.runtime.store.run_state import Exit, RunState
 from libra.core.errors import UserError, worded_for_python
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
@@ -24,8 +24,6 @@ from libra.record.results.run import RecordedRun
 from libra.system._usercode.shadowing import module_command
 from libra.system.slurm._pending import PendingReasons
 from libra.system.slurm._waiting import wait_while
-
-_ACTIVE: Final = ("queued", "starting", "running", "saving")
 
 
 @dataclass(frozen=True)
@@ -56,9 +54,10 @@ class TrainedRun(RecordedRun):
 
     @property
     def status(self) -> str:
-        """The run's status: `queued`, `starting`, `running`, `saving`, `done`, `stopped`, `failed` or `dead`.
+        """The run's status, as `libra executor status` shows it.
 
-        `dead` means killed.
+        It is `queued`, `starting`, `running`, `saving`, `suspended`, `done`, `stopped`, `failed` or `dead`,
+        which means killed.
         """
         state = RunState.read(self.folder)
         return phase_of(state, job_of(state, self.folder), time.time())
@@ -125,7 +124,7 @@ class TrainedRun(RecordedRun):
             log.print_new_lines(state.log)
             if job is not None and job.is_batch:  # A run that has ended may still requeue its Slurm job.
                 return not job.has_ended
-            return phase_of(state, job, time.time()) in _ACTIVE
+            return phase_of(state, job, time.time()) in ACTIVE_PHASES
 
         wait_while(is_active, timeout_s, str(self.folder), f"executor.reopen({str(self.folder)!r})")
         state, status = RunState.read(self.folder), self.status

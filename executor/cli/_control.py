@@ -12,6 +12,8 @@ from libra.core.errors import UserError
 from libra.system.slurm import commands
 from libra.system.slurm.jobs import Job, find_job
 
+_WITHOUT_DRIVER = ("queued", "starting", "suspended", "dead")
+
 
 def find_run(run: str) -> tuple[Path | None, Job | None]:
     """Return a run's folder and latest Slurm job, given its folder or a job id.
@@ -50,7 +52,7 @@ def stop_run(root: Path, job: Job | None, *, now: bool) -> str:
     if state.has_driver and phase not in ("queued", "dead"):
         request_stop(root, save=not now)
         return f"{root}: asked to stop {'now' if now else 'after the current train step, with a checkpoint'}"
-    if job is not None and job.is_batch and not job.has_ended and phase in ("queued", "starting", "dead"):
+    if job is not None and job.is_batch and not job.has_ended and phase in _WITHOUT_DRIVER:
         commands.ask(["scancel", *commands.on_cluster(job.cluster), job.job_id])
         state.phase = "stopped"
         state.write(root)

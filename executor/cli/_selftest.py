@@ -29,7 +29,6 @@ from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError, file_system_error
 from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import commands, script
-from libra.system.slurm.jobs import find_job
 
 _JOB_S: Final = 3600
 _QUEUE_S: Final = 24 * 3600.0
@@ -91,7 +90,7 @@ def _run_here(site: Site, names: Sequence[str]) -> int:
     # Treat SIGTERM as an interrupt, so that a cancelled job also writes its archive.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     job_id = os.environ.get("SLURM_JOB_ID") if plan.on_slurm else None
-    ends_s = time.monotonic() + (time_left_s(find_job(job_id)) if job_id else math.inf)
+    ends_s = time.monotonic() + (time_left_s() if job_id else math.inf)
     try:
         for row in run_checks(site, names, lambda: ends_s - time.monotonic()):
             rows.append(row)

@@ -37,7 +37,7 @@ from libra.system.slurm import script
 
 _POLL_S = 1.0
 _ENTRIES_SHOWN = 5
-_ALIVE = ("starting", "running", "saving")
+_ALIVE = ("starting", "running", "saving", "suspended")
 
 
 def submit(args: argparse.Namespace) -> int:

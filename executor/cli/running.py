@@ -19,7 +19,7 @@ from executor.runtime._out_of_memory import MemoryFallback
 from executor.runtime._requeues import requeues_without_progress
 from executor.runtime.assembly import Outcome, RealWorld
 from executor.runtime.attempt import Host, execute
-from executor.runtime.batch_job import refusals_kept, refuse_if_taken, requeue, time_left_s
+from executor.runtime.batch_job import log_of, refusals_kept, refuse_if_taken, requeue, time_left_s
 from executor.runtime.store.run_folder import SOURCES, STATE_FILE, RunFolder
 from executor.runtime.store.run_state import Exit, RunState
 from executor.runtime.supervisor import GOES_ON, Ending, Supervisor
@@ -104,7 +104,8 @@ def _run(args: argparse.Namespace) -> int:
         if allocation
         else resolved.experiment.cluster.num_gpus * plan.layout.on_gpus,
         max_restarts=plan.config.max_trainer_restarts,
-        time_left_s=lambda: time_left_s(job),
+        time_left_s=time_left_s,
+        margin_s=plan.slurm.checkpoint_margin_s,
     )
     ending = asyncio.run(_run_supervised(plan, allocation, root, supervisor, fresh=fresh))
     _tell(ending, supervisor.state.first_error, root, getattr(args, "error_file", None))
@@ -120,7 +121,7 @@ def prepare_driver(root: Path, job: Job | None, hang_timeout_s: float) -> None:
     """
     allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(allowed, min(most, _OPEN_FILES)), most))
-    liveness.watch_this_process(root / STATE_FILE, job.log if job else "", hang_timeout_s)
+    liveness.watch_this_process(root / STATE_FILE, log_of(job, root) if job else "", hang_timeout_s)
     if job:  # Outside Slurm, the model download has no timeout.
         liveness.expect("the checks before the run", starting=True)
 
@@ -176,7 +177,7 @@ async def _run_supervised(
                 with _progress.stage("preflight", "sharing the model with the other nodes"):
                     plan = await asyncio.to_thread(with_shared_model, plan, root, say)
             state = RunState.read(root)
-            job_id, log = (allocation.job.job_id, allocation.job.log) if allocation else ("", "")
+            job_id, log = (allocation.job.job_id, log_of(allocation.job, root)) if allocation else ("", "")
             state.begin(root, "starting", job_id, resolved.experiment.total_steps, log)
             facts = await asyncio.gather(*(node.look(()) for node in launcher.nodes))
             fallback = MemoryFallback(plan, folder, min(each["memory_gib"] for each in facts))

@@ -71,6 +71,7 @@ class PipelineLauncher:
 
     def __init__(self, fleet: FleetPlan, plan: PipelinePlan, own: Launcher, common: Launcher) -> None:
         self._fleet, self._plan, self._own, self._common = fleet, plan, own, common
+        self.preempted = own.preempted
         self._started: list[Process] = []
         self._by_name = {node.name: PipelineNode(node, self._started) for node in own.nodes}
 

@@ -77,6 +77,7 @@ class PipelineRunner(Supervisor):
             num_gpus=0,
             max_restarts=0 if pool.config.strict else plan.config.max_trainer_restarts,
             time_left_s=time_left_s,
+            margin_s=plan.slurm.checkpoint_margin_s,
         )
         self.plan, self.folder = plan, folder
         self.client = PoolClient(plan.spec, pool, launcher, self._on_stop)
@@ -164,6 +165,12 @@ class PipelineRunner(Supervisor):
             yield trainer
 
     def _on_stop(self, cancelled_for: str) -> None:
+        if self._world is not None and self._world.is_saving and not self._interrupted:
+            # A preemption's notice ends the engines, and so fails every pipeline. Each still saves, for as
+            # long as the allocation allows.
+            if cancelled_for:
+                self._world.driver.fail(UserError(cancelled_for))
+            return
         loop = asyncio.get_running_loop()
         self._timers = [
             loop.call_later(KILL_AFTER_S, self._launcher.kill_all),

@@ -131,7 +131,7 @@ class FleetRunner:
         self.state = RunState.read(folder.root)
         self._charged_until = around.began_at
         self._error: Exception | None = None
-        self._is_interrupted = False
+        self._is_interrupted = self._is_stopped_by_user = False
         self._host = around.host_of(plan.first, folder)
         self._record, self._stored_s = folder.next_attempt(), 0.0
 
@@ -140,8 +140,8 @@ class FleetRunner:
         around, state = self._around, self.state
         state.begin(self._folder.root, "starting", around.job_id, self._plan.total_steps, around.log)
         loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGINT, self.interrupt)
-        loop.add_signal_handler(signal.SIGTERM, self.interrupt)
+        loop.add_signal_handler(signal.SIGINT, self._on_signal)
+        loop.add_signal_handler(signal.SIGTERM, self._on_signal)
         loop.add_signal_handler(signal.SIGUSR1, self.save_and_stop, EndReason.TIME_LIMIT)
         beating = asyncio.create_task(self._heartbeat_loop())
         try:
@@ -164,6 +164,14 @@ class FleetRunner:
             self._error = self._error or error
             return Ending(Exit.FAILED, f"{type(error).__name__}: {error}")
 
+    def _on_signal(self) -> None:
+        """Stop with checkpoints, or at once if the user has asked before."""
+        if self._is_stopped_by_user or self._is_interrupted:
+            self.interrupt()
+        else:
+            self.save_and_stop(EndReason.INTERRUPTED)
+            self._around.say("interrupt again to stop now, without checkpoints")
+
     def interrupt(self) -> None:
         """Stop all pipelines immediately. A second call skips the graceful shutdown."""
         self._is_interrupted = True
@@ -173,6 +181,7 @@ class FleetRunner:
     def save_and_stop(self, reason: EndReason) -> None:
         """Make each pipeline finish its current train step, save a checkpoint and stop."""
         self.state.phase = "saving"
+        self._is_stopped_by_user |= reason is EndReason.INTERRUPTED
         for runner in self.pipelines.values():
             runner.save_and_stop(reason)
 

@@ -46,7 +46,9 @@ from executor.runtime.world._agents import port_type
 from executor.runtime.world._group_rewards import GroupRewards
 from executor.runtime.world._prompt_digests import mixed_groups_warning
 from executor.runtime.world.environment import RealEnvironment
+from executor.runtime.world.learning_signal import RewardRange
 from executor.runtime.world.planner import RealPlanner
+from executor.runtime.world.saving import Saver
 from executor.runtime.world.source import TaskOrder, TaskSource, task_columns
 from executor.runtime.world.trainer import RealTrainer, Resizer, StepLog, TrainerHooks
 from executor.runtime.world.weights import Probe, PublishedWeights
@@ -62,6 +64,7 @@ from executor.startup._backend import described_backend
 from executor.startup.launching import empty_kv_folder, engine_launcher
 from executor.startup.plan import RunPlan, train_layout
 from executor.system import _progress
+from executor.system._awaiting import unless_set
 from executor.system.clock import WallClock, WallClockPort
 from executor.system.launchers.base import Launcher
 from executor.tasks._prompts.chat import ChatTokens
@@ -72,13 +75,22 @@ from executor.tasks.environments._lifetime import OpenEpisodes
 from executor.tasks.environments._serving import serving_notes
 from executor.tasks.episodes import Episode, EpisodeStore
 from executor.trainer._models.any_family import probe_tokens
+from executor.trainer.client import TrainerLost
 from libra.config._runnable.fp8 import fp8_keys
 from libra.config.policies._start_ahead import ahead_limits, evaluation_limit
 from libra.core import events as ev
 from libra.core._livelock import ProgressWatch
-from libra.core.actions import AbortTurn, LoadWeights, PublishWeights, SleepReplica, SolvePlan, WakeReplica
+from libra.core.actions import (
+    AbortTurn,
+    DropTrajectory,
+    LoadWeights,
+    PublishWeights,
+    SleepReplica,
+    SolvePlan,
+    WakeReplica,
+)
 from libra.core.errors import PolicyError, UserError
-from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, TrajectoryId, WeightVersion
+from libra.core.ids import NO_ACTION, DropReason, EndReason, FailureKind, Place, TrajectoryId, WeightVersion
 from libra.core.invariants import InvariantViolation
 from libra.core.ports import Ports
 from libra.core.state import GONE
@@ -86,6 +98,7 @@ from libra.core.step import Step
 from libra.cost.colocation import share_beside_trainer
 from libra.policies._state import STATE_FILE, save_states
 from libra.record.derived._learning import has_fixed_lengths
+from libra.record.derived.curves import read_curve
 from libra.record.evidence import GIVEN_FILE, RunEvidence
 from libra.record.manifest import HostInfo, RunInfo
 from libra.system._usercode.reads import watching_reads
@@ -136,11 +149,13 @@ class RealWorld:
 
     Attributes:
         start_s: The startup time of the engines and trainer.
+        is_saving: Whether the run has been told to end, and may still write its last checkpoint.
     """
 
     engines_type: type[VllmEngines] = VllmEngines
     status_out: TextIO | None = None
-    _has_warned_of_prompts = _is_hopeless = _saves_at_end = False
+    _has_warned_of_prompts = _is_hopeless = _saves_at_end = is_saving = False
+    _solved_note = ""
 
     def __init__(
         self,
@@ -214,6 +229,9 @@ class RealWorld:
         self._best: BestModel | None = None
         if config.checkpoint.keep_best:
             self._best = BestModel(folder.root / CHECKPOINTS, trainer, tokens, folder.curve)
+        self.saver = Saver(checkpoints, trainer, folder.progress, self._sync_record, self.driver.spawn)
+        self._rewards = RewardRange(row["reward_mean"] for row in read_curve(folder.steps))
+        self._out_of_time = asyncio.Event()
         self._finishing = False
         self._asked_to_stop: EndReason | None = None
 
@@ -315,17 +333,23 @@ class RealWorld:
         async def save() -> None:
             await self._training.hold()
             if self.version:
-                await self._checkpoint(self.version, self._folder.progress, due=True)
+                await self.saver.save_now()
             await self.driver.caught_up()
             self.driver.stop(reason)
 
         if self._evaluator:
             self._evaluator.stop()
         self._asked_to_stop = reason
+        self.is_saving = self._folder.progress.is_ending = True
         if self._finishing:
             self.driver.stop(reason)
         else:
             self.driver.spawn(save(), "last checkpoint")
+
+    def stop_now(self, reason: EndReason) -> None:
+        """End the run without waiting for a train step or a checkpoint."""
+        self._out_of_time.set()
+        self.driver.stop(reason)
 
     async def _save_after(self, limit_s: float) -> None:
         await asyncio.sleep(limit_s)
@@ -347,6 +371,7 @@ class RealWorld:
         ) as writer:
             self._writer = writer
             self.clock.restart()
+            self.saver.start()
             self.driver.spawn(self._poll(), "poll of the engines")
             if config.max_run_s:
                 self.driver.spawn(self._save_after(config.max_run_s), "the time limit")
@@ -381,15 +406,18 @@ class RealWorld:
                 host.shape(),
                 self._evaluator.figures() if self._evaluator else None,
             )
-        notes: list[str] = []
+        notes = [self._solved_note] if self._solved_note else []
         try:
             if reason in (EndReason.STEPS_DONE, EndReason.COMPLETED) and error is None:
                 reason = await self._complete(notes) or reason
             elif self._saves_at_end:
-                await self._checkpoint(self.version, self._folder.progress, due=True)
+                await unless_set(self._out_of_time, self.saver.save_now())
         except Exception as raised:
             error, reason = error or raised, EndReason.FAILED
-        self._folder.finish(reason, failed=error is not None)
+        self.is_saving = False
+        # Unlike a run whose prompts ran out, a run that solved its task can be extended.
+        is_solved = self._solved_note and reason is EndReason.COMPLETED
+        self._folder.finish(EndReason.STEPS_DONE if is_solved else reason, failed=error is not None)
         notes += self._best.summary() if self._best else []
         notes += self._acceptance.summary()
         return Outcome(
@@ -397,20 +425,31 @@ class RealWorld:
         )
 
     async def _wind_down(self, reason: EndReason, error: BaseException | None) -> None:
-        """If a policy failed or the run is stuck, let the trainer finish its update so that it can be saved.
+        """Let the trainer finish its update, if the run ends early but its weights can still be saved.
 
         A run that has lost contact with all engines ends at once, because its nodes may be failing and its
-        job needs requeuing.
+        job needs requeuing. That does not hold for a run that was told to end, because a preemption's notice
+        ends the engines but not the trainer.
         """
-        if self.engines.has_lost_contact and self._has_no_engines():
+        has_failed = error is not None or reason is EndReason.STALLED
+        if self._solved_note and not has_failed:
+            await unless_set(self._out_of_time, self._finish_last_step())
             return
+        is_cut_off = self.engines.has_lost_contact and self._has_no_engines()
         is_defect = isinstance(error, PolicyError | InvariantViolation)
-        if is_defect or self._is_hopeless or reason is EndReason.STALLED:
-            self._saves_at_end = await self._training.finish_update() and self.version > 0
+        is_stuck = is_defect or self._is_hopeless or reason is EndReason.STALLED
+        was_saving = self.is_saving and has_failed and not isinstance(error, TrainerLost)
+        if was_saving or (is_stuck and not is_cut_off):
+            is_consistent = await unless_set(self._out_of_time, self._training.finish_update())
+            self._saves_at_end = bool(is_consistent) and self.version > 0
+
+    async def _finish_last_step(self) -> None:
+        await self._training.finish_update()
+        await self._training.finish_publication()
 
     async def _complete(self, notes: list[str]) -> EndReason | None:
         """Write the last checkpoint and the final model. If stopped before then, return the reason."""
-        stopped = await self.driver.run_aside(self._checkpoint(self.version, self._folder.progress, due=True))
+        stopped = await self.driver.run_aside(self.saver.save_now())
         if stopped:
             return stopped
         if self._evaluator and self._asked_to_stop:
@@ -618,7 +657,7 @@ class RealWorld:
             with _progress.stage("evaluation", "holding up the next train step"):
                 await self._evaluator.wait()
         self._checkpoints.heard.clear()
-        await self._checkpoint(version, progress)
+        await self.saver.after_step()
 
     def _ports(self) -> Ports:
         plan, experiment = self._plan, self._plan.resolved.experiment
@@ -751,23 +790,6 @@ class RealWorld:
         view, emit, say = self.controller.view, self.driver.emit, self.status.say
         await SharedLoad(files, view, emit, say, heartbeat_s=settings.heartbeat_s).run()
 
-    async def _checkpoint(self, version: int, progress: Progress, due: bool = False) -> None:
-        """Write a checkpoint in the background if one is scheduled for this step.
-
-        Args:
-            due: Force a checkpoint and wait for it, because the run is ending.
-        """
-        if not (due or self._checkpoints.is_due(version)):
-            return
-        await self._checkpoints.finish()
-        if not self._checkpoints.has(version):
-            self._sync_record()
-            await self._checkpoints.begin(progress, self._trainer)
-        if due:
-            await self._checkpoints.finish()
-        else:
-            self.driver.spawn(self._checkpoints.finish(), f"checkpoint of step {version}")
-
     async def _wait_for_loads_to_start(self) -> None:
         await self.driver.caught_up()
         await asyncio.sleep(0)
@@ -821,6 +843,7 @@ class RealWorld:
     def _on_step(self, step: Step) -> None:
         event = step.event
         self._tally.on_step(step)
+        self._rewards.on_event(event)
         self._retries.on_step(step)
         self.prediction.on_step(step)
         if self._evaluator:
@@ -842,18 +865,56 @@ class RealWorld:
 
     def _check_policy_health(self, step: Step) -> None:
         """End the run if the policies abort, make no progress, or have state that cannot be saved."""
+        if isinstance(step.event, ev.TrainStepFinished):
+            self._checkpoints.heard.set()
+        if self._solved_note or self._ends_without_signal(step):
+            return
         if hopeless := self.controller.view.failure or self._giving_up.on_step(step):
-            self._is_hopeless = True
-            self.driver.fail(UserError(hopeless))
+            self._give_up(UserError(hopeless))
         elif fault := self._progress_watch.on_step(step):
             if self.controller.end_reason() is EndReason.STEPS_DONE:
                 self.driver.stop(EndReason.STEPS_DONE)  # The driver misses this while its inbox is busy.
             else:
                 self.driver.fail(PolicyError(f"{fault}, then the same command resumes"))
+        event, resolved = step.event, self._plan.resolved
+        if isinstance(event, ev.TrainStepFinished) and event.version == 1 < resolved.experiment.total_steps:
+            save_states(resolved.policies_of(self.controller), self.driver.fail)
+
+    def _ends_without_signal(self, step: Step) -> bool:
+        """End the run if its batches no longer teach anything, and return whether it does.
+
+        Either the trainer got only groups with equal rewards, or dynamic sampling dropped them all. The run
+        completes if the task is solved, and fails otherwise.
+        """
+        empty, error = self._training.empty_batches, None
         if isinstance(step.event, ev.TrainStepFinished):
-            self._checkpoints.heard.set()
-            if step.event.version == 1 < self._plan.resolved.experiment.total_steps:
-                save_states(self._plan.resolved.policies_of(self.controller), self.driver.fail)
+            error = empty.error
+            if not empty.count:
+                self._rewards.on_signal()
+        is_filtered = self.controller.view.failure and any(
+            isinstance(each, DropTrajectory) and each.drop_reason is DropReason.EQUAL_REWARDS
+            for each in step.actions
+        )
+        may_be_solved = (is_filtered and self.version) or (error and empty.has_equal_rewards)
+        if may_be_solved and (reward := self._rewards.solved_reward()) is not None:
+            limit = (
+                "executor.trainer.grpo.max_empty_batches"
+                if error
+                else "policies.training.max_filtered_groups"
+            )
+            self._solved_note = (
+                f"the task is solved after {self.version} steps: the reward is {reward:.3g}, and equal within "
+                f"every group, so nothing is left to learn. To train on, raise total_steps and {limit}"
+            )
+            self.driver.stop(EndReason.COMPLETED)
+        elif error:
+            self._give_up(error)
+        return bool(error or self._solved_note)
+
+    def _give_up(self, error: UserError) -> None:
+        """Fail the run after a last checkpoint."""
+        self._is_hopeless = True
+        self.driver.fail(error)
 
     @cached_property
     def _progress_watch(self) -> ProgressWatch:

@@ -27,12 +27,24 @@ from libra.system.slurm.jobs import Job, find_job, job_on
 
 ERROR_FILE = "error.pickle"
 """The name of the file to which the Slurm job of `check --submit` writes its error."""
+ACTIVE_PHASES = ("queued", "starting", "running", "saving", "suspended")
+"""The results of `phase_of` for a run that has a live driver or Slurm job."""
+_ENDED_PHASES = ("done", "stopped", "failed")
 _CHECK_S = 900
 
 
 def job_log(root: Path, job_id: str = "%j") -> Path:
     """Return the path of a submitted run's Slurm log."""
     return root.resolve() / "logs" / f"slurm-{job_id}.log"
+
+
+def log_of(job: Job, root: Path) -> str:
+    """Return the path of the log of the run's Slurm job.
+
+    scontrol misreports a path that has a literal `%`, so the path that Libra requested is used then.
+    """
+    is_misreported = "%" in job.log and "%" in str(root.resolve())
+    return str(job_log(root, job.job_id)) if is_misreported else job.log
 
 
 def job_script(
@@ -99,13 +111,17 @@ def _node_options(
             f"{site.nodes} are fewer than cluster.num_nodes; give {cluster.num_nodes} or more",
             key="slurm.nodes",
         )
-    if set("%\\'\n") & set(str(root.resolve())):
+    if set("\\'\n") & set(str(root.resolve())):
         raise UserError(
-            f"sbatch cannot write to {shlex.quote(str(root))}; use a path without %, \\ and '", place=OUT
+            f"sbatch cannot write to {shlex.quote(str(root))}; use a path without \\ and '", place=OUT
         )
     before, after = gpus(site.options, cluster.gpus_per_node) if plans[0].layout.on_gpus else ([], [])
     options = [] if isinstance(site.nodes, int) else [f"--nodes={cluster.num_nodes}"]
     options += ["--ntasks-per-node=1", *before, *cores_and_memory(plans, cluster.gpus_per_node)]
+    if plans[0].layout.on_gpus and "--exclusive" not in (*options, *site.options):
+        # Before Slurm 26.05.3, an `srun --overlap` step lacks the GPUs of a socket on which the job has no
+        # cores (SchedMD's ticket 24862).
+        options.append("--gres-flags=enforce-binding")
     return options, replace(site, options=(*for_sbatch(site.options), *after))
 
 
@@ -123,7 +139,8 @@ def job_of(state: RunState, root: Path | None = None) -> Job | None:
         root: The run folder, which records whether the job went to another cluster.
     """
     cluster = stored_cluster(job_log(root).parent, state.job_id) if root else ""
-    return job_on(cluster, state.job_id) if state.job_id and commands.is_here() else None
+    job = job_on(cluster, state.job_id) if state.job_id and commands.is_here() else None
+    return replace(job, log=log_of(job, root)) if job and root else job
 
 
 def phase_of(state: RunState, job: Job | None, now: float) -> str:
@@ -133,6 +150,8 @@ def phase_of(state: RunState, job: Job | None, now: float) -> str:
     """
     if job is not None and job.state == "PENDING":
         return "queued"
+    if job is not None and job.state in ("SUSPENDED", "STOPPED") and state.phase not in _ENDED_PHASES:
+        return "suspended"
     if state.phase in ("submitted", "requeued"):
         return "dead" if job is None or job.has_ended else "starting"
     if state.has_driver and ((job is not None and job.has_ended) or state.driver_is_gone(now)):
@@ -149,7 +168,7 @@ def refuse_if_taken(root: Path, own_job_id: str = "") -> None:
     if own_job_id and state.job_id == own_job_id:
         return
     job = job_of(state, root)
-    if phase_of(state, job, time.time()) in ("queued", "starting", "running", "saving"):
+    if phase_of(state, job, time.time()) in ACTIVE_PHASES:
         who = f"job {job.job_id} is {job.state}" if job else f"a driver on {state.host} is at work"
         stop = Option(
             "`python -m executor stop` it",
@@ -181,10 +200,11 @@ def refusals_kept(root: Path | None) -> Iterator[None]:
         raise
 
 
-def time_left_s(job: Job | None) -> float:
-    """Return the seconds until the job's current time limit, or infinity if it is unset or unknown."""
+def time_left_s() -> float:
+    """Return the seconds until the time limit of the Slurm job that this process runs in, or else infinity."""
     with suppress(UserError):
-        if (job := job and find_job(job.job_id)) and job.ends_at:
+        job = find_job(job_id) if (job_id := os.environ.get("SLURM_JOB_ID")) else None
+        if job and job.state == "RUNNING" and job.ends_at:
             return job.ends_at - time.time()
     return math.inf
 

@@ -6,10 +6,11 @@
     The trainer runs out of memory  Retry with the lowest-memory settings. Fail if those run out too.
     Nodes are lost, with no spare   Exit as resumable (`CUT_OFF`), and request another Slurm allocation.
     The disk is full                Fail, leaving the newest checkpoint intact.
-    SIGUSR1 (time limit is near)    Finish the train step, checkpoint, and exit as resumable.
+    The time limit is near          Finish the train step, checkpoint, and exit as resumable.
+    A preemption's notice           The same.
     `executor.max_run_s`            The same, without requesting another allocation.
-    `executor stop`                 The same, but exit as stopped.
-    SIGINT, SIGTERM, `stop --now`   Close the event log and stop. A second signal skips all waiting.
+    `stop`, SIGINT, SIGTERM         The same, but exit as stopped.
+    `stop --now`, a further signal  Close the event log and stop. One more signal skips all waiting.
 
 A retry restarts the engines too, because they serve weights that are newer than the checkpoint, and that
 the trainer no longer has.
@@ -30,6 +31,8 @@ from executor.runtime.assembly import Outcome, RealWorld
 from executor.runtime.store.checkpoints import version_reached
 from executor.runtime.store.run_folder import CHECKPOINTS
 from executor.runtime.store.run_state import GOES_ON, Exit, Phase, RunState, stop_requested
+from executor.runtime.store.save_timer import REQUEUE_S
+from executor.runtime.time_limit import TimeLimit
 from executor.system import _progress, liveness
 from executor.system.launchers.base import Launcher, NodeLost
 from executor.trainer._memory_errors import says_out_of_memory
@@ -38,13 +41,13 @@ from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
 from libra.policies.guard import breach
+from libra.system.slurm.config import SlurmConfig
 
 Attempt: TypeAlias = Callable[[Callable[[RealWorld], None]], Awaitable[Outcome]]
 """`executor.runtime.attempt.execute` with every argument bound except `on_world`."""
 
 BEAT_S: Final = 2.0
-_REQUEUE_S: Final = 60.0
-"""The allocation time reserved for closing the record, stopping all processes and requeuing."""
+_DEFAULT_MARGIN_S: Final = SlurmConfig().checkpoint_margin_s
 _MIN_REQUEUE_S: Final = 15.0
 """The minimum time reserved for requeuing. If a short job's checkpoint margin is under two minutes, half of
 the margin is reserved, but never less than this.
@@ -100,6 +103,7 @@ class Supervisor:
         root: The run folder.
         began_at: The Unix time at which the `num_gpus` GPUs were allocated.
         time_left_s: Returns the allocation's remaining time, and may block.
+        margin_s: The value of `slurm.checkpoint_margin_s`.
     """
 
     def __init__(
@@ -111,17 +115,19 @@ class Supervisor:
         num_gpus: int,
         max_restarts: int,
         time_left_s: Callable[[], float],
+        margin_s: float = _DEFAULT_MARGIN_S,
     ) -> None:
         self.state = RunState()
         self._root, self._say = root, say
         self._began_at = self._charged_until = began_at
         self._num_gpus, self._max_restarts = num_gpus, max_restarts
-        self._time_left_s = time_left_s
+        self._time_limit, self._margin_s = TimeLimit(time_left_s), margin_s
+        self._watches: list[asyncio.Task[None]] = []
         self._save_memory: Callable[[], str] | None = None
         self._world: RealWorld | None = None
         self._attempt: asyncio.Future[Outcome] | None = None
         self._asked: EndReason | None = None
-        self._interrupted = False
+        self._interrupted = self._is_preempted = False
         self._launch_s: float | None = None
         self._start_s = 0.0
         self._reporter: _progress.Reporter | None = None
@@ -161,13 +167,15 @@ class Supervisor:
     async def _run(self, attempt: Attempt, launcher: Launcher, state: RunState) -> Ending:
         ending = Ending(Exit.FAILED, "the driver broke; its traceback is in its log")
         self._install_signal_handlers()
-        beating = asyncio.create_task(self._beat())
+        watches = self._beat(), self._watch_time_limit(), self._watch_preemption(launcher)
+        self._watches += map(asyncio.create_task, watches)
         try:
             while (found := await self._try(attempt, launcher)) is None:
                 self._say("starting again from the last checkpoint")
             ending = found
         finally:
-            beating.cancel()
+            for watch in self._watches:
+                watch.cancel()
             liveness.expect("the shutdown")
             if ending.status in (Exit.FAILED, Exit.REFUSED):
                 self._record_incident(ending.why)
@@ -181,15 +189,15 @@ class Supervisor:
         """Run one attempt, and return the run's exit status, or None to retry."""
         num_alive = len(launcher.nodes)
         ending, error = await self._await_attempt(attempt)
+        if self._is_preempted:  # The notice itself has ended the engines.
+            self.state.first_error = ""
         outcome = ending.outcome
         if ending.status is Exit.DONE:
             return ending
         if self._asked is None:
             await launcher.roll_call()
-        if self._asked is EndReason.INTERRUPTED:
-            return Ending(Exit.STOPPED, f"interrupted; {GOES_ON}", outcome)
-        if self._asked is EndReason.TIME_LIMIT:
-            return Ending(Exit.CUT_OFF, "the job's time limit is near", outcome, wants_allocation=True)
+        if self._asked is not None:
+            return self._as_asked(ending)
         if isinstance(error, NodeLost) and len(launcher.nodes) == num_alive:
             return Ending(Exit.CUT_OFF, str(error), outcome, wants_allocation=True)
         if len(launcher.nodes) < num_alive and _may_be_node_failure(outcome):
@@ -202,6 +210,16 @@ class Supervisor:
         self._num_restarts += 1
         self.report(ending.why)
         return None
+
+    def _as_asked(self, ending: Ending) -> Ending:
+        """Return the ending of a run that was told to stop, and report an error that cost finished steps."""
+        saved = version_reached(self._root / CHECKPOINTS)
+        if ending.status is Exit.FAILED and self.state.step > saved:
+            self.report(f"step {self.state.step} was not saved: {ending.why}")
+        if self._asked is EndReason.INTERRUPTED:
+            return Ending(Exit.STOPPED, f"interrupted; {GOES_ON}", ending.outcome)
+        why = "the job is preempted" if self._is_preempted else "the job's time limit is near"
+        return Ending(Exit.CUT_OFF, why, ending.outcome, wants_allocation=True)
 
     def _with_less_memory(self, ending: Ending, save_memory: Callable[[], str]) -> Ending | None:
         """Switch the trainer to its lowest-memory settings, and return None to retry.
@@ -241,7 +259,7 @@ class Supervisor:
         return ending_of(outcome), outcome.error
 
     def _on_world(self, world: RealWorld) -> None:
-        self._world = world
+        self._world, world.saver.time_left_s = world, self._time_limit.left_s
         self.state.phase = "running"
         world.status.on_trouble = self._record_incident
         if self._launch_s is None:
@@ -251,13 +269,21 @@ class Supervisor:
 
     def _install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGINT, self._interrupt)
-        loop.add_signal_handler(signal.SIGTERM, self._interrupt)
+        loop.add_signal_handler(signal.SIGINT, self._on_signal)
+        loop.add_signal_handler(signal.SIGTERM, self._on_signal)
         loop.add_signal_handler(signal.SIGUSR1, self._save_and_stop, EndReason.TIME_LIMIT)
+
+    def _on_signal(self) -> None:
+        """Stop with a checkpoint, or at once if there is nothing to save or the user has asked before."""
+        if self._world is None or self._asked is EndReason.INTERRUPTED:
+            self._interrupt()
+        else:
+            self._save_and_stop(EndReason.INTERRUPTED)
+            self._say("interrupt again to stop now, without a checkpoint")
 
     def _interrupt(self) -> None:
         if self._world is not None and not self._interrupted:
-            self._world.driver.stop(EndReason.INTERRUPTED)
+            self._world.stop_now(EndReason.INTERRUPTED)
         elif self._attempt is not None:
             self._attempt.cancel()
         self._asked, self._interrupted = EndReason.INTERRUPTED, True
@@ -267,21 +293,40 @@ class Supervisor:
             self._say("finishing the current train step, then writing a checkpoint")
             self.state.phase = "saving"
             self._world.save_and_stop(reason)
-            self._world.driver.spawn(
-                self._stop_before_time_limit(self._world, reason), "watch of the time limit"
-            )
+            self._watches.append(asyncio.create_task(self._stop_before_time_limit(self._world, reason)))
         elif self._asked is None and self._attempt is not None:
             self._attempt.cancel()  # Nothing has been trained yet.
         if self._asked is not EndReason.INTERRUPTED:  # A user's stop overrides the time limit's requeue.
             self._asked = reason
 
+    async def _watch_time_limit(self) -> None:
+        """Save and stop near the time limit even without SIGUSR1, which only Libra's own batch scripts request."""
+        margin_s = min(self._margin_s, await self._time_limit.refresh() / 4)
+        await self._time_limit.wait_until_left(margin_s)
+        self._save_and_stop(EndReason.TIME_LIMIT)
+
+    async def _watch_preemption(self, launcher: Launcher) -> None:
+        await launcher.preempted.wait()
+        if self._asked is not EndReason.INTERRUPTED:
+            self._is_preempted = True
+            self._say("Slurm has signalled the job's steps, as it does to announce a preemption")
+            self._save_and_stop(EndReason.TIME_LIMIT)
+
     async def _stop_before_time_limit(self, world: RealWorld, reason: EndReason) -> None:
-        """Stop the run shortly before the job's time limit, because Slurm does not requeue timed-out jobs."""
-        kept_s = min(_REQUEUE_S, max(_MIN_REQUEUE_S, await asyncio.to_thread(self._time_left_s) / 2))
-        while (spare_s := await asyncio.to_thread(self._time_left_s) - kept_s) > 0:
-            await asyncio.sleep(min(spare_s, _REQUEUE_S))
-        self.report("no time is left for the train step and a checkpoint; raise slurm.checkpoint_margin_s")
-        world.driver.stop(reason)
+        """Stop the run shortly before the job's time limit, because Slurm does not requeue timed-out jobs.
+
+        A preemption moves that limit to the end of its grace time.
+        """
+        kept_s = min(REQUEUE_S, max(_MIN_REQUEUE_S, await self._time_limit.refresh() / 2))
+        await self._time_limit.wait_until_left(kept_s, poll_s=REQUEUE_S)
+        if not world.is_saving:
+            return
+        if world.version > version_reached(self._root / CHECKPOINTS):
+            fix = "" if self._is_preempted else "; raise slurm.checkpoint_margin_s"
+            self.report(f"no time is left to save step {world.version}{fix}")
+        else:
+            self._say(f"no time is left for train step {world.version + 1}; every finished step is saved")
+        world.stop_now(reason)
 
     # Heartbeat
 

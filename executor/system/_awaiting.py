@@ -1,4 +1,4 @@
-"""An `asyncio.gather` variant that leaves no call running after an error."""
+"""Ways to await coroutines that leave none of them running."""
 
 import asyncio
 from collections.abc import Awaitable, Iterable
@@ -15,3 +15,14 @@ async def await_all(calls: Iterable[Awaitable[_Answer]]) -> list[_Answer]:
             raise each
         answers.append(each)
     return answers
+
+
+async def unless_set(event: asyncio.Event, work: Awaitable[_Answer]) -> _Answer | None:
+    """Await `work` and return its result, or cancel it and return None as soon as `event` is set."""
+    working, waiting = asyncio.ensure_future(work), asyncio.ensure_future(event.wait())
+    try:
+        await asyncio.wait([working, waiting], return_when=asyncio.FIRST_COMPLETED)
+        return working.result() if working.done() else None
+    finally:
+        working.cancel()
+        waiting.cancel()

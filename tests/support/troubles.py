@@ -61,7 +61,9 @@ def _fill_up(disk: Path, left_bytes: int) -> dict:
         return run.outcome
 
     plan = fake_run.plan_of(root.parent, *SETS)
-    supervisor = Supervisor(root, lambda _: None, began_at=0, num_gpus=0, max_restarts=2, time_left_s=float)
+    supervisor = Supervisor(
+        root, lambda _: None, began_at=0, num_gpus=0, max_restarts=2, time_left_s=lambda: 1e9
+    )
     with closing(
         RunFolder.open(root, plan.resolved.tree(), plan.resolved.policy_hashes(), fresh=False)
     ) as folder:

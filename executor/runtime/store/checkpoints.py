@@ -3,6 +3,7 @@
     checkpoints/step-000010/trainer/...       written by the trainer's ranks
     checkpoints/step-000010/progress.json     `Progress`: all prompts below `watermark`, and those in `beyond`
     checkpoints/step-000010/policy_state.json the policies' `state_dict` results, if any
+    checkpoints/step-000013/interim           marks a checkpoint that the next one replaces
 
 A checkpoint is renamed into place once complete. The next save deletes an interrupted save's leftovers.
 """
@@ -28,12 +29,16 @@ from libra.system import atomic
 class Progress:
     """The prompts that a run has consumed: all indices below `watermark`, plus those in `beyond`.
 
-    `version` is the resulting weight version.
+    Attributes:
+        version: The resulting weight version.
+        is_ending: Whether the run has been told to end. Prompts that are dropped from then on stay
+            unconsumed, because the ending itself may have failed their episodes.
     """
 
     version: int = 0
     watermark: int = 0
     beyond: set[int] = field(default_factory=set)
+    is_ending: bool = False
 
     def is_done(self, number: int) -> bool:
         """Return whether prompt `number` has already been trained on or dropped."""
@@ -45,6 +50,11 @@ class Progress:
         while self.watermark in self.beyond:
             self.beyond.discard(self.watermark)
             self.watermark += 1
+
+    def drop(self, number: int) -> None:
+        """Mark a prompt as consumed because its whole group was dropped, unless the run is ending."""
+        if not self.is_ending:
+            self.finish([number])
 
     def to_plain(self) -> dict[str, Any]:
         """Return a JSON-serializable dict for a checkpoint."""
@@ -66,6 +76,7 @@ class Progress:
 CHECKPOINT_VERSION = 1
 """The format version of `progress.json`. The trainer's files are versioned separately."""
 _PREFIX = "step-"
+_INTERIM = "interim"
 _REMOVAL_WAIT_S = 5.0
 
 
@@ -98,6 +109,16 @@ class Checkpoints:
         self.heard = asyncio.Event()
         self.heard.set()
 
+    @property
+    def is_periodic(self) -> bool:
+        """Whether the user wants checkpoints before the run ends."""
+        return self._interval > 0
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a background save is in progress."""
+        return self._writing is not None and not self._writing.done()
+
     def latest(self) -> Path | None:
         """Return the newest complete checkpoint, or None."""
         found = self._all()
@@ -109,10 +130,17 @@ class Checkpoints:
 
     def is_due(self, version: int) -> bool:
         """Return whether a checkpoint is scheduled after step `version`."""
-        return version == self._last_step or (self._interval > 0 and version % self._interval == 0)
+        return version == self._last_step or (self.is_periodic and version % self._interval == 0)
 
-    async def save(self, progress: Progress, save_trainer: Callable[[Path], Awaitable[None]]) -> Path:
-        """Write a checkpoint and return its path, deleting all but the newest `keep` checkpoints."""
+    async def save(
+        self, progress: Progress, save_trainer: Callable[[Path], Awaitable[None]], *, is_interim: bool = False
+    ) -> Path:
+        """Write a checkpoint and return its path, deleting all but the newest `keep` checkpoints.
+
+        Args:
+            is_interim: Let the next checkpoint replace this one, so that frequent saves by the clock do not
+                displace those that the user scheduled.
+        """
         reading = asyncio.ensure_future(self._snapshot_when_notified(progress))
         final = self._path(progress.version)
         # Wait for the deletion, because the space may be needed.
@@ -125,6 +153,8 @@ class Checkpoints:
             await asyncio.to_thread(atomic.write_file, partial / "progress.json", text, sync=True)
             if policy_state:
                 await asyncio.to_thread(atomic.write_file, partial / STATE_FILE, policy_state, sync=True)
+            if is_interim:
+                (partial / _INTERIM).touch()
         except Exception:
             with contextlib.suppress(OSError):  # On a full disk, this frees space for the record and status.
                 await _remove(partial)
@@ -132,6 +162,9 @@ class Checkpoints:
         if final.exists():
             await _remove(final)
         atomic.commit_folder(final, overwrite=False)
+        for old in self._all()[:-1]:
+            if (old / _INTERIM).exists():
+                await _remove(old)
         for old in self._all()[: -self._keep]:
             await _remove(old)
         return final
@@ -142,8 +175,10 @@ class Checkpoints:
             {VERSION_KEY: CHECKPOINT_VERSION, **progress.to_plain()}
         ) + "\n", self.policy_state()
 
-    async def begin(self, progress: Progress, trainer: SavingTrainer) -> None:
-        """Start a background save, and return once the trainer has snapshotted its state.
+    async def begin(
+        self, progress: Progress, trainer: SavingTrainer, *, is_interim: bool = False
+    ) -> asyncio.Future[Path]:
+        """Start a background save, and return its future once the trainer has snapshotted its state.
 
         Call `finish` first to wait for the previous save, and later to wait for this save.
         """
@@ -154,8 +189,9 @@ class Checkpoints:
             taken.set_result(None)
             await trainer.finish_save()
 
-        self._writing = asyncio.ensure_future(self.save(progress, save_trainer))
+        self._writing = asyncio.ensure_future(self.save(progress, save_trainer, is_interim=is_interim))
         await asyncio.wait([taken, self._writing], return_when=asyncio.FIRST_COMPLETED)
+        return self._writing
 
     async def finish(self) -> None:
         """Wait for any checkpoint in progress, and raise its error if it failed."""

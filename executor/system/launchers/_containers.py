@@ -45,9 +45,10 @@ def step_command(site: SlurmConfig, program: Program, shared: Mapping[str, str],
         python: A Python interpreter inside the container.
     """
     as_task = ["-P", "-m", task.__name__, json.dumps(program.gpus)]
+    given = {**program.env, task.IGNORES_SIGTERM: "1"} if program.outlives_notice else program.env
     if not uses_container(site):
-        return StepCommand([], [sys.executable, *as_task, *program.argv], program.env)
-    env = {**shared, **program.env}
+        return StepCommand([], [sys.executable, *as_task, *program.argv], given)
+    env = {**shared, **given}
     own = {OWN_TMPDIR: ""}  # A container may not see a temporary folder created outside it.
     if pyxis := for_containers(site.options):
         names = [*option_values(site.options, "--container-env"), *env, *task.DEVICE_VARIABLES]

@@ -9,6 +9,7 @@ Both `local` and `slurm` follow these rules (`tests/support/launcher_contract.py
 - L4. A reserved port is free on its node, and no run gets it again until it is released.
 """
 
+import asyncio
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -32,6 +33,8 @@ class Program:
         log_path: The file to which output is appended.
         env: Additions to the inherited environment.
         gpus: The GPUs that the process sees, as indices among the run's GPUs on the node. Empty on CPU.
+        outlives_notice: Whether the process must survive a preemption's notice, because it has unsaved
+            state. As a Slurm step, it then ignores SIGTERM, and stopping it kills it.
     """
 
     name: str
@@ -39,6 +42,7 @@ class Program:
     log_path: Path
     env: Mapping[str, str] = field(default_factory=dict)
     gpus: tuple[int, ...] = ()
+    outlives_notice: bool = False
 
 
 class Process(Protocol):
@@ -109,7 +113,13 @@ class Node(Protocol):
 
 
 class Launcher(Protocol):
-    """Provides the nodes on which a run starts its processes."""
+    """Provides the nodes on which a run starts its processes.
+
+    Attributes:
+        preempted: Set when the cluster announces that it will take the nodes away.
+    """
+
+    preempted: asyncio.Event
 
     @property
     def nodes(self) -> Sequence[Node]:

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from executor.system.clock import unless_silent
 from executor.system.launchers._containers import StepCommand, step_command
+from executor.system.launchers.agent import NOTICE
 from executor.system.launchers.allocation import AllocatedNode, Allocation
 from executor.system.launchers.base import NodeLost, Program, import_path
 from executor.system.launchers.local import ManagedProcess
@@ -71,11 +72,16 @@ class StepSettings:
 class SlurmNode:
     """A Slurm node that is controlled through an agent process, usable between `open` and `close`.
 
+    Args:
+        preempted: Set when Slurm announces a preemption to this node's steps.
+
     Attributes:
         why_lost: The reason why the node was lost, or empty if it is alive.
     """
 
-    def __init__(self, job_id: str, share: AllocatedNode, settings: StepSettings) -> None:
+    def __init__(
+        self, job_id: str, share: AllocatedNode, settings: StepSettings, preempted: asyncio.Event
+    ) -> None:
         self.name, self.address = share.name, share.address
         self.why_lost = self._cause = ""
         self._job_id, self._share, self._settings = job_id, share, settings
@@ -84,6 +90,9 @@ class SlurmNode:
         self._steps: list[SlurmStep] = []
         self._agent: ManagedProcess | None = None
         self._beating: asyncio.Task[None] | None = None
+        self._preempted = preempted
+        self._reading: asyncio.Task[None] | None = None
+        self._answers: asyncio.Queue[dict[str, Any] | None] = asyncio.Queue()
         self._asking = asyncio.Lock()
         self._num_unanswered = 0
 
@@ -100,6 +109,7 @@ class SlurmNode:
         self._agent = await self._srun(
             f"agent {self.name}", StepCommand([], argv, {}), log_path, _AGENT_END_S
         )
+        self._reading = asyncio.create_task(self._read_agent(self._agent))
         is_given = self.name in self._settings.site.addresses
         with_nccl, routed_to = is_given or bool(peers), () if is_given else peers
         self._env |= await self._call_agent(
@@ -111,7 +121,8 @@ class SlurmNode:
         """Start a program as a Slurm step on this node."""
         await self._call_agent("ping")  # srun takes ten seconds or more to detect a dead node.
         command = step_command(self._settings.site, program, self._env, self._settings.python)
-        step = SlurmStep(self._job_id, await self._srun(program.name, command, program.log_path))
+        srun = await self._srun(program.name, command, program.log_path)
+        step = SlurmStep(self._job_id, srun, ignores_sigterm=program.outlives_notice)
         self._steps = [*(each for each in self._steps if each.returncode is None), step]
         return step
 
@@ -157,6 +168,8 @@ class SlurmNode:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._agent.wait(), _END_S)
             await self._agent.stop(_END_S)
+        if self._reading is not None:
+            self._reading.cancel()
 
     async def _srun(
         self, name: str, command: StepCommand, log_path: Path, orphan_wait_s: float = 0.0
@@ -188,11 +201,22 @@ class SlurmNode:
             raise UserError(f"node {self.name}: {answer['error']}")
         return answer["result"]
 
+    async def _read_agent(self, agent: ManagedProcess) -> None:
+        """Queue the agent's replies, and then None. A notice is acted on at once, before the engines exit."""
+        try:
+            while (record := await next_record(agent)) is not None:
+                if record == NOTICE:
+                    self._preempted.set()
+                else:
+                    self._answers.put_nowait(record)
+        finally:
+            self._answers.put_nowait(None)
+
     async def _exchange(self, call: Sequence[object]) -> dict[str, Any]:
         assert self._agent is not None
         self._agent.write_line(json.dumps(call))
         self._num_unanswered += 1
-        while (answer := await next_record(self._agent)) is not None:
+        while (answer := await self._answers.get()) is not None:
             self._num_unanswered -= 1
             if not self._num_unanswered:  # Earlier replies belong to cancelled calls.
                 return answer
@@ -217,8 +241,10 @@ class SlurmLauncher:
         batch_node: The node that runs the driver.
     """
 
-    def __init__(self, nodes: Sequence[SlurmNode], used: Iterable[NodeId], batch_node: str = "") -> None:
-        self._all, self._batch_node = nodes, batch_node
+    def __init__(
+        self, nodes: Sequence[SlurmNode], used: Iterable[NodeId], batch_node: str, preempted: asyncio.Event
+    ) -> None:
+        self._all, self._batch_node, self.preempted = nodes, batch_node, preempted
         self._standing_for = dict(zip(sorted(used), nodes, strict=False))
 
     @property
@@ -305,7 +331,8 @@ async def slurm_launcher(
     batch_node = allocation.job.batch_host if allocation.job.is_batch else ""
     if left := await cancel_steps(job_id, settings.prefix):
         settings.report(f"cancelled steps that a dead driver of this run had left: {', '.join(left)}")
-    nodes = [SlurmNode(job_id, share, settings) for share in allocation.nodes]
+    preempted = asyncio.Event()
+    nodes = [SlurmNode(job_id, share, settings, preempted) for share in allocation.nodes]
     try:
         opening = (
             node.open(batch_node, [peer.address for peer in nodes if peer is not node]) for node in nodes
@@ -318,7 +345,7 @@ async def slurm_launcher(
                 )
             if error is not None:
                 raise error
-        launcher = SlurmLauncher(nodes, used, batch_node)
+        launcher = SlurmLauncher(nodes, used, batch_node, preempted)
         watching = asyncio.create_task(launcher._watch_isolation())
         try:
             yield launcher

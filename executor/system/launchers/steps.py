@@ -156,11 +156,14 @@ class SlurmStep:
     """A handle to a program that runs as a Slurm step, controlled through a local srun process.
 
     On the node, `executor.system.launchers.task` runs the program.
+
+    Args:
+        ignores_sigterm: Whether `stop` must kill the program at once.
     """
 
-    def __init__(self, job_id: str, srun: ManagedProcess) -> None:
+    def __init__(self, job_id: str, srun: ManagedProcess, *, ignores_sigterm: bool = False) -> None:
         self.name, self.log_path = srun.name, srun.log_path
-        self._job_id = job_id
+        self._job_id, self._ignores_sigterm = job_id, ignores_sigterm
         self._srun = srun
         self._records: dict[str, Any] = {}
         self._why_abandoned = ""
@@ -187,7 +190,8 @@ class SlurmStep:
         """
         try:
             if grace_s and "step" in self._records and not self._ended.done():
-                await _scancel("--signal=TERM", f"{self._job_id}.{self._records['step']}")
+                name = "USR2" if self._ignores_sigterm else "TERM"  # `guard.KILL_NOW`
+                await _scancel(f"--signal={name}", f"{self._job_id}.{self._records['step']}")
                 await asyncio.wait({self._ended}, timeout=grace_s)
         finally:
             await self._srun.stop(_KILL_WAIT_S)

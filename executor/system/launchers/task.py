@@ -25,6 +25,10 @@ ENV_PREFIX: Final = "_LIBRA_ENV_PREFIX"
 """The name of a variable that holds the container runtime's prefix, such as `APPTAINERENV_`, for overriding
 the image's variables.
 """
+IGNORES_SIGTERM: Final = "_LIBRA_IGNORES_SIGTERM"
+"""The name of a variable that makes the program ignore SIGTERM. Slurm announces a preemption by sending that
+signal to every process of every step.
+"""
 _ORPHAN_GRACE_S: Final = 5.0
 _SHORTEST_SECRET: Final = 8
 """The minimum length of a value to redact. Shorter values are flags, such as HF_HUB_DISABLE_IMPLICIT_TOKEN=1,
@@ -75,6 +79,8 @@ def main(gpus: str, *argv: str) -> int:
     os.environ.update(devices | {prefix + name: value for name, value in devices.items()})
     # Block the signals before starting a thread that could receive them.
     signal.pthread_sigmask(signal.SIG_BLOCK, guard.WATCHED)
+    if os.environ.pop(IGNORES_SIGTERM, ""):
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The program inherits this.
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     output, program_writes = os.pipe()
     relay = threading.Thread(target=_relay, args=(output, os.dup(2)), daemon=True)

@@ -143,7 +143,9 @@ class CheckpointConfig:
     """Settings for saving, retaining and resuming from checkpoints."""
 
     interval_steps: int = 10
-    """Train steps between checkpoints, 0 for none; one is always written after the last step."""
+    """Train steps between checkpoints. One is also written whenever 15 minutes of work are unsaved. With 0, a
+    run saves only when it ends.
+    """
     keep: int = 2
     """Number of most recent checkpoints to keep."""
     allow_changed_data: bool = False

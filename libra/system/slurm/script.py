@@ -26,14 +26,15 @@ def render(site: SlurmConfig, name: str, log: Path, options: Sequence[str], argv
     """Return a batch script that `exec`s `argv`, so that the command receives the job's signals.
 
     Args:
-        log: The output file, which may contain sbatch patterns such as `%j`.
+        log: The output file. Its name may contain sbatch patterns such as `%j`, and its folder is plain text.
         options: Job-specific sbatch options. The site's options override them.
     """
     named = {key: getattr(site, key) for key in ("account", "partition", "qos", "time", "exclude")}
     named["nodes" if isinstance(site.nodes, int) else "nodelist"] = site.nodes
+    output = Path(str(log.parent).replace("%", "%%"), log.name)
     directives = [
         f"--job-name={quoted(_CONTROL.sub(' ', name).strip() or 'libra')}",
-        f"--output={quoted(str(log))}",
+        f"--output={quoted(str(output))}",
         "--open-mode=append",
         "--export=ALL",
         *options,

@@ -169,9 +169,8 @@ class SlurmArray:
         options = [f"--array=0-{num_elements - 1}", "--ntasks=1", "--cpus-per-task=1", "--requeue"]
         if not option_values(self._site.options, *MEMORY_OPTIONS):
             options.append("--mem=4G")  # Slurm's default is a node's entire memory.
-        log = Path(str(folder).replace("%", "%%")) / "%a.log"
         argv = [*module_command(sys.executable, program.__name__), str(folder)]
-        return script.render(self._site, "libra-sweep", log, options, argv)
+        return script.render(self._site, "libra-sweep", folder / "%a.log", options, argv)
 
 
 def _follow(

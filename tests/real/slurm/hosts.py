@@ -68,7 +68,9 @@ ReturnToService=2
 SlurmdTimeout={slurmd_timeout_s}
 KillWait=5
 MinJobAge=3600
-NodeName=node[1-4] Sockets=1 CoresPerSocket=8 ThreadsPerCore=2 RealMemory=65536 Gres=gpu:8
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
+NodeName=node[1-4] Sockets=2 CoresPerSocket=4 ThreadsPerCore=2 RealMemory=65536 Gres=gpu:8
 PartitionName=debug Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 """
 
@@ -142,7 +144,8 @@ class Hosts:
         # Slurm sets CUDA_VISIBLE_DEVICES only for character devices. Nothing opens these.
         for i in range(8):
             _run(["mknod", state / f"gpu{i}", "c", 195, i])
-        (state / "gres.conf").write_text(f"Name=gpu File={state}/gpu[0-7]\n")
+        sockets = f"Name=gpu File={state}/gpu[0-3] Cores=0-3\nName=gpu File={state}/gpu[4-7] Cores=4-7\n"
+        (state / "gres.conf").write_text(sockets)
         (state / "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files\n")
         (state / "munge.key").touch(0o600)
         (state / "munge.key").write_bytes(os.urandom(128))
@@ -168,7 +171,7 @@ class Hosts:
         self._daemon(LOGIN, "munged", "--force", *files)
         self._daemon(LOGIN, "slurmctld")
         self.clients.mkdir()
-        for name in ("scontrol", "squeue", "sinfo", "scancel"):
+        for name in ("sbatch", "scontrol", "squeue", "sinfo", "scancel"):
             enter = shlex.join(self._enter(LOGIN, ["env", f"SLURM_CONF={self.conf}", f"PATH={_PATH}", name]))
             (self.clients / name).write_text(f'#!/bin/sh\nexec {enter} "$@"\n')
             (self.clients / name).chmod(0o755)

@@ -1,5 +1,6 @@
 """Mock nodes that start mock engines, and an in-memory replacement for the HTTP session that reaches them."""
 
+import asyncio
 import contextlib
 import itertools
 import json
@@ -18,6 +19,7 @@ class Cluster:
         self.engines, self.trainer = {}, None
         self.session = SimpleNamespace(request=self._request)
         self.ports = itertools.count(1)
+        self.preempted = asyncio.Event()
 
     @property
     def alive(self):

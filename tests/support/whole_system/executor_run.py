@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import contextlib
 import functools
+import math
 import shutil
 import signal
 import sys
@@ -27,6 +28,7 @@ from tests.support.whole_system import environment, speeds, tokens  # noqa: F401
 from tests.support.whole_system.books import Books
 from tests.support.whole_system.cluster import Cluster
 from tests.support.whole_system.loop import JumpingLoop
+from tests.support.whole_system.properties.saving import check_nothing_lost
 from tests.support.whole_system.scene import CURRENT
 from tests.support.whole_system.trainer import Trainer
 
@@ -46,9 +48,12 @@ class ExecutorRun:
         root: The run's folder.
         endings: How each command ended; None if it was killed.
         plans: The plan of each command.
+        time_limit_s: The length of each command's allocation.
+        timed_faults: The faults of the next command that strike at a time, as `(seconds, fault)`.
     """
 
     def __init__(self, scene, file):
+        self.time_limit_s, self.timed_faults = math.inf, []
         self.root, self.endings, self.plans = file.parent / "run", [], []
         self._scene, self._file = scene, file
         self._faults = sorted(scene.job.faults)
@@ -108,8 +113,10 @@ class ExecutorRun:
         scene, plan = self._scene, self._checked_plan()
         self.plans.append(plan)
         self._cluster, self._loop, self._ticked_s = Cluster(scene), JumpingLoop(), 0.0
+        num_faults = len(scene.happened)
         with contextlib.closing(self._loop):
             self.endings.append(self._until_ended(plan))
+        check_nothing_lost(scene, self.root, self.endings[-1], scene.happened[num_faults:])
         if self._is_stuck:
             raise StuckError
         if (copy := self.root.with_name("killed")).exists():
@@ -121,6 +128,9 @@ class ExecutorRun:
         scene, loop = self._scene, self._loop
         self._main = loop.create_task(self._supervise(plan))
         loop.call_soon(self._watch)
+        while self.timed_faults:
+            at_s, fault = self.timed_faults.pop()
+            loop.call_later(at_s, self._inject, fault)
         scene.on_tick, _Renames.watcher = self._tick, self._on_rename
         _Renames.install()
         try:
@@ -144,7 +154,12 @@ class ExecutorRun:
     async def _supervise(self, plan):
         resolved, say = plan.resolved, functools.partial(print, file=sys.stderr)
         supervisor = Supervisor(
-            self.root, say, began_at=0, num_gpus=4, max_restarts=2, time_left_s=lambda: 1e9
+            self.root,
+            say,
+            began_at=0,
+            num_gpus=4,
+            max_restarts=2,
+            time_left_s=lambda: self.time_limit_s - self._loop.time(),
         )
         self.root.mkdir(exist_ok=True)
         folder = RunFolder.open(self.root, resolved.tree(), resolved.policy_hashes(), fresh=False)
@@ -211,6 +226,13 @@ class ExecutorRun:
                 request_stop(self.root, save=True)
             case "interrupt" | "time_limit":
                 self._loop.send_signal(signal.SIGINT if fault == "interrupt" else signal.SIGUSR1)
+            case "interrupt_twice":
+                self._loop.send_signal(signal.SIGINT)
+                self._loop.send_signal(signal.SIGINT)
+            case "preemption":
+                self._cluster.preempted.set()
+                for engine in self._cluster.alive:
+                    self._strike(engine, "dies")
             case "report":
                 self._loop.call_soon(self._read_result)
             case "no_signal":

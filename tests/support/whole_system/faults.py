@@ -26,6 +26,8 @@ RUN_FAULTS = [
     *["kill"] * 3,
     "stop",  # `executor stop`
     "interrupt",  # SIGINT
+    "interrupt_twice",  # The second SIGINT stops the run without a checkpoint.
+    "preemption",  # Slurm's notice, which ends the engines.
     "time_limit",  # Slurm's SIGUSR1
     "trainer_dies",
     "publish_fails",
@@ -36,6 +38,8 @@ RUN_FAULTS = [
     *["report"] * 2,  # Someone reads the run's result while it runs.
 ]
 """A job with LoRA can also have `adapter_ignored`: one engine scores the first probe without the trial adapter."""
+FORESEEN = {"stop", "interrupt", "time_limit", "preemption"}
+"""The faults that end a command, and leave it time to save."""
 
 EPISODE_FAULTS = [
     "reset_fails",

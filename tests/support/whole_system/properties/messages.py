@@ -49,7 +49,10 @@ def check_endings(scene, endings):
     is_cut_short = is_ignored and (
         "kill" in scene.happened
         or "dies" in scene.attempts[1].engine_faults
-        or ("interrupt" in scene.happened and not scene.attempts[1].requests)
+        or (
+            {"interrupt", "interrupt_twice", "preemption"} & set(scene.happened)
+            and not scene.attempts[1].requests
+        )
     )
     scene.require(is_rejected == is_ignored or is_cut_short, "the adapter probe is misjudged")
     whys = [each.why for each in endings if each and "nothing to learn from" in each.why]

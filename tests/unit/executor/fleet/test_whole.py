@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+import signal
 
 import pytest
 
 from executor.cli.main import main
 from executor.fleet import pipeline as pipeline_module
 from executor.fleet import runner as runner_module
+from executor.runtime.store.checkpoints import version_reached
 from executor.runtime.store.run_state import Exit, RunState, request_stop
 from executor.testing.fake_engine import Faults
 from libra.core.errors import UserError
@@ -240,6 +242,36 @@ def test_the_time_limit_asks_for_another_allocation(tmp_path):
     run = run_fake_fleet(tmp_path, "one GPU", *for_both("total_steps=5000"), during=during)
     assert_clean(run, Exit.CUT_OFF)
     assert run.ending.wants_allocation
+
+
+@pytest.mark.parametrize("ending", ["preemption", "interrupt"])
+def test_a_foreseen_ending_saves_every_pipeline_even_if_it_breaks_one(tmp_path, monkeypatch, ending):
+    """A notice ends the engines. With `strict`, the failed pipeline then cancels its peer."""
+
+    class SlowToSave(FakeTrainer):
+        async def finish_save(self):
+            await asyncio.sleep(0.2)
+            await super().finish_save()
+
+    monkeypatch.setattr(pipeline_module, "CANCEL_AFTER_S", 0.1 if ending == "preemption" else 45)
+
+    async def during(run):
+        await run.until(lambda: all(run.steps(name) for name in "ab"))
+        if ending == "interrupt":
+            signal.raise_signal(signal.SIGINT)
+            return
+        for pipeline in run.runner.pipelines.values():
+            pipeline._launcher.preempted.set()
+        await asyncio.sleep(0)
+        run.runner.pipelines["a"].client.abort(UserError("replica 0 ended with status 143"))
+
+    sets = ("fleet.strict=true", *for_both("total_steps=5000", "executor.checkpoint.interval_steps=0"))
+    trainers = {name: SlowToSave() for name in "ab"}
+    run = run_fake_fleet(tmp_path, "one GPU", *ON_POLICY, *sets, trainers=trainers, during=during)
+    assert_clean(run, Exit.STOPPED if ending == "interrupt" else Exit.CUT_OFF)
+    assert run.ending.wants_allocation == (ending == "preemption")
+    for name in "ab":
+        assert version_reached(run.root / "pipelines" / name / "checkpoints") == len(run.steps(name))
 
 
 def test_every_evaluation_happens_on_a_shared_gpu(tmp_path):

@@ -24,7 +24,8 @@ class Scene:
     def __init__(self, root: Path) -> None:
         self.root, self.nodes, self.told = root, ["a", "b", "c"], []
         self.version, self.start_s = 0, 1795.0
-        self.driver = SimpleNamespace(stop=self.told.append, spawn=self.spawn)
+        self.stop_now, self.saver, self.is_saving = self.told.append, SimpleNamespace(), False
+        self.preempted = asyncio.Event()
         self.time_left_s = 900.0
         self.clock = SimpleNamespace(now_s=lambda: 0.0)
         self.status = SimpleNamespace(line=lambda now_s: "a line", first_turn_s=2.0, is_closed=True)
@@ -33,11 +34,9 @@ class Scene:
     async def roll_call(self) -> None:
         pass
 
-    def spawn(self, work, name: str) -> None:
-        self.spawned = asyncio.ensure_future(work)
-
     def save_and_stop(self, reason: EndReason) -> None:
         self.told.append(("save", reason))
+        self.is_saving = True
 
     def reaches(self, step: int | None, error: Exception | None = None, *, loses_node: bool = False):
         """An attempt. step: None where it does not begin."""
@@ -167,10 +166,16 @@ INTERRUPTED, TIME_LIMIT = EndReason.INTERRUPTED, EndReason.TIME_LIMIT
 @pytest.mark.parametrize(
     ("is_up", "asks", "told", "status"),
     [
-        (True, [signal.SIGINT], [INTERRUPTED], Exit.STOPPED),
-        (True, [signal.SIGTERM], [INTERRUPTED], Exit.STOPPED),
-        (True, [signal.SIGINT, signal.SIGINT], [INTERRUPTED, "cancelled"], Exit.STOPPED),
-        (True, [signal.SIGTERM, signal.SIGTERM], [INTERRUPTED, "cancelled"], Exit.STOPPED),
+        (True, [signal.SIGINT], [("save", INTERRUPTED)], Exit.STOPPED),
+        (True, [signal.SIGTERM], [("save", INTERRUPTED)], Exit.STOPPED),
+        (True, [signal.SIGINT] * 2, [("save", INTERRUPTED), INTERRUPTED], Exit.STOPPED),
+        (True, [signal.SIGINT] * 3, [("save", INTERRUPTED), INTERRUPTED, "cancelled"], Exit.STOPPED),
+        (True, [signal.SIGTERM] * 3, [("save", INTERRUPTED), INTERRUPTED, "cancelled"], Exit.STOPPED),
+        (True, ["save", signal.SIGTERM], [("save", INTERRUPTED), INTERRUPTED], Exit.STOPPED),
+        (True, ["notice"], [("save", TIME_LIMIT)], Exit.CUT_OFF),
+        (False, ["notice"], ["cancelled"], Exit.CUT_OFF),
+        (True, ["notice", signal.SIGTERM], [("save", TIME_LIMIT)], Exit.STOPPED),
+        (True, [signal.SIGTERM, "notice"], [("save", INTERRUPTED)], Exit.STOPPED),
         (False, [signal.SIGINT], ["cancelled"], Exit.STOPPED),
         (False, [signal.SIGTERM], ["cancelled"], Exit.STOPPED),
         (True, [signal.SIGUSR1], [("save", TIME_LIMIT)], Exit.CUT_OFF),
@@ -189,7 +194,9 @@ def test_signals_and_requests_end_a_run_in_order(scene, monkeypatch, is_up, asks
             on_world(scene)
         try:
             for asked in asks:
-                if isinstance(asked, str):
+                if asked == "notice":
+                    scene.preempted.set()
+                elif isinstance(asked, str):
                     request_stop(scene.root, save=asked == "save")
                 else:
                     signal.raise_signal(asked)
@@ -204,20 +211,38 @@ def test_signals_and_requests_end_a_run_in_order(scene, monkeypatch, is_up, asks
     assert (scene.told, ending.status, ending.wants_allocation) == (told, status, status is Exit.CUT_OFF)
 
 
-def test_a_step_that_outlasts_the_allocation_is_given_up_in_time_to_requeue(scene):
-    scene.time_left_s = 14.0
+@pytest.mark.parametrize(
+    ("saved", "first_error"),
+    [(2, "no time is left to save step 3; raise slurm.checkpoint_margin_s"), (3, "")],
+)
+def test_a_step_that_outlasts_the_allocation_is_given_up_in_time_to_requeue(scene, saved, first_error):
+    scene.time_left_s, scene.version = 14.0, 3
+    (scene.root / f"checkpoints/step-{saved:06d}").mkdir(parents=True)
 
     async def attempt(on_world) -> Outcome:
         on_world(scene)
         signal.raise_signal(signal.SIGUSR1)
-        while not scene.told:
+        while len(scene.told) < 2:
             await asyncio.sleep(0)
-        await scene.spawned
         return Outcome(scene.told[1], {}, scene.root)
 
     ending, state = scene.play(attempt)
     assert (ending.outcome.reason, ending.wants_allocation) == (TIME_LIMIT, True)
-    assert state.first_error.endswith("raise slurm.checkpoint_margin_s")
+    assert state.first_error == first_error
+
+
+def test_a_last_save_that_fails_is_reported(scene):
+    async def attempt(on_world) -> Outcome:
+        on_world(scene)
+        scene.version = 3
+        signal.raise_signal(signal.SIGINT)
+        while not scene.told:
+            await asyncio.sleep(0)
+        return Outcome(EndReason.FAILED, {}, scene.root, UserError("trainer: no space"))
+
+    ending, state = scene.play(attempt)
+    assert ending.status is Exit.STOPPED
+    assert state.incidents[-1].endswith("step 3 was not saved: trainer: no space")
 
 
 def test_a_driver_that_stood_still_does_not_take_others_for_silent(monkeypatch):

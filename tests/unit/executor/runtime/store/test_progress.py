@@ -21,7 +21,7 @@ def supervised(plan, root, trainer, say):
         await fake_run._attempt(run, folder, None, None, lambda _: None, lambda run: on_world(run.world))
         return run.outcome
 
-    supervisor = Supervisor(root, say, began_at=0, num_gpus=0, max_restarts=0, time_left_s=float)
+    supervisor = Supervisor(root, say, began_at=0, num_gpus=0, max_restarts=0, time_left_s=lambda: 1e9)
     with closing(
         RunFolder.open(root, plan.resolved.tree(), plan.resolved.policy_hashes(), fresh=False)
     ) as folder:

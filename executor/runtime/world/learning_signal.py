@@ -1,0 +1,111 @@
+"""Detects that a run's batches no longer teach anything, and whether that is because the task is solved."""
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from executor.tasks.episodes import Episode, truncated_fraction
+from libra.config._executor.overlong import OverlongConfig
+from libra.core import events as ev
+from libra.core._error_parts import Key
+from libra.core.errors import UserError
+from libra.record.derived._endings import describe_endings, limits_warning
+
+_SOLVED_FRACTION: Final = 0.9
+"""The fraction of the way from a run's lowest reward to its highest at which a task counts as solved. It is
+below 1, because a few prompts that are always answered wrongly teach nothing either.
+"""
+
+
+class EmptyBatches:
+    """A counter of consecutive train steps without a learning signal.
+
+    A step has none if the rewards within every group are equal, or if all its trajectories are masked.
+
+    Attributes:
+        error: Why the run must end, once `limit` such steps have followed each other.
+        has_equal_rewards: Whether the last step's rewards were equal within every group.
+    """
+
+    def __init__(self, limit: int, overlong: OverlongConfig) -> None:
+        self._limit, self._overlong = limit, overlong
+        self.count = 0
+        self.has_equal_rewards = False
+        self.error: UserError | None = None
+
+    def add(self, episodes: Sequence[Episode], *, has_equal_rewards: bool, all_masked: bool) -> None:
+        """Count a finished train step."""
+        self.has_equal_rewards = has_equal_rewards
+        self.count = self.count + 1 if has_equal_rewards or all_masked else 0
+        if self.count >= self._limit:
+            self.error = self._explain(episodes)
+
+    def _explain(self, episodes: Sequence[Episode]) -> UserError:
+        problem = f"{self.count} train steps in a row had nothing to learn from: "
+        endings = Counter(episode.ending for episode in episodes)
+        if not self.has_equal_rewards and endings.keys() & self._overlong.mask_endings:
+            return UserError(
+                (
+                    problem,
+                    Key("executor.overlong.mask_endings"),
+                    f" left out every trajectory ({describe_endings(endings)}). Raise those limits, or mask less",
+                )
+            )
+        if not self.has_equal_rewards:
+            return UserError(
+                (
+                    problem,
+                    Key("executor.overlong.mask"),
+                    " left out every trajectory, because all were cut off. Raise ",
+                    Key("executor.sampling.max_new_tokens"),
+                    ", or switch it off",
+                )
+            )
+        advice = "Use a task of another difficulty, a larger n_samples or a higher temperature"
+        cut_off = ""
+        if at_limits := limits_warning(endings):
+            advice = f"In the last step, {at_limits}"
+        elif (truncated := truncated_fraction(episodes)) > 0.5 and not any(e.num_overruns for e in episodes):
+            cut_off = (
+                f". {truncated:.0%} of the turns were cut off: raise executor.sampling.max_new_tokens, or switch "
+                "thinking off in executor.chat_template_kwargs"
+            )
+        return UserError(
+            f"{problem}within each group all rewards were equal. {advice} "
+            f"(executor.trainer.grpo.max_empty_batches sets this limit){cut_off}"
+        )
+
+
+class RewardRange:
+    """The range of a run's rewards, and their mean since the last train step that had a learning signal.
+
+    Equal rewards alone do not tell a solved task from a collapsed model or a broken reward function.
+
+    Args:
+        earlier: The mean reward of each step that earlier attempts trained.
+    """
+
+    def __init__(self, earlier: Iterable[float]) -> None:
+        means = list(earlier)
+        self._lowest, self._highest = min(means, default=math.inf), max(means, default=-math.inf)
+        self._sum, self._count = 0.0, 0
+
+    def on_event(self, event: ev.Event) -> None:
+        """Count the event's reward, if it has one."""
+        if not isinstance(event, ev.TrajectoryFinished | ev.TrajectoryScored) or event.error:
+            return
+        if not (isinstance(event, ev.TrajectoryFinished) and event.awaits_reward):
+            self._lowest, self._highest = min(self._lowest, event.reward), max(self._highest, event.reward)
+            self._sum, self._count = self._sum + event.reward, self._count + 1
+
+    def on_signal(self) -> None:
+        """Restart the mean, after a train step that had a learning signal."""
+        self._sum, self._count = 0.0, 0
+
+    def solved_reward(self) -> float | None:
+        """Return the recent mean reward if it is near the top of the run's range, or else None."""
+        if not self._count or self._lowest >= self._highest:
+            return None
+        mean = self._sum / self._count
+        return mean if mean - self._lowest >= _SOLVED_FRACTION * (self._highest - self._lowest) else None
