@@ -98,7 +98,7 @@ def _find_checkpoint(run: Path, step: int | None) -> Path:
 def _start_model(checkpoint: Path) -> Path:
     """Return the folder with the initial model's config and tokenizer.
 
-    Checkpoints contain these files, except in format 1, for which the run's recorded model path is used.
+    If the checkpoint lacks these files, the run's recorded model path is used.
     """
     folders = [checkpoint / MODEL_FILES]
     with suppress(OSError, ValueError, LookupError, TypeError):

@@ -160,7 +160,7 @@ def status(args: argparse.Namespace) -> int:
 def _format_launch_time(state: RunState) -> str:
     """Format the time until a run's first turn, split into engine and trainer startup, and overhead.
 
-    For a run from an earlier release, which stored no total, only the overhead is shown.
+    If the run stored no total, only the overhead is shown.
     """
     overhead_s, total_s = state.launch_overhead_s, state.first_turn_after_s
     if overhead_s is None:

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from executor.runtime._digests import code_of, environment_code, environment_files, model_files, task_details
 from executor.runtime._files_read import changed_files
-from executor.runtime.store.checkpoints import version_reached
+from executor.runtime.store.checkpoints import check_readable, version_reached
 from executor.runtime.store.run_folder import (
     CHECKPOINTS,
     RunFolder,
@@ -127,13 +127,14 @@ def with_held_out_of(plan: RunPlan, root: Path) -> RunPlan:
 
 
 def check_resume(plan: RunPlan, root: Path) -> None:
-    """Raise UserError if a run would resume with a different initial model or different prompts.
+    """Raise UserError if a run would resume with another initial model or other prompts, or cannot resume.
 
     `allow_changed_data` permits different prompts. Unlike `check_changes`, this runs before the run folder is
     modified or a job is queued.
     """
     if not version_reached(root / CHECKPOINTS):
         return
+    check_readable(root / CHECKPOINTS)
     if stored := _read(root).get("inputs"):
         with _start_model(plan) as model:
             _check_model(stored["model"], _model_digests(model), plan, root)

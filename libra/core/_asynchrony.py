@@ -14,7 +14,7 @@ _ROUNDING_TOLERANCE: Final = 1e-9
 def batches_ahead(config: Any) -> float:
     """Return how many batches rollout may run ahead of training, from an experiment or policy config.
 
-    This is `max_batches_ahead`, or `max_head_offpolicyness` if that key is None or absent (in older configs).
+    This is `max_batches_ahead`, or `max_head_offpolicyness` if that key is None or absent.
     """
     given: float | None = getattr(config, AHEAD, None)
     return config.max_head_offpolicyness if given is None else given

@@ -21,7 +21,7 @@ class Step:
         seq: The event's sequence number.
         now_s: When the event was handled, in seconds since the start of the run.
         first_action_id: The id of `actions[0]`, or the next unused id if there are no actions.
-        policies: The class name of the policy that issued each action. It is empty in older records.
+        policies: The class name of the policy that issued each action. It is empty if unknown.
     """
 
     seq: EventSeq

@@ -3,6 +3,7 @@
 Those releases are told apart by the keys that their configs lack.
 """
 
+from functools import partial
 from typing import Any, Final
 
 from libra.migrations._step import OldDefault, Step
@@ -45,6 +46,19 @@ _PLANNER_RULES: Final[Tree] = {
     "spread_after_change": False,
     "undo_losing_changes": False,
 }
+
+_PROFILE_FITS: Final[dict[str, Tree]] = {
+    "nemo_rl": {
+        "cost.rollout.host_per_token_s": 8.4e-6,
+        "cost.sync.handover_fixed_s": 3.9,
+        "cost.sync.stream_gib_per_s": 24.0,
+        "cost.train.compute.moe_launch_s": 0.0104,
+        "cost.train.compute.trainer_efficiency": 0.85,
+        "cost.train.fixed_s": 5.2,
+    },
+    "verl": {"cost.train.fixed_s": 1.0, "cost.transition.sleep_weights_s_per_gib": 0.475},
+}
+"""The values of each cost profile that have been fitted again since."""
 
 _FIRST_TRAINER: Final[Tree] = {
     "train_tp_size": 1,
@@ -107,6 +121,10 @@ def _has_planner(config: Tree) -> bool:
     return bool(value_of(config, f"{_PLANNER}.enabled"))
 
 
+def _has_profile(name: str, config: Tree) -> bool:
+    return value_of(config, "cost.profile") == name
+
+
 def _predates_gpu_fits(config: Tree) -> bool:
     return "dispersed_kv" not in (value_of(config, "cost.rollout") or {})
 
@@ -121,6 +139,11 @@ UNVERSIONED: Final = Step(
         ),
         OldDefault("cost.transition.start_warm_s", 13.6, "estimate", _predates_gpu_fits),
         OldDefault("cost.train.compute.launch_s", 2.2e-3, "estimate", _predates_gpu_fits),
+        *(
+            OldDefault(key, was, "estimate", partial(_has_profile, name))
+            for name, fits in _PROFILE_FITS.items()
+            for key, was in fits.items()
+        ),
     ),
     retired=_RETIRED,
     convert=_convert,

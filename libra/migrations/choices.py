@@ -79,7 +79,7 @@ def unrecorded_memory_choices(job: Tree, stored: Tree) -> dict[str, Any]:
     return {key: value for key, value in kept.items() if value is not None}
 
 
-def predates_inheritance(stored: Tree) -> bool:
+def lacks_inheritance(stored: Tree) -> bool:
     """Return whether the run began before a sweep's variants inherited the policy settings of its base."""
     # The release that introduced inheritance was also the first to store `plan_memory`.
     return value_of(stored, _PLANS_MEMORY) is None

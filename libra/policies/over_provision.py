@@ -85,9 +85,8 @@ class OverProvision:
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
         """Drop surplus groups, start the trajectories that the limits allow, and fetch prompts if needed."""
-        # This policy aborts turns before dropping them, and sets an immediate timer, so that records from
-        # earlier releases still replay. A new policy needs neither: `DropTrajectory` aborts the turn, and
-        # `TrajectoriesDropped` wakes the trainer.
+        # This policy aborts turns before dropping them, and sets an immediate timer. A new policy needs
+        # neither: `DropTrajectory` aborts the turn, and `TrajectoriesDropped` wakes the trainer.
         has_dropped = False
         if self._drops:
             num_live = len(view.trajectories)

@@ -29,7 +29,7 @@ from libra.policies.causal.history import CompletedTrajectory, Histories, ToolRe
 from libra.system import atomic
 
 VERSION: Final = 1
-"""The version of the history file format. All earlier versions remain readable.
+"""The version of the history file format.
 
 A resumed run appends to its existing log, so any new key needs a default.
 """

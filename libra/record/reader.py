@@ -126,7 +126,7 @@ class Run:
 
     @cached_property
     def config(self) -> dict[str, Any]:
-        """The run's resolved config as stored, but without any secret that an earlier release left in it.
+        """The run's resolved config as stored, but without any secret that it holds.
 
         To use it again, see `libra.migrations.config.recorded_config`.
         """

@@ -105,7 +105,7 @@ ACTIONS: Final = union_schema(
 """The Arrow schema of the `actions` table.
 
 `cause` is the `seq` of the triggering event, `t_s` is when the action was issued, and `policy` is the issuing
-policy's class name (null in older records).
+policy's class name, or null if unknown.
 """
 
 Origin = Literal["exogenous", "endogenous"]
@@ -166,8 +166,8 @@ Columns:
         Otherwise null.
     status: `finished`, `aborted` (for example at the end of a generation chunk) or the failure kind.
     tool_latency_s: For the last turn, which has no `tool_status`, the time until the episode ended.
-    slot_wait_s: The tool call's wait for a concurrency slot, which `tool_latency_s` excludes. Old records
-        lack this column, and include the wait in `tool_latency_s`.
+    slot_wait_s: The tool call's wait for a concurrency slot, which `tool_latency_s` excludes. If it is null,
+        `tool_latency_s` includes the wait.
 """
 
 TRAJECTORIES: Final = (

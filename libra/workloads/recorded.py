@@ -290,7 +290,7 @@ class RecordedSource:
     def _source_ids(self, trajectory_ids: Any) -> list[str]:
         """Return each trajectory's id in the dataset, falling back to its trajectory id.
 
-        Older records and real runs store no dataset ids.
+        Not every record has dataset ids, and that of a real run never does.
         """
         names: list[str | None] = [None] * len(trajectory_ids)
         path = self._directory / "trajectories.parquet"

@@ -15,7 +15,6 @@ from libra.core._layouts import gpus_of, name_of
 from libra.record._summary.data_text import compared_length
 from libra.record._summary.metrics import METRICS
 from libra.record.reader import Run
-from libra.record.results._gpu_time import run_metrics
 from libra.record.results._plots.steps import plot_steps
 from sim.results._data.conditions import job_statement, played_workload, sample_line, setting, setup_parts
 from sim.results._data.job_differences import job_difference
@@ -127,7 +126,7 @@ def _conclusion(runs: Mapping[str, Run], base: str, name: str, unlike: Mapping[s
     Args:
         unlike: The runs' other differences, by category. No cause is given if their length or data differ.
     """
-    first, second = run_metrics(runs[base]), run_metrics(runs[name])
+    first, second = runs[base].summary, runs[name].summary
     trains = all(each.get("trained_tokens_per_s", nan) > 0 for each in (first, second))
     metric = "trained_tokens_per_s" if trains else "output_tokens_per_s"
     if not first.get(metric, nan) > 0 or not isfinite(change := second.get(metric, nan) / first[metric] - 1):
@@ -153,7 +152,7 @@ def _differences(base: Run, run: Run) -> Iterator[tuple[str, str]]:
 def _describe_differences(base: Mapping[str, Any], own: Mapping[str, Any]) -> list[str]:
     """Describe the settings that differ between two runs.
 
-    Only settings that both have are compared, because records from earlier releases lack some.
+    Only settings that both have are compared.
     """
     return [f"{key} {own[key]} against {base[key]}" for key in own if key in base and own[key] != base[key]]
 

@@ -27,7 +27,7 @@ from sim.results.stats import Floats, Interval, interval_over_seeds
 MAKESPAN: Final = "makespan_s"
 BOUND: Final = "schedule_bound_s"
 LOOSE_BOUND: Final = "makespan_bound_s"
-"""The metric for a looser lower bound on the makespan, the only bound in records from earlier releases."""
+"""The metric for a looser lower bound on the makespan, which stands in where a record has no other."""
 ORACLE: Final = "oracle"
 """The `scheduler_type` of the oracle router, which knows the true trajectory lengths in advance."""
 ALL: Final = "(all)"
@@ -257,6 +257,6 @@ def _by_seed(cells: Frame, seeds: list[int]) -> tuple[Floats, Floats]:
 
 
 def _with_bounds(frame: Frame) -> Frame:
-    """Fill in missing makespan lower bounds with the looser bound that earlier releases recorded."""
+    """Fill in missing makespan lower bounds with the looser bound."""
     bounds = frame.reindex(columns=[BOUND, LOOSE_BOUND])
     return frame.assign(**{BOUND: bounds[BOUND].fillna(bounds[LOOSE_BOUND])})

@@ -48,7 +48,6 @@ def sections(
         answer: The paragraphs that describe the winner.
     """
     unit, (head, *rows) = ranking
-    # Earlier releases stored no alternatives.
     first = list(_first_screen(found, directory, files)) if "choices" in found else []
     return [
         *first,

@@ -93,9 +93,7 @@ class SearchResult:
     def plot_choices(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
         """Plot the throughput, its uncertainty and the GPU-hours of the winner and each alternative."""
         if "choices" not in self.confirmation:
-            raise UserError(
-                f"{self.directory}: was searched by an earlier release, and has no choices; search again"
-            )
+            raise UserError(f"{self.directory}: this search stored no choices; search again")
         return plot_choices(self.confirmation["choices"], ax)
 
     def report(self, out: str | Path | None = None) -> Path:
@@ -114,7 +112,7 @@ class SearchResult:
         return unit, ranking_table(list(self.ranking["tokens_per_s"].items()), relative=is_merged)
 
     def _winner_paragraphs(self) -> list[str]:
-        """Return the paragraphs that describe the winner. Results from earlier releases lack some."""
+        """Return the paragraphs that describe the winner. Those without stored values are left out."""
         found = self.confirmation
         winner = [
             f"winner: {self.winner}",
@@ -140,8 +138,8 @@ class SearchResult:
             "gain",
             "changes",
             "choices",
-            "launch",
-        }:  # Earlier releases stored no summary.
+            "launch"
+        }:
             return "\n".join([*wrapped(self._winner_paragraphs()), *detailed_lines(found, self.directory)])
         return "\n".join([*wrapped(warning_lines(found)), *answer_lines(self.winner, found, self.directory)])
 

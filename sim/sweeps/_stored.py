@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePath
 from typing import Any, Final
 
+from libra.migrations.config import config_version
 from libra.record.manifest import file_sha256
 from libra.record.schema import SCHEMA_VERSION
 from libra.record.versions import stored_version
@@ -24,13 +25,14 @@ def readable_object(file: Path, newest: int) -> dict[str, Any] | None:
     """Return the object in a JSON file, or None if the file is missing or damaged.
 
     Raises:
-        UserError: If its format version is above `newest`.
+        UserError: If its format version is above `newest`, or its config's is too new.
     """
     try:
         content = {**json.loads(file.read_bytes())}
     except (OSError, TypeError, ValueError):
         return None
     stored_version(content, file, newest=newest)
+    config_version(content, file)
     return content
 
 

@@ -21,11 +21,11 @@ def documented_members(heading: str) -> list[str]:
     return re.findall(r"^#### `(\w+)`", section, re.MULTILINE)
 
 
-def use_members(result, heading: str, *, draws: bool, **arguments) -> None:
+def use_members(result, heading: str, *, draws: bool, skips=(), **arguments) -> None:
     """Read each property, and call each method that needs no arguments or has them in `arguments`."""
     assert "nan" not in str(result).split()
     for name in documented_members(heading):
-        if name in _CHANGING or (not draws and name.startswith(("plot", "report"))):
+        if name in (*_CHANGING, *skips) or (not draws and name.startswith(("plot", "report"))):
             continue
         member = getattr(result, name)
         if inspect.ismethod(member):

@@ -19,6 +19,7 @@ from typing import Any, Protocol
 
 from executor.runtime.store.removal import remove_in_background
 from executor.system import _progress
+from executor.trainer.checkpoint_facts import read_facts
 from libra.core.errors import UserError
 from libra.policies._state import STATE_FILE
 from libra.record.versions import VERSION_KEY, stored_version
@@ -232,6 +233,14 @@ def _version_of(checkpoint: Path) -> int:
 def version_reached(folder: Path) -> int:
     """Return the step of the newest complete checkpoint in `folder`, or 0 if there is none."""
     return max(map(_version_of, _list_checkpoints(folder)), default=0)
+
+
+def check_readable(folder: Path) -> None:
+    """Raise UserError if this Libra cannot resume from the newest checkpoint in `folder`."""
+    for newest in _list_checkpoints(folder)[-1:]:
+        read_progress(newest)
+        for facts in newest.glob("trainer/trainer.json"):
+            read_facts(facts.parent)
 
 
 def read_progress(checkpoint: Path) -> Progress:

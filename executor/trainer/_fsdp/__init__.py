@@ -1,7 +1,7 @@
 """The FSDP2 trainer backend for any transformers model, with optional LoRA.
 
-Importing it raises `UserError` if transformers is too old. The Megatron backend still supports older
-releases.
+Importing it raises `UserError` if transformers is too old. The Megatron backend still supports such
+versions.
 """
 
 import re

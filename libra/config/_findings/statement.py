@@ -12,7 +12,7 @@ from libra.core._asynchrony import AGE, AHEAD, describe_limits, stored_batches_a
 from libra.core._layouts import gpus_of, name_of
 
 Stated: TypeAlias = tuple[Mapping[str, Any], Mapping[str, Any]]
-"""A job's resolved config and its annotations from `marks_of`, which older records lack."""
+"""A job's resolved config and its annotations from `marks_of`, if it has them."""
 
 PLACEMENT: Final = "placement"
 _INSTANCES: Final = "heterogeneous_rollout.instances"

@@ -59,7 +59,7 @@ def _is_container(path: tuple[Any, ...], value: object) -> bool:
 def _origin(text: str) -> tuple[Path | None, Mapping[str, str]]:
     """Read a generated file's original folder and saved policy copies from its header comment.
 
-    Returns `(None, {})` if the comment is malformed or missing, as in files from earlier releases.
+    Returns `(None, {})` if the comment is malformed or missing.
     """
     second = text.partition("\n")[2].partition("\n")[0]
     with suppress(ValueError, KeyError, TypeError):
@@ -86,7 +86,7 @@ def _moved_file(file: Path, before: Path | None, here: Path) -> Path | None:
     """
     is_there = os.path.exists(file)
     if before is None and file.suffix == ".pickle" and not is_there:
-        before = file.parent  # All releases write policy snapshots next to the experiment file.
+        before = file.parent  # Policy snapshots lie next to the experiment file.
     if before is None or before == here or (is_there and not file.is_relative_to(before)):
         return None
     moved = os.path.normpath(here / os.path.relpath(file, before))

@@ -33,7 +33,7 @@ def describe_data(runs: Sequence[Metrics]) -> str:
 def compared_length(runs: Sequence[Metrics]) -> str:
     """Return the name of the metric to use for comparing the runs' trained sample lengths.
 
-    This is `steady_length_mean`, or `trained_length_mean` if any run lacks it, as older records do.
+    This is `steady_length_mean`, or `trained_length_mean` if any run lacks it.
     """
     is_known = all(run.get("steady_length_mean", nan) > 0 for run in runs)
     return "steady_length_mean" if is_known else "trained_length_mean"

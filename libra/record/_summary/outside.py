@@ -35,9 +35,7 @@ class OutsideTimes:
         self._count = 0
 
     def add(self, trajectories: Mapping[str, Any]) -> None:
-        """Accumulate rows of the `trajectories` table, ignoring old records that lack the timing columns."""
-        if "life_s" not in trajectories:
-            return
+        """Accumulate rows of the `trajectories` table, ignoring those without timings."""
         is_known = np.isfinite(trajectories["life_s"])
         times = np.rint(np.stack([trajectories[name][is_known] for name in _COLUMNS], axis=1) / _UNIT_S)
         self._all += times.sum(axis=0)

@@ -24,7 +24,7 @@ _UNKNOWN: Final = "unknown"
 def endings_of(rows: Iterable[Mapping[str, Any]]) -> Counter[str]:
     """Count the rows' episodes by termination reason.
 
-    `rows` come from `steps.jsonl` or `eval.jsonl`. Steps from earlier releases count as "unknown".
+    `rows` come from `steps.jsonl` or `eval.jsonl`. The episodes of a row without `endings` count as "unknown".
     """
     counts: Counter[str] = Counter()
     for row in rows:

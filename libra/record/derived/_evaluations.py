@@ -24,7 +24,7 @@ def last_curve(evaluations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, An
 
 
 def counts_failures(evaluation: Mapping[str, Any]) -> bool:
-    """Return whether an evaluation's mean reward includes failed episodes. Libra up to 0.7 left them out."""
+    """Return whether an evaluation's mean reward includes failed episodes."""
     return "unsolved_reward" in evaluation
 
 

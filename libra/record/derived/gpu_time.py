@@ -30,7 +30,7 @@ _PARTS: Final = (
 def streamed_s(steps: Mapping[str, Any]) -> Any:
     """Return the seconds spent on each step's gradients before the step began (streaming training).
 
-    Older records lack this time and give 0.
+    It is 0 where the record lacks it.
     """
     return np.nan_to_num(np.asarray(steps.get("streamed_s", 0.0), np.float64))
 

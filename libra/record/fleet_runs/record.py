@@ -28,12 +28,13 @@ from libra.core.errors import UserError
 from libra.fleet.controller import FleetStep
 from libra.fleet.events import Command, FleetEvent
 from libra.fleet.gpus import GpuSet, gpu_ids, gpu_set
+from libra.migrations.config import config_version
 from libra.record.directory import RecordDraft, read_json
 from libra.record.fleet_runs.figures import FleetFigures, fleet_figures
 from libra.record.fleet_runs.outcome import FleetRun
 from libra.record.fleet_runs.timeline import Slice, Use
 from libra.record.manifest import HostInfo, RunInfo, manifest
-from libra.record.versions import VERSION_KEY
+from libra.record.versions import VERSION_KEY, stored_version
 
 EVENT_TYPES: Final[Mapping[str, type[Any]]] = {cls.__name__: cls for cls in get_args(FleetEvent)}
 COMMAND_TYPES: Final[Mapping[str, type[Any]]] = {cls.__name__: cls for cls in get_args(Command)}
@@ -157,6 +158,15 @@ class FleetSteps:
             draft.commit({"kind": KIND, **written, VERSION_KEY: FLEET_VERSION}, host_info, summary)
         finally:
             draft.discard()
+
+
+def read_manifest(directory: Path) -> dict[str, Any]:
+    """Read the manifest of a fleet record, raising `UserError` if this version cannot read the record."""
+    path = directory / "manifest.json"
+    manifest = read_json(path)
+    stored_version(manifest, path, oldest=OLDEST_FLEET_VERSION, newest=FLEET_VERSION)
+    config_version(manifest, path)
+    return manifest
 
 
 def read_figures(directory: Path) -> FleetFigures:

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from math import isfinite
 from typing import TYPE_CHECKING, Final
 
-from libra.record.derived.gpu_time import gpu_time
 from libra.record.reader import Run
 
 if TYPE_CHECKING:  # This import loads pandas, which a run's summary does not need.
@@ -30,22 +29,11 @@ GPU_PARTS: Final = {
 """
 
 
-def run_metrics(run: Run) -> dict[str, float]:
-    """Return a run's summary metrics, computing the GPU time metrics if the record predates them."""
-    if "gpu_time_s" in run.summary or run.manifest["level"] != "full":
-        return run.summary
-    from libra.record.frames import frame_columns
-
-    names = ("pools", "train_steps", "replicas")
-    pools, steps, replicas = (frame_columns(name, getattr(run, name)) for name in names)
-    return run.summary | gpu_time(pools, steps, replicas, run.end_s)
-
-
 def gpu_seconds(runs: Sequence[Run]) -> dict[str, float]:
     """Return the mean GPU seconds per activity over the runs, or {} if their records lack the data."""
     import pandas as pd
 
-    frame: Frame = pd.DataFrame([run_metrics(run) for run in runs]).reindex(
+    frame: Frame = pd.DataFrame([run.summary for run in runs]).reindex(
         columns=["gpu_time_s", *GPU_PARTS.values()]
     )
     seconds = {part: float((frame[name] * frame["gpu_time_s"]).mean()) for part, name in GPU_PARTS.items()}

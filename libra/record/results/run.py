@@ -111,7 +111,7 @@ class RecordedRun:
     def decisions(self) -> Frame:
         """A table of action counts by scheduling policy, action type and reason.
 
-        The policy is empty in records from before version 0.4.
+        The policy is empty if the record does not name it.
         """
         return decisions(self.record.actions)
 

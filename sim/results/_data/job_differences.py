@@ -77,7 +77,7 @@ class JobDifference:
 def job_difference(base: Config, own: Config) -> JobDifference:
     """Return how the config `own` differs from `base`.
 
-    Only shared keys are compared, because earlier releases lack some.
+    Only shared keys are compared, because a stored config lacks the keys that were added after it.
     """
     policies = [_policy_difference(role, base, own) for role in _ROLES]
     before, after = other_settings(base), other_settings(own)

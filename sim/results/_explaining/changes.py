@@ -17,7 +17,7 @@ def change_lines(run: Run) -> list[str]:
         return _twin_run_lines(twins, run.summary["makespan_s"])
     figures = dict(run.summary)
     if figures.get("num_plan_changes", 0) > 0:
-        # Releases up to 0.5 stored a gain that omits the pause, so recompute it from the tables.
+        # Take the gain from the tables, where it always includes the pause.
         if run.manifest.get("level") != "full":
             return ["changes: a record without tables or twins cannot tell what its changes gained"]
         from libra.record.frames import changes_of_plan  # Loads pandas, which summaries do not need.
