@@ -134,12 +134,7 @@ class SearchResult:
 
     def __str__(self) -> str:
         found = self.confirmation
-        if not found.keys() >= {
-            "gain",
-            "changes",
-            "choices",
-            "launch"
-        }:
+        if not found.keys() >= {"gain", "changes", "choices", "launch"}:
             return "\n".join([*wrapped(self._winner_paragraphs()), *detailed_lines(found, self.directory)])
         return "\n".join([*wrapped(warning_lines(found)), *answer_lines(self.winner, found, self.directory)])
 
