@@ -41,6 +41,7 @@ from executor.startup.plan import RunPlan, make_plan
 from executor.startup.planning import planning_note
 from executor.system.launchers._containers import uses_container
 from executor.system.launchers.allocation import Allocation
+from executor.tasks.tools._private import RUN_FOLDER, hide
 from executor.trainer.spec import running_layout
 from libra.config._findings.statement import job_lines, stated
 from libra.config._install_paths import install_executor
@@ -78,7 +79,7 @@ def check(args: argparse.Namespace) -> int:
         root = run_root(args, resolved)
         plan = make_plan(resolved, root)
         try_plugins(plan)
-        check_inputs(plan, own_process=args.own_process)
+        check_inputs(plan, own_process=args.own_process, is_on_its_host=False)
         ask_vllm(plan)  # The check inside the Slurm job prints the result.
         return check_in_job(plan, args, root, say)
     if reason:
@@ -123,8 +124,10 @@ def check(args: argparse.Namespace) -> int:
 
 
 def run_root(args: argparse.Namespace, resolved: Resolved) -> Path:
-    """Return the run folder: `--out`, or the experiment's default."""
-    return args.out or default_root(resolved.experiment.name)
+    """Return the run folder: `--out`, or the experiment's default. Sandboxes hide it from now on."""
+    root = args.out or default_root(resolved.experiment.name)
+    hide(RUN_FOLDER, [root])
+    return root
 
 
 def say(text: str) -> None:

@@ -23,8 +23,13 @@ from executor.runtime.store.run_state import RunState
 from executor.startup._checks.algorithm import try_plugins
 from executor.startup._checks.ask_vllm import ask_vllm
 from executor.startup._checks.memory import host_fit, trainer_fit
-from executor.startup._checks.preflight import check_disk, check_inputs, look_at_environment
-from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
+from executor.startup._checks.preflight import check_disk, check_inputs
+from executor.startup._checks.submitting import (
+    check_environment_ahead,
+    check_reach,
+    cluster_hosts,
+    has_other_hosts,
+)
 from executor.startup._hub_copy import with_shared_model
 from executor.startup._submission_copies import freeze
 from executor.startup.plan import make_plan
@@ -65,12 +70,10 @@ def submit(args: argparse.Namespace) -> int:
     refuse_if_taken(root)
     check_folder(plan, root, fresh=args.fresh)
     fits += try_plugins(plan)
-    check_inputs(plan, own_process=args.own_process)
+    check_inputs(plan, own_process=args.own_process, is_on_its_host=False)
     fits += ask_vllm(plan)
-    try:
-        look_at_environment(plan.environment)
-    except UserError as error:  # A login node may lack the compute nodes' network or container runtime.
-        say(f"warning: the job will be rejected if this holds on its nodes too: {error}")
+    for line in check_environment_ahead(plan, hosts):
+        say(line)
     for note in notes_of(plan, [check_disk(plan, root), *fits]):
         say(note)
     folder = open_folder(resolved, root, say, fresh=args.fresh)

@@ -1,6 +1,5 @@
 """Scripted agents: stand-in policies whose turns are known beforehand, behind an episode or behind an engine."""
 
-import asyncio
 import json
 import re
 from collections.abc import Callable, Sequence
@@ -9,7 +8,6 @@ import numpy as np
 
 from executor.tasks.environments.base import End, Environment, Task, call_tool
 from executor.tasks.repos.planted import BUGS
-from executor.tasks.tools.isolation import Isolation
 from executor.tasks.tools.result import ToolResult
 from executor.testing.fake_engine import Stream
 from executor.testing.fake_server import FakeServer
@@ -78,8 +76,3 @@ def speak(server: FakeServer, answer: Callable[[str, int], str], stop: int) -> N
         return "stop" if sequence.num_output == len(said) else None
 
     server.engine._generate = generate  # type: ignore[method-assign]
-
-
-def require_containment() -> None:
-    """Fail at once on a machine whose sandbox lacks namespaces."""
-    assert asyncio.run(Isolation.find(network=False)).name == "net+pid+files"

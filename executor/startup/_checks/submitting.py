@@ -7,7 +7,11 @@ from pathlib import Path
 
 from executor.startup._checks.memory import Verdict
 from executor.startup._checks.mounts import mount_of, own_scratch
+from executor.startup._checks.preflight import look_at_environment
 from executor.startup.plan import RunPlan
+from executor.system.launchers._containers import uses_container
+from executor.tasks.tools._view import BadFolder
+from executor.tasks.tools.sandbox import NotConfined
 from libra.core._error_parts import OUT, Part, Subject
 from libra.core.errors import UserError
 from libra.system.slurm._clusters import clusters_asked
@@ -29,6 +33,27 @@ def cluster_hosts(options: Sequence[str] = ()) -> dict[str, str]:
 def has_other_hosts(hosts: dict[str, str]) -> bool:
     """Return whether the cluster has any host other than this one."""
     return bool(set(hosts.values()) - {_this_host()})
+
+
+def check_environment_ahead(plan: RunPlan, hosts: dict[str, str]) -> list[str]:
+    """Check the environment on the submitting host, and return warnings about what may differ on the nodes.
+
+    A login node may lack the compute nodes' network, namespaces or container runtime.
+
+    Raises:
+        UserError: If the job would show a model too much on any host, or on this one while there is no other.
+    """
+    held_out = plan.splits.held_out
+    is_the_node = not has_other_hosts(hosts) and not uses_container(plan.slurm)
+    try:
+        look_at_environment(plan.environment)
+        if held_out and is_the_node:
+            look_at_environment(held_out.environment)
+    except UserError as error:
+        if isinstance(error, BadFolder) or (isinstance(error, NotConfined) and is_the_node):
+            raise
+        return [f"warning: the job will be rejected if this holds on its nodes too: {error}"]
+    return []
 
 
 def check_reach(

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
@@ -88,6 +88,10 @@ class ArithmeticConfig:
                 raise ValueError(f"{name} must lie in [0, 1], got {getattr(self, name)}")
         if self.slow_call_s < 0:
             raise ValueError(f"slow_call_s must not be negative, got {self.slow_call_s}")
+        if self.sandbox.folders:
+            raise ValueError(
+                "sandbox.folders has no effect, because the calculator reads no files; remove it"
+            )
 
 
 class Arithmetic:
@@ -104,7 +108,8 @@ class Arithmetic:
 
     def __init__(self, config: ArithmeticConfig) -> None:
         self.config = config
-        self.sandbox = Sandbox(config.sandbox)
+        # The model writes expressions and no code, so no host is refused.
+        self.sandbox = Sandbox(replace(config.sandbox, allow_unconfined=True))
         rng = stream(config.task_seed, "environment.arithmetic")
         self._tasks = tuple(_make_task(config, prompt_id, rng) for prompt_id in range(config.num_tasks))
 

@@ -77,7 +77,7 @@ class DapoMath:
     def __init__(self, config: DapoMathConfig) -> None:
         self.config = config
         self._grader = MathGrader(config.grader)
-        self._sandbox = Sandbox(config.sandbox)
+        self._sandbox = Sandbox(config.sandbox) if config.tool == "python" else None
         made_up = samples.dapo_math_rows(config.num_tasks, config.task_seed)
         self._data = load_tasks(config.data_path, made_up, self._task_of, skip_bad_rows=config.skip_bad_rows)
 
@@ -113,15 +113,17 @@ class DapoMath:
         )
 
     async def preflight(self) -> list[str]:
-        """Check that the math grader works, and return the dataset summary."""
+        """Check that the sandbox and the math grader work, and describe the dataset and the isolation."""
+        isolation = [f"programs run in {await self._sandbox.isolation()}"] if self._sandbox else []
         await self._grader.check()
-        return [self._data.summary]
+        return [self._data.summary, *isolation]
 
     async def close(self) -> None:
         """Shut down the math grader."""
         await self._grader.close()
 
     async def _run(self, call: Call) -> ToolResult:
+        assert self._sandbox is not None
         return await run_python(self._sandbox, call.arguments["code"], packages=self.config.python_packages)
 
     def _task_of(self, row: Row) -> Task:

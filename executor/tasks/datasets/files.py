@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.tasks.datasets.rows import BadRow, Row
+from executor.tasks.tools._private import DATA, hide
 from libra.core.errors import MissingFile, UserError
 from libra.system.tables import streams
 
@@ -32,6 +33,7 @@ def read_rows(path: str | Path) -> Iterator[tuple[str, Row | BadRow]]:
     from libra.system.tables.reader import TableFile  # Arrow is slow to import.
 
     for file in data_files(Path(path)):
+        hide(DATA, [file])
         table = TableFile(file, _USUAL_COLUMNS)
         prefix = f"{file}:" if table.unit == "line" else f"{file} {table.unit} "
         for number, value in table.records(decode=False):

@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
-from executor.tasks.datasets.files import read_rows
+from executor.tasks.datasets.files import data_files, read_rows
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
 from executor.tasks.datasets.splits import task_files
+from executor.tasks.tools._private import DATA, hide
 from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.names import folded
@@ -68,6 +69,7 @@ def load(
     Raises:
         UserError: If the data is unreadable, or `collect` rejects it.
     """
+    hide(DATA, [path, *data_files(Path(path))])
     rows = (row for file in task_files(Path(path)) for row in read_rows(file))
     return collect(str(path), rows, make, key=key, skip_bad_rows=skip_bad_rows)
 

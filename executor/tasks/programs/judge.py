@@ -107,6 +107,7 @@ async def judge(
         stdin=stdin,
         time_limit_s=time_limit_s,
         folder=True,
+        readable=(answer_cases.__file__,),
         output_limit_bytes=min(_MAX_OUTPUT_BYTES, sandbox.config.flood_limit_bytes),
     )
     _, ready, answers = run.payload.partition(answer_cases.READY)

@@ -1,11 +1,14 @@
 """A set of files in memory or in a folder, such as a repository or its hidden tests."""
 
 import io
+import os
 import shutil
 import tarfile
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+
+from executor.tasks.tools._private import REPOSITORY, private_paths
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,9 +24,13 @@ class Files:
     folder: Path | None = None
 
     def copy_to(self, target: Path) -> None:
-        """Write the files into `target`, which may already exist. Raises OSError on failure."""
+        """Write the files into `target`, which may already exist. Raises OSError on failure.
+
+        Private files inside the folder, such as hidden tests or the job's data, are left out.
+        """
         if self.folder is not None:
-            shutil.copytree(self.folder, target, symlinks=True, dirs_exist_ok=True)
+            source = os.path.realpath(self.folder)
+            shutil.copytree(source, target, symlinks=True, ignore=_private_names, dirs_exist_ok=True)
             return
         for path, text in self.texts.items():
             file = target / path
@@ -43,3 +50,11 @@ class Files:
                 about.size = len(content)
                 archive.addfile(about, io.BytesIO(content))
         return kept.getvalue()
+
+
+def _private_names(folder: str, names: list[str]) -> list[str]:
+    """Return the entries not to copy. A `.git` is copied, because its replacement needs its index and tags."""
+    private = private_paths()
+    return [
+        name for name in names if name != ".git" and private.get(f"{folder}/{name}", REPOSITORY) != REPOSITORY
+    ]

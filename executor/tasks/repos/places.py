@@ -4,14 +4,15 @@ import asyncio
 import os
 import shutil
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
+from executor.tasks.repos._history import EMPTY, REPLACE_HISTORY, detach_histories
 from executor.tasks.repos.files import Files
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
 from executor.tasks.tools.sandbox import Sandbox
 from executor.tasks.tools.workspace import Workspace, remove_tree
+from libra.core.ids import ToolStatus
 
 TESTS_OUTPUT_BYTES: Final = 1 << 22
 """The output limit for hidden tests. It is large because the output is never shown and the summary comes last."""
@@ -24,9 +25,8 @@ Hidden tests stay buffered, because their prints would otherwise break up unitte
 _RUN: Final = UNBUFFERED + 'cd repo && exec /bin/sh -c "$1"'
 STARTED: Final = "[libra:started]"
 """A marker printed before a command, to distinguish a command that failed from one that never ran."""
-_TEST: Final = (
-    f"echo '{STARTED}'; rm -rf graded && cp -a repo graded && cd graded && tar -xz && exec /bin/sh -c \"$1\""
-)
+_TEST: Final = f"""echo '{STARTED}'; cp -a "$0/." . && cd repo && tar -xz && exec /bin/sh -c "$1" """
+_PREPARE_S: Final = 600.0
 _FULL_DISK_BYTES: Final = 1 << 20
 _VARIABLES: Final = {
     "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
@@ -66,75 +66,80 @@ class Place(Protocol):
 
 
 class LocalPlace:
-    """An episode's workspace that is a copy of `repository` in its own sandboxed folder.
+    """An episode's workspace that is a copy of `repository` in its own sandboxed folder."""
 
-    Args:
-        hidden: The host folders with the hidden tests, which the sandbox hides.
-    """
-
-    def __init__(
-        self, sandbox: Sandbox, workspace: Workspace, repository: Files, hidden: Sequence[Path] = ()
-    ) -> None:
+    def __init__(self, sandbox: Sandbox, workspace: Workspace, repository: Files) -> None:
         self._sandbox = sandbox
         self._workspace = workspace
         self._repository = repository
-        self._hidden = hidden
 
     async def open(self) -> str:
-        """Copy the repository into the workspace, and return an error message, or "" on success."""
-        copy = asyncio.ensure_future(
-            asyncio.to_thread(self._repository.copy_to, self._workspace.path / "repo")
-        )
+        """Copy the repository without its git history, and return an error message, or "" on success."""
+        copy = asyncio.ensure_future(asyncio.to_thread(self._copy))
         try:
-            await asyncio.shield(copy)
+            has_history = await asyncio.shield(copy)
         # Wait for the thread, which would otherwise recreate the folder after its removal.
         except asyncio.CancelledError:
             await asyncio.gather(copy, return_exceptions=True)
             raise
         except OSError as error:  # `shutil.Error` contains a list and has no `strerror`.
             return f"the repository cannot be copied: {error.strerror or error}"
+        if has_history:
+            result = await self.run(EMPTY + REPLACE_HISTORY, time_limit_s=_PREPARE_S)
+            if result.status is not ToolStatus.SUCCESS:
+                return f"the repository's git history cannot be removed: {' '.join(result.payload.split())}"
         return ""
+
+    def _copy(self) -> bool:
+        """Copy the repository into the workspace, and return whether the copy has a git history."""
+        self._repository.copy_to(self._workspace.path / "repo")
+        return detach_histories(self._workspace.path / "repo")
 
     async def run(self, command: str, *, stdin: bytes = b"", time_limit_s: float | None = None) -> ToolResult:
         """Run a shell command in the repository's folder, inside the sandbox."""
-        return await self._run(_RUN, command, stdin, time_limit_s, None)
-
-    async def test(self, tests: Files | None, command: str, time_limit_s: float) -> ToolResult:
-        """Run the hidden tests in a temporary copy of the repository, so the agent can continue in the original."""
-        assert tests is not None
-        archive = await asyncio.to_thread(tests.archive)
-        try:
-            result = await self._run(_TEST, command, archive, time_limit_s, TESTS_OUTPUT_BYTES)
-            if STARTED not in result.payload:
-                raise EnvironmentFailed(f"the sandbox did not start: {' '.join(result.payload.split())}")
-            if result.exit_code and shutil.disk_usage(self._workspace.path).free < _FULL_DISK_BYTES:
-                raise EnvironmentFailed(f"{self._workspace.path}: the disk is full; free it or set TMPDIR")
-            return result
-        finally:
-            await asyncio.shield(asyncio.to_thread(remove_tree, self._workspace.path / "graded"))
-
-    async def _run(
-        self,
-        script: str,
-        command: str,
-        stdin: bytes,
-        time_limit_s: float | None,
-        output_limit_bytes: int | None,
-    ) -> ToolResult:
-        try:
-            # The agent could block the hidden tests by changing the folder's permissions.
-            self._workspace.path.chmod(0o700)
-        except FileNotFoundError:  # Without a mount namespace, the agent can even delete the folder.
-            raise EnvironmentFailed(f"{self._workspace.path}: the episode's folder is gone") from None
         return await self._sandbox.run(
-            ("/bin/sh", "-c", script, "sh", command),
+            ("/bin/sh", "-c", _RUN, "sh", command),
             stdin=stdin,
             time_limit_s=time_limit_s,
-            folder=self._workspace.path,
-            hidden=self._hidden,
+            folder=self._unlocked(),
             variables=_VARIABLES,
-            output_limit_bytes=output_limit_bytes,
         )
+
+    async def test(self, tests: Files | None, command: str, time_limit_s: float) -> ToolResult:
+        """Run the hidden tests in a temporary copy of the workspace, so the agent can continue in the original.
+
+        The original is read-only meanwhile, or the agent's code could leave a copy of the tests there.
+        """
+        assert tests is not None
+        archive = await asyncio.to_thread(tests.archive)
+        original = self._unlocked()
+        graded = original.with_name(f"{original.name}-graded")
+        try:
+            graded.mkdir()
+            result = await self._sandbox.run(
+                ("/bin/sh", "-c", _TEST, str(original), command),
+                stdin=archive,
+                time_limit_s=time_limit_s,
+                folder=graded,
+                readable=(str(original),),
+                variables=_VARIABLES,
+                output_limit_bytes=TESTS_OUTPUT_BYTES,
+            )
+            if STARTED not in result.payload:
+                raise EnvironmentFailed(f"the sandbox did not start: {' '.join(result.payload.split())}")
+            if result.exit_code and shutil.disk_usage(original).free < _FULL_DISK_BYTES:
+                raise EnvironmentFailed(f"{original}: the disk is full; free it or set TMPDIR")
+            return result
+        finally:
+            await asyncio.shield(asyncio.to_thread(remove_tree, graded))
+
+    def _unlocked(self) -> Path:
+        """Return the workspace's folder with its permissions restored, which the agent may have changed."""
+        try:
+            self._workspace.path.chmod(0o700)
+        except FileNotFoundError:  # An unconfined agent can even delete the folder.
+            raise EnvironmentFailed(f"{self._workspace.path}: the episode's folder is gone") from None
+        return self._workspace.path
 
     def close(self) -> None:
         """Remove the workspace's folder."""

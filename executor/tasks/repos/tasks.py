@@ -12,8 +12,10 @@ from typing import Final
 
 from executor.tasks.datasets.loading import Loaded, load
 from executor.tasks.datasets.rows import BadRow, Row
+from executor.tasks.repos._history import history_folders
 from executor.tasks.repos.files import Files
 from executor.tasks.repos.outcomes import read_expected
+from executor.tasks.tools._private import REPOSITORY, hide
 
 _ISSUE = re.compile(r"\[ISSUE\](.*?)\[/ISSUE\]", re.DOTALL)
 IMAGE_TESTS: Final = "python -m pytest -q"
@@ -67,11 +69,7 @@ def read_task(row: Row, folder: Path, in_container: bool) -> RepairTask:
                 "has no column repo_path, and a repository in an image needs backend: docker or apptainer"
             )
         tests, hidden = LOCAL_TESTS, LOCAL_TESTS
-        image, repository, hidden_files = (
-            "",
-            _folder(row, "repo_path", folder),
-            _folder(row, "tests_path", folder),
-        )
+        image, (repository, hidden_files) = "", _local_files(row, folder)
     return RepairTask(
         (tagged[1] if tagged else issue).strip(),
         expected,
@@ -83,8 +81,24 @@ def read_task(row: Row, folder: Path, in_container: bool) -> RepairTask:
     )
 
 
-def _folder(row: Row, column: str, folder: Path) -> Files:
+def _local_files(row: Row, folder: Path) -> tuple[Files, Files]:
+    """Return a row's repository and hidden tests, and hide their folders from all sandboxes.
+
+    The repository is hidden too, because a later snapshot of the same project contains another task's fix.
+    """
+    repository, tests = _folder(row, "repo_path", folder), _folder(row, "tests_path", folder)
+    if tests.samefile(repository):
+        raise BadRow(
+            "tests_path is the same folder as repo_path, which the agent sees; give the tests their own"
+        )
+    hide("a task's hidden tests", [tests])
+    hide(REPOSITORY, [repository])
+    hide("a task's git history", history_folders(repository))
+    return Files(folder=repository), Files(folder=tests)
+
+
+def _folder(row: Row, column: str, folder: Path) -> Path:
     path = folder / row.text(column)
     if not path.is_dir():
         raise BadRow(f"{column}: {path} is not a folder")
-    return Files(folder=path)
+    return path

@@ -1,20 +1,20 @@
 """The sandbox's init process (PID 1 in its namespaces), which confines and runs a program.
 
-Usage: `python confine.py MOUNTS FOLDER HIDDEN SHOWN MAX -- ARGV...`
+Usage: `python confine.py [MOUNTS...] SETUP FOLDER MAX -- ARGV...`
 
-The program ARGV can write only to FOLDER and an empty /tmp. It has no privileges to undo this, even as root,
-and cannot see others' processes, sockets or temporary files. The HIDDEN folders appear empty, except for the
-read-only SHOWN folders inside them.
+The program ARGV starts in FOLDER, and sees only what is mounted. It has no privileges to undo this, even as
+root, and cannot see others' processes, sockets or temporary files.
 
 When the program exits or exceeds MAX processes, this script exits and the kernel kills all remaining
 processes. The exit code is the program's, 128 + N for signal N, or `CANNOT_CONFINE` if the machine does not
 allow confinement.
 
-MOUNTS selects the setup. `mount` makes the mounts and sets a kernel process limit. `limit` sets only the
-limit, because bubblewrap has made the mounts. `mounted` does neither, so the process count is only polled.
+SETUP is one of three words. `mount` makes a new root from MOUNTS, which are arguments of bubblewrap, and sets a
+kernel process limit. `limit` sets only the limit, because bubblewrap has made the mounts. `mounted` does
+neither, so the process count is only polled.
 
-The script uses only the standard library and is run by path, so it starts in tens of milliseconds and needs
-no import path.
+The script runs for every tool call, by path. It imports only a little of the standard library, and not
+`pathlib`, which would add a third to its start.
 """
 
 import contextlib
@@ -23,22 +23,22 @@ import os
 import resource
 import signal
 import sys
-from pathlib import Path
 
 CANNOT_CONFINE = 125
 TOO_MANY_PROCESSES = 128 + signal.SIGKILL
 _POLL_INTERVAL_S = 0.02
 TMP_BYTES = 1 << 28
 """The size limit of the sandbox's /tmp, whose files occupy memory."""
-HIDDEN = ("/tmp", "/var/tmp", "/run")
-"""Folders of temporary files and sockets that always appear empty, since sockets work even on read-only mounts."""
+_NEW_ROOT = "/tmp"
+"""Where the new root is put together. Any existing folder would do."""
+_NUM_VALUES = {"--bind": 2, "--ro-bind": 2, "--symlink": 2, "--size": 1, "--tmpfs": 1, "--remount-ro": 1}
 _DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
 _RESERVED_PIDS = 300
 """The number of low PIDs that Linux does not reuse after wrapping around."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
 # From linux/mount.h, linux/prctl.h and linux/securebits.h. The syscall number is the same on all
 # architectures.
-_MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_BIND = 2, 4, 8, 4096
+_MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_BIND, _MS_REC, _MNT_DETACH = 2, 4, 8, 4096, 16384, 2
 # `_CLOSED` means read-only, with no devices.
 _SYS_MOUNT_SETATTR, _AT_FDCWD, _AT_RECURSIVE, _CLOSED = 442, -100, 0x8000, 1 | 4
 _PR_SET_NO_NEW_PRIVS, _PR_CAPBSET_DROP, _LAST_CAPABILITY = 38, 24, 63
@@ -56,13 +56,14 @@ class _MountAttributes(ctypes.Structure):
 
 def main(argv: list[str]) -> int:
     """Set up the confinement, run the program and return its exit code."""
-    mounts, folder, hidden, shown = argv[:4]
-    max_processes, program = int(argv[4]), argv[6:]
+    end = argv.index("--")
+    *mounts, setup, folder, limit = argv[:end]
+    max_processes, program = int(limit), argv[end + 1 :]
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})
     try:
-        if mounts == "mount":
-            _restrict_filesystem(folder, hidden.split(os.pathsep), shown.split(os.pathsep) if shown else [])
-        if mounts != "mounted":
+        if setup == "mount":
+            _enter_new_root(mounts)
+        if setup != "mounted":
             _limit_processes(max_processes)
         os.chdir(folder)
     except OSError as error:
@@ -74,37 +75,55 @@ def main(argv: list[str]) -> int:
     return _watch(child, max_processes)
 
 
-def _restrict_filesystem(folder: str, hidden: list[str], shown: list[str]) -> None:
-    """Make everything but `folder` read-only, and hide most devices, or raise OSError.
-
-    The `hidden` folders appear empty, except for the `shown` folders inside them.
-    """
-    # Open these first, because they may be inside a folder that is about to be hidden.
-    kept = {folder: os.open(folder, os.O_PATH)}
-    kept |= {path: os.open(path, os.O_PATH) for name in _DEVICES if os.path.exists(path := f"/dev/{name}")}
-    readable = {path: os.open(path, os.O_PATH) for path in shown}
-    _set_read_only("/", recursive=True)
-    for place in (*hidden, "/dev"):
-        if os.path.isdir(place) and not os.path.islink(place):
-            # Linux forbids opening another user's device in a world-writable folder.
-            options = "mode=755" if place == "/dev" else f"size={TMP_BYTES}"
-            _mount("tmpfs", place, "tmpfs", _MS_NOSUID | _MS_NODEV, options)
-    for path, file in readable.items():
-        Path(path).mkdir(parents=True, exist_ok=True)
-        _mount(f"/proc/self/fd/{file}", path, None, _MS_BIND)  # Read-only, like its source.
-        os.close(file)
-    Path(folder).mkdir(parents=True, exist_ok=True)
-    for path, file in kept.items():
-        if path != folder:
-            Path(path).touch()
-        _mount(f"/proc/self/fd/{file}", path, None, _MS_BIND)
-        _set_read_only(path, undo=True)
-        os.close(file)
-    Path("/dev/shm").mkdir()
-    Path("/dev/shm").chmod(0o1777)
+def _enter_new_root(words: list[str]) -> None:
+    """Replace the root by an empty one with /dev, /proc and the mounts in `words`, or raise OSError."""
+    devices = [path for name in _DEVICES if os.path.exists(path := f"/dev/{name}")]
+    steps = [["--tmpfs", "/dev"], *(["--bind", path, path] for path in devices)]
     for name, target in (("fd", ""), ("stdin", "/0"), ("stdout", "/1"), ("stderr", "/2")):
-        os.symlink(f"/proc/self/fd{target}", f"/dev/{name}")
-    _mount("proc", "/proc", "proc", _MS_NOSUID | _MS_NODEV | _MS_NOEXEC)
+        steps.append(["--symlink", f"/proc/self/fd{target}", f"/dev/{name}"])
+    steps += [["--size", str(TMP_BYTES)], ["--tmpfs", "/dev/shm"], ["--remount-ro", "/dev"]]
+    while words:
+        length = 1 + _NUM_VALUES[words[0]]
+        steps.append(words[:length])
+        words = words[length:]
+    # Open the sources first, because the new root may cover them.
+    sources = {step[1]: os.open(step[1], os.O_PATH) for step in steps if step[0].endswith("bind")}
+    _mount("tmpfs", _NEW_ROOT, "tmpfs", _MS_NOSUID | _MS_NODEV, "mode=755")
+    os.chdir(_NEW_ROOT)
+    os.mkdir("proc")
+    _mount("proc", "proc", "proc", _MS_NOSUID | _MS_NODEV | _MS_NOEXEC)
+    size = ""
+    for option, *values in steps:
+        target = f"./{values[-1]}"
+        if option == "--size":
+            size = f",size={values[0]}"
+        elif option == "--tmpfs":
+            os.makedirs(target, exist_ok=True)
+            _mount("tmpfs", target, "tmpfs", _MS_NOSUID | _MS_NODEV, f"mode=755{size}")
+            size = ""
+        elif option == "--symlink":
+            os.makedirs(os.path.dirname(target), exist_ok=True)
+            os.symlink(values[0], target)
+        elif option == "--remount-ro":
+            _set_read_only(target)
+        else:
+            _bind(f"/proc/self/fd/{sources[values[0]]}", target, is_writable=option == "--bind")
+    for file in sources.values():
+        os.close(file)
+    # This stacks the old root on the new one, from where it is then unmounted.
+    if _LIBC.pivot_root(b".", b".") or _LIBC.umount2(b".", _MNT_DETACH):
+        _raise("change the root")
+
+
+def _bind(source: str, target: str, *, is_writable: bool) -> None:
+    if os.path.isdir(source):
+        os.makedirs(target, exist_ok=True)
+    elif not os.path.exists(target):
+        os.makedirs(os.path.dirname(target), exist_ok=True)
+        os.mknod(target)
+    _mount(source, target, None, _MS_BIND | _MS_REC)
+    if not is_writable:
+        _set_read_only(target, recursive=True)
 
 
 def _limit_processes(max_processes: int) -> None:
@@ -114,7 +133,8 @@ def _limit_processes(max_processes: int) -> None:
     release = tuple(int(part) for part in os.uname().release.split(".")[:2] if part.isdigit())
     bound = max(64, 2 * max_processes)
     if os.getpid() == 1 and release >= (6, 14):
-        Path("/proc/sys/kernel/pid_max").write_text(str(_RESERVED_PIDS + bound))
+        with open("/proc/sys/kernel/pid_max", "wb") as file:
+            file.write(b"%d" % (_RESERVED_PIDS + bound))
     elif release >= (5, 14):
         allowed = resource.getrlimit(resource.RLIMIT_NPROC)[1]
         bound = bound if allowed == resource.RLIM_INFINITY else min(bound, allowed)
@@ -123,16 +143,22 @@ def _limit_processes(max_processes: int) -> None:
 
 
 def _mount(source: str, target: str, kind: str | None, flags: int, options: str | None = None) -> None:
-    given = (source.encode(), target.encode(), kind and kind.encode(), flags, options and options.encode())
+    given = (
+        os.fsencode(source),
+        os.fsencode(target),
+        kind and kind.encode(),
+        flags,
+        options and options.encode(),
+    )
     if _LIBC.mount(given[0], given[1], given[2], ctypes.c_ulong(flags), given[4]):
         _raise(f"mount {target}")
 
 
-def _set_read_only(path: str, *, recursive: bool = False, undo: bool = False) -> None:
-    wanted = _MountAttributes(0, _CLOSED) if undo else _MountAttributes(_CLOSED)
+def _set_read_only(path: str, *, recursive: bool = False) -> None:
+    wanted = _MountAttributes(_CLOSED)
     how = _AT_RECURSIVE if recursive else 0
     size = ctypes.c_size_t(ctypes.sizeof(wanted))
-    if _LIBC.syscall(_SYS_MOUNT_SETATTR, _AT_FDCWD, path.encode(), how, ctypes.byref(wanted), size):
+    if _LIBC.syscall(_SYS_MOUNT_SETATTR, _AT_FDCWD, os.fsencode(path), how, ctypes.byref(wanted), size):
         _raise(f"close {path}")
 
 

@@ -11,11 +11,13 @@ from pathlib import Path
 
 from executor.tasks.tools._slots import slots_of
 from executor.tasks.tools._threads import ONE_THREAD
-from executor.tasks.tools.isolation import FoundOnce
+from executor.tasks.tools._view import check_folders
+from executor.tasks.tools.isolation import FoundOnce, Isolation
 from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.queueing import Slots
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.workspace import remove_tree
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 
 _ORPHAN_GRACE_S = 2
@@ -31,7 +33,7 @@ _LIMITS = (
 
 @dataclass(frozen=True, slots=True)
 class SandboxConfig:
-    """Resource limits of tool processes."""
+    """The limits of a model's programs and commands, and what they may reach."""
 
     time_limit_s: float = 10.0
     """The wall-clock time limit, measured from the program's start."""
@@ -44,13 +46,21 @@ class SandboxConfig:
     flood_limit_bytes: int = 1 << 26
     """A program that writes more output than this is killed."""
     max_processes: int = 64
-    """A program with a working folder is killed if it starts more processes than this."""
+    """A program is killed if it starts more processes than this."""
     max_concurrent: int = 8
     """The maximum number of programs running at once in the whole job. Waiting for a slot counts against no
     time limit. 0 means 8, or with `all_nodes` the total of the nodes' slots.
     """
     network: bool = False
     """Allow network access."""
+    folders: tuple[str, ...] = ()
+    """The folders that programs may read besides the system's and Python's, relative to the job file. The job's
+    data, hidden tests and run folder stay hidden inside them.
+    """
+    allow_unconfined: bool = False
+    """Run a model's code even on a host that cannot confine it, or in containers that show more than the job
+    names. It may then read the answers and change your files.
+    """
 
     def __post_init__(self) -> None:
         if not self.time_limit_s > 0:
@@ -77,6 +87,15 @@ class SandboxConfig:
             raise ValueError(
                 f"max_concurrent must not be negative (0 for the default), got {self.max_concurrent}"
             )
+        if not all(self.folders):
+            raise ValueError("folders has an empty name; name a folder, or leave it out")
+
+
+ALLOW_UNCONFINED = Key("workload.environment.sandbox.allow_unconfined")
+
+
+class NotConfined(UserError):
+    """The error for a host on which a model's code would reach more than the job allows."""
 
 
 class Sandbox:
@@ -87,10 +106,10 @@ class Sandbox:
     killed before `run` returns or is cancelled. If the calling process dies, the `timeout` command kills the
     program shortly after its time limit. Programs beyond `max_concurrent` wait.
 
-    If the machine allows, the program has no network (unless `network` is set) and its own PID namespace,
-    which also catches processes that leave the session. A program with a working folder then cannot write
-    elsewhere or exceed `max_processes`. `isolation` reports what applies. A hostile program can still read
-    any non-temporary file that the calling user can.
+    A program sees the system's folders, Python and the config's `folders`, and writes only to its working
+    folder and an empty /tmp. It has no network unless `network` is set, and its own PID namespace, which also
+    catches processes that leave the session. A machine that cannot confine it in this way runs it only with
+    `allow_unconfined`.
 
     Use an instance from only one event loop.
     """
@@ -98,11 +117,31 @@ class Sandbox:
     def __init__(self, config: SandboxConfig) -> None:
         self.config = config
         self._places = Slots(slots_of(config.max_concurrent))
-        self._isolation = FoundOnce(network=config.network)
+        self._isolation = FoundOnce(network=config.network, folders=config.folders)
 
     async def isolation(self) -> str:
-        """Return a label for the isolation in force, such as `net+pid+files`, or `session` if there is none."""
-        return (await self._isolation.get()).name
+        """Check that programs can run, and return a label for their isolation, such as `net+pid+files`.
+
+        Raises:
+            UserError: If this machine cannot confine programs, or cannot show one of the config's `folders`.
+        """
+        check_folders(self.config.folders)
+        isolation = await self._isolation.get()
+        self._require_confinement(isolation)
+        return isolation.name
+
+    def _require_confinement(self, isolation: Isolation) -> None:
+        if isolation.confining_head is None and not self.config.allow_unconfined:
+            raise NotConfined(
+                "this machine cannot confine a model's code, because neither bubblewrap nor unshare works here",
+                key="workload.environment.sandbox",
+                fix=(
+                    "install bubblewrap and allow user namespaces, use containers (r2e_gym with backend: "
+                    "apptainer or docker), or give that code your files and network with ",
+                    ALLOW_UNCONFINED,
+                    ": true",
+                ),
+            )
 
     async def run(
         self,
@@ -111,20 +150,24 @@ class Sandbox:
         stdin: bytes = b"",
         time_limit_s: float | None = None,
         folder: bool | Path = False,
-        hidden: Sequence[Path] = (),
+        readable: Sequence[str] = (),
         variables: Mapping[str, str] | None = None,
         output_limit_bytes: int | None = None,
+        is_trusted: bool = False,
     ) -> ToolResult:
         """Run `argv` in the sandbox and return a result with its stdout and stderr. Exit code 0 is success.
 
         Args:
             time_limit_s: Overrides the config, as does `output_limit_bytes`.
             folder: The writable working folder. True uses an empty temporary one, and False starts in `/`.
-            hidden: Folders that appear empty to a program that has a working folder.
+            readable: Further files and folders to show, such as the program's script. Symlinks are followed,
+                so never pass a path that a model's code could have replaced.
             variables: Extra environment variables.
+            is_trusted: The program runs nothing that a model wrote, so it may see the host's files. It then
+                starts faster, and on any machine.
 
         Raises:
-            UserError: If `argv[0]` is not found.
+            UserError: If `argv[0]` is not found, or this machine cannot confine the program.
         """
         if shutil.which(argv[0], path=os.defpath) is None:
             raise UserError(f"sandbox: no program {argv[0]}; install it, or name it with its full path")
@@ -133,10 +176,13 @@ class Sandbox:
         limit_s = time_limit_s or config.time_limit_s
         limits = OutputLimits(output_limit_bytes or config.output_limit_bytes, config.flood_limit_bytes)
         isolation = await self._isolation.get()
+        if not is_trusted:
+            self._require_confinement(isolation)
         async with self._places, _folder(folder) as cwd:
-            isolation_prefix = isolation.head(
-                cwd if folder else None, [str(path.resolve()) for path in hidden], config.max_processes
-            )
+            if is_trusted or isolation.confining_head is None:
+                isolation_prefix = isolation.unconfined()
+            else:
+                isolation_prefix = isolation.confined(cwd if folder else None, readable, config.max_processes)
             line = [*self._limits_prefix(limit_s), *isolation_prefix, *argv]
             home = {"HOME": cwd, "TMPDIR": cwd if folder else "/tmp"}
             env = {"PATH": os.defpath, "LANG": "C.UTF-8", **ONE_THREAD, **home, **(variables or {})}
@@ -158,7 +204,7 @@ class Sandbox:
 @contextlib.asynccontextmanager
 async def _folder(wanted: bool | Path) -> AsyncIterator[str]:
     if isinstance(wanted, Path) or not wanted:
-        yield str(wanted) if wanted else "/"
+        yield str(wanted.absolute()) if wanted else "/"
         return
     path = tempfile.mkdtemp(prefix="sandbox-")
     try:

@@ -83,7 +83,7 @@ def _let_go(root: Path, lock: contextlib.ExitStack) -> None:
 def remove_tree(path: Path) -> None:
     """Delete a folder recursively, restoring permissions if necessary. Leave what cannot be deleted."""
     shutil.rmtree(path, ignore_errors=True)
-    if not path.exists():
+    if path.is_symlink() or not path.exists():
         return
     for folder, below, _ in os.walk(path):
         for place in (Path(folder), *(Path(folder) / name for name in below)):

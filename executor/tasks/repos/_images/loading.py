@@ -9,8 +9,10 @@ from executor.tasks.datasets.rows import BadRow, LeftOut, Row
 from executor.tasks.repos._images.folder import FIXES_FILE, ImageFolder
 from executor.tasks.repos._images.names import beside, is_path
 from executor.tasks.repos.tasks import RepairTask, read_task
+from executor.tasks.tools._private import hide
 
 FILL_COMMAND: Final = "python -m executor images JOB"
+_IMAGES: Final = "tasks' images, with their hidden tests"
 
 
 def data_folder(data_path: str | Path) -> Path:
@@ -43,12 +45,15 @@ def load_with_images(
         UserError: If the dataset is unusable.
     """
     images = ImageFolder(images_path) if images_path else None
+    hide(_IMAGES, [images_path] if images_path else [])
     problems: list[str | None] = []
 
     def task_of(row: Row) -> RepairTask:
         task = read_task(row, data_folder(data_path), in_container=True)
         if (image := located(task.image, data_path, images)) is None:
             raise BadRow(f"its image {task.image} is not in {images_path}, which `{FILL_COMMAND}` fills")
+        if is_path(image):
+            hide(_IMAGES, [image])
         problem = images.problem_of(task) if images else ""
         if problem and skip_unsolvable:
             raise LeftOut("unsolvable")

@@ -2,14 +2,15 @@
 
 import asyncio
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from executor.tasks.repos._images.damage import looks_damaged
 from executor.tasks.repos._images.loading import FILL_COMMAND
 from executor.tasks.repos._images.names import is_path
-from executor.tasks.repos._runtime.exposure import Exposure, exposure_of
+from executor.tasks.repos._runtime.commands import NETWORK
+from executor.tasks.repos._runtime.exposure import Exposure, exposure_of, judge_exposure
 from executor.tasks.repos._runtime.replies import NETWORK_FIX, needs_unpacking
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
 from executor.tasks.tools.result import EnvironmentFailed
@@ -32,8 +33,7 @@ async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, 
         needs_all: Treat any image that fails to start as an error.
 
     Raises:
-        UserError: If none of the first few images starts, or the site's Apptainer lets agents write to host
-            folders.
+        UserError: If none of the first few images starts, or containers reach more than the job names.
     """
     problems: list[str] = []
     damaged = await asyncio.to_thread(_damaged, runtime, images)
@@ -59,15 +59,15 @@ async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, 
         others = f" (and {len(problems) - 1} more like it)" if needs_all and problems[1:] else ""
         key = "images_path" if needs_all else "backend"
         raise UserError(f"{problems[0]}{others}; {fix}", key=f"workload.environment.{key}")
-    if exposure.writable and runtime.backend == "apptainer" and not runtime.has_own_start:
+    exposed = judge_exposure(exposure, runtime)
+    if runtime.config.network and not exposure.has_network and NETWORK not in runtime.commands.start:
         raise UserError(
-            f"this site's Apptainer lets agents change the host's folders {', '.join(exposure.writable)}; call an "
-            "Apptainer that does not bind them, or accept that by naming each here",
-            key="workload.environment.container.folders",
+            f"has no effect on container.start; add the word {NETWORK} to that",
+            key="workload.environment.sandbox.network",
         )
     dropped = [f"warning: {problem}; its episodes will be dropped" for problem in problems]
     notes = [_IN_SLURMS_CGROUP] if runtime.stays_in_slurm_cgroup else []
-    return [*dropped, *notes, runtime.variables.withheld(os.environ), *_warnings(exposure, runtime)]
+    return [*dropped, *notes, runtime.variables.withheld(os.environ), *exposed]
 
 
 def _damaged(runtime: ContainerRuntime, images: Sequence[str]) -> list[str]:
@@ -87,21 +87,3 @@ async def _probe_image(runtime: ContainerRuntime, image: str) -> tuple[list[str]
         return [str(error)], None
     finally:
         place.close()
-
-
-def _warnings(exposure: Exposure, runtime: ContainerRuntime) -> Iterator[str]:
-    cause = (
-        "container.start or the site's configuration" if runtime.has_own_start else "the site's configuration"
-    )
-    reached = {
-        "change the host's folders": exposure.writable,
-        "read the host's folders": exposure.readable,
-        "read the host's variables": exposure.variables,
-    }
-    for what, names in reached.items():
-        if names:
-            yield f"warning: agents can {what} {', '.join(names)}, because of {cause}"
-    if exposure.has_network and not runtime.config.network:
-        yield f"warning: agents have the host's network although sandbox.network is false, because of {cause}"
-    if runtime.config.network and not exposure.has_network and "{network}" not in runtime.commands.start:
-        yield "warning: sandbox.network has no effect on container.start, unless that has the word {network}"

@@ -2,7 +2,8 @@
 
 import os
 import re
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 CGROUP_LIMITS: Final = ("--memory={memory_bytes}", "--pids-limit={max_processes}")
@@ -61,6 +62,11 @@ class ContainerCommands:
         folders_of(self)
         if self.folders and self.start and FOLDERS not in self.start:
             raise ValueError(f"folders has no effect on an own start; add the word {FOLDERS} to it")
+
+
+def with_folders(commands: ContainerCommands, folders: Sequence[str]) -> ContainerCommands:
+    """Add `sandbox.folders` as read-only mounts, raising ValueError if containers cannot have them."""
+    return replace(commands, folders=(*commands.folders, *(f"{each}:{each}:ro" for each in folders)))
 
 
 def folders_of(commands: ContainerCommands) -> list[Folder]:

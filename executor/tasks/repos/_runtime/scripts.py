@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Final
 
+from executor.tasks.repos._history import EMPTY, REPLACE_HISTORY
 from executor.tasks.repos.places import STARTED
 from executor.tasks.tools._threads import ONE_THREAD
 
@@ -27,49 +28,14 @@ RUN: Final = (
 That line must be the first line of the input.
 """
 
-# Without root, a folder of an unpacked image can be emptied, but not removed or recreated.
-_EMPTY: Final = """
-empty() {
-    for path; do
-        [ -e "$path" ] || [ -L "$path" ] || continue
-        find "$path" ! -type d -exec rm -f {} + 2>/dev/null || rm -rf "$path" || exit
-    done
-}
-"""
 _TAKE_TESTS: Final = f"""
 tar -cz -C / r2e_tests -C {WORKDIR} run_tests.sh 2>/dev/null | base64 -w 0; echo
 cd {WORKDIR} || exit
 empty /r2e_tests r2e_tests run_tests.sh
 rm -rf /r2e_tests 2>/dev/null
 """
-# Submodules lose their history too, so they become ordinary folders in the single new commit.
-_REPLACE_HISTORY: Final = """
-[ -e .git ] || exit 0
-git --version >/dev/null 2>&1 || { empty .git; exit 0; }
-git() { command git -c safe.directory="$PWD" -c core.quotePath=false "$@"; }
-tracked=$(mktemp) && modules=$(mktemp) || exit
-git ls-files --stage 2>/dev/null | grep '^160000 ' >"$modules"
-while read -r _ _ _ module; do
-    git update-index --force-remove -- "$module" || exit
-    find "./$module" -name .git -prune | while IFS= read -r history; do empty "$history"; done
-done <"$modules"
-git ls-files -z >"$tracked" 2>/dev/null
-tag=$(git describe --tags --abbrev=0 2>/dev/null)
-empty .git
-git init --quiet >/dev/null && git update-index --add --remove -z --stdin <"$tracked" || exit
-while read -r _ _ _ module; do
-    git add --force -- "$module" >/dev/null 2>&1
-done <"$modules"
-git -c user.name=libra -c user.email=libra@localhost commit --quiet --allow-empty -m "Initial commit" || exit
-[ -z "$tag" ] || git tag "$tag"
-rm -f "$tracked" "$modules"
-"""
-PREPARE: Final = _EMPTY + _TAKE_TESTS + _REPLACE_HISTORY
-"""The setup script that prints and deletes the hidden tests, then replaces the git history with one commit.
-
-The history contains the future fix, and pruning it would repack the whole repository for every episode. The
-nearest tag is kept, because packages derive their version from it.
-"""
+PREPARE: Final = EMPTY + _TAKE_TESTS + REPLACE_HISTORY
+"""The setup script that prints and deletes the hidden tests, then replaces the git history with one commit."""
 
 
 def exports_line(variables: Mapping[str, str]) -> bytes:

@@ -13,8 +13,9 @@ from executor.tasks.environments.registry import find_environment
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.sandbox import Sandbox
 from tests.support import apptainer, failures, fake_run, scripted
-from tests.support.agents import call, play, require_containment
-from tests.support.apptainer import REPAIR, site  # noqa: F401 - a fixture
+from tests.support.agents import call, play
+from tests.support.apptainer import REPAIR
+from tests.support.confinement import require_containment
 from tests.support.failures import IN_REAL_CONTAINERS, MISTAKES, WRONG
 from tests.unit.executor.tasks.repos.test_all_nodes import cluster  # noqa: F401 - a fixture
 from tests.unit.executor.tasks.tools.test_containers import docker  # noqa: F401 - a fixture

@@ -11,7 +11,8 @@ from executor.tasks.programs.made import solutions
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
 from libra.core.ids import ToolStatus
-from tests.support.agents import FORKS, WRITES_OUTSIDE, call, play, require_containment
+from tests.support.agents import FORKS, WRITES_OUTSIDE, call, play
+from tests.support.confinement import require_containment
 
 SUCCESS, FAILURE, TIMEOUT = ToolStatus.SUCCESS, ToolStatus.FAILURE, ToolStatus.TIMEOUT
 

@@ -19,9 +19,11 @@ from executor.tasks.tools._threads import ONE_THREAD
 from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.python_tool import calculate, run_python
 from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from executor.tasks.tools.workspace import remove_tree
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from tests.support.agents import FORKS, require_containment
+from tests.support.agents import FORKS
+from tests.support.confinement import WAYS, confine_by, require_containment
 
 ROOT = Path(__file__).resolve().parents[5]
 SUCCESS, FAILURE, TIMEOUT = ToolStatus.SUCCESS, ToolStatus.FAILURE, ToolStatus.TIMEOUT
@@ -154,24 +156,18 @@ def test_it_sees_nothing_of_the_driver(monkeypatch):
     assert (reached == "False") == ("net" in isolation)
 
 
-HEADS = [pytest.param(head, id=f"{head[0]} {head[1]} {head[-1]}") for head in isolation._PREFIXES_WITH_FOLDER]
-
-
-@pytest.mark.parametrize("head", HEADS)
-def test_a_program_with_a_folder_writes_there_only(head, monkeypatch, tmp_path):
-    """By every way that there is: each works here, or is not installed."""
-    if shutil.which(head[0], path=os.defpath) is None:
-        pytest.skip(f"no {head[0]}")
-    monkeypatch.setattr(isolation, "_PREFIXES_WITH_FOLDER", (head,))
-    (tmp_path / "kept").touch()
-    monkeypatch.setattr("tempfile.tempdir", "/usr/share")  # as if TMPDIR were there: others' files are in it
+@pytest.mark.parametrize("way", WAYS)
+def test_a_program_with_a_folder_writes_there_only(way, monkeypatch, outside):
+    confine_by(way, monkeypatch)
+    (outside / "kept").touch()
+    monkeypatch.setattr("tempfile.tempdir", "/usr/include")  # as if TMPDIR were there: others' files are in it
     code = """
         import os, pathlib
         import sys; sys.stdout.reconfigure(line_buffering=True)
-        print(os.listdir("/usr/share"), os.listdir("/usr/include"), os.listdir("/usr/lib") != [])
+        print(os.listdir("/usr/include"), os.path.exists("/etc/shadow"), os.listdir("/usr/lib") != [])
         print(sorted(os.listdir()), len([name for name in os.listdir("/proc") if name.isdigit()]) < 10)
         pathlib.Path("new").touch()
-        for place in ("/tmp", "/etc", "/usr"):
+        for place in ("/tmp", "/etc", "/usr", "/usr/include"):
             try:
                 os.open(place, os.O_TMPFILE | os.O_WRONLY)  # It has no name, so nothing can be left there.
             except OSError as error:
@@ -184,20 +180,21 @@ def test_a_program_with_a_folder_writes_there_only(head, monkeypatch, tmp_path):
     async def run():
         sandbox = box()
         assert await sandbox.isolation() == "net+pid+files"
-        return await sandbox.run(argv, folder=tmp_path, hidden=[Path("/usr/include")])
+        return await sandbox.run(argv, folder=outside)
 
     said = asyncio.run(run()).payload.splitlines()
-    assert said.pop(0) == "[] [] True"
+    assert said.pop(0) == "[] False True"
     assert said.pop() == "0" * 16
     assert said.pop() == "1"
-    assert said == ["['kept'] True", "/etc Read-only file system", "/usr Read-only file system"]
-    assert {path.name for path in tmp_path.iterdir()} == {"kept", "new"}
+    assert said.pop(0) == "['kept'] True"
+    assert said == [f"{place} Read-only file system" for place in ("/etc", "/usr", "/usr/include")]
+    assert {path.name for path in outside.iterdir()} == {"kept", "new"}
 
 
 def test_bubblewrap_is_preferred_and_the_kernel_bounds_its_processes():
     if shutil.which("bwrap", path=os.defpath) is None:
         pytest.skip("no bwrap")
-    assert asyncio.run(isolation.Isolation.find(network=False)).folder_head[0] == "bwrap"
+    assert asyncio.run(isolation.Isolation.find(network=False)).confining_head[0] == "bwrap"
     machine = Path("/proc/sys/kernel/pid_max").read_text()
     code = """
         import os, resource
@@ -210,24 +207,27 @@ def test_bubblewrap_is_preferred_and_the_kernel_bounds_its_processes():
     assert Path("/proc/sys/kernel/pid_max").read_text() == machine
 
 
-def test_an_installation_among_temporary_files_is_readable_and_nothing_beside_it(tmp_path, monkeypatch):
-    (tmp_path / "venv").mkdir()
-    (tmp_path / "venv/python").symlink_to(Path(sys.executable).resolve())
-    (tmp_path / "secret").touch()
-    monkeypatch.setattr(isolation, "_NEEDED", (*isolation._NEEDED, str(tmp_path / "venv")))
-    monkeypatch.setattr(sys, "executable", str(tmp_path / "venv/python"))
-    result = asyncio.run(box().run(["sh", "-c", f"cd {tmp_path}; ls; touch venv/new"], folder=True))
-    assert result.payload.startswith("venv\n")
+@pytest.mark.parametrize("way", WAYS)
+def test_python_is_shown_through_its_symlinks_and_nothing_else_of_its_prefix(way, outside, monkeypatch):
+    """The project is its own virtual environment, under a symlink as clusters' home folders are."""
+    confine_by(way, monkeypatch)
+    (outside / "disk/bin").mkdir(parents=True)
+    (outside / "disk/bin/python").symlink_to(sys.executable)
+    (outside / "disk/secret").touch()
+    (outside / "home").symlink_to("disk")
+    monkeypatch.setattr(sys, "executable", str(outside / "home/bin/python"))
+    monkeypatch.setattr(sys, "exec_prefix", str(outside / "home"))
+    script = f"cd {outside}/home; ls; {sys.executable} -c 'import ssl, sqlite3' && touch bin/new"
+    result = asyncio.run(box().run(["sh", "-c", script]))
+    assert result.payload.startswith("bin\ntouch: ")
     assert "Read-only file system" in result.payload
 
 
-def test_where_nothing_keeps_files_apart_programs_run_all_the_same(monkeypatch):
-    monkeypatch.setattr(
-        isolation, "_PREFIXES_WITH_FOLDER", (("unshare", "--no-such-option"), ("no-such-program",))
-    )
-    sandbox = box()
-    assert "files" not in asyncio.run(sandbox.isolation())
-    assert python("print(1)", sandbox).payload == "1\n"
+def test_a_folder_that_a_program_replaces_by_a_symlink_is_not_followed(tmp_path):
+    (tmp_path / "others/inner").mkdir(parents=True, mode=0o755)
+    (tmp_path / "link").symlink_to("others")
+    remove_tree(tmp_path / "link")
+    assert (tmp_path / "others/inner").stat().st_mode & 0o777 != 0o700
 
 
 def test_too_much_output_and_too_many_processes_end_a_program():

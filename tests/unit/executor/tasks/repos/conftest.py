@@ -1,1 +1,0 @@
-from tests.support.apptainer import site  # noqa: F401 - a fixture
