@@ -16,7 +16,8 @@ arithmetic:
   task_seed: int
   chat: bool
   sandbox: {time_limit_s: float, cpu_limit_s: int, memory_limit_bytes: int, output_limit_bytes: int,
-    flood_limit_bytes: int, max_processes: int, max_concurrent: int >= 0, network: bool}
+    flood_limit_bytes: int, max_processes: int, max_concurrent: int >= 0, network: bool, folders: list,
+    allow_unconfined: bool}
 cipher: {num_keys: int, answer_length: int > 0, key_repeats: int, elsewhere_credit: float, code_seed: int,
   chat: bool}
 code_agent:
@@ -34,7 +35,8 @@ code_agent:
   allowed_characters: str
   chat: bool
   sandbox: {time_limit_s: float, cpu_limit_s: int, memory_limit_bytes: int, output_limit_bytes: int,
-    flood_limit_bytes: int, max_processes: int, max_concurrent: int >= 0, network: bool}
+    flood_limit_bytes: int, max_processes: int, max_concurrent: int >= 0, network: bool, folders: list,
+    allow_unconfined: bool}
   python_packages: bool
 compare:
   question: str
@@ -58,7 +60,8 @@ dapo_math:
     turn_start: str, loose_calls: bool, allowed_characters: str, system_prompt: str}
   grader: {time_limit_s: int, max_programs: int > 0}
   sandbox: {time_limit_s: float, cpu_limit_s: int, memory_limit_bytes: int, output_limit_bytes: int,
-    flood_limit_bytes: int, max_processes: int, max_concurrent: int >= 0, network: bool}
+    flood_limit_bytes: int, max_processes: int, max_concurrent: int >= 0, network: bool, folders: list,
+    allow_unconfined: bool}
   columns: {prompt: str, answer: str, system: str, tools: str | None}
 dataset:
   data_path: str
@@ -109,7 +112,8 @@ r2e_gym:
   allowed_characters: str
   chat: bool
   sandbox: {time_limit_s: float, cpu_limit_s: int, memory_limit_bytes: int, output_limit_bytes: int,
-    flood_limit_bytes: int, max_processes: int, max_concurrent: int >= 0, network: bool}
+    flood_limit_bytes: int, max_processes: int, max_concurrent: int >= 0, network: bool, folders: list,
+    allow_unconfined: bool}
   images_path: str
   skip_unsolvable: bool
   all_nodes: bool
