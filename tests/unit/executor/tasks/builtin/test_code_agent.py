@@ -156,6 +156,7 @@ def test_the_calls_of_a_turn_run_in_order(tmp_path):
 
 
 def test_a_sandbox_that_does_not_start_is_no_reward(tmp_path, monkeypatch):
+    require_containment()
     monkeypatch.setattr(
         Sandbox, "_limits_prefix", lambda self, limit_s: ["sh", "-c", "echo no namespace; exit 1"]
     )
