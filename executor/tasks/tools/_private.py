@@ -49,7 +49,9 @@ def private_in(folder: str) -> dict[str, str]:
 
 @lru_cache(maxsize=256)
 def _registered_in(folder: str) -> dict[str, str]:
-    found = {path: what for path, what in _PRIVATE.copy().items() if is_within(path, folder)}
+    found = {
+        path: what for path, what in _PRIVATE.items() if path.startswith(folder) and is_within(path, folder)
+    }
     entries: defaultdict[str, set[str]] = defaultdict(set)
     for path in found:
         for entry in _steps_up(path, folder):

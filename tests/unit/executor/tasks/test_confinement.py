@@ -14,6 +14,7 @@ import yaml
 
 from executor.cli.checking import run_root
 from executor.config import resolve_for_executor
+from executor.runtime.store._identity import identity
 from executor.startup._checks import submitting
 from executor.startup._checks.preflight import look_at_environment
 from executor.startup.tasks import find_tasks
@@ -287,6 +288,14 @@ def test_the_tutorial_and_the_calculator_need_no_namespaces_and_run_no_code(outs
     sums = find_environment({"kind": "arithmetic", "max_turns": 2}).make()
     look_at_environment(sums)
     assert asyncio.run(play(sums, sums.tasks[0], ["1+1", sums.tasks[0].answer]))[0] == 1
+
+
+def test_a_refused_run_resumes_with_the_new_keys(outside):
+    before = fake_run.plan_with(outside, {"kind": "code_agent"}).resolved.tree()
+    keys = {"folders": ["model"], "allow_unconfined": True}
+    after = fake_run.plan_with(outside, {"kind": "code_agent", "sandbox": keys}).resolved.tree()
+    assert before != after
+    assert identity(before) == identity(after)
 
 
 def test_no_shipped_job_allows_unconfined_code():
