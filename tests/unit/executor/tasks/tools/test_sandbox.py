@@ -160,7 +160,8 @@ def test_it_sees_nothing_of_the_driver(monkeypatch):
 def test_a_program_with_a_folder_writes_there_only(way, monkeypatch, outside):
     confine_by(way, monkeypatch)
     (outside / "kept").touch()
-    monkeypatch.setattr("tempfile.tempdir", "/usr/include")  # as if TMPDIR were there: others' files are in it
+    # As if TMPDIR were there: others' files are in it.
+    monkeypatch.setattr("tempfile.tempdir", "/usr/include")
     code = """
         import os, pathlib
         import sys; sys.stdout.reconfigure(line_buffering=True)
