@@ -232,6 +232,18 @@ def test_simulations_of_a_job_with_secrets(capsys):
     assert MARK not in repr(capsys.readouterr())
 
 
+def test_a_comparison_of_earlier_records_shows_no_secret(capsys):
+    file = write_experiment(Path.cwd())
+    for name in "ab":
+        assert sim_main(["run", str(file), "--out", name]) == 0
+        manifest = json.loads(Path(name, "manifest.json").read_text())
+        manifest["config"]["heterogeneous_rollout"]["scheduling"]["api_key"] = f"{MARK}-{name}"
+        manifest |= {"config_sha256": config_sha256(manifest["config"]), "notes": [f"401: {MARK}-{name}"]}
+        Path(name, "manifest.json").write_text(json.dumps(manifest))
+    assert sim_main(["compare", "a", "b"]) == 0
+    assert MARK not in repr(capsys.readouterr())
+
+
 @pytest.mark.soak
 def test_a_search_keeps_secrets_only_in_the_jobs_that_it_writes(capsys):
     file = write_experiment(Path.cwd(), {"description": f"{MARK}-shell"})

@@ -9,7 +9,9 @@ import pytest
 
 from executor.cli.main import main as executor_main
 from libra.record.manifest import config_sha256
+from libra.record.reader import Run
 from sim.cli.main import main
+from sim.results._explaining.layout import better_layout
 from tests.support.examples import soak_except
 from tests.support.fake_run import run_fake, write_model
 from tests.system.tiny import write_experiment
@@ -46,6 +48,7 @@ def test_a_policy_that_a_record_names_is_not_loaded(name):
         path.write_bytes(CODE.encode() if path.suffix == ".py" else pickle.dumps(Marker()))
     assert main(["report", "run"]) == 0
     assert main(["compare", "other", "run"]) == 0
+    assert better_layout(Run.open("run")) is None  # A comparison that the run wins simulates it again.
 
 
 def test_a_training_run_is_read_without_its_code_or_pickles(capsys):
