@@ -77,7 +77,7 @@ def read_journal(file: BufferedReader) -> Journal | None:
         return None
     stored_version(header, file.name, newest=JOURNAL_VERSION)
     with _as_unreadable(file.name):
-        stored = {**header["info"]}
+        stored: Any = {**header["info"]}
     stored[CONFIG_VERSION_KEY] = config_version(stored, file.name)
     with _as_unreadable(file.name):
         info = RunInfo(**stored | {"exit_reason": EndReason(stored["exit_reason"])})
