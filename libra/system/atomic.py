@@ -32,11 +32,13 @@ def write_file(
     """
     partial = partial or partial_path(path)
     try:
-        data = content.encode() if isinstance(content, str) else content
-        if private or holds_secret(data):
+        if private or holds_secret(content.encode() if isinstance(content, str) else content):
             partial.unlink(missing_ok=True)  # A leftover would keep its mode.
             partial.touch(mode=0o600)
-        partial.write_bytes(data)
+        if isinstance(content, str):
+            partial.write_text(content, encoding="utf-8")
+        else:
+            partial.write_bytes(content)
         if sync:
             _sync(partial)
         partial.replace(path)
