@@ -16,7 +16,7 @@ _LEADING: Final = ("highest", "tied", "undecided")
 def summary(result: BenchmarkResult) -> Result:
     """Return the result for the outcomes of all references in all scenarios."""
     frame: Any = result.frame
-    scenarios = suite.read_scenarios("v2")
+    scenarios = suite.read_scenarios()
     references = suite.references_for(scenarios.values())
     shares = frame[frame["method"] == suite.BASELINE].set_index("scenario")["train_share"]
     return Result(

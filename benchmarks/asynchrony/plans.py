@@ -38,7 +38,7 @@ def jobs() -> dict[str, tuple[Any, dict[str, Any]]]:
         "dapo": (_DAPO, _PLAIN),
     }
     for name in ("shell", "airline", "code_split"):
-        setup = next(iter(read_scenarios("v2")[name].setups.values()))
+        setup = next(iter(read_scenarios()[name].setups.values()))
         found[name] = (dict(setup), {"workload.num_prompts": 4096, "sim.max_sim_s": 10**6})
     return found
 

@@ -48,7 +48,7 @@ _INSTANCES: Final = "heterogeneous_rollout.instances"
 
 def shipped_outcomes() -> list[Outcome]:
     """Return the shipped outcome of each reference in each scenario."""
-    stored = shipped.read(list(suite.read_scenarios("v2").values()))
+    stored = shipped.read(list(suite.read_scenarios().values()))
     return [each for outcomes in stored.values() for each in outcomes]
 
 
@@ -59,12 +59,9 @@ def write(
 
     out: a folder that keeps the simulations, so that an interrupted pass continues.
     """
-    known, methods = list(suite.read_scenarios("v2").values()), list(methods)
+    known, methods = list(suite.read_scenarios().values()), list(methods)
     references = suite.references_for(known)
     is_whole = set(methods) == set(references) and (not scenarios or all(each in scenarios for each in known))
-    if is_whole:  # The scenarios then get the present costs.
-        (suite.RECORDED_SUITE / suite.SHIPPED_COSTS).unlink(missing_ok=True)
-        scenarios = list(suite.read_scenarios("v2").values())
     chosen = scenarios or known
     with _folder(out) as folder:
         for method in methods:
@@ -123,7 +120,7 @@ def halves() -> int:
 
 def main() -> int:
     """Run one of the parts."""
-    known = suite.read_scenarios("v2")
+    known = suite.read_scenarios()
     references = list(suite.references_for(known.values()))
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("part", choices=["setups", "write", "seeds", "halves"])

@@ -13,9 +13,9 @@ def citation(suite: str, policy: object, arguments: Mapping[str, Any]) -> list[s
 
     `suite` is empty for the user's own job.
     """
-    what = f"benchmark {suite}" if suite else "benchmark on a job of your own"
-    if suite == "v2":
-        what += f", with the references' results {shipped.digest()}"
+    what = "benchmark on a job of your own"
+    if suite:
+        what = f"benchmark {suite}, with the references' results {shipped.digest()}"
     words = [] if policy is None else [_source(policy)]
     words += [f"{name}={_source(value)}" for name, value in arguments.items() if value is not None]
     return [f"Cite as: Libra {__version__}, {what}.", f"To repeat it: sim.benchmark({', '.join(words)})"]

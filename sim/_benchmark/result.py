@@ -67,8 +67,7 @@ class Outcome:
         causes: Why any simulations were rejected or failed.
         broken_rule: The rule violations on the first measured seed that has any.
         warnings: (layout and seed, message) pairs from all runs.
-        changes_setup: Whether the method changed a GPU layout that the scenario fixes. Always False in suite
-            v1.
+        changes_setup: Whether the method changed a GPU layout that the scenario fixes.
         files: The files that the runs read.
         job: A text description of the job on the best layout.
         record: A function that opens the run on the first measured seed.
@@ -155,8 +154,7 @@ class BenchmarkResult:
 
         - `speedup`: Trained output tokens per second relative to the `sync` baseline, with a paired 95 %
           confidence interval in `speedup_low` and `speedup_high`.
-        - `untrained`: The fraction of samples never trained on. Except in suite v1, dropped samples count
-          even if they were replaced.
+        - `untrained`: The fraction of samples never trained on. Dropped samples count even if they were replaced.
         - `distortion`: How much the training data was altered: `untrained` plus the absolute `length_bias`.
         - `status`: `finished`, `failed`, or `refused` by the scenario.
         - `verdict`: `highest` for the scenario's fastest method, and `tied`, `undecided` or `lost` for those
@@ -164,8 +162,7 @@ class BenchmarkResult:
         - `cause`, `broken_rule`, `never_acted`, `warnings`: Failures, rule violations, features that had no
           effect, and warnings, one per line.
         - `is_ranked`: Whether the method kept the rules in every scenario.
-        - `track`: The group of scenarios that are ranked together, by placement and staleness bound. Empty in
-          suite v1.
+        - `track`: The group of scenarios that are ranked together, by placement and staleness bound.
         - `changes_setup`: Whether the method chose its own replicas or trainer, which excludes it from
           comparisons.
         - `bound_share`: Throughput as a fraction of the upper bound for any method on the same scenario and
@@ -405,8 +402,7 @@ class BenchmarkResult:
         if is_repeat or (ratios := self.over_best(entry).reindex(scenarios)).isna().any():
             return
         own, rivals = track[track["method"] == entry], self._best_references(track)
-        name = track["track"].iloc[0]
-        lead = f"{in_words(name).capitalize()}: " if name else ""
+        lead = f"{in_words(track['track'].iloc[0]).capitalize()}: "
         is_controlled = entry == self._own.names[0] or self._own.switches.keys().isdisjoint(scenarios)
         added = self._ratio(entry, dict.fromkeys(scenarios, self._own.control)) if is_controlled else None
         if added:
@@ -534,11 +530,9 @@ def _fastest_by_scenario(frame: Frame) -> dict[str, str]:
 def _untrained_fraction(means: Mapping[str, float], scenario: Scenario) -> float:
     """Return the fraction of samples that were never trained on.
 
-    Except in suite v1, dropped samples count even if replaced, since resampling avoids the longest samples.
+    Dropped samples count even if replaced, since resampling avoids the longest samples.
     """
     missing = 1 - means["num_trained"] / scenario.num_trajectories
-    if not scenario.track:
-        return missing
     dropped = means["num_dropped"] / (means["num_dropped"] + means["num_trained"])
     return max(missing, dropped, discarded_share([means]))
 

@@ -145,9 +145,7 @@ class _Runner:
             broken_rule=next(filter(None, broken), ""),
             never_acted=list(records.idle_mechanisms(recorded, resolved)),
             warnings=warned,
-            changes_setup=bool(scenario.track)
-            and not scenario.is_open
-            and any(map(records.changes_setup, recorded)),
+            changes_setup=not scenario.is_open and any(map(records.changes_setup, recorded)),
             files=records.files_read(recorded),
             job=job_statement(recorded),
             record=lambda: first,

@@ -1,4 +1,4 @@
-"""Stores benchmark v2's precomputed reference results, and checks that this machine reproduces them."""
+"""Stores the benchmark's precomputed reference results, and checks that this machine reproduces them."""
 
 import json
 import sys
@@ -26,7 +26,7 @@ _CODE: Final = "code_hash"
 
 def file() -> Path:
     """Return the path of the reference methods' precomputed results."""
-    return suite.RECORDED_SUITE / "references.json"
+    return suite.SUITE / "references.json"
 
 
 def read(scenarios: Sequence[Scenario]) -> dict[str, list[Outcome]]:
@@ -45,7 +45,7 @@ def write(outcomes: Iterable[Outcome]) -> None:
 
     Other stored results are kept if they still match the suite's settings.
     """
-    scenarios = suite.read_scenarios("v2").values()
+    scenarios = suite.read_scenarios().values()
     references = suite.references_for(scenarios)
     version_tag = {_CODE: provenance().code_hash}
     stored = _stored() | {
@@ -58,7 +58,7 @@ def write(outcomes: Iterable[Outcome]) -> None:
 
 def ties_file() -> Path:
     """Return the path of the file that lists pairs of reference methods that tie in longer runs."""
-    return suite.RECORDED_SUITE / "ties.json"
+    return suite.SUITE / "ties.json"
 
 
 def read_ties() -> set[tuple[str, str, str]]:

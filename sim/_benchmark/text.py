@@ -83,15 +83,14 @@ def overviews(
 ) -> Iterator[Table]:
     """Yield two tables for a group of scenarios (`track`): the ranked methods, and those that broke a rule.
 
-    Except in suite v1, methods that all of these scenarios reject are left to the footnotes.
+    Methods that all of these scenarios reject are left to the footnotes.
 
     Args:
         with_age: Add staleness and length bias columns, for scenarios in which methods choose their
             staleness.
     """
-    if track:
-        frame = frame[frame["method"].isin(frame.loc[frame["status"] != "refused", "method"])]
-    titles = {True: in_words(track).capitalize() or "Method", False: "Not ranked"}
+    frame = frame[frame["method"].isin(frame.loc[frame["status"] != "refused", "method"])]
+    titles = {True: in_words(track).capitalize(), False: "Not ranked"}
     for is_ranked, title in titles.items():
         if len(part := frame[frame["is_ranked"] == is_ranked]):
             table = _overview(title, part, means)

@@ -39,7 +39,7 @@ _GROUPS: Final = {
             "--policy --admission --seeds --set --out --jobs --fresh --details",
             is_main=True,
         ),
-        Command("benchmark", "rank your policy among published methods", "--policy my.py:Router --suite v2"),
+        Command("benchmark", "rank your policy among published methods", "--policy my.py:Router"),
         Command("plan", "estimate the best GPU split from formulas, in seconds", "coding_agent --gpus 16"),
         Command("fleet", "simulate several pipelines that share a GPU pool", "two_pipelines --seeds 3"),
         Command(

@@ -10,6 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from libra.core.errors import UserError
+from libra.migrations.search import migrated_confirmation
 from libra.record.directory import read_json
 from libra.record.reader import Run
 from libra.record.results._arguments import folder_of
@@ -59,7 +60,7 @@ class SearchResult:
         self.job = self.directory / BEST_FILE
         self.winner: str = content["ranking"][0]["setup"]
         self.ranking = pd.DataFrame(content["ranking"]).set_index("setup")
-        self.confirmation: dict[str, Any] = content["confirmation"]
+        self.confirmation: dict[str, Any] = migrated_confirmation(content["confirmation"])
         self.changes = pd.DataFrame(self.confirmation.get("changes", []))
         rows = self.confirmation.get("choices", [])
         located = [row | {"file": self.directory / row["file"] if "file" in row else None} for row in rows]
@@ -120,8 +121,7 @@ class SearchResult:
             found.get("tie", ""),
             *found.get("job", ()),
         ]
-        texts = [found.get(key, "") for key in ("trainable", "throughput", "duration")]
-        texts.append(found.get("comparison", found.get("verdict", "")))
+        texts = [found.get(key, "") for key in ("trainable", "throughput", "duration", "comparison")]
         texts += [
             found.get(key, "") for key in ("cause", "across_costs", "across_workloads", "training_data")
         ]

@@ -90,7 +90,11 @@ def test_every_method_of_a_sweep_and_a_run_refuses_wrong_arguments(sweep):
 
 def test_every_method_of_the_other_results_refuses_wrong_arguments(tmp_path):
     outcome = Outcome(
-        "sync", Scenario("tiny", 0, 100, {}, (0, 1)), False, "finished", runs=pd.DataFrame([metrics()])
+        "sync",
+        Scenario("tiny", 0, 100, {}, (0, 1), "split"),
+        False,
+        "finished",
+        runs=pd.DataFrame([metrics()]),
     )
     assert_refuses_all(BenchmarkResult([outcome], "", tmp_path), 1)
     (tmp_path / "search.json").write_text('{"ranking": [{"setup": "a"}], "confirmation": {}}')

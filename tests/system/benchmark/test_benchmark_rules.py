@@ -2,7 +2,6 @@
 
 import hashlib
 import re
-import sys
 from dataclasses import dataclass, field, replace
 from math import exp, log
 from pathlib import Path
@@ -18,7 +17,6 @@ from libra.cost.serving.step_time import ReplicaCost
 from libra.record.reader import Run
 from sim._benchmark import rules, suite
 from sim._benchmark.result import BenchmarkResult, Outcome
-from sim._benchmark.runner import Simulations
 from tests.support.examples import soak_except
 from tests.system.benchmark.test_benchmark_suite import SCENARIO
 from tests.system.tiny import write_experiment
@@ -326,12 +324,6 @@ def test_a_rule_for_loading_weights_is_marked_only_where_no_replica_loads(enter)
     assert (row.setup, row.never_acted) == ("split", only_the_planner)
 
 
-def test_a_call_without_a_suite_names_version_2_before_it_simulates(enter, monkeypatch, capsys):
-    monkeypatch.setattr(Simulations, "outcomes", lambda *_: sys.exit(capsys.readouterr().err))
-    with pytest.raises(SystemExit, match="use the suite v2"):
-        enter(name=None)
-
-
 def test_a_refused_setup_is_named(enter):
     result, _ = enter(set={"global_resource_planner.enabled": True})
     assert re.search("mine lost a setup in tiny: colocated: .*global_resource_planner", str(result))
@@ -377,7 +369,7 @@ def test_intervals_are_paired_and_close_methods_are_not_ranked(tmp_path):
         "twin": [199.9, 400, 799],
         "noisy": [100, 400, 1000],
     }
-    scenario = suite.Scenario("tiny", 0, 100, {}, (0, 1, 2, 3))
+    scenario = suite.Scenario("tiny", 0, 100, {}, (0, 1, 2, 3), "split")
     runs = {
         name: pd.DataFrame([metrics(tokens=each) | {"makespan_s": 1 / each} for each in own])
         for name, own in speeds.items()

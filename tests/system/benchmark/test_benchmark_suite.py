@@ -1,7 +1,5 @@
 """`sim.benchmark` and `libra benchmark`, on two tiny scenarios in place of the suite."""
 
-import hashlib
-import json
 from pathlib import Path
 
 import pandas as pd
@@ -24,7 +22,7 @@ SCENARIO = {
     "total_steps": 3,
     "batch_size": 8,
     "n_samples": 2,
-    "heterogeneous_rollout": {"max_model_len": 8192},
+    "heterogeneous_rollout": {"max_model_len": 8192, "scheduling": {"max_queue_length": 100}},
     "workload": {"kind": "preset", "preset": "single_turn", "num_prompts": 12, "max_new_tokens": 6000},
     "sweep": {
         "seeds": [5, 6],
@@ -75,25 +73,11 @@ def written(kind):
     return {path: path.stat().st_mtime_ns for path in Path("runs/benchmark/v0", kind).rglob("manifest.json")}
 
 
-def test_version_1_is_fixed():
-    scenarios = suite.read_scenarios().values()
-    content = json.dumps([[each.name, each.setups, each.seeds] for each in scenarios], sort_keys=True)
-    digest = hashlib.sha256(content.encode()).hexdigest()[:16]
-    assert digest == "160c2cb45d80dc6b", (
-        "published results cite version 1; put changed scenarios into a new folder"
-    )
-
-
-def test_every_reference_keeps_to_the_rules_and_has_a_setup_in_every_stale_scenario():
-    scenarios = suite.read_scenarios()
-    for name, settings in suite.read_references().items():
-        suite.check_method_keys(settings)
-        sweep = suite.sweep_of(name, settings, scenarios.values())
-        assert not any(scenarios[each].staleness for each in sweep.refused), (name, sweep.refused)
-    for resolved in suite.sweep_of("default", {}, scenarios.values()).resolved:
-        experiment, workload = resolved.experiment, resolved.experiment.workload
-        num_samples = workload.num_prompts * workload.num_epochs * experiment.n_samples
-        assert num_samples == experiment.total_steps * experiment.batch_size
+def test_the_default_is_the_suite_to_cite_and_version_1_is_refused(capsys):
+    with pytest.raises(UserError, match=r"no such scenario.*math_split"):
+        sim.benchmark("round_robin", scenarios=["math_splits"])
+    assert main(["benchmark", "--suite", "v1"]) == 2
+    assert capsys.readouterr().err == "error: --suite v1: there is only the suite v2; leave it out\n"
 
 
 def test_a_method_is_tuned_on_one_seed_and_reported_on_the_others(tiny):
@@ -130,16 +114,17 @@ def test_results_are_reused_until_their_code_changes(tiny, monkeypatch):
     assert written("references") == references
     monkeypatch.setattr(running, "provenance", lambda warn: Provenance(code_hash="other"))
     run()
-    assert written("references").keys() == references.keys()
-    assert not written("references").items() & references.items()
+    now = written("references")
+    assert not now.items() & references.items()
+    assert {time for path, time in now.items() if "earlier" in path.parts} == set(references.values())
 
 
 def test_a_policy_that_stalls_in_one_scenario_is_shown_as_failed_there_without_a_mean(tiny, capsys):
     assert main(["benchmark", "--admission", "entrant.py:Stalls", "--reference", "sync", "--jobs", "1"]) == 1
     lines = capsys.readouterr().out.splitlines()
-    assert next(line for line in lines if line.startswith("Stalls  ")).split() == [
-        *("Stalls", "1.00~", "failed", "0", "%")
-    ]
+    fresh, stale = (line.split() for line in lines if line.startswith("Stalls  "))
+    assert (fresh[1], stale[1]) == ("1.00~", "failed")
+    assert not any(word.startswith("1.") for word in stale)
     assert any(
         line.startswith("Stalls failed in stale: fast, seed 5: ") and "stall" in line for line in lines
     )
@@ -186,7 +171,7 @@ def test_a_folder_with_a_foreign_sweep_file_is_left_alone(tiny):
     foreign = Path("runs/benchmark/v0/references/sync/sweep.json")
     foreign.parent.mkdir(parents=True)
     foreign.write_text("mine")
-    with pytest.raises(UserError, match=r"sweep\.json"):
+    with pytest.raises(UserError, match="holds no sweep"):
         sim.benchmark(references=[])
     assert foreign.read_text() == "mine"
 

@@ -37,7 +37,7 @@ TINY = SCENARIO | {
     "sweep": {"seeds": [5, 6, 7], "axes": {"setup": {"2xtp1": {REPLICAS: [{"tp": 1, "count": 2}]}}}},
     "train_gpus": 2,
 }
-REFERENCES = list(suite.references_for(suite.read_scenarios("v2").values()))
+REFERENCES = list(suite.references_for(suite.read_scenarios().values()))
 SHIPPED = ["sync", "pipelinerl", "seer"]
 
 
@@ -53,8 +53,8 @@ def tiny_suite(tmp_path_factory):
         scenario = TINY | {"name": name, "colocate": colocate, "max_head_offpolicyness": staleness}
         (folder / f"{name}.yaml").write_text(yaml.safe_dump(scenario))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(suite, "RECORDED_SUITE", folder)
-        scenarios = list(suite.read_scenarios("v2").values())
+        patch.setattr(suite, "SUITE", folder)
+        scenarios = list(suite.read_scenarios().values())
         for method in SHIPPED:
             sweep = suite.accepted_setups(method, suite.read_references()[method], scenarios)
             shipped.write(simulations(folder.parent).outcomes(method, sweep, scenarios))
@@ -64,9 +64,9 @@ def tiny_suite(tmp_path_factory):
 @pytest.fixture
 def enter(tiny_suite, tmp_path, monkeypatch):
     """Return a function that runs the tiny suite in an empty folder."""
-    monkeypatch.setattr(suite, "RECORDED_SUITE", tiny_suite)
+    monkeypatch.setattr(suite, "SUITE", tiny_suite)
     monkeypatch.chdir(tmp_path)
-    return lambda *policy, **more: sim.benchmark(*policy, **{"suite": "v2", "references": SHIPPED} | more)
+    return lambda *policy, **more: sim.benchmark(*policy, **{"references": SHIPPED} | more)
 
 
 def simulated(kind):
@@ -89,14 +89,14 @@ class Reads(api.Admission):
     ],
 )
 def test_version_2_is_fixed(names, expected):
-    scenarios = [suite.read_scenarios("v2")[name] for name in names.split()]
+    scenarios = [suite.read_scenarios()[name] for name in names.split()]
     content = json.dumps([[each.name, each.setups, each.seeds] for each in scenarios], sort_keys=True)
     digest = hashlib.sha256(content.encode()).hexdigest()[:16]
     assert digest == expected, "published results cite version 2; put changed scenarios into a new folder"
 
 
 def test_the_scenarios_are_like_real_jobs():
-    scenarios = suite.read_scenarios("v2")
+    scenarios = suite.read_scenarios()
     frame = BenchmarkResult(shipped_outcomes(), "", Path()).frame
     assert len(frame) == len(scenarios) * len(REFERENCES)
     shares = frame.query("method == 'sync'").set_index("scenario").train_share
@@ -129,7 +129,7 @@ def test_a_planner_is_marked_where_it_changed_no_plan_and_swaps_in_one_scenario(
     frame = BenchmarkResult(shipped_outcomes(), "", Path()).frame.set_index(["method", "scenario"])
     assert "no run changed its first plan" in frame.loc[("swap", "drift"), "never_acted"]
     assert not frame.loc[("swap", "shift"), "never_acted"]
-    scenario = suite.read_scenarios("v2")["shift"]
+    scenario = suite.read_scenarios()["shift"]
     settings = {**scenario.setups["3xtp4-split"], **suite.references_for([scenario])["swap"]}
     run = sim.run({}, set=settings, seed=1)
     assert run.record.pools["train_gpus"].max() > settings["train_gpus"]
@@ -162,7 +162,7 @@ def test_the_rungs_that_the_manual_shows_as_c_mlfq_run_its_router():
 
 
 def test_one_scenario_is_short_of_kv_cache_and_slower_on_half_of_its_gpus():
-    setup = suite.read_scenarios("v2")["code_split"].setups["2xtp4"]
+    setup = suite.read_scenarios()["code_split"].setups["2xtp4"]
     whole, half = (sim.run({}, set=each, seed=1, record="summary").summary for each in (setup, halved(setup)))
     assert whole["num_preemptions"] > 100
     assert half["trained_tokens_per_s"] < 0.9 * whole["trained_tokens_per_s"]
@@ -176,7 +176,7 @@ def test_a_shipped_run_of_each_reference_repeats(number, tmp_path):
         own = [each for each in own if each.scenario.name not in ("long_kv", "large_moe")]
     # The methods take the scenarios in turn. In soak, the baseline takes all.
     sample = own if IS_SOAK and method == suite.BASELINE else [own[number % len(own)]]
-    assert not shipped.differences(simulations(tmp_path), sample, suite.read_scenarios("v2")), (
+    assert not shipped.differences(simulations(tmp_path), sample, suite.read_scenarios()), (
         "the simulator's results have changed; run `python -m benchmarks.quality.suite write`, and restate "
         "docs/how-to/benchmark.md"
     )
@@ -247,11 +247,9 @@ def test_the_bound_is_the_same_whoever_enters(enter):
 
 def test_the_baseline_also_tries_the_searched_setups(enter, tiny_suite, tmp_path, monkeypatch):
     before = enter("round_robin", scenarios="apart").frame.set_index("method")
-    monkeypatch.setattr(suite, "RECORDED_SUITE", shutil.copytree(tiny_suite, tmp_path / "other" / "v2"))
+    monkeypatch.setattr(suite, "SUITE", shutil.copytree(tiny_suite, tmp_path / "other" / "v2"))
     searched = {"colocate": True, "train_gpus": 4, REPLICAS: [{"tp": 4}]}
-    (suite.RECORDED_SUITE / suite.SYNC_SETUPS).write_text(
-        json.dumps({"apart": {"1xtp4-colocated": searched}})
-    )
+    (suite.SUITE / suite.SYNC_SETUPS).write_text(json.dumps({"apart": {"1xtp4-colocated": searched}}))
     after = enter("round_robin", scenarios="apart").frame.set_index("method")
     assert after.setup[["sync", "round_robin"]].tolist() == ["1xtp4-colocated", "2xtp1"]
     assert after.speedup["round_robin"] < before.speedup["round_robin"]
@@ -274,18 +272,18 @@ def test_a_pair_whose_difference_vanishes_in_longer_runs_is_a_tie():
 
 def test_a_method_may_set_its_layout_only_where_that_is_open():
     layout = {"colocate": False, "train_gpus": 8, REPLICAS: [{"tp": 4, "count": 2}]}
-    sweep = suite.sweep_of("mine", layout, suite.read_scenarios("v2").values())
+    sweep = suite.sweep_of("mine", layout, suite.read_scenarios().values())
     assert "drift" not in sweep.refused
     assert sweep.refused["math"] == "it runs only in the scenarios with an open layout"
     with pytest.raises(UserError, match="exceed its 16"):
-        suite.sweep_of("mine", layout | {"train_gpus": 16}, [suite.read_scenarios("v2")["drift"]])
+        suite.sweep_of("mine", layout | {"train_gpus": 16}, [suite.read_scenarios()["drift"]])
 
 
 def test_a_router_keeps_the_scenarios_limit_on_requests(enter):
     sweep = suite.sweep_of(
         "mine",
         {"heterogeneous_rollout.scheduling": {"scheduler_type": "round_robin"}},
-        suite.read_scenarios("v2").values(),
+        suite.read_scenarios().values(),
     )
     assert {each.policies["routing"].config.max_queue_length for each in sweep.resolved} == {4096}
 
@@ -355,9 +353,8 @@ def test_a_job_keeps_its_replicas_but_not_its_method(table, capsys):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"suite": 2}, "suite=2: give v2, or v1"),
+        ({"suite": 2}, "suite=2: there is only the suite v2"),
         ({"suite": "v2", "experiment": "reasoning"}, "takes the place of the suite"),
-        ({"scenarios": "math_split"}, "no such scenario.*suite=.v2"),
         ({"experiment": "missing.yaml"}, "missing.yaml"),
     ],
 )

@@ -14,7 +14,7 @@ from sim._benchmark import suite
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
-METHODS = suite.references_for(suite.read_scenarios("v2").values())
+METHODS = suite.references_for(suite.read_scenarios().values())
 del METHODS[
     "cmlfq_router"
 ]  # It refuses the equal replicas of this job. The reference `cmlfq` has the same router.

@@ -22,7 +22,7 @@ def enter(tmp_path_factory):
     scenario = TINY | {"name": "apart", "colocate": False, "max_head_offpolicyness": 1}
     (folder / "apart.yaml").write_text(yaml.safe_dump(scenario))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(suite, "RECORDED_SUITE", folder)
+        patch.setattr(suite, "SUITE", folder)
         references = ["pipelinerl", "april", "built_in"]
         yield partial(
             sim.benchmark,

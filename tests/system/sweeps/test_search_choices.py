@@ -139,10 +139,12 @@ def test_the_folder_of_an_earlier_release_opens_without_choices(found, tmp_path)
     content = json.loads((found.directory / "search.json").read_text())
     for key in ("choices", "choice_notes", "changes", "sample", "launch"):
         del content["confirmation"][key]
+    sentence = content["confirmation"]["verdict"] = content["confirmation"].pop("comparison")
     (tmp_path / "search.json").write_text(json.dumps(content))
     earlier = type(found)(tmp_path)
     assert earlier.choices.empty
     assert found.winner in str(earlier)
+    assert " ".join(sentence.split()) in " ".join(str(earlier).split())
     assert found.winner in earlier.report().read_text()
     with pytest.raises(UserError, match="has no choices; search again"):
         earlier.plot_choices()

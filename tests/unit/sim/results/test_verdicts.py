@@ -119,7 +119,7 @@ def test_a_search_names_a_runner_up_of_the_last_round_that_is_as_fast(tokens, is
     ],
 )
 def test_the_benchmark_counts_length_bias_and_untrained_samples(tmp_path, changes, distortion, is_marked):
-    scenario = Scenario("tiny", 0, 100, {}, (0, 1))
+    scenario = Scenario("tiny", 0, 100, {}, (0, 1), "split")
     runs = {"sync": metrics(), "mine": metrics(tokens=20_000, **changes)}
     outcomes = [Outcome(name, scenario, False, "finished", runs=pd.DataFrame([runs[name]])) for name in runs]
     result = BenchmarkResult(outcomes, "mine", tmp_path)
