@@ -79,7 +79,7 @@ def test_a_file_inside_a_stored_run_needs_trust(tmp_path):
     shutil.move(tmp_path / "mine.py", tmp_path / "run")
     (tmp_path / "mine.py").symlink_to(tmp_path / "run/mine.py")
     with pytest.raises(UserError, match="--trust-code"):
-        sim.replay.replay(tmp_path / "run")
+        sim.replay(tmp_path / "run")
 
 
 def test_a_real_run_takes_its_environment_and_router_from_files(tmp_path):
