@@ -117,7 +117,8 @@ def test_a_failure_that_cannot_even_be_noted(tmp_path, monkeypatch, capsys):
 
 def test_a_sweep_folder_that_cannot_be_begun(refused, tmp_path, monkeypatch):
     experiment = write_sweep(tmp_path, num_prompts=4)
-    Fails(monkeypatch, "sweep.json").break_path("write_text")
+    for method in ("touch", "write_text"):
+        Fails(monkeypatch, "sweep.json").break_path(method)
     monkeypatch.setattr(Path, "mkdir", lambda *args, **kwargs: None)
     message = refused("sweep", experiment, "--out", "out", "--jobs", "1", "--no-report")
     assert message == "out: cannot be written (No space left on device); give another --out"

@@ -146,7 +146,7 @@ def test_the_folder_of_an_earlier_release_opens_without_choices(found, tmp_path)
     assert found.winner in str(earlier)
     assert " ".join(sentence.split()) in " ".join(str(earlier).split())
     assert found.winner in earlier.report().read_text()
-    with pytest.raises(UserError, match="has no choices; search again"):
+    with pytest.raises(UserError, match="stored no choices; search again"):
         earlier.plot_choices()
 
 

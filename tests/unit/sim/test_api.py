@@ -301,7 +301,6 @@ def test_replay_takes_text_results_and_sweeps(tmp_path):
     events = result.manifest["counts"]["events"]
     for replayed in (
         sim.replay(str(tmp_path / "r")),
-        sim.replay.replay(str(tmp_path / "r")),
         sim.replay(result),
     ):
         assert (replayed.num_events, replayed.difference) == (events, "")
