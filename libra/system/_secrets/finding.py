@@ -25,8 +25,11 @@ _ORDINARY_NAME: Final = re.compile(
 _NUMERIC_SECRET_NAME: Final = re.compile(r"(secret|passw(or)?d|pwd|api_?key)$")
 _DIGEST_NAME: Final = re.compile(r"(revision|commit|sha\d*|md5|hash|digest|checksum|(^|_)(id|ref|name))s?$")
 _ORDINARY_VALUE: Final = re.compile(
-    r"[A-Za-z][a-z]{0,11}([_. /][A-Za-z][a-z]{0,11})*|\d{0,7}|[<\[\s].*|.{,3}", re.S
+    r"[A-Za-z][a-z]{0,11}([_. /][A-Za-z][a-z]{0,11})*|\d{0,7}|[<\[\s].*|.{,3}"
+    r"|[a-z]{1,12}\d{0,2}([_.][a-z]{1,12}\d{0,2})+|[a-z]{2,12}([A-Z][a-z]{2,11})+",
+    re.S,
 )
+"""Words, numbers, tags and identifiers such as `p90_length`, which are no secret under a name such as `key`."""
 
 WELL_KNOWN: Final = re.compile(
     r"(?<=://)(?!git@)[^/\s<>\"']+(?=@(?!sha256:))"

@@ -52,6 +52,9 @@ stop_tokens: [END-1, </answer>]
 answer_key: ground_truth_2
 sort_key: longest-first
 key: answer
+priority_key: p90_length
+truth_key: extra_info.answer2
+rank_key: remainingTokens
 num_keys: 5
 pass_k: pass@8
 author: Qwen-2507
