@@ -240,6 +240,11 @@ class RealWorld:
         """The trainer's current weight version."""
         return self._folder.progress.version
 
+    @property
+    def is_in_a_hurry(self) -> bool:
+        """Whether the run must end without waiting for the trainer."""
+        return self._out_of_time.is_set()
+
     async def start(self, start_version: int) -> None:
         """Start the trainer and engines, and run the initial evaluation if due. Raises UserError."""
         # Engine events use the run's clock, which is reset to zero once the engines are up.

@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import shlex
 import signal
 import sys
@@ -201,11 +202,14 @@ def refusals_kept(root: Path | None) -> Iterator[None]:
 
 
 def time_left_s() -> float:
-    """Return the seconds until the time limit of the Slurm job that this process runs in, or else infinity."""
+    """Return the seconds until Slurm kills the job that this process runs in, or infinity if that is unknown."""
     with suppress(UserError):
         job = find_job(job_id) if (job_id := os.environ.get("SLURM_JOB_ID")) else None
         if job and job.state == "RUNNING" and job.ends_at:
             return job.ends_at - time.time()
+        if job and job.state == "COMPLETING":  # It is cancelled or requeued, and has been sent SIGTERM.
+            kill_wait = re.search(r"(?m)^KillWait\s*= (\d+)", commands.ask(["scontrol", "show", "config"]))
+            return min(job.ends_at - time.time(), 0) + int(kill_wait[1]) if kill_wait and job.ends_at else 0.0
     return math.inf
 
 

@@ -21,10 +21,10 @@ import contextlib
 import errno
 import signal
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from executor.runtime._warnings import is_warning
 from executor.runtime.assembly import Outcome, RealWorld
@@ -122,7 +122,7 @@ class Supervisor:
         self._began_at = self._charged_until = began_at
         self._num_gpus, self._max_restarts = num_gpus, max_restarts
         self._time_limit, self._margin_s = TimeLimit(time_left_s), margin_s
-        self._watches: list[asyncio.Task[None]] = []
+        self._watches: dict[str, asyncio.Task[None]] = {}
         self._save_memory: Callable[[], str] | None = None
         self._world: RealWorld | None = None
         self._attempt: asyncio.Future[Outcome] | None = None
@@ -167,14 +167,15 @@ class Supervisor:
     async def _run(self, attempt: Attempt, launcher: Launcher, state: RunState) -> Ending:
         ending = Ending(Exit.FAILED, "the driver broke; its traceback is in its log")
         self._install_signal_handlers()
-        watches = self._beat(), self._watch_time_limit(), self._watch_preemption(launcher)
-        self._watches += map(asyncio.create_task, watches)
+        self._watch("heartbeat", self._beat())
+        self._watch("time limit", self._watch_time_limit())
+        self._watch("preemption", self._watch_preemption(launcher))
         try:
             while (found := await self._try(attempt, launcher)) is None:
                 self._say("starting again from the last checkpoint")
             ending = found
         finally:
-            for watch in self._watches:
+            for watch in self._watches.values():
                 watch.cancel()
             liveness.expect("the shutdown")
             if ending.status in (Exit.FAILED, Exit.REFUSED):
@@ -293,11 +294,18 @@ class Supervisor:
             self._say("finishing the current train step, then writing a checkpoint")
             self.state.phase = "saving"
             self._world.save_and_stop(reason)
-            self._watches.append(asyncio.create_task(self._stop_before_time_limit(self._world, reason)))
         elif self._asked is None and self._attempt is not None:
             self._attempt.cancel()  # Nothing has been trained yet.
-        if self._asked is not EndReason.INTERRUPTED:  # A user's stop overrides the time limit's requeue.
+        if self._asked not in (reason, EndReason.INTERRUPTED):  # A user's stop overrides a requeue.
             self._asked = reason
+            if self._world is not None:  # The deadline is read anew, because `scancel` moves it.
+                self._watch("deadline", self._stop_before_time_limit(self._world, reason))
+
+    def _watch(self, name: str, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` until the run ends, in place of any earlier watch of this name."""
+        if name in self._watches:
+            self._watches[name].cancel()
+        self._watches[name] = asyncio.create_task(work)
 
     async def _watch_time_limit(self) -> None:
         """Save and stop near the time limit even without SIGUSR1, which only Libra's own batch scripts request."""
@@ -309,20 +317,21 @@ class Supervisor:
         await launcher.preempted.wait()
         if self._asked is not EndReason.INTERRUPTED:
             self._is_preempted = True
-            self._say("Slurm has signalled the job's steps, as it does to announce a preemption")
+            self._say("Slurm has sent SIGTERM to the job's steps, so the job is about to end")
             self._save_and_stop(EndReason.TIME_LIMIT)
 
     async def _stop_before_time_limit(self, world: RealWorld, reason: EndReason) -> None:
         """Stop the run shortly before the job's time limit, because Slurm does not requeue timed-out jobs.
 
-        A preemption moves that limit to the end of its grace time.
+        A preemption or `scancel` moves that limit to the end of the grace time.
         """
         kept_s = min(REQUEUE_S, max(_MIN_REQUEUE_S, await self._time_limit.refresh() / 2))
         await self._time_limit.wait_until_left(kept_s, poll_s=REQUEUE_S)
         if not world.is_saving:
             return
         if world.version > version_reached(self._root / CHECKPOINTS):
-            fix = "" if self._is_preempted else "; raise slurm.checkpoint_margin_s"
+            is_at_limit = reason is EndReason.TIME_LIMIT and not self._is_preempted
+            fix = "; raise slurm.checkpoint_margin_s" if is_at_limit else ""
             self.report(f"no time is left to save step {world.version}{fix}")
         else:
             self._say(f"no time is left for train step {world.version + 1}; every finished step is saved")

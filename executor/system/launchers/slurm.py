@@ -118,7 +118,12 @@ class SlurmNode:
         self._beating = asyncio.create_task(self._heartbeat_loop())
 
     async def start(self, program: Program) -> SlurmStep:
-        """Start a program as a Slurm step on this node."""
+        """Start a program as a Slurm step on this node.
+
+        After a preemption's notice only the trainer is of any use, so other starts wait to be cancelled.
+        """
+        if self._preempted.is_set() and not program.outlives_notice:
+            await asyncio.Future[None]()
         await self._call_agent("ping")  # srun takes ten seconds or more to detect a dead node.
         command = step_command(self._settings.site, program, self._env, self._settings.python)
         srun = await self._srun(program.name, command, program.log_path)

@@ -62,6 +62,7 @@ _FOR_CONTAINERS: Final = ("NVIDIA_VISIBLE_DEVICES", "MELLANOX_VISIBLE_DEVICES")
 
 _IMMEDIATE_S: Final = 60
 _KILL_WAIT_S: Final = 10.0
+_KILL_NOW_S: Final = 2.0
 _UNOBSERVED_EXIT_STATUS: Final = 137
 """The status reported if a program's exit was not observed, the same as for SIGKILL."""
 
@@ -190,7 +191,9 @@ class SlurmStep:
         """
         try:
             if grace_s and "step" in self._records and not self._ended.done():
-                name = "USR2" if self._ignores_sigterm else "TERM"  # `guard.KILL_NOW`
+                name = "TERM"
+                if self._ignores_sigterm:  # The wrapper kills it, unless the job is too far gone for scancel.
+                    name, grace_s = guard.KILL_NOW.name.removeprefix("SIG"), min(grace_s, _KILL_NOW_S)
                 await _scancel(f"--signal={name}", f"{self._job_id}.{self._records['step']}")
                 await asyncio.wait({self._ended}, timeout=grace_s)
         finally:

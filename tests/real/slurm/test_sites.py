@@ -39,6 +39,7 @@ def test_a_preempted_job_finishes_its_step_saves_and_goes_on_from_there(hosts, t
     status = run.status()
     assert (status["phase"], status["checkpoint"], status["first_error"]) == ("queued", 4, ""), run.log()
     assert "the job is preempted" in run.log()
+    assert (len(run.programs("engine")), len(run.programs("rank"))) == (1, 2)  # Nothing was started again.
     ask(["scancel", urgent])
     run.assert_finishes(from_steps=[0, 4])
 
