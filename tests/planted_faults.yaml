@@ -118,9 +118,9 @@ prompt_factors:
   new: 'factors[0] + np.repeat'
   tests: ["tests/real/test_draft_pool.py::test_each_draft_is_the_one_that_a_search_of_all_chunks_finds"]
 folder_version:
-  file: executor/runtime/store/run_folder.py
-  old: 'newest=RUN_VERSION) == 1'
-  new: 'newest=RUN_VERSION) != 1'
+  file: libra/migrations/run_folder.py
+  old: 'if (known.get(_VERSION) or 1) == 1:'
+  new: 'if (known.get(_VERSION) or 1) != 1:'
   tests: [tests/unit/executor/runtime/store/test_run_folder.py]
 skipped_call:
   file: executor/tasks/_agents/proxy.py

@@ -135,7 +135,7 @@ class Run:
     @property
     def policies(self) -> dict[str, str]:
         """The hash of each policy's source code, by role."""
-        return self.manifest["policies"]
+        return {**self.manifest["policies"]}
 
     @property
     def end_s(self) -> float:

@@ -7,6 +7,7 @@ import pytest
 
 from libra.record._summary.figures import headline
 from libra.record._summary.metrics import METRICS, SummaryBuilder, publication_s, tail_share
+from libra.record._summary.outside import PARTS
 from libra.record.frames import step_times, summary
 from libra.record.reader import Run
 from libra.record.writer import RunWriter
@@ -49,6 +50,7 @@ def hand_made():
             "staleness_min": column(0.0, 2.0, math.nan, math.nan),
             "staleness_mean": column(0.5, 2.5, math.nan, math.nan),
             "staleness_max": column(1.0, 3.0, math.nan, math.nan),
+            **{name: np.full(4, math.nan) for name in ("life_s", *PARTS.values())},
         }
     )
     builder.add_migrations(
