@@ -46,7 +46,7 @@ from executor.runtime.world._agents import port_type
 from executor.runtime.world._group_rewards import GroupRewards
 from executor.runtime.world._prompt_digests import mixed_groups_warning
 from executor.runtime.world.environment import RealEnvironment
-from executor.runtime.world.learning_signal import RewardRange
+from executor.runtime.world.learning_signal import SolvedTask
 from executor.runtime.world.planner import RealPlanner
 from executor.runtime.world.saving import Saver
 from executor.runtime.world.source import TaskOrder, TaskSource, task_columns
@@ -82,7 +82,6 @@ from libra.core import events as ev
 from libra.core._livelock import ProgressWatch
 from libra.core.actions import (
     AbortTurn,
-    DropTrajectory,
     LoadWeights,
     PublishWeights,
     SleepReplica,
@@ -90,7 +89,7 @@ from libra.core.actions import (
     WakeReplica,
 )
 from libra.core.errors import PolicyError, UserError
-from libra.core.ids import NO_ACTION, DropReason, EndReason, FailureKind, Place, TrajectoryId, WeightVersion
+from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, TrajectoryId, WeightVersion
 from libra.core.invariants import InvariantViolation
 from libra.core.ports import Ports
 from libra.core.state import GONE
@@ -230,7 +229,7 @@ class RealWorld:
         if config.checkpoint.keep_best:
             self._best = BestModel(folder.root / CHECKPOINTS, trainer, tokens, folder.curve)
         self.saver = Saver(checkpoints, trainer, folder.progress, self._sync_record, self.driver.spawn)
-        self._rewards = RewardRange(row["reward_mean"] for row in read_curve(folder.steps))
+        self._solved_task = SolvedTask(row["reward_mean"] for row in read_curve(folder.steps))
         self._out_of_time = asyncio.Event()
         self._finishing = False
         self._asked_to_stop: EndReason | None = None
@@ -848,7 +847,6 @@ class RealWorld:
     def _on_step(self, step: Step) -> None:
         event = step.event
         self._tally.on_step(step)
-        self._rewards.on_event(event)
         self._retries.on_step(step)
         self.prediction.on_step(step)
         if self._evaluator:
@@ -888,29 +886,12 @@ class RealWorld:
     def _ends_without_signal(self, step: Step) -> bool:
         """End the run if its batches no longer teach anything, and return whether it does.
 
-        Either the trainer got only groups with equal rewards, or dynamic sampling dropped them all. The run
-        completes if the task is solved, and fails otherwise.
+        The run completes if the task is solved, and fails otherwise.
         """
-        empty, error = self._training.empty_batches, None
-        if isinstance(step.event, ev.TrainStepFinished):
-            error = empty.error
-            if not empty.count:
-                self._rewards.on_signal()
-        is_filtered = self.controller.view.failure and any(
-            isinstance(each, DropTrajectory) and each.drop_reason is DropReason.EQUAL_REWARDS
-            for each in step.actions
-        )
-        may_be_solved = (is_filtered and self.version) or (error and empty.has_equal_rewards)
-        if may_be_solved and (reward := self._rewards.solved_reward()) is not None:
-            limit = (
-                "executor.trainer.grpo.max_empty_batches"
-                if error
-                else "policies.training.max_filtered_groups"
-            )
-            self._solved_note = (
-                f"the task is solved after {self.version} steps: the reward is {reward:.3g}, and equal within "
-                f"every group, so nothing is left to learn. To train on, raise total_steps and {limit}"
-            )
+        empty = self._training.empty_batches
+        error = empty.error if isinstance(step.event, ev.TrainStepFinished) else None
+        self._solved_note = self._solved_task.note_after(step, self.controller.view, empty)
+        if self._solved_note:
             self.driver.stop(EndReason.COMPLETED)
         elif error:
             self._give_up(error)

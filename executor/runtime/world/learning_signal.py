@@ -9,7 +9,11 @@ from executor.tasks.episodes import Episode, truncated_fraction
 from libra.config._executor.overlong import OverlongConfig
 from libra.core import events as ev
 from libra.core._error_parts import Key
+from libra.core.actions import Action, DropTrajectory
 from libra.core.errors import UserError
+from libra.core.ids import DropReason
+from libra.core.step import Step
+from libra.core.views import ClusterView
 from libra.record.derived._endings import describe_endings, limits_warning
 
 _SOLVED_FRACTION: Final = 0.9
@@ -77,10 +81,10 @@ class EmptyBatches:
         )
 
 
-class RewardRange:
-    """The range of a run's rewards, and their mean since the last train step that had a learning signal.
+class SolvedTask:
+    """Tells a solved task from a collapsed model or a broken reward function, which all give equal rewards.
 
-    Equal rewards alone do not tell a solved task from a collapsed model or a broken reward function.
+    It compares the mean reward since the last train step that had a learning signal with the run's range.
 
     Args:
         earlier: The mean reward of each step that earlier attempts trained.
@@ -91,21 +95,41 @@ class RewardRange:
         self._lowest, self._highest = min(means, default=math.inf), max(means, default=-math.inf)
         self._sum, self._count = 0.0, 0
 
-    def on_event(self, event: ev.Event) -> None:
-        """Count the event's reward, if it has one."""
+    def note_after(self, step: Step, view: ClusterView, empty: EmptyBatches) -> str:
+        """Observe a controller step, and return a closing message if the run ends here with its task solved.
+
+        The run ends if the trainer got only groups with equal rewards, or dynamic sampling dropped them all.
+        """
+        self._count_reward(step.event)
+        limit = ""
+        if isinstance(step.event, ev.TrainStepFinished):
+            if not empty.count:
+                self._sum, self._count = 0.0, 0
+            elif empty.error and empty.has_equal_rewards:
+                limit = "executor.trainer.grpo.max_empty_batches"
+        elif view.failure and view.trainer.version and any(map(_is_filtered, step.actions)):
+            limit = "policies.training.max_filtered_groups"
+        if not limit or (reward := self._solved_reward()) is None:
+            return ""
+        return (
+            f"the task is solved after {view.trainer.version} steps: the reward is {reward:.3g}, and equal within "
+            f"every group, so nothing is left to learn. To train on, raise total_steps and {limit}"
+        )
+
+    def _count_reward(self, event: ev.Event) -> None:
         if not isinstance(event, ev.TrajectoryFinished | ev.TrajectoryScored) or event.error:
             return
         if not (isinstance(event, ev.TrajectoryFinished) and event.awaits_reward):
             self._lowest, self._highest = min(self._lowest, event.reward), max(self._highest, event.reward)
             self._sum, self._count = self._sum + event.reward, self._count + 1
 
-    def on_signal(self) -> None:
-        """Restart the mean, after a train step that had a learning signal."""
-        self._sum, self._count = 0.0, 0
-
-    def solved_reward(self) -> float | None:
+    def _solved_reward(self) -> float | None:
         """Return the recent mean reward if it is near the top of the run's range, or else None."""
         if not self._count or self._lowest >= self._highest:
             return None
         mean = self._sum / self._count
         return mean if mean - self._lowest >= _SOLVED_FRACTION * (self._highest - self._lowest) else None
+
+
+def _is_filtered(action: Action) -> bool:
+    return isinstance(action, DropTrajectory) and action.drop_reason is DropReason.EQUAL_REWARDS
