@@ -107,7 +107,13 @@ def _mapped(value: Any, path: _Path, change: Callable[[_Path, Any], Any]) -> Any
     """
     if isinstance(value, dict):
         items = cast(dict[Any, Any], value).items()
-        return {key: _mapped(each, (*path, *str(key).split(".")), change) for key, each in items}
+        # YAML reads `{api_key:abc}`, which lacks a space, as a key without a value.
+        return {
+            change(path, key) if each is None and ":" in str(key) else key: _mapped(
+                each, (*path, *str(key).split(".")), change
+            )
+            for key, each in items
+        }
     if isinstance(value, (list, tuple)):
         words = list(cast(Iterable[Any], value))
         return [

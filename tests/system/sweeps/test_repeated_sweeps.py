@@ -213,6 +213,18 @@ def test_a_damaged_description_costs_no_cell(damage, simulated):
     assert before <= stored_contents()
 
 
+def test_archived_cells_open_and_their_report_is_kept(capsys):
+    assert main(SWEEP[:-1]) == 0
+    before, archive = sim.reopen("out").frame, Path("out/earlier/1")
+    assert main([*SWEEP, "--set", "total_steps=1"]) == 0
+    pd.testing.assert_frame_equal(sim.reopen(archive).frame, before)
+    kept = files_below(archive)
+    assert main(["report", str(archive)]) == 2
+    assert "keeps the report of the whole earlier sweep" in capsys.readouterr().err
+    assert main(["report", str(archive), "--out", "again"]) == 0
+    assert files_below(archive) == kept
+
+
 def test_checking_a_finished_sweep_hashes_and_writes_nothing(monkeypatch):
     assert main(SWEEP) == 0
     written = {path: path.stat().st_mtime_ns for path in Path("out").rglob("*.*")}

@@ -18,6 +18,7 @@ SECRETS = [
         for name in ["key", "token", "judge_key", "api_key_2", "OPENAI_KEY", "credentials"]
     ),
     ("password: @", "48291736"),
+    ("{api_key:@}", "Zq81x-77Lm"),
     ("password_of_judge: @", "Zq81x-77Lm"),
     ("url: https://judge.example/api?code=@", "Zq81x77Lm_Zq81x77Lm-Zq81x77Lm"),
     ("api_keys: [other, @]", "hunter"),
