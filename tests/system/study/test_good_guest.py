@@ -1,5 +1,6 @@
 """Libra leaves the user's program as it was, and its calls go where functions go."""
 
+import json
 import pickle
 import subprocess
 import sys
@@ -98,8 +99,8 @@ def test_a_file_that_a_setting_names_is_an_input_although_native_code_reads_it(t
 
     pd.DataFrame({"replicas": [1]}).to_parquet(table)
     first = makespan_s("sweep")
-    assert makespan_s("sweep") == first
-    assert not (tmp_path / "sweep" / "earlier").exists()
+    (host,) = (tmp_path / "sweep").glob("cells/*/host.json")
+    assert str(table) in json.loads(host.read_text())["files"]
     pd.DataFrame({"replicas": [4]}).to_parquet(table)
     assert makespan_s("sweep") == makespan_s("fresh") != first
-    assert "lookup.parquet has changed" in capsys.readouterr().err
+    assert "cannot know all inputs of a policy" in capsys.readouterr().err

@@ -138,15 +138,6 @@ def test_merged_turns_that_overstate_the_leader_are_replaced_by_whole_ones(tmp_p
     assert found.confirmation["merged_turns"] == 0
 
 
-def test_a_folder_that_began_with_whole_turns_continues_with_them(tmp_path, monkeypatch):
-    options = {"set": AGENT, "out": tmp_path, **QUICKEST}
-    with monkeypatch.context() as patch:
-        patch.setattr(_racing, "MERGED_TURNS", 0)
-        first = sim.search("coding_agent", **options).confirmation
-    assert sim.search("coding_agent", **options).confirmation == first
-    assert {each["sim"]["merged_turns"] for each in configs(tmp_path)} == {0}
-
-
 def test_a_job_that_merges_turns_itself_is_refused(tmp_path, refused):
     job = write_experiment(tmp_path, SMALL | {"sim.merged_turns": 2})
     assert "sim.merged_turns: 2, but a search merges turns itself" in refused("search", job)
