@@ -19,7 +19,8 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, Final
 
-from executor.tasks.builtin.lookup import _COLORS, Lookup, LookupConfig
+from executor.tasks.builtin.lookup import _COLORS, Lookup
+from libra.config.tasks.generated import LookupConfig
 from libra.record.derived.curves import read_curve
 
 _SIDES: Final = Path(__file__).with_name("_beside_trl_sides.py")

@@ -8,9 +8,10 @@ import sys
 import pytest
 
 from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks.builtin.arithmetic import Arithmetic, ArithmeticConfig
+from executor.tasks.builtin.arithmetic import Arithmetic
 from executor.tasks.environments.base import Message, Observation
 from executor.testing.tiny_model import make_tiny_model
+from libra.config.tasks.generated import ArithmeticConfig
 from libra.core.errors import UserError
 from tests.unit.executor.tasks.test_own_data import episode_of, make
 from tests.unit.executor.tasks.test_row_prompts import CHAT, TOOL

@@ -16,13 +16,14 @@ from pathlib import Path
 import pytest
 
 from executor.system.launchers.port_pool import reserve_port
-from executor.tasks.builtin.search_r1 import SearchR1, SearchR1Config
+from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.corpus import page_of
 from executor.tasks.datasets.rows import Row
 from executor.tasks.tools.search.base import search_tool
 from executor.tasks.tools.search.fts5 import build_index
-from executor.tasks.tools.search.searxng import SearxngConfig, SearxngSearch
+from executor.tasks.tools.search.searxng import SearxngSearch
+from libra.config.tasks.questions import SearchR1Config, SearxngConfig
 from libra.core.ids import ToolStatus
 
 pytestmark = pytest.mark.real

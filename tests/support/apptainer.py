@@ -18,8 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from executor.tasks.builtin.r2e_gym import R2EGym, R2EGymConfig
+from executor.tasks.builtin.r2e_gym import R2EGym
 from executor.tasks.tools.workspace import remove_tree
+from libra.config.tasks.coding import R2EGymConfig
 from tests.support.agents import call, play
 
 PREFIXES = (Path("/opt/libra-tests/apptainer"), Path(__file__).parents[2] / "build/apptainer")

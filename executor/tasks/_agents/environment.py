@@ -10,7 +10,6 @@ from typing import Any, Final
 import numpy as np
 
 from executor.system.launchers.base import Launcher
-from executor.tasks._agents.config import AgentConfig
 from executor.tasks._agents.protocols.protocol import SAMPLING, ApiError, ChatRequest
 from executor.tasks._agents.protocols.system_messages import with_system_joined
 from executor.tasks._agents.runner import AgentRunner
@@ -20,6 +19,7 @@ from executor.tasks._rewards.weighted_rewards import WeightedRewards
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import Row
 from executor.tasks.environments.base import Observation, Task, TurnRules
+from libra.config.tasks.agent import AgentConfig
 from libra.core.errors import UserError
 from libra.system._usercode.loading import is_file
 

@@ -19,11 +19,11 @@ from executor.system.launchers._reverse_connection import address_seen_from
 from executor.system.launchers.base import Launcher, Node, NodeLost
 from executor.system.launchers.local import ManagedProcess
 from executor.tasks._agents import nodes, worker
-from executor.tasks._agents.config import AgentConfig
 from executor.tasks._agents.endpoint import Endpoint, Handler
 from executor.tasks.environments._faults import INFRASTRUCTURE
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import EnvironmentFailed
+from libra.config.tasks.agent import AgentConfig
 from libra.system._usercode.loading import is_file
 
 _IMPORT_S: Final = 600.0

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from executor.tasks._agents.config import AgentConfig
 from executor.tasks._agents.endpoint import APIS, COUNTS, Handler, json_response, local_models, path_of
 from executor.tasks._agents.protocols import protocol
 from executor.tasks._agents.protocols.apis import Api, Json
@@ -16,6 +15,7 @@ from executor.tasks._agents.protocols.protocol import ApiError, ChatRequest
 from executor.tasks._agents.runner import AgentFailed, AgentRunner
 from executor.tasks.environments._faults import INFRASTRUCTURE, UNKNOWN
 from executor.tasks.environments.base import Observation
+from libra.config.tasks.agent import AgentConfig
 from libra.core._endings import Ending
 
 _KEEP_ALIVE_S: Final = 10.0

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -14,7 +14,8 @@ from executor.tasks.environments.base import End, Message, Observation, StepOutc
 from executor.tasks.tools.calculator import CalculatorError, evaluate
 from executor.tasks.tools.python_tool import calculate
 from executor.tasks.tools.result import ToolResult
-from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from executor.tasks.tools.sandbox import Sandbox
+from libra.config.tasks.generated import ArithmeticConfig
 from libra.core._endings import Ending
 from libra.core.ids import ToolStatus
 from libra.core.streams import stream
@@ -36,62 +37,6 @@ _TOOLS: Final = (
         },
     },
 )
-
-
-@dataclass(frozen=True, slots=True)
-class ArithmeticConfig:
-    """Arithmetic with a calculator tool."""
-
-    num_tasks: int = 64
-    """Number of synthetic tasks to generate."""
-    num_operands: int = 2
-    """Number of operands per expression."""
-    max_operand: int = 99
-    """Largest value of an operand."""
-    operators: str = "+-*"
-    """Operators to use, a subset of `+-*`."""
-    max_turns: int = 3
-    """Maximum turns per episode, including the final answer."""
-    max_turn_tokens: int = 0
-    """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
-    allowed_characters: str = ""
-    """Sample only tokens made of these characters; empty allows all."""
-    answer_share: float = 0.7
-    """Fraction of the reward given for the answer; the remainder rewards successful tool calls."""
-    slow_call_share: float = 0.0
-    """Fraction of tool calls that are delayed, to test timeouts."""
-    slow_call_s: float = 60.0
-    """Seconds by which a slow tool call is delayed."""
-    task_seed: int = 0
-    """Seed for generating synthetic tasks."""
-    chat: bool = False
-    """Apply the model's chat template; false sends plain text."""
-    sandbox: SandboxConfig = field(
-        default_factory=lambda: SandboxConfig(
-            time_limit_s=5.0, memory_limit_bytes=1 << 28, output_limit_bytes=2048
-        )
-    )
-
-    def __post_init__(self) -> None:
-        for name, least in (("num_tasks", 1), ("num_operands", 1), ("max_operand", 1), ("max_turns", 1)):
-            if getattr(self, name) < least:
-                raise ValueError(f"{name} must be at least {least}, got {getattr(self, name)}")
-        if not self.operators or set(self.operators) - set("+-*"):
-            raise ValueError(f"operators must be a non-empty subset of + - *, got {self.operators!r}")
-        if self.max_turn_tokens < 0:
-            raise ValueError(
-                "max_turn_tokens must not be negative (0 for the experiment's own bound), got "
-                f"{self.max_turn_tokens}"
-            )
-        for name in ("answer_share", "slow_call_share"):
-            if not 0 <= getattr(self, name) <= 1:
-                raise ValueError(f"{name} must lie in [0, 1], got {getattr(self, name)}")
-        if self.slow_call_s < 0:
-            raise ValueError(f"slow_call_s must not be negative, got {self.slow_call_s}")
-        if self.sandbox.folders:
-            raise ValueError(
-                "sandbox.folders has no effect, because the calculator reads no files; remove it"
-            )
 
 
 class Arithmetic:

@@ -4,52 +4,14 @@ A tiny random model learns it within minutes on a CPU, but only if sampling, rew
 training and weight loading all work.
 """
 
-import string
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Final
 
 import numpy as np
 
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, TurnRules
 from executor.tasks.tools.result import ToolResult
+from libra.config.tasks.generated import CODE_CHARACTERS, KEY_LETTERS, CipherConfig
 from libra.core.streams import stream
-
-KEY_LETTERS: Final = string.ascii_uppercase
-CODE_CHARACTERS: Final = string.ascii_lowercase + string.digits + string.ascii_uppercase
-
-
-@dataclass(frozen=True, slots=True)
-class CipherConfig:
-    """A toy task in which the model learns a secret code word for each letter."""
-
-    num_keys: int = 8
-    """Number of distinct prompts."""
-    answer_length: int = 4
-    """Characters per code word, which is also the token limit per turn."""
-    key_repeats: int = 8
-    """Number of times the key letter is repeated in the prompt, which helps a tiny model."""
-    elsewhere_credit: float = 0.5
-    """Partial credit for a correct character in the wrong position, which makes early rewards frequent."""
-    code_seed: int = 0
-    """Seed for generating the code words."""
-    chat: bool = False
-    """Apply the model's chat template; false sends plain text."""
-
-    def __post_init__(self) -> None:
-        if not 2 <= self.num_keys <= len(KEY_LETTERS):
-            raise ValueError(f"num_keys must lie between 2 and {len(KEY_LETTERS)}, got {self.num_keys}")
-        if self.answer_length < 1:
-            raise ValueError(f"answer_length must be at least 1, got {self.answer_length}")
-        if self.num_keys * self.answer_length > len(CODE_CHARACTERS):
-            raise ValueError(
-                f"num_keys times answer_length must be at most {len(CODE_CHARACTERS)}: code words share no "
-                f"character, got num_keys={self.num_keys}, answer_length={self.answer_length}"
-            )
-        if self.key_repeats < 1:
-            raise ValueError(f"key_repeats must be at least 1, got {self.key_repeats}")
-        if not 0 <= self.elsewhere_credit < 1:
-            raise ValueError(f"elsewhere_credit must lie in [0, 1), got {self.elsewhere_credit}")
 
 
 class Cipher:

@@ -3,7 +3,7 @@
 import re
 import textwrap
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Final
 
 import numpy as np
@@ -36,13 +36,15 @@ from executor.tasks.environments.base import (
     TurnRules,
 )
 from executor.tasks.environments.dialogue import described_tools, opening_messages
-from executor.tasks.environments.task_data import ColumnsConfig
+from executor.tasks.environments.task_data import read_prompt
 from executor.tasks.programs.judge import judge, long_integers
-from executor.tasks.programs.made import MadeKind, made_tasks
+from executor.tasks.programs.made import made_tasks
 from executor.tasks.programs.tasks import ProgramTask, read_task
 from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.result import ToolResult
-from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from executor.tasks.tools.sandbox import Sandbox
+from libra.config.tasks.coding import CodeAgentConfig
+from libra.config.tasks.parts import ColumnsConfig
 from libra.core._endings import Ending
 from libra.core.ids import ToolStatus
 
@@ -64,54 +66,6 @@ _SYSTEM: Final = (
 )
 _BLOCK = re.compile(r"```([\w+-]*)[ \t]*\r?\n(.*?)(?:```|\Z)", re.DOTALL)
 _PYTHON: Final = ("python", "python3", "py", "py3")
-
-
-@dataclass(frozen=True, slots=True)
-class CodeAgentConfig:
-    """Programming tasks with hidden test cases."""
-
-    data_path: str = ""
-    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
-    skip_bad_rows: bool = False
-    """Skip unusable rows instead of rejecting the dataset."""
-    made: MadeKind = "functions"
-    """Kind of synthetic task: write short `functions`, or fill in missing `characters`."""
-    num_tasks: int = 10
-    """Number of synthetic tasks to generate."""
-    task_seed: int = 0
-    """Seed for generating synthetic tasks."""
-    max_turns: int = 5
-    """Maximum turns, after which the last submitted program is graded."""
-    complete_starter: bool = False
-    """Treat text outside a tool call or code block as a continuation of the starter code."""
-    partial_credit: bool = False
-    """Reward the fraction of hidden test cases that pass; false requires all to pass."""
-    case_time_limit_s: float = 10.0
-    """Time limit per test case."""
-    cases_time_limit_s: float = 120.0
-    """Time limit for all test cases together."""
-    max_turn_tokens: int = 0
-    """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
-    allowed_characters: str = ""
-    """Sample only tokens made of these characters; empty allows all."""
-    chat: bool = True
-    """Apply the model's chat template; false sends plain text."""
-    sandbox: SandboxConfig = field(default_factory=lambda: SandboxConfig(memory_limit_bytes=1 << 30))
-    python_packages: bool = False
-    """Let programs import installed packages, such as numpy."""
-
-    def __post_init__(self) -> None:
-        for name in ("num_tasks", "max_turns"):
-            if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
-        for name in ("case_time_limit_s", "cases_time_limit_s"):
-            if not getattr(self, name) > 0:
-                raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
-        if self.max_turn_tokens < 0:
-            raise ValueError(
-                "max_turn_tokens must not be negative (0 for the experiment's own bound), got "
-                f"{self.max_turn_tokens}"
-            )
 
 
 class CodeAgent:
@@ -143,7 +97,7 @@ class CodeAgent:
         """Parse a dataset row into a prompt and a programming task. A chat-format question is sent unchanged."""
         column = "question_content" if row.has("question_content") else "question"
         program = read_task(Row(row.values | {column: "?"}) if row.has(column) else row)
-        task = ColumnsConfig().read_prompt(row, (column,), chat=self.config.chat)
+        task = read_prompt(ColumnsConfig(), row, (column,), chat=self.config.chat)
         return replace(task, solution=program.solution or task.solution), replace(program, question=task.text)
 
     @property

@@ -9,64 +9,19 @@ nothing. Every pair is asked in both orders, so always picking the first or the 
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import combinations
-from math import comb
-from typing import Final, Literal
+from typing import Final
 
 import numpy as np
 
 from executor.tasks._prompts.tool_calls import without_thoughts
 from executor.tasks.environments.base import Task, TurnRules
-from executor.tasks.environments.dialogue import Dialogue, DialogueConfig, Toolbox
+from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
+from libra.config.tasks.generated import CompareConfig
+from libra.config.tasks.parts import DialogueConfig
 from libra.core.streams import stream
 
 _NUMBER: Final = re.compile(r"\d+(?:\.\d+)?")
-_MAX_NUMBER: Final = 999
-
-
-@dataclass(frozen=True, slots=True)
-class CompareConfig:
-    """A toy task that asks which of two numbers is larger."""
-
-    question: str = "Which is larger, {a} or {b}?"
-    """The prompt, with {a} and {b} for the numbers."""
-    system_prompt: str = ""
-    """The system message; empty uses the chat template's default."""
-    min_number: int = 10
-    """Smallest number in a question."""
-    max_number: int = 99
-    """Largest number in a question."""
-    num_tasks: int = 2048
-    """Size of the training split; it must be even, because each pair is asked in both orders."""
-    num_test_tasks: int = 128
-    """Size of the test split; it must be even."""
-    split: Literal["train", "test"] = "train"
-    """The split to use; evaluation sets `test`."""
-    task_seed: int = 0
-    """Seed for generating synthetic tasks."""
-    max_turn_tokens: int = 8
-    """Maximum tokens per response."""
-
-    def __post_init__(self) -> None:
-        if "{a}" not in self.question or "{b}" not in self.question:
-            raise ValueError(f"question must contain {{a}} and {{b}}, got {self.question!r}")
-        low, high = self.min_number, self.max_number
-        if not 0 <= low < high <= _MAX_NUMBER:
-            raise ValueError(
-                f"min_number must be below max_number, within 0 to {_MAX_NUMBER}, got {low} and {high}"
-            )
-        for name in ("num_tasks", "num_test_tasks"):
-            if (count := getattr(self, name)) < 2 or count % 2:
-                raise ValueError(f"{name} must be even and at least 2, got {count}")
-        wanted, possible = self.num_tasks + self.num_test_tasks, 2 * comb(high - low + 1, 2)
-        if wanted > possible:
-            raise ValueError(
-                f"num_tasks and num_test_tasks add up to {wanted}, but {low} to {high} gives only {possible} "
-                "questions; lower them or widen the range"
-            )
-        if self.max_turn_tokens < 1:
-            raise ValueError(f"max_turn_tokens must be at least 1, got {self.max_turn_tokens}")
 
 
 class Compare:
@@ -99,7 +54,7 @@ class Compare:
     @property
     def turn_rules(self) -> TurnRules:
         """The token limit for the response."""
-        return self._dialogue.turn_rules
+        return turn_rules_of(self._dialogue)
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """Start a single-turn episode for `task`."""

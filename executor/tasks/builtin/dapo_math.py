@@ -8,8 +8,8 @@ answer ends the episode, so only failed checks are followed by another turn.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Final, Literal
+from dataclasses import replace
+from typing import Final
 
 import numpy as np
 
@@ -19,56 +19,24 @@ from executor.tasks.datasets.rows import LeftOut, Row
 from executor.tasks.environments._references import accepted_answers
 from executor.tasks.environments.answers import has_whole_math_answer, math_score
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
-from executor.tasks.environments.dialogue import Dialogue, DialogueConfig, Toolbox
-from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig, load_tasks
-from executor.tasks.tools.math_grader import GraderConfig, MathGrader
+from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
+from executor.tasks.environments.task_data import (
+    GROUND_TRUTH,
+    load_tasks,
+    read_prompt,
+    required_answer_column,
+)
+from executor.tasks.tools.math_grader import MathGrader
 from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.result import ToolResult
-from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from executor.tasks.tools.sandbox import Sandbox
+from libra.config.tasks.questions import DapoMathConfig
 from libra.core._endings import Ending
 from libra.core.ids import ToolStatus
 
 PYTHON: Final = Tool("python", "Run a program.", {"code": Parameter("the program")})
 CHECKER: Final = "answer_checker"
 _ANSWERS: Final = (GROUND_TRUTH, "answer", "ground_truth", "solution")
-
-
-@dataclass(frozen=True, slots=True)
-class DapoMathConfig:
-    """Competition math problems."""
-
-    data_path: str = ""
-    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
-    skip_bad_rows: bool = False
-    """Skip unusable rows instead of rejecting the dataset."""
-    num_tasks: int = 64
-    """Number of synthetic tasks to generate."""
-    task_seed: int = 0
-    """Seed for generating synthetic tasks."""
-    max_prompt_characters: int = 0
-    """Skip problems longer than this; 0 means no limit."""
-    tool: Literal["none", "python", "checker"] = "none"
-    """The tool offered to the model; a tool needs `dialogue.max_turns` of at least 2."""
-    python_packages: bool = False
-    """Let the `python` tool import installed packages, such as sympy."""
-    dialogue: DialogueConfig = field(default_factory=DialogueConfig)
-    grader: GraderConfig = field(default_factory=GraderConfig)
-    sandbox: SandboxConfig = field(default_factory=SandboxConfig)
-    columns: ColumnsConfig = field(default_factory=ColumnsConfig)
-
-    def __post_init__(self) -> None:
-        if self.num_tasks < 1:
-            raise ValueError(f"num_tasks must be at least 1, got {self.num_tasks}")
-        if self.max_prompt_characters < 0:
-            raise ValueError(
-                "max_prompt_characters must not be negative (0 for no limit), got "
-                f"{self.max_prompt_characters}"
-            )
-        if (self.tool != "none") != (self.dialogue.max_turns > 1):
-            raise ValueError(
-                f"tool is {self.tool} with dialogue.max_turns {self.dialogue.max_turns}: a tool needs at least 2 "
-                "turns, and without one there is only the answer"
-            )
 
 
 class DapoMath:
@@ -93,7 +61,7 @@ class DapoMath:
     @property
     def turn_rules(self) -> TurnRules:
         """The generation limits for each turn."""
-        return self.config.dialogue.rules_with((PYTHON,) if self.config.tool == "python" else ())
+        return turn_rules_of(self.config.dialogue, (PYTHON,) if self.config.tool == "python" else ())
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """Start an episode for `task`."""
@@ -128,12 +96,12 @@ class DapoMath:
 
     def _task_of(self, row: Row) -> Task:
         columns = self.config.columns
-        task = columns.read_prompt(row, ("prompt", "problem", "messages"), chat=self.config.dialogue.chat)
+        task = read_prompt(columns, row, ("prompt", "problem", "messages"), chat=self.config.dialogue.chat)
         if 0 < self.config.max_prompt_characters < len(task.text):
             raise LeftOut("too long")
         # A single message is the same task as its plain text.
         chat = task.messages if len(task.messages) > 1 else ()
-        answer, *others = accepted_answers(row, columns.required_answer_column(row, _ANSWERS))
+        answer, *others = accepted_answers(row, required_answer_column(columns, row, _ANSWERS))
         meta = {**task.meta, "accepted": tuple(others)} if others else task.meta
         return replace(task, answer=answer, messages=chat, meta=meta)
 

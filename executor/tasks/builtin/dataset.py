@@ -1,72 +1,33 @@
 """The `dataset` environment: one turn per row, without tools, scored by the user's reward function."""
 
-import math
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from executor.tasks._rewards.groups import GroupEnd
-from executor.tasks._rewards.weighted_rewards import Part, WeightedRewards
+from executor.tasks._rewards.weighted_rewards import WeightedRewards
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments._stored_tasks import StoredTasks
 from executor.tasks.environments.base import End, Observation, Task, TurnRules
 from executor.tasks.environments.dialogue import opening_messages
-from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig
+from executor.tasks.environments.task_data import (
+    GROUND_TRUTH,
+    answer_column,
+    read_prompt,
+    required_answer_column,
+)
 from executor.tasks.tools.result import ToolResult
+from libra.config.tasks.parts import Part
+from libra.config.tasks.questions import DatasetConfig
 from libra.core._error_parts import Key
 from libra.core.errors import UserError
 
 _PROMPTS: Final = ("prompt", "messages", "question", "problem")
 _ANSWERS: Final = ("answer", "ground_truth", "solution", "label")
-
-
-@dataclass(frozen=True, slots=True)
-class DatasetConfig:
-    """Your own prompts and reward function."""
-
-    data_path: str = ""
-    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them."""
-    skip_bad_rows: bool = False
-    """Skip unusable rows instead of rejecting the dataset."""
-    columns: ColumnsConfig = field(default_factory=ColumnsConfig)
-    reward_function: str = field(default="", metadata={"function": True})
-    """The function, as `file.py:function` relative to the experiment file, or `package.module:function`."""
-    reward_kwargs: dict[str, Any] = field(default_factory=dict[str, Any])
-    """Extra keyword arguments for the reward function."""
-    reward_timeout_s: float = 60.0
-    """Time limit of a reward call, in seconds per completion scored."""
-    reward_concurrency: int = 8
-    """Maximum concurrent calls of the reward function, each in its own process."""
-    reward_on_error: float | None = None
-    """The reward given to each completion if its reward call fails; null drops those completions instead."""
-    system_prompt: str = ""
-    """System message for rows that have none."""
-    chat: bool | None = True
-    """Apply the model's chat template; false sends plain text. Null follows TRL: only prompts given as
-    messages get the template, and they must not end with an assistant message.
-    """
-    rewards: tuple[Part, ...] = field(default=(), metadata={"parts": True})
-    """A list of `{function, weight, kwargs}` entries to use instead of `reward_function`; the reward is their
-    weighted sum.
-    """
-
-    def __post_init__(self) -> None:
-        if self.rewards and (self.reward_function or self.reward_kwargs):
-            raise ValueError("rewards replaces reward_function and reward_kwargs; move those into its list")
-        for name in filter(None, (self.reward_function, *(each.function for each in self.rewards))):
-            if not all(name.rpartition(":")):
-                raise ValueError(
-                    f"reward_function must be file.py:function or package.module:function, got {name!r}"
-                )
-        for name in ("reward_timeout_s", "reward_concurrency"):
-            if not (value := getattr(self, name)) > 0:
-                raise ValueError(f"{name} must be positive, got {value}")
-        if self.reward_on_error is not None and not math.isfinite(self.reward_on_error):
-            raise ValueError(f"reward_on_error must be finite, got {self.reward_on_error}")
 
 
 class Dataset:
@@ -130,13 +91,13 @@ class Dataset:
 
     def _task_of(self, row: Row) -> Task:
         columns = self.config.columns
-        task = columns.read_prompt(row, _PROMPTS, chat=self.config.chat is not False)
+        task = read_prompt(columns, row, _PROMPTS, chat=self.config.chat is not False)
         if self.config.chat is None and task.solution:
             raise BadRow(
                 "its chat ends with the assistant's message; remove that, or give the prompt as text"
             )
-        find = columns.required_answer_column if self._reward.needs_answer else columns.answer_column
-        column = find(row, (GROUND_TRUTH,) if row.has(GROUND_TRUTH) else _ANSWERS)
+        find = required_answer_column if self._reward.needs_answer else answer_column
+        column = find(columns, row, (GROUND_TRUTH,) if row.has(GROUND_TRUTH) else _ANSWERS)
         answer = row.value(column) if columns.answer or self._reward.needs_answer or row.has(column) else None
         if answer is None and self._reward.needs_answer:
             raise BadRow(f"{column} is null")

@@ -5,7 +5,7 @@ the number.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -16,34 +16,19 @@ from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments._references import accepted_answers
 from executor.tasks.environments.answers import has_whole_math_answer, math_score
 from executor.tasks.environments.base import Task, TurnRules
-from executor.tasks.environments.dialogue import Dialogue, DialogueConfig, Toolbox
-from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig, load_tasks
-from executor.tasks.tools.math_grader import GraderConfig, MathGrader
+from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
+from executor.tasks.environments.task_data import (
+    GROUND_TRUTH,
+    load_tasks,
+    read_prompt,
+    required_answer_column,
+)
+from executor.tasks.tools.math_grader import MathGrader
+from libra.config.tasks.questions import Gsm8kConfig
 
 INSTRUCTIONS: Final = (
     'Solve the problem step by step. The last line of your response is "Answer: " and the number.'
 )
-
-
-@dataclass(frozen=True, slots=True)
-class Gsm8kConfig:
-    """Grade-school word problems."""
-
-    data_path: str = ""
-    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
-    skip_bad_rows: bool = False
-    """Skip unusable rows instead of rejecting the dataset."""
-    num_tasks: int = 64
-    """Number of synthetic tasks to generate."""
-    task_seed: int = 0
-    """Seed for generating synthetic tasks."""
-    dialogue: DialogueConfig = field(default_factory=DialogueConfig)
-    grader: GraderConfig = field(default_factory=GraderConfig)
-    columns: ColumnsConfig = field(default_factory=ColumnsConfig)
-
-    def __post_init__(self) -> None:
-        if self.num_tasks < 1:
-            raise ValueError(f"num_tasks must be at least 1, got {self.num_tasks}")
 
 
 class Gsm8k:
@@ -69,7 +54,7 @@ class Gsm8k:
     @property
     def turn_rules(self) -> TurnRules:
         """The generation limits for each turn."""
-        return self.config.dialogue.turn_rules
+        return turn_rules_of(self.config.dialogue)
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """Start an episode for `task`."""
@@ -97,12 +82,12 @@ class Gsm8k:
 
 def _task_of(config: Gsm8kConfig, row: Row) -> Task:
     columns = config.columns
-    column = columns.required_answer_column(row, ("answer", GROUND_TRUTH))
+    column = required_answer_column(columns, row, ("answer", GROUND_TRUTH))
     _, mark, answer = row.texts(column)[0].rpartition("####")
     may_be_bare = columns.answer or column == GROUND_TRUTH
     if not (mark or may_be_bare) or not answer.strip():
         raise BadRow(f"{column} has no #### with a number after it")
     answer, *others = (answer.strip(),) if mark else accepted_answers(row, column)
-    task = columns.read_prompt(row, ("question", "prompt", "messages"), chat=config.dialogue.chat)
+    task = read_prompt(columns, row, ("question", "prompt", "messages"), chat=config.dialogue.chat)
     meta = {**task.meta, "accepted": tuple(others)} if others else task.meta
     return replace(task, text=task.text.strip(), answer=answer, meta=meta)

@@ -6,9 +6,9 @@ and the model sees the same result format from both.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
-from typing import Final, Literal
+from typing import Final
 
 import numpy as np
 
@@ -18,12 +18,18 @@ from executor.tasks.datasets.corpus import open_corpus, page_of
 from executor.tasks.datasets.rows import Row
 from executor.tasks.environments.answers import exact_match, f1_score, tagged_answer
 from executor.tasks.environments.base import Task, TurnRules
-from executor.tasks.environments.dialogue import Dialogue, DialogueConfig, Toolbox
-from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig, load_tasks
+from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
+from executor.tasks.environments.task_data import (
+    GROUND_TRUTH,
+    load_tasks,
+    read_prompt,
+    required_answer_column,
+)
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.search.base import SearchBackend, search_tool
 from executor.tasks.tools.search.fts5 import Fts5Search, build_index
-from executor.tasks.tools.search.searxng import SearxngConfig, SearxngSearch
+from executor.tasks.tools.search.searxng import SearxngSearch
+from libra.config.tasks.questions import SearchR1Config
 
 INSTRUCTIONS: Final = (
     "Answer the question. Whenever you lack some knowledge, search for it, as often as you want. When you know the "
@@ -35,48 +41,6 @@ _REWARDS: Final[dict[str, Callable[[str, Iterable[str]], float]]] = {
     "exact_match": exact_match,
     "f1": f1_score,
 }
-
-
-@dataclass(frozen=True, slots=True)
-class SearchR1Config:
-    """Question answering with a search tool."""
-
-    data_path: str = ""
-    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
-    skip_bad_rows: bool = False
-    """Skip unusable rows instead of rejecting the dataset."""
-    num_tasks: int = 64
-    """Number of synthetic tasks to generate."""
-    task_seed: int = 0
-    """Seed for generating synthetic tasks."""
-    reward: Literal["exact_match", "f1"] = "exact_match"
-    """Score answers by `exact_match` (0 or 1) or by word-level `f1`."""
-    backend: Literal["fts5", "searxng"] = "fts5"
-    """Search a local SQLite index (`fts5`) or a SearXNG server."""
-    corpus_path: str = ""
-    """A data file of documents or an index (`.sqlite`) for `fts5`; empty uses a synthetic corpus."""
-    num_hits: int = 3
-    """Results shown per search."""
-    max_hit_characters: int = 1000
-    """Maximum characters shown per result."""
-    search_limit_s: float = 30.0
-    """Time limit of one `fts5` search."""
-    searxng: SearxngConfig = field(default_factory=SearxngConfig)
-    dialogue: DialogueConfig = field(default_factory=lambda: DialogueConfig(max_turns=5))
-    columns: ColumnsConfig = field(default_factory=ColumnsConfig)
-
-    def __post_init__(self) -> None:
-        for name in ("num_tasks", "num_hits", "max_hit_characters"):
-            if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
-        if not self.search_limit_s > 0:
-            raise ValueError(f"search_limit_s must be positive, got {self.search_limit_s}")
-        if self.backend == "fts5" and self.data_path and not self.corpus_path:
-            raise ValueError(
-                "corpus_path is missing: the synthetic corpus does not answer the questions of data_path"
-            )
-        if self.backend == "searxng" and not self.searxng.url:
-            raise ValueError("searxng.url is missing: name the server, such as http://searxng-host:8080")
 
 
 class SearchR1:
@@ -103,7 +67,7 @@ class SearchR1:
     @property
     def turn_rules(self) -> TurnRules:
         """The generation limits for each turn. Without a chat template, `</answer>` is also a stop string."""
-        rules = self.config.dialogue.rules_with((SEARCH,))
+        rules = turn_rules_of(self.config.dialogue, (SEARCH,))
         return rules if self.config.dialogue.chat else replace(rules, stop=(*rules.stop, "</answer>"))
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
@@ -151,6 +115,6 @@ def _backend(config: SearchR1Config) -> SearchBackend:
 
 def _task_of(config: SearchR1Config, row: Row) -> Task:
     columns = config.columns
-    golden = row.texts(columns.required_answer_column(row, _ANSWERS))
-    task = columns.read_prompt(row, ("question", "prompt", "messages"), chat=config.dialogue.chat)
+    golden = row.texts(required_answer_column(columns, row, _ANSWERS))
+    task = read_prompt(columns, row, ("question", "prompt", "messages"), chat=config.dialogue.chat)
     return replace(task, text=task.text.strip(), answer=golden[0], meta={**task.meta, "golden": golden})

@@ -7,17 +7,13 @@ Rows use Search-R1's layout (`contents`, with the quoted title on the first line
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
 
 from executor.tasks.datasets.files import read_rows
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.tools.search.base import Hit
 from executor.tasks.tools.search.fts5 import build_index, open_index
+from libra.config.tasks.questions import INDEX_SUFFIX, NUM_CONNECTIONS
 from libra.core.errors import UserError
-
-INDEX_SUFFIX: Final = ".sqlite"
-NUM_CONNECTIONS: Final = 4
-"""The number of concurrent searches in an on-disk index."""
 
 
 def open_corpus(path: str | Path) -> list[sqlite3.Connection]:

@@ -5,7 +5,7 @@ is the answer. It is scored as written, unless a token limit cut the answer shor
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from executor.tasks._prompts.actions import ANSWER, ActionReader, action_end
@@ -20,58 +20,18 @@ from executor.tasks.environments.base import (
     TurnRules,
 )
 from executor.tasks.tools.result import ToolResult
+from libra.config.tasks.parts import DialogueConfig
 from libra.core._endings import Ending
 from libra.system.tables.names import value_at
 
 
-@dataclass(frozen=True, slots=True)
-class DialogueConfig:
-    """The prompt format and turn limits of an environment.
+def turn_rules_of(config: DialogueConfig, tools: Sequence[Tool] = ()) -> TurnRules:
+    """Return the per-turn limits and stop strings for an environment that offers `tools`.
 
-    `turn_start`, `loose_calls` and `allowed_characters` help very weak models that cannot follow the format.
+    Without a chat template, generation stops at the closing tag of a tool call.
     """
-
-    max_turns: int = 1
-    """Maximum turns per episode, including the last answer."""
-    max_turn_tokens: int = 0
-    """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
-    chat: bool = True
-    """Apply the model's chat template; false sends plain text."""
-    instructions: bool = True
-    """Add instructions on how to answer and call tools."""
-    turn_start: str = ""
-    """Prefix assumed at the start of each turn, such as `Answer: `."""
-    loose_calls: bool = False
-    """Treat every turn but the last as a tool call."""
-    allowed_characters: str = ""
-    """Sample only tokens made of these characters; empty allows all."""
-    system_prompt: str = ""
-    """Text that replaces the built-in instructions, for rows without a system message."""
-
-    def __post_init__(self) -> None:
-        if self.max_turns < 1:
-            raise ValueError(f"max_turns must be at least 1, got {self.max_turns}")
-        if self.max_turn_tokens < 0:
-            raise ValueError(
-                "max_turn_tokens must not be negative (0 for the experiment's own bound), got "
-                f"{self.max_turn_tokens}"
-            )
-        if self.chat and self.turn_start:
-            raise ValueError(
-                "turn_start is for plain text: with chat: true the template says how a turn begins"
-            )
-
-    @property
-    def turn_rules(self) -> TurnRules:
-        """The per-turn token limit and allowed characters, as `TurnRules`."""
-        return TurnRules(self.max_turn_tokens, self.allowed_characters)
-
-    def rules_with(self, tools: Sequence[Tool]) -> TurnRules:
-        """Return the per-turn limits and stop strings for an environment that offers `tools`.
-
-        Without a chat template, generation stops at the closing tag of a tool call.
-        """
-        return replace(self.turn_rules, stop=() if self.chat else closing_tags(tools))
+    stop = () if config.chat else closing_tags(tools)
+    return TurnRules(config.max_turn_tokens, config.allowed_characters, stop=stop)
 
 
 def opening_messages(question: str, chat: Sequence[Message], system_prompt: str) -> tuple[Message, ...]:

@@ -13,6 +13,7 @@ from typing import Any, Final
 from executor.tasks.datasets.loading import collect, load
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments.base import Message, Task
+from libra.config.tasks.parts import ColumnsConfig
 from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.names import find_name, folded
@@ -30,71 +31,60 @@ _ROLES: Final = {role: role for role in ("system", "developer", "user", "assista
 _CHAT_TEXT: Final = re.compile(r"""\s*\[\s*\{\s*["'](?:role["']\s*:\s*["'](?:system|user)|content["']\s*:)""")
 
 
-@dataclass(frozen=True, slots=True)
-class ColumnsConfig:
-    """The names of the dataset's columns. A dot selects a nested column, as in `extra_info.question`."""
+def answer_column(columns: ColumnsConfig, row: Row, usual: Sequence[str]) -> str:
+    """Return the configured answer column, or else the first of the `usual` names that the row has."""
+    return columns.answer or _first_present(row, usual)
 
-    prompt: str = ""
-    """Column with the text or chat messages; empty tries the usual names."""
-    answer: str = ""
-    """Column with the reference answer; empty tries the usual names."""
-    system: str = ""
-    """Column with a system message; empty means none."""
-    tools: str | None = "tools"
-    """Column with tool descriptions for the chat template; null ignores it."""
 
-    def answer_column(self, row: Row, usual: Sequence[str]) -> str:
-        """Return the configured answer column, or else the first of the `usual` names that the row has."""
-        return self.answer or _first_present(row, usual)
+def required_answer_column(columns: ColumnsConfig, row: Row, usual: Sequence[str]) -> str:
+    """Return the configured answer column, or else the first of the `usual` names that the row has.
 
-    def required_answer_column(self, row: Row, usual: Sequence[str]) -> str:
-        """Return the configured answer column, or else the first of the `usual` names that the row has.
+    Raises:
+        BadRow: If none is configured or found. The error says which key to set.
+    """
+    column = answer_column(columns, row, usual)
+    if not columns.answer:
+        _require(row, column, "answer")
+    return column
 
-        Raises:
-            BadRow: If none is configured or found. The error says which key to set.
-        """
-        column = self.answer_column(row, usual)
-        if not self.answer:
-            _require(row, column, "answer")
-        return column
 
-    def read_prompt(self, row: Row, usual: Sequence[str], *, chat: bool = True) -> Task:
-        """Build a task from a row's prompt, leaving its answer empty.
+def read_prompt(columns: ColumnsConfig, row: Row, usual: Sequence[str], *, chat: bool = True) -> Task:
+    """Build a task from a row's prompt, leaving its answer empty.
 
-        If the prompt is a chat, the task's `text` is the user's messages joined together.
+    If the prompt is a chat, the task's `text` is the user's messages joined together.
 
-        Args:
-            usual: The column names to try if none is configured.
-            chat: Whether the model's chat template is used. If not, rows with tools or tool calls are
-                rejected, because only the template can show those to the model.
+    Args:
+        usual: The column names to try if none is configured.
+        chat: Whether the model's chat template is used. If not, rows with tools or tool calls are
+            rejected, because only the template can show those to the model.
 
-        Raises:
-            BadRow: If the prompt is missing or unusable.
-        """
-        column = self.prompt or _first_present(row, usual)
-        if not self.prompt:
-            _require(row, column, "prompt")
-        system: tuple[Message, ...] = ()
-        if self.system and row.value(self.system) not in (None, ""):
-            system = (Message("system", row.text(self.system)),)
-        solution = ""
-        if messages := _chat_in(row, column):
-            user_texts = [message.content for message in messages if message.role == "user"]
-            if not user_texts:
-                raise BadRow(f"{column} has no user message")
-            while messages[-1].role == "assistant":  # A reference solution, which the model must not see.
-                solution, messages = solution or messages[-1].content, messages[:-1]
-            text, messages = "\n\n".join(user_texts), (*system, *messages)
-        else:
-            text = row.text(column)
-            messages = (*system, Message("user", text)) if system else ()
-        tools = _tools_in(row, self.tools)
-        if not chat and (tools or any(message.extra.get("tool_calls") for message in messages)):
-            what = f"{self.tools} describes tools" if tools else f"{column} has tool_calls"
-            raise BadRow(f"{what}, which need the chat template, and chat is false")
-        _reject_unsupported_content(row, text)
-        meta = {name: row.values[name] for name in SOURCE_COLUMNS if name in row.values}
-        return Task(0, text, meta=meta, messages=messages, tools=tools, solution=solution, place=row.place)
+    Raises:
+        BadRow: If the prompt is missing or unusable.
+    """
+    column = columns.prompt or _first_present(row, usual)
+    if not columns.prompt:
+        _require(row, column, "prompt")
+    system: tuple[Message, ...] = ()
+    if columns.system and row.value(columns.system) not in (None, ""):
+        system = (Message("system", row.text(columns.system)),)
+    solution = ""
+    if messages := _chat_in(row, column):
+        user_texts = [message.content for message in messages if message.role == "user"]
+        if not user_texts:
+            raise BadRow(f"{column} has no user message")
+        while messages[-1].role == "assistant":  # A reference solution, which the model must not see.
+            solution, messages = solution or messages[-1].content, messages[:-1]
+        text, messages = "\n\n".join(user_texts), (*system, *messages)
+    else:
+        text = row.text(column)
+        messages = (*system, Message("user", text)) if system else ()
+    tools = _tools_in(row, columns.tools)
+    if not chat and (tools or any(message.extra.get("tool_calls") for message in messages)):
+        what = f"{columns.tools} describes tools" if tools else f"{column} has tool_calls"
+        raise BadRow(f"{what}, which need the chat template, and chat is false")
+    _reject_unsupported_content(row, text)
+    meta = {name: row.values[name] for name in SOURCE_COLUMNS if name in row.values}
+    return Task(0, text, meta=meta, messages=messages, tools=tools, solution=solution, place=row.place)
 
 
 def _require(row: Row, column: str, key: str) -> None:

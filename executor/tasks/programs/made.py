@@ -6,13 +6,12 @@ the functions below, so each has a known solution (`solutions`).
 
 import inspect
 from collections.abc import Callable
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final
 
 from executor.tasks.programs.judge import Case
 from executor.tasks.programs.tasks import ProgramTask
+from libra.config.tasks.coding import MadeKind
 from libra.core.streams import stream
-
-MadeKind: TypeAlias = Literal["functions", "characters"]
 
 
 def count_vowels(text):  # type: ignore[no-untyped-def]

@@ -12,16 +12,16 @@ import sys
 from collections.abc import Iterator
 from itertools import count, islice
 from pathlib import Path
-from typing import Final, Literal, TypeAlias
+from typing import Final
 
 import numpy as np
 
 from executor.tasks.repos.files import Files
 from executor.tasks.repos.planted import BUGS, PlantedBug
 from executor.tasks.repos.tasks import LOCAL_TESTS, RepairTask
+from libra.config.tasks.coding import TinyKind
 from libra.core.streams import stream
 
-TinyKind: TypeAlias = Literal["programs", "digits"]
 HIDDEN_TEST_COMMAND: Final = f"{LOCAL_TESTS} -v test_hidden"
 SETTINGS: Final = ("limit", "width", "depth", "batch", "tries", "pages", "ports", "lines")
 

@@ -1,16 +1,13 @@
 """Default limits on the number of sandboxed programs that run concurrently."""
 
 import os
-from typing import Final
 
-_DEFAULT_SLOTS: Final = 8
-_CORE_FRACTION: Final = 0.75
-"""The fraction of cores for sandboxes. The rest are for the node's engines, trainer ranks and driver."""
+from libra.config.tasks.parts import CORE_FRACTION, SandboxConfig
 
 
 def slots_of(max_concurrent: int) -> int:
     """Return how many sandboxed programs may run at once on this host: `max_concurrent`, or 8 if it is 0."""
-    return max_concurrent or _DEFAULT_SLOTS
+    return max_concurrent or SandboxConfig().max_concurrent
 
 
 def slots_by_cores() -> int:
@@ -21,4 +18,4 @@ def slots_by_cores() -> int:
     cores = len(os.sched_getaffinity(0))
     if (granted := os.environ.get("SLURM_CPUS_ON_NODE", "")).isdecimal():
         cores = min(cores, int(granted))
-    return max(1, int(_CORE_FRACTION * cores))
+    return max(1, int(CORE_FRACTION * cores))

@@ -3,12 +3,12 @@
 import importlib.util
 import json
 import sys
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from executor.tasks.tools import math_program
 from executor.tasks.tools.line_programs import LinePrograms
+from libra.config.tasks.parts import GraderConfig
 from libra.core.errors import UserError
 
 MAX_ANSWER_CHARACTERS: Final = 1000
@@ -17,21 +17,6 @@ _WALL_PER_CPU: Final = 30
 """The wall-clock timeout as a multiple of the CPU limit. It is a backstop: workers enforce the CPU limit
 themselves.
 """
-
-
-@dataclass(frozen=True, slots=True)
-class GraderConfig:
-    """Limits of the mathematics grader."""
-
-    time_limit_s: int = 5
-    """The CPU time limit per answer. An answer that exceeds it is graded as wrong."""
-    max_programs: int = 2
-    """The maximum number of grader processes."""
-
-    def __post_init__(self) -> None:
-        for name in ("time_limit_s", "max_programs"):
-            if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
 
 
 class MathGrader:

@@ -6,7 +6,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 from executor.tasks.tools._slots import slots_of
@@ -17,6 +17,7 @@ from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.queueing import Slots
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.workspace import remove_tree
+from libra.config.tasks.parts import SandboxConfig
 from libra.core._error_parts import Key
 from libra.core.errors import UserError
 
@@ -29,66 +30,6 @@ _LIMITS = (
     'ulimit -v "$1" 2>/dev/null; ulimit -S -t "$2" 2>/dev/null; ulimit -H -t "$3" 2>/dev/null; '
     'ulimit -f "$4" 2>/dev/null; ulimit -c 0 2>/dev/null; shift 4; exec "$@"'
 )
-
-
-@dataclass(frozen=True, slots=True)
-class SandboxConfig:
-    """The limits of a model's programs and commands, and what they may reach."""
-
-    time_limit_s: float = 10.0
-    """The wall-clock time limit, measured from the program's start."""
-    cpu_limit_s: int = 0
-    """CPU time limit; 0 means slightly more than `time_limit_s`."""
-    memory_limit_bytes: int = 1 << 30
-    """Address space limit of each process."""
-    output_limit_bytes: int = 16_384
-    """Output beyond this size is truncated, with a marker."""
-    flood_limit_bytes: int = 1 << 26
-    """A program that writes more output than this is killed."""
-    max_processes: int = 64
-    """A program is killed if it starts more processes than this."""
-    max_concurrent: int = 8
-    """The maximum number of programs running at once in the whole job. Waiting for a slot counts against no
-    time limit. 0 means 8, or with `all_nodes` the total of the nodes' slots.
-    """
-    network: bool = False
-    """Allow network access."""
-    folders: tuple[str, ...] = ()
-    """The folders that programs may read besides the system's and Python's, relative to the job file. The job's
-    data, hidden tests and run folder stay hidden inside them.
-    """
-    allow_unconfined: bool = False
-    """Run a model's code even on a host that cannot confine it, or in containers that show more than the job
-    names. It may then read the answers and change your files.
-    """
-
-    def __post_init__(self) -> None:
-        if not self.time_limit_s > 0:
-            raise ValueError(f"time_limit_s must be positive, got {self.time_limit_s}")
-        if self.cpu_limit_s < 0:
-            raise ValueError(
-                f"cpu_limit_s must not be negative (0 for a little over time_limit_s), got {self.cpu_limit_s}"
-            )
-        if self.memory_limit_bytes < 1 << 26:
-            raise ValueError(
-                "memory_limit_bytes must be at least 67108864 (64 MiB), or no program starts, got "
-                f"{self.memory_limit_bytes}"
-            )
-        if self.output_limit_bytes < 1:
-            raise ValueError(f"output_limit_bytes must be at least 1, got {self.output_limit_bytes}")
-        if self.flood_limit_bytes < self.output_limit_bytes:
-            raise ValueError(
-                "flood_limit_bytes must be at least output_limit_bytes, got "
-                f"flood_limit_bytes={self.flood_limit_bytes}, output_limit_bytes={self.output_limit_bytes}"
-            )
-        if self.max_processes < 1:
-            raise ValueError(f"max_processes must be at least 1, got {self.max_processes}")
-        if self.max_concurrent < 0:
-            raise ValueError(
-                f"max_concurrent must not be negative (0 for the default), got {self.max_concurrent}"
-            )
-        if not all(self.folders):
-            raise ValueError("folders has an empty name; name a folder, or leave it out")
 
 
 ALLOW_UNCONFINED = Key("workload.environment.sandbox.allow_unconfined")

@@ -4,11 +4,13 @@ import asyncio
 
 import numpy as np
 
-from executor.tasks.builtin.dapo_math import DapoMath, DapoMathConfig
-from executor.tasks.builtin.gsm8k import Gsm8k, Gsm8kConfig
+from executor.tasks.builtin.dapo_math import DapoMath
+from executor.tasks.builtin.gsm8k import Gsm8k
 from executor.tasks.environments._endings import ending_in
 from executor.tasks.environments.base import End, Task
-from executor.tasks.tools.math_grader import GraderConfig, MathGrader
+from executor.tasks.tools.math_grader import MathGrader
+from libra.config.tasks.parts import GraderConfig
+from libra.config.tasks.questions import DapoMathConfig, Gsm8kConfig
 
 GRADER = GraderConfig(time_limit_s=2, max_programs=2)
 

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
-from executor.tasks.repos._runtime.commands import Folder
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
 from executor.tasks.tools._threads import ONE_THREAD
 from executor.tasks.tools.sandbox import ALLOW_UNCONFINED, NotConfined
+from libra.config.tasks.containers import Folder
 
 _KERNEL_MOUNTS: Final = ("/proc", "/sys", "/dev")
 _RUNTIME_FILES: Final = ("/etc/", "/run/", "/usr/", "/sbin/", "/bin/", "/lib", "/.singularity.d/")

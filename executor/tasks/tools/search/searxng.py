@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 import re
-from dataclasses import dataclass
 from typing import Any, Final
 
 import aiohttp
@@ -12,6 +11,7 @@ import aiohttp
 from executor.tasks.tools.queueing import waiting_for_slot
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.search.base import Hit, SearchError, SearchTimeout
+from libra.config.tasks.questions import SearxngConfig
 from libra.core.errors import UserError, without_place
 
 _MAX_ANSWER_BYTES: Final = 8 << 20
@@ -25,41 +25,6 @@ _PROBE_PERIOD_S: Final = 10.0
 _NUM_CHECKS: Final = 5
 """The number of test queries needed to detect SearXNG's limiter, which allows four JSON requests per hour."""
 _NO_JSON: Final = "add json to search.formats in its settings.yml"
-
-
-@dataclass(frozen=True, slots=True)
-class SearxngConfig:
-    """Settings of the SearXNG search client."""
-
-    url: str = ""
-    """The server's URL, such as `http://searxng-host:8080`."""
-    time_limit_s: float = 10.0
-    """Time limit of one request."""
-    num_tries: int = 3
-    """Maximum attempts per search."""
-    retry_wait_s: float = 0.5
-    """The delay before the first retry. It doubles for each further retry."""
-    max_requests_per_s: float = 20.0
-    """The request rate limit for the whole run. 0 means unlimited."""
-    engines: str = ""
-    """Comma-separated search engines; empty uses the server's defaults."""
-    outage_limit_s: float = 240.0
-    """How long searches wait for a server that is down before their episodes are dropped."""
-
-    def __post_init__(self) -> None:
-        if self.url and not self.url.startswith(("http://", "https://")):
-            raise ValueError(f"url must begin with http:// or https://, got {self.url!r}")
-        if not self.time_limit_s > 0:
-            raise ValueError(f"time_limit_s must be positive, got {self.time_limit_s}")
-        if not self.outage_limit_s >= 0:
-            raise ValueError(f"outage_limit_s must not be negative, got {self.outage_limit_s}")
-        if self.num_tries < 1:
-            raise ValueError(f"num_tries must be at least 1, got {self.num_tries}")
-        if self.retry_wait_s < 0 or self.max_requests_per_s < 0:
-            raise ValueError(
-                "retry_wait_s and max_requests_per_s must not be negative, got "
-                f"retry_wait_s={self.retry_wait_s}, max_requests_per_s={self.max_requests_per_s}"
-            )
 
 
 class _Passing(SearchError):

@@ -8,7 +8,8 @@ import pytest
 from executor.cli._previewing import brief_preview
 from executor.cli.main import main
 from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks.builtin.lookup import Lookup, LookupConfig
+from executor.tasks.builtin.lookup import Lookup
+from libra.config.tasks.generated import LookupConfig
 from tests.support.fake_run import EXPERIMENT, plan_of, run_fake, tokens_of, write_model
 from tests.unit.executor.tasks.test_own_data import reward
 

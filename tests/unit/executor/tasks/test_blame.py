@@ -8,10 +8,11 @@ import subprocess
 
 import pytest
 
-from executor.tasks.builtin.code_agent import CodeAgent, CodeAgentConfig
+from executor.tasks.builtin.code_agent import CodeAgent
 from executor.tasks.environments.registry import find_environment
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.sandbox import Sandbox
+from libra.config.tasks.coding import CodeAgentConfig
 from tests.support import apptainer, failures, fake_run, scripted
 from tests.support.agents import call, play
 from tests.support.apptainer import REPAIR

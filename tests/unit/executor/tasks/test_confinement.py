@@ -19,8 +19,9 @@ from executor.startup._checks import submitting
 from executor.startup._checks.preflight import look_at_environment
 from executor.startup.tasks import find_tasks
 from executor.tasks.environments.registry import find_environment
-from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from executor.tasks.tools.sandbox import Sandbox
 from libra.config.document import load_document
+from libra.config.tasks.parts import SandboxConfig
 from libra.core.errors import UserError
 from tests.support import apptainer, failures, fake_run, scripted
 from tests.support.agents import call, play

@@ -6,13 +6,14 @@ import tarfile
 
 import pytest
 
-from executor.tasks.builtin.dapo_math import DapoMath, DapoMathConfig
-from executor.tasks.builtin.gsm8k import Gsm8k, Gsm8kConfig
-from executor.tasks.builtin.search_r1 import SearchR1, SearchR1Config
+from executor.tasks.builtin.dapo_math import DapoMath
+from executor.tasks.builtin.gsm8k import Gsm8k
+from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.datasets.__main__ import write_index
 from executor.tasks.datasets.corpus import read_corpus
 from libra.config._completion.job import job_of
 from libra.config.document import mapping_document
+from libra.config.tasks.questions import DapoMathConfig, Gsm8kConfig, SearchR1Config
 from libra.core.errors import UserError
 from tests.support.fake_run import write_model
 from tests.support.scripted import read_rows, search_task, train, write_rows

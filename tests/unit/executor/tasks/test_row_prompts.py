@@ -12,7 +12,8 @@ from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments._references import accepted_answers
 from executor.tasks.environments.answers import choice_of
 from executor.tasks.environments.base import Message
-from executor.tasks.environments.task_data import ColumnsConfig
+from executor.tasks.environments.task_data import read_prompt
+from libra.config.tasks.parts import ColumnsConfig
 from libra.core.errors import UserError
 from tests.unit.executor.tasks.test_own_data import episode_of, make
 
@@ -55,7 +56,7 @@ def written(folder, container, rows):
 
 
 def loaded(path, chat=True):
-    return load(path, lambda row: ColumnsConfig().read_prompt(row, ("prompt",), chat=chat))
+    return load(path, lambda row: read_prompt(ColumnsConfig(), row, ("prompt",), chat=chat))
 
 
 def as_numpy_writes(items):
@@ -92,7 +93,7 @@ def test_text_that_looks_like_json_stays_text(tmp_path, container, text):
     ],
 )
 def test_dialects_of_a_chat(prompt):
-    assert ColumnsConfig().read_prompt(Row({"prompt": prompt}), ("prompt",)).messages == (
+    assert read_prompt(ColumnsConfig(), Row({"prompt": prompt}), ("prompt",)).messages == (
         Message("user", "Name one."),
     )
 

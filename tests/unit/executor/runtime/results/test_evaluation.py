@@ -7,8 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from executor.tasks.builtin.compare import Compare, CompareConfig, compare_reward
+from executor.tasks.builtin.compare import Compare, compare_reward
 from executor.testing import fake_engine
+from libra.config.tasks.generated import CompareConfig
 from libra.core.ids import EndReason
 from libra.record.derived.curves import read_curve
 from tests.support.examples import soak_except

@@ -6,10 +6,12 @@ import socket
 
 import pytest
 
-from executor.tasks.builtin.code_agent import CodeAgent, CodeAgentConfig
+from executor.tasks.builtin.code_agent import CodeAgent
 from executor.tasks.programs.made import solutions
 from executor.tasks.tools.result import EnvironmentFailed
-from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from executor.tasks.tools.sandbox import Sandbox
+from libra.config.tasks.coding import CodeAgentConfig
+from libra.config.tasks.parts import SandboxConfig
 from libra.core.ids import ToolStatus
 from tests.support.agents import FORKS, WRITES_OUTSIDE, call, play
 from tests.support.confinement import require_containment

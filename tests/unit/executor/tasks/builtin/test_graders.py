@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from executor.tasks.builtin.code_agent import CodeAgent, CodeAgentConfig
+from executor.tasks.builtin.code_agent import CodeAgent
 from executor.tasks.environments._endings import ending_in
+from libra.config.tasks.coding import CodeAgentConfig
 from tests.support.scripted import RARE_POLLS, in_turns, repair_task, train
 
 RIGHT, WRONG = "sed -i s/1/2/ m.py", "sed -i s/1/3/ m.py"

@@ -8,11 +8,12 @@ import zlib
 
 import pytest
 
-from executor.tasks.builtin.code_agent import CodeAgent, CodeAgentConfig
+from executor.tasks.builtin.code_agent import CodeAgent
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.programs.judge import Case, same
 from executor.tasks.programs.made import made_tasks, solutions
 from executor.tasks.programs.tasks import read_task
+from libra.config.tasks.coding import CodeAgentConfig
 from libra.core.errors import UserError
 
 

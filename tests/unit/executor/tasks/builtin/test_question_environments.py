@@ -7,14 +7,15 @@ import numpy as np
 import pytest
 
 from executor.tasks.builtin import dapo_math, gsm8k
-from executor.tasks.builtin.dapo_math import CHECKER, DapoMath, DapoMathConfig
-from executor.tasks.builtin.gsm8k import Gsm8k, Gsm8kConfig
-from executor.tasks.builtin.search_r1 import SearchR1, SearchR1Config
+from executor.tasks.builtin.dapo_math import CHECKER, DapoMath
+from executor.tasks.builtin.gsm8k import Gsm8k
+from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.datasets.__main__ import FILES, main, write_samples
 from executor.tasks.environments.base import End, Message, Observation
-from executor.tasks.environments.dialogue import DialogueConfig
 from executor.tasks.environments.registry import find_environment
 from executor.tasks.repos.tiny import main as write_tiny
+from libra.config.tasks.parts import DialogueConfig
+from libra.config.tasks.questions import DapoMathConfig, Gsm8kConfig, SearchR1Config
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 
@@ -215,6 +216,7 @@ def test_rows_of_another_layout_are_refused(tmp_path, kind, row, reason):
         ({"kind": "dapo_math", "dialogue": {"max_turns": 2}}, "tool is none with dialogue.max_turns 2"),
         ({"kind": "gsm8k", "num_tasks": 0}, "num_tasks must be at least 1"),
         ({"kind": "gsm8k", "dialogue": {"turn_start": "A:"}}, "turn_start is for plain text"),
+        ({"kind": "r2e_gym", "backend": "docker"}, "data_path is missing: docker runs the images"),
         ({"kind": "search_r1", "backend": "searxng"}, "searxng.url is missing"),
         ({"kind": "search_r1", "searxng": {"url": "host:8080"}}, "url must begin with http"),
         ({"kind": "search_r1", "data_path": "a.jsonl"}, "corpus_path is missing"),

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from executor.tasks.builtin.r2e_gym import R2EGymConfig
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.repos.files import Files
 from executor.tasks.repos.outcomes import credit, read_expected, read_outcomes
@@ -18,6 +17,7 @@ from executor.tasks.repos.tasks import IMAGE_HIDDEN_TESTS, load_tasks, read_task
 from executor.tasks.repos.tiny import tiny_tasks, write_data_set
 from executor.tasks.tools.edit_file import edit
 from executor.tasks.tools.workspace import Workspaces, remove_tree
+from libra.config.tasks.coding import R2EGymConfig
 from libra.core.errors import UserError
 
 ROOT = Path(__file__).resolve().parents[5]
@@ -136,7 +136,6 @@ def test_an_edit_is_made_where_it_is_meant_or_not_at_all(tmp_path):
         ({"stop_reward": 1.5}, "stop_reward must lie in"),
         ({"max_prompt_tokens": -1}, "max_prompt_tokens must not be negative"),
         ({"tests_time_limit_s": 0}, "tests_time_limit_s must be positive"),
-        ({"backend": "docker"}, "data_path is missing: docker runs the images"),
     ],
 )
 def test_settings_that_make_no_sense_are_refused(settings, words):

@@ -11,13 +11,14 @@ import pytest
 
 from executor.system.launchers.base import NodeLost
 from executor.system.launchers.local import LocalLauncher
-from executor.tasks.builtin.r2e_gym import R2EGym, R2EGymConfig
+from executor.tasks.builtin.r2e_gym import R2EGym
 from executor.tasks.environments._endings import ending_after
 from executor.tasks.environments.base import call_tool
 from executor.tasks.environments.registry import find_environment
 from executor.tasks.tools._slots import slots_by_cores
 from executor.tasks.tools.result import EnvironmentFailed
-from executor.tasks.tools.sandbox import SandboxConfig
+from libra.config.tasks.coding import R2EGymConfig
+from libra.config.tasks.parts import SandboxConfig
 from libra.core import events as ev
 from libra.core.ids import ToolStatus
 from libra.record.reader import Run

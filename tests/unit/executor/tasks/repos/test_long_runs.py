@@ -11,7 +11,8 @@ import pytest
 import yaml
 
 from executor.cli.main import main
-from executor.tasks.builtin.r2e_gym import R2EGym, R2EGymConfig
+from executor.tasks.builtin.r2e_gym import R2EGym
+from libra.config.tasks.coding import R2EGymConfig
 from tests.support import real_fix_image
 from tests.support.agents import call, play
 from tests.support.apptainer import REPAIR, checked, closing, environment_of, write_image, write_rows

@@ -4,8 +4,9 @@ import json
 
 import pytest
 
-from executor.tasks.builtin.r2e_gym import R2EGym, R2EGymConfig
+from executor.tasks.builtin.r2e_gym import R2EGym
 from executor.tasks.environments.base import End
+from libra.config.tasks.coding import R2EGymConfig
 from libra.core.ids import ToolStatus
 from tests.support.agents import play
 from tests.support.apptainer import closing

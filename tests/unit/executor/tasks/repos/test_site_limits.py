@@ -4,8 +4,9 @@ import os
 
 import pytest
 
-from executor.tasks.builtin.r2e_gym import R2EGym, R2EGymConfig
-from executor.tasks.tools.sandbox import SandboxConfig
+from executor.tasks.builtin.r2e_gym import R2EGym
+from libra.config.tasks.coding import R2EGymConfig
+from libra.config.tasks.parts import SandboxConfig
 from libra.core.errors import UserError
 from tests.support import mock_apptainer
 from tests.support.apptainer import checked, environment_of, run_commands, write_image

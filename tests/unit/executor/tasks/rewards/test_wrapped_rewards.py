@@ -10,10 +10,11 @@ import pytest
 import executor
 from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
 from executor.tasks._rewards.worker import in_trls_form
-from executor.tasks.builtin.dataset import Dataset, DatasetConfig
+from executor.tasks.builtin.dataset import Dataset
 from executor.tasks.environments.base import Task
 from executor.tasks.environments.registry import find_environment
 from libra.config.document import load_document
+from libra.config.tasks.questions import DatasetConfig
 from libra.core.errors import UserError
 
 TASK = Task(0, "Say it.", meta={"answer": "it", "row": {"prompt": "Say it.", "level": 2}})

@@ -8,7 +8,8 @@ import sys
 import pytest
 
 from executor.tasks.tools.python_tool import run_python
-from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from executor.tasks.tools.sandbox import Sandbox
+from libra.config.tasks.parts import SandboxConfig
 from libra.core.ids import ToolStatus
 from tests.support.examples import soak_except
 from tests.support.scripted import in_turns, repair_task, train

@@ -16,7 +16,8 @@ from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.search import fts5
 from executor.tasks.tools.search.base import Hit, search_tool, shown
 from executor.tasks.tools.search.fts5 import Fts5Search, build_index
-from executor.tasks.tools.search.searxng import SearxngConfig, SearxngSearch
+from executor.tasks.tools.search.searxng import SearxngSearch
+from libra.config.tasks.questions import SearxngConfig
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 

@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from executor.tasks._rewards.weighted_rewards import Part
+from libra.config.tasks.parts import Part
 from libra.system._secrets.removing import without_secrets
 
 MAX_BODY_BYTES: Final = 8 * 2**20
@@ -60,7 +60,7 @@ class AgentConfig:
     """The time limit of a call to one of the `rewards` functions, per conversation scored."""
 
     def __post_init__(self) -> None:
-        if bool(self.function) == bool(self.command):
+        if self.function and self.command:
             raise ValueError("set either function (such as agent.py:run) or command, but not both")
         if self.function and not all(self.function.rpartition(":")):
             raise ValueError(

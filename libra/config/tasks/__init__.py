@@ -1,0 +1,1 @@
+"""The settings of the built-in tasks, which the simulator reads and `executor.tasks` carries out."""

@@ -1,0 +1,169 @@
+"""The settings of the built-in tasks that write programs or repair repositories."""
+
+import os
+from dataclasses import dataclass, field
+from typing import Final, Literal, TypeAlias
+
+from libra.config.tasks.containers import ContainerCommands, with_folders
+from libra.config.tasks.parts import SandboxConfig
+
+MadeKind: TypeAlias = Literal["functions", "characters"]
+TinyKind: TypeAlias = Literal["programs", "digits"]
+ISSUE: Final = "{issue}"
+
+
+@dataclass(frozen=True, slots=True)
+class R2EGymConfig:
+    """Repository repair with hidden tests."""
+
+    data_path: str = ""
+    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
+    skip_bad_rows: bool = False
+    """Skip unusable rows instead of rejecting the dataset."""
+    made: TinyKind = "programs"
+    """Kind of synthetic task: `programs` with a bug, or `digits` to correct."""
+    num_tasks: int = 10
+    """Number of synthetic tasks to generate."""
+    task_seed: int = 0
+    """Seed for generating synthetic tasks."""
+    backend: Literal["local", "apptainer", "docker"] = "local"
+    """Where commands run; `docker` and `apptainer` use the image specified in each row."""
+    container: ContainerCommands = field(default_factory=ContainerCommands)
+    max_turns: int = 4
+    """Maximum turns, after which the repository is graded."""
+    max_prompt_tokens: int = 0
+    """End and grade an episode whose next prompt is longer than this; 0 means no limit."""
+    stop_reward: float = 0.0
+    """If positive, run the hidden tests after each `test` call, and end the episode once the reward reaches
+    this value.
+    """
+    partial_credit: bool = False
+    """Reward the fraction of hidden tests with the expected outcome; false requires all."""
+    tool_time_limit_s: float = 1800.0
+    """Total time limit for an episode's tool calls, excluding time spent waiting for a free slot."""
+    tests_time_limit_s: float = 300.0
+    """Time limit of the hidden tests."""
+    bare_command: str = ""
+    """Shell command to run for a turn without a tool call, with {text} replaced by the turn's text; if empty,
+    such a turn submits.
+    """
+    max_turn_tokens: int = 0
+    """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
+    allowed_characters: str = ""
+    """Sample only tokens made of these characters; empty allows all."""
+    chat: bool = True
+    """Apply the model's chat template; false sends plain text."""
+    sandbox: SandboxConfig = field(
+        default_factory=lambda: SandboxConfig(
+            time_limit_s=90.0, memory_limit_bytes=1 << 32, max_processes=256, max_concurrent=0
+        )
+    )
+    images_path: str = ""
+    """A folder with a SIF file or an unpacked image for each image in the dataset, so that Apptainer needs no
+    registry. `python -m executor images` populates it.
+    """
+    skip_unsolvable: bool = False
+    """Skip rows whose reference fix did not earn a reward of 1 when `images_path` was populated."""
+    all_nodes: bool = False
+    """Spread the episodes' commands over all nodes of the job."""
+    slots_per_node: int = 0
+    """With `all_nodes`, the maximum concurrent commands per node; 0 means three quarters of the job's cores
+    on that node.
+    """
+    tools: Literal["libra", "r2e_gym"] = "libra"
+    """`libra` offers `shell`, `edit`, `test` and `submit`. `r2e_gym` offers `file_editor`, `search`, `execute_bash`
+    and `finish`, for models that were trained with those."""
+    system_prompt: str = ""
+    """A system prompt that replaces Libra's short default."""
+    user_prompt: str = ISSUE
+    """The first user message, with `{issue}` replaced by the task description."""
+    describe_tools: bool = True
+    """Add the tools' definitions to the prompt; switch it off if `system_prompt` describes them."""
+
+    def __post_init__(self) -> None:
+        for name in ("num_tasks", "max_turns"):
+            if getattr(self, name) < 1:
+                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
+        for name in ("max_prompt_tokens", "max_turn_tokens"):
+            if getattr(self, name) < 0:
+                raise ValueError(
+                    f"{name} must not be negative (0 for no bound of its own), got {getattr(self, name)}"
+                )
+        for name in ("tool_time_limit_s", "tests_time_limit_s"):
+            if not getattr(self, name) > 0:
+                raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
+        if not 0 <= self.stop_reward <= 1:
+            raise ValueError(f"stop_reward must lie in [0, 1], got {self.stop_reward}")
+        self._check_places()
+        self._check_tools()
+
+    def _check_places(self) -> None:
+        if self.images_path and self.backend != "apptainer":
+            raise ValueError(f"images_path has no effect on backend {self.backend}; set backend: apptainer")
+        if self.skip_unsolvable and not self.images_path:
+            raise ValueError("skip_unsolvable needs images_path, which records the true fixes' rewards")
+        if self.backend == "local" and (self.container.variables or self.container.folders):
+            raise ValueError("container.variables and .folders need backend: apptainer or docker")
+        if self.backend != "local":
+            with_folders(self.container, [os.path.abspath(each) for each in self.sandbox.folders])
+        if self.slots_per_node < 0:
+            raise ValueError(
+                f"slots_per_node must not be negative (0 follows the cores), got {self.slots_per_node}"
+            )
+        if self.slots_per_node and not self.all_nodes:
+            raise ValueError("slots_per_node needs all_nodes: true; on one host, set sandbox.max_concurrent")
+
+    def _check_tools(self) -> None:
+        if ISSUE not in self.user_prompt:
+            raise ValueError(f"user_prompt lacks {ISSUE}, so the agent would not see its task; add it")
+        for name, tool in (("stop_reward", "test"), ("bare_command", "shell")):
+            if getattr(self, name) and self.tools != "libra":
+                raise ValueError(f"{name} needs the tool {tool}, which {self.tools} lacks; set tools: libra")
+
+
+@dataclass(frozen=True, slots=True)
+class CodeAgentConfig:
+    """Programming tasks with hidden test cases."""
+
+    data_path: str = ""
+    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
+    skip_bad_rows: bool = False
+    """Skip unusable rows instead of rejecting the dataset."""
+    made: MadeKind = "functions"
+    """Kind of synthetic task: write short `functions`, or fill in missing `characters`."""
+    num_tasks: int = 10
+    """Number of synthetic tasks to generate."""
+    task_seed: int = 0
+    """Seed for generating synthetic tasks."""
+    max_turns: int = 5
+    """Maximum turns, after which the last submitted program is graded."""
+    complete_starter: bool = False
+    """Treat text outside a tool call or code block as a continuation of the starter code."""
+    partial_credit: bool = False
+    """Reward the fraction of hidden test cases that pass; false requires all to pass."""
+    case_time_limit_s: float = 10.0
+    """Time limit per test case."""
+    cases_time_limit_s: float = 120.0
+    """Time limit for all test cases together."""
+    max_turn_tokens: int = 0
+    """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
+    allowed_characters: str = ""
+    """Sample only tokens made of these characters; empty allows all."""
+    chat: bool = True
+    """Apply the model's chat template; false sends plain text."""
+    sandbox: SandboxConfig = field(default_factory=lambda: SandboxConfig(memory_limit_bytes=1 << 30))
+    python_packages: bool = False
+    """Let programs import installed packages, such as numpy."""
+
+    def __post_init__(self) -> None:
+        for name in ("num_tasks", "max_turns"):
+            if getattr(self, name) < 1:
+                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
+        for name in ("case_time_limit_s", "cases_time_limit_s"):
+            if not getattr(self, name) > 0:
+                raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
+        if self.max_turn_tokens < 0:
+            raise ValueError(
+                "max_turn_tokens must not be negative (0 for the experiment's own bound), got "
+                f"{self.max_turn_tokens}"
+            )

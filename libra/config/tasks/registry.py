@@ -1,0 +1,76 @@
+"""Lookup and validation of a built-in task's settings, by its `kind`."""
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any, Final, TypeAlias
+
+from libra.config._reading.tree import Document, KeyPath
+from libra.config.tasks.agent import AgentConfig
+from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
+from libra.config.tasks.generated import ArithmeticConfig, CipherConfig, CompareConfig, LookupConfig
+from libra.config.tasks.questions import DapoMathConfig, DatasetConfig, Gsm8kConfig, SearchR1Config
+from libra.config.validate import validate
+
+TaskConfig: TypeAlias = (
+    AgentConfig
+    | ArithmeticConfig
+    | CipherConfig
+    | CodeAgentConfig
+    | CompareConfig
+    | DapoMathConfig
+    | DatasetConfig
+    | Gsm8kConfig
+    | LookupConfig
+    | R2EGymConfig
+    | SearchR1Config
+)
+
+TASK_CONFIGS: Final[dict[str, type[TaskConfig]]] = {
+    "agent": AgentConfig,
+    "arithmetic": ArithmeticConfig,
+    "cipher": CipherConfig,
+    "code_agent": CodeAgentConfig,
+    "compare": CompareConfig,
+    "dapo_math": DapoMathConfig,
+    "dataset": DatasetConfig,
+    "gsm8k": Gsm8kConfig,
+    "lookup": LookupConfig,
+    "r2e_gym": R2EGymConfig,
+    "search_r1": SearchR1Config,
+}
+
+PLACE: Final[KeyPath] = ("workload", "environment")
+"""The key path of the task's section in a job."""
+
+
+def task_config(settings: Mapping[str, Any], document: Document) -> TaskConfig:
+    """Validate the settings of the built-in task that `settings["kind"]` names.
+
+    A nested section such as `sandbox` takes its omitted keys from the task's defaults, not from its class's.
+
+    Raises:
+        UserError: If a key is unknown or a value is invalid.
+    """
+    own = dict(settings)
+    config = TASK_CONFIGS[own.pop("kind")]
+    for field in dataclasses.fields(config):
+        if isinstance(own.get(field.name), dict) and callable(field.default_factory):
+            section = field.default_factory()
+            if dataclasses.is_dataclass(section) and not isinstance(section, type):
+                own[field.name] = dataclasses.asdict(section) | own[field.name]
+    return validate(config, own, document, PLACE)
+
+
+def missing_input(task: TaskConfig) -> tuple[str, str] | None:
+    """Return a key that a real run of the task needs but a simulation does not, and the reason."""
+    match task:
+        case AgentConfig(function="", command=""):
+            return "function", "set either function (such as agent.py:run) or command"
+        case R2EGymConfig(data_path="") if task.backend != "local":
+            return "data_path", f"{task.backend} runs the images that a data set names"
+        case SearchR1Config(backend="fts5", corpus_path="") if task.data_path:
+            return "corpus_path", "the synthetic corpus does not answer the questions of data_path"
+        case SearchR1Config(backend="searxng") if not task.searxng.url:
+            return "searxng.url", "name the server, such as http://searxng-host:8080"
+        case _:
+            return None
