@@ -7,8 +7,7 @@ batch_size: 64
 max_head_offpolicyness: 8
 max_concurrent_rollouts: 1024
 heterogeneous_rollout: {scheduling: {scheduler_type: cmlfq_cost}}
-policies: {admission: {beyond_last_step: false}}
-global_resource_planner: {enabled: true}
+global_resource_planner: {enabled: true, runtime_reconfigure_training: true}
 sim: {metrics_period_s: 60}
 sweep:
   seeds: 10

@@ -21,5 +21,4 @@ workload:
   num_prompts: 7200
   max_context_tokens: 32768
   drift: {from_mean_tokens: 500, to_mean_tokens: 10000}
-policies: {admission: {beyond_last_step: false}} # nothing begins that no step will train on
 sim: {metrics_period_s: 60}

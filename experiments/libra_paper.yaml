@@ -38,4 +38,4 @@ sweep:
       full:
         heterogeneous_rollout.instances: [{tp: 4, count: 4}, {tp: 2, count: 4}]
         heterogeneous_rollout.scheduling.scheduler_type: cmlfq
-        global_resource_planner: {enabled: true, elastic_hybrid_planning_enabled: true, require_heterogeneous_rollout_tp: true}
+        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, elastic_hybrid_planning_enabled: true, require_heterogeneous_rollout_tp: true}

@@ -14,7 +14,6 @@ heterogeneous_rollout:
   instances: [{tp: 4, count: 4}]
   scheduling: {scheduler_type: load_balance, load_balance_strategy: weighted, max_queue_length: 640}
 workload: {kind: preset, preset: search_r1, num_prompts: 640, drift: {payload_factor: 8}}
-policies: {admission: {beyond_last_step: false}}
 sim: {metrics_period_s: 20}
 sweep:
   seeds: 3
@@ -32,4 +31,4 @@ sweep:
       replan:
         train_gpus: 12
         heterogeneous_rollout.instances: [{tp: 4, count: 3}]
-        global_resource_planner: {enabled: true, initial_allocation_strategy: configured}
+        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, initial_allocation_strategy: configured}

@@ -19,6 +19,7 @@ heterogeneous_rollout:
 workload: {kind: preset, preset: r2e_gym, num_prompts: 2048}
 sim: {metrics_period_s: 20}
 sweep:
+  seeds: 1
   axes:
     gpu:  # A800 has no FP8 units
       H100:

@@ -24,6 +24,7 @@ heterogeneous_rollout:
 workload: {kind: preset, preset: dapo_math, num_prompts: 2048, length_scale: 2.0, max_context_tokens: 32768}
 sim: {metrics_period_s: 20}
 sweep:
+  seeds: 1
   axes:
     workload:
       long_math: {}

@@ -18,7 +18,6 @@ heterogeneous_rollout:
   instances: [{tp: 2, count: 4}]
   scheduling: {scheduler_type: load_balance, max_queue_length: 512}
 workload: {kind: preset, preset: dapo_math, num_prompts: 256, max_context_tokens: 20480}
-policies: {admission: {beyond_last_step: false}}  # every arm trains on the same trajectories
 sweep:
   seeds: 3
   metric: trained_tokens_per_s

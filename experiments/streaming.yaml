@@ -5,7 +5,6 @@ description: A split and colocation, each with and without streaming; Qwen3-14B 
 seed: 700
 total_steps: 30
 trainer: {train_tp_size: 2, train_cp_size: 4}
-policies: {admission: {beyond_last_step: false}}  # every arm trains on the same trajectories
 heterogeneous_rollout: {scheduling: {max_queue_length: 512}}
 workload: {preset: dapo_math, num_prompts: 480}
 sweep:

@@ -19,6 +19,7 @@ from libra.core.errors import ResultWarning, UserError
 from sim import api
 from sim._calls.job_check import given_job
 from sim.results._staleness import AXIS, Limits, StalenessResult
+from sim.runner.shortening import first_steps
 
 _IN_FLIGHT: Final = "max_concurrent_rollouts"
 _QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
@@ -70,7 +71,7 @@ def sweep_staleness(
     kept = {
         key: value for key, value in (set or {}).items() if not any(key in each for each in points.values())
     }
-    settings = kept | {"total_steps": num_steps, "sweep": block}
+    settings = kept | first_steps(job, num_steps) | {"sweep": block}
     with warnings.catch_warnings():
         # Most of the sweep's warnings repeat what the result table shows.
         warnings.simplefilter("ignore", ResultWarning)

@@ -29,6 +29,7 @@ SETUPS: Final[dict[str, dict[str, Any]]] = {
     "everything on": {
         _PLANNER: {
             "enabled": True,
+            "runtime_reconfigure_training": True,
             "elastic_hybrid_planning_enabled": True,
             "runtime_cluster_swap_enabled": True,
         }

@@ -6,6 +6,8 @@
 hardware_config: H100
 cost: {profile: generic}
 n_samples: 8
+policies: {admission: {beyond_last_step: true}}
+global_resource_planner: {runtime_reconfigure_training: true}
 sim: {max_sim_s: 40000}
 sweep: {seeds: [9200, 9201, 9202, 9203, 9204, 9205, 9206]}
 heterogeneous_rollout:

@@ -9,7 +9,7 @@ sweep:
 
       # The scenario's split. Later plans also move GPUs between the trainer and the replicas.
       swap:
-        global_resource_planner: {enabled: true, initial_allocation_strategy: configured, runtime_cluster_swap_enabled: true}
+        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, initial_allocation_strategy: configured, runtime_cluster_swap_enabled: true}
 
       # The scenario's split, which lends replicas to the trainer while that pays.
       pool:
@@ -17,6 +17,6 @@ sweep:
 
       # The planner's best split with at least two TP sizes, under the router that weighs them by their speed.
       mixed_tp:
-        global_resource_planner: {enabled: true, require_heterogeneous_rollout_tp: true}
+        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, require_heterogeneous_rollout_tp: true}
         heterogeneous_rollout.instances: [{tp: 8}, {tp: 4}] # any two sizes, which the first plan replaces
         heterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}

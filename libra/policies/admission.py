@@ -155,9 +155,9 @@ class AdmissionConfig:
     kind: Literal["concurrency_and_staleness"] = "concurrency_and_staleness"
     prefetch_trajectories: int = 64
     """Fetch more prompts when fewer trajectories than this are waiting to start."""
-    beyond_last_step: bool = True
-    """Whether to keep starting groups that no remaining step can train on. If false, replicas run out of work
-    at the end of the run.
+    beyond_last_step: bool = False
+    """Whether to keep starting groups that no remaining step can train on, so that the last steps of a run have
+    the load of a longer one.
     """
     training: bool = True
     total_steps: int = 100

@@ -209,6 +209,9 @@ _MAX_MEAN_FRACTION = 0.9
 trajectory would be truncated, so the mean would say little.
 """
 _LARGEST_FACTOR = 1000
+_USUAL_PROMPTS = 1024
+_SUPPLY_FACTOR = 50
+"""The groups on offer for each one that a run trains on. The limit ends a run that drops nearly every group."""
 
 
 @dataclass(frozen=True)
@@ -263,8 +266,10 @@ class PresetWorkload:
     kind: Literal["preset"] = "preset"
     preset: str = "terminal_agent"
     """Name of the preset, as `python -m sim list presets` shows it."""
-    num_prompts: int = 1024
-    """Number of prompts (groups) per epoch."""
+    num_prompts: int | None = None
+    """Number of prompts (groups) per epoch. With null, a job that trains gets as many as it needs, and any other
+    job 1,024.
+    """
     num_epochs: int = 1
     """Number of passes over the prompts, each in a new order and with new trajectories."""
     length_scale: float = 1.0
@@ -297,7 +302,7 @@ class PresetWorkload:
     def __post_init__(self) -> None:
         """Raise `UserError` if a setting is out of range or conflicts with another."""
         preset = load_preset(self.preset)
-        if self.num_prompts < 1:
+        if self.num_prompts is not None and self.num_prompts < 1:
             raise UserError(f"must be at least 1, got {self.num_prompts}", key="workload.num_prompts")
         if not 0 < self.length_scale < math.inf:
             raise UserError(f"must be above 0, got {self.length_scale}", key="workload.length_scale")
@@ -361,10 +366,11 @@ class SyntheticSource:
         self._preset: Preset = load_preset(config.preset)
         self._seed = seed
         self._n_samples = n_samples
-        self._num_blocks = -(-config.num_prompts // GROUPS_PER_CHUNK)
+        self._num_prompts, self._num_epochs = _size(config, trained_groups)
+        self._num_blocks = -(-self._num_prompts // GROUPS_PER_CHUNK)
         self._drift_scales = _drift_scales(config, self._preset)
-        self.drift_groups = _drift_groups(config, trained_groups)
-        self._order: tuple[int, Ints] = (0, np.arange(self._num_blocks))
+        self.drift_groups = _drift_groups(config, self._num_prompts * self._num_epochs, trained_groups)
+        self._order: tuple[int, Ints] | None = None
         self._next = 0
         self._redraw: tuple[int, ...] = ()
         self._redrawn: dict[tuple[int, int], Chunk] = {}
@@ -372,7 +378,7 @@ class SyntheticSource:
     @property
     def num_chunks(self) -> int:
         """The total number of trajectory batches (chunks) over all epochs."""
-        return self._num_blocks * self._config.num_epochs
+        return self._num_blocks * self._num_epochs
 
     def next_chunk(self) -> Chunk | None:
         """Return the next chunk of trajectories, or None at the end."""
@@ -383,7 +389,8 @@ class SyntheticSource:
 
     def chunk(self, index: int) -> Chunk:
         """Return the batch of trajectories at `index`, in [0, `num_chunks`), independently of earlier calls."""
-        key = self._config, self._seed, self._n_samples, self.drift_groups, self.episode, self._redraw, index
+        sizes = self._num_prompts, self._n_samples, self.drift_groups
+        key = self._config, self._seed, sizes, self.episode, self._redraw, index
         return _CHUNKS.get(key, partial(self._draw, index))
 
     def _draw(self, index: int) -> Chunk:
@@ -441,7 +448,7 @@ class SyntheticSource:
         Args:
             draw: The resampling count. Each value gives different trajectories.
         """
-        epoch, position = divmod(group_id, self._config.num_prompts)
+        epoch, position = divmod(group_id, self._num_prompts)
         index = epoch * self._num_blocks + position // GROUPS_PER_CHUNK
         if group_id > self._groups(index)[0][-1]:  # The epoch's short block came earlier.
             index += 1
@@ -451,24 +458,25 @@ class SyntheticSource:
             self._redrawn = {(index, draw): other.chunk(index)}
         return self._redrawn[index, draw]
 
-    def difficulties(self) -> list[float]:
-        """Return each prompt's difficulty quantile, from 0 (most often rewarded) to 1 (least often)."""
-        latents = np.concatenate([self._prompt_latents(block)[:, 4] for block in range(self._num_blocks)])
-        return [NormalDist().cdf(latent) for latent in latents[: self._config.num_prompts].tolist()]
+    def difficulty(self, prompt_id: int) -> float:
+        """Return a prompt's difficulty quantile, from 0 (most often rewarded) to 1 (least often)."""
+        block, position = divmod(prompt_id, GROUPS_PER_CHUNK)
+        return NormalDist().cdf(self._prompt_latents(block)[position, 4])
 
     def _groups(self, index: int) -> tuple[Ints, Ints, int]:
         """Return the group ids and prompt ids of batch `index`, and the number of its block of 64 prompts."""
         epoch, position = divmod(index, self._num_blocks)
-        if epoch != self._order[0]:
-            rng = stream(self._seed, "workload.order", epoch)
-            order = np.arange(self._num_blocks) if epoch == 0 else rng.permutation(self._num_blocks)
-            self._order = (epoch, order)
-        order = self._order[1]
-        block = int(order[position])
-        num_prompts = self._config.num_prompts
+        num_prompts = self._num_prompts
         missing = self._num_blocks * GROUPS_PER_CHUNK - num_prompts
-        # The last block of prompts is short, so the chunks after it in this epoch start that much earlier.
-        after_short = bool(np.any(order[:position] == self._num_blocks - 1)) if missing else False
+        block, after_short = position, False
+        if epoch:
+            if self._order is None or epoch != self._order[0]:
+                rng = stream(self._seed, "workload.order", epoch)
+                self._order = (epoch, rng.permutation(self._num_blocks))
+            order = self._order[1]
+            block = int(order[position])
+            # The last block of prompts is short, so the chunks after it in this epoch start that much earlier.
+            after_short = bool(missing and np.any(order[:position] == self._num_blocks - 1))
         start = epoch * num_prompts + position * GROUPS_PER_CHUNK - (missing if after_short else 0)
         size = min(GROUPS_PER_CHUNK, num_prompts - block * GROUPS_PER_CHUNK)
         return start + np.arange(size), block * GROUPS_PER_CHUNK + np.arange(size), block
@@ -536,8 +544,21 @@ class SyntheticSource:
         return np.interp(self._progress(group_id), np.linspace(0, 1, _DRIFT_KNOTS), self._drift_scales)
 
 
-def _drift_groups(config: PresetWorkload, trained_groups: int | None) -> int:
-    drift, num_groups = config.drift, config.num_prompts * config.num_epochs
+def _size(config: PresetWorkload, trained_groups: int | None) -> tuple[int, int]:
+    """Return the number of prompts per epoch, and the number of epochs that the source can supply.
+
+    Without `num_prompts`, the trained groups fill the job's epochs, and more follow to replace dropped ones.
+    """
+    if config.num_prompts or not trained_groups:
+        return config.num_prompts or _USUAL_PROMPTS, config.num_epochs
+    if config.num_epochs > 1:
+        return -(-trained_groups // config.num_epochs), _SUPPLY_FACTOR * config.num_epochs
+    chunks = -(-_SUPPLY_FACTOR * trained_groups // GROUPS_PER_CHUNK)
+    return max(_USUAL_PROMPTS, chunks * GROUPS_PER_CHUNK), 1
+
+
+def _drift_groups(config: PresetWorkload, num_groups: int, trained_groups: int | None) -> int:
+    drift = config.drift
     if drift is None:
         return 0
     if (

@@ -248,7 +248,7 @@ def _add_calibrate(verbs: Any) -> None:
     add("--engine", default="vllm", help="engine name (default: vllm)")
     add("--engine-version", metavar="X.Y.Z", help="engine version")
     add("--dtype", default="bfloat16", help="data type of weights and KV cache (default: bfloat16)")
-    limits = {"max-num-seqs": 128, "max-num-batched-tokens": 2048, "max-model-len": 40960, "block-size": 16}
+    limits = {"max-num-seqs": 256, "max-num-batched-tokens": 2048, "max-model-len": 40960, "block-size": 16}
     for name, default in limits.items():
         add(f"--{name}", type=int, default=default, metavar="N", help=f"as in vLLM (default: {default})")
     add(
@@ -314,7 +314,7 @@ def _add_sweep(verbs: Any) -> None:
         sweep.add_argument(
             f"--{flag}", action="append", metavar="NAME", help=f"{what}; repeat it to compare several"
         )
-    sweep.add_argument("--seeds", type=int, metavar="N", help="number of seeds (default: the job's)")
+    sweep.add_argument("--seeds", type=int, metavar="N", help="number of seeds (default: the job's, or 5)")
     _add_record(sweep)
     _add_cell_options(sweep, "sweep")
     sweep.add_argument(

@@ -30,7 +30,6 @@ from sim.search._same_data import SameData
 from sim.search._trainable import TRAINABLE_FILE, first_trainable, launch_of
 from sim.search._variants import Scope
 from sim.search.halving import Round
-from sim.search.setups import same_trajectories
 from sim.search.space import Space
 from sim.search.trials import Trials
 
@@ -73,14 +72,10 @@ class Stages:
             ranking: The trial runner for the ranking rounds.
             notes: The notes already printed.
         """
-        space, whole, as_given = (
-            self.space,
-            replace(ranking, merged_turns=0),
-            same_trajectories(self.space.given),
-        )
-        checked = SameData(ranking, (AS_GIVEN, as_given), self.progress.on_barred, allows_other_data)
+        space, whole = self.space, replace(ranking, merged_turns=0)
+        checked = SameData(ranking, (AS_GIVEN, {}), self.progress.on_barred, allows_other_data)
         given, raced = together(
-            partial(self.fresh.run, whole, AS_GIVEN, as_given, records=True),
+            partial(self.fresh.run, whole, AS_GIVEN, {}, records=True),
             partial(Race(space, self.rounds, self.fresh, self.progress).run, checked),
         )
         found = Found(raced, given, self._winner(raced, given))

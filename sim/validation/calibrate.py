@@ -69,7 +69,7 @@ class Target:
     engine_version: str
     date: str
     dtype: str = "bfloat16"
-    max_num_seqs: int = 128
+    max_num_seqs: int = 256
     max_num_batched_tokens: int = 2048
     block_size: int = 16
     max_model_len: int = 40960

@@ -21,6 +21,7 @@ _PLANNER: Final = "global_resource_planner"
 _EVERYTHING: Final[Settings] = {
     "heterogeneous_rollout.scheduling.scheduler_type": "cmlfq",
     f"{_PLANNER}.enabled": True,
+    f"{_PLANNER}.runtime_reconfigure_training": True,
     f"{_PLANNER}.elastic_hybrid_planning_enabled": True,
     f"{_PLANNER}.runtime_cluster_swap_enabled": True,
 }

@@ -17,18 +17,6 @@ from libra.planner.train_options import train_layouts
 _TRAIN_GPUS: Final = ("force_train_gpus", "runtime_training_pool_target_gpus", "fixed_train_gpus")
 
 
-def plans_other_trainers(resolved: Resolved) -> bool:
-    """Return whether the planner may propose a different trainer layout, even if plans are only recorded."""
-    experiment = resolved.experiment
-    planner = experiment.global_resource_planner
-    if planner.runtime_reconfigure_training is not None:
-        return planner.runtime_reconfigure_training
-    if planner.runtime_training_pool_plan_only:
-        return True
-    is_forced = planner.constraints().train_gpus not in (0, experiment.train_gpus)
-    return is_forced and not planner.runtime_dynamic_reconfiguration_enabled
-
-
 def forced_plan(resolved: Resolved, current: Plan) -> Plan | None:
     """Return the resource plan that the planner's `force_*` settings dictate, or None if there is none.
 
@@ -41,7 +29,7 @@ def forced_plan(resolved: Resolved, current: Plan) -> Plan | None:
     ):
         return None
     train: TrainLayout | None = current.train
-    if plans_other_trainers(resolved):
+    if planner.plans_other_trainers(resolved.experiment.train_gpus):
         num_gpus = planner.constraints().train_gpus
         if num_gpus != current.train_gpus:
             train = next(train_layouts(problem_of(resolved), num_gpus), None)
@@ -83,7 +71,9 @@ def abilities_of_trainer(resolved: Resolved, layout: tuple[int, ...]) -> Trainer
 
     The layout is fixed unless the config lets plans change the trainer.
     """
-    return TrainerAbilities(layout=() if plans_other_trainers(resolved) else layout)
+    experiment = resolved.experiment
+    is_open = experiment.global_resource_planner.plans_other_trainers(experiment.train_gpus)
+    return TrainerAbilities(layout=() if is_open else layout)
 
 
 def check_engines_can_change(resolved: Resolved) -> None:

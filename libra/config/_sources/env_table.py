@@ -263,7 +263,7 @@ _CHANGES: Final = (
     Variable("GRP_MANAGE_ROLLOUT_PROCESSES", f"{PLANNER}.runtime_manage_rollout_processes", SWITCH,
         "0: a plan that would start or stop engines is only recorded."),
     Variable("GRP_RECONFIGURE_TRAINING", f"{PLANNER}.runtime_reconfigure_training", SWITCH,
-        "Whether plans may change the trainer. A real run needs 1, and restarts it for each change."),
+        "Whether plans may change the trainer. Each change restarts it."),
     Variable("GRP_TRAINING_POOL_PLAN_ONLY", f"{PLANNER}.runtime_training_pool_plan_only", SWITCH,
         "1: a plan that would change the trainer is only recorded."),
     Variable("GRP_TRAINING_POOL_TARGET_GPUS", f"{PLANNER}.runtime_training_pool_target_gpus", WHOLE,

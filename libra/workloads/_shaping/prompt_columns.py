@@ -13,7 +13,7 @@ Policies receive the values in `TrajectoryArrived` events. The available columns
 import json
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
@@ -95,21 +95,33 @@ def workload_columns(
     """
     if isinstance(config, EnvironmentWorkload) and config.simulated is not None:
         config = config.simulated
+    if isinstance(config, PresetWorkload):
+        return _preset_columns(config, names, seed)
     prompt_ids: Sequence[int] = ()
     columns: Columns = {}
-    if isinstance(config, PresetWorkload):
-        prompt_ids = range(config.num_prompts)
-        difficulty = SyntheticSource(config, seed=seed, n_samples=1).difficulties()
-        columns = {"source": [config.preset] * config.num_prompts, "difficulty": difficulty}
-    elif isinstance(config, TurnTableWorkload):
+    if isinstance(config, TurnTableWorkload):
         prompt_ids, columns = _turn_table_columns(config, names, base_dir)
     elif isinstance(config, RunWorkload) and is_recorded_run(base_dir / config.path):
         prompt_ids, columns = _record_columns(record_folder(base_dir / config.path))
-    found = {name: find_name(name, columns) for name in names}
-    for name in names:
-        if found[name] is None:
-            raise missing_column(name, "workload", columns, "simulate a turn table that has it")
-    return by_prompt(prompt_ids, {name: columns[key] for name, key in found.items() if key})
+    return by_prompt(prompt_ids, {name: columns[_column(name, columns)] for name in names})
+
+
+def _column(name: str, known: Collection[str]) -> str:
+    """Return the workload's name for the column that a policy requests as `name`, or raise UserError."""
+    if (found := find_name(name, known)) is None:
+        raise missing_column(name, "workload", known, "simulate a turn table that has it")
+    return found
+
+
+def _preset_columns(config: PresetWorkload, names: Sequence[str], seed: int) -> Callable[[int], str]:
+    source = SyntheticSource(config, seed=seed, n_samples=1)
+    keys = {name: _column(name, ("source", "difficulty")) for name in names}
+
+    def columns_of(prompt_id: int) -> str:
+        row = {"source": config.preset, "difficulty": source.difficulty(prompt_id)}
+        return json.dumps({name: row[key] for name, key in keys.items()})
+
+    return columns_of
 
 
 def _turn_table_columns(

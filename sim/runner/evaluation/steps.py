@@ -17,6 +17,7 @@ from libra.workloads.environment import episode_slots
 from sim.model.cluster import build_world
 from sim.runner.assembly import make_driver
 from sim.runner.evaluation.drawn import DrawnSource
+from sim.runner.shortening import first_steps
 
 FILLING: Final = 1 / 3
 """The fraction of initial steps excluded from the mean as pipeline warm-up."""
@@ -93,7 +94,7 @@ class StepSimulator:
     def _config_for_plan(self, plan: Plan, num_steps: int) -> Resolved:
         """Return the experiment config with the plan applied and `total_steps` set to `num_steps`."""
         document = self._resolved.document.copy()
-        settings = {**self._settings, **plan_settings(plan), "total_steps": num_steps}
+        settings = {**self._settings, **plan_settings(plan), **first_steps(self._resolved, num_steps)}
         apply_overrides(document, settings, "simulated plan")
         blocks: dict[str, type[Any]] = {name: type(block) for name, block in self._resolved.private.items()}
         return resolve(document, blocks)
