@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from executor.startup.plan import RunPlan
 from libra.core.errors import UserError
+from libra.cost._memory_plan import sleeping_engine_gib
 from libra.cost.colocation import share_beside_trainer
 from libra.cost.hardware import find_gpu, kv_capacity_tokens
 from libra.fleet.names import Role
@@ -26,8 +27,9 @@ class GpuBudget:
         # GiB by GPU, then by (pipeline, program).
         self._resident: dict[int, dict[tuple[str, str], float]] = {}
         for name, (spec, plan) in pipelines.items():
+            engine_gib = sleeping_engine_gib(plan.config.engines.sleeping_gib, plan.replicas[0].tp)
             for gpu in spec.rollout.gpu_ids:
-                self._resident.setdefault(gpu, {})[name, "engine"] = plan.config.engines.sleeping_gib
+                self._resident.setdefault(gpu, {})[name, "engine"] = engine_gib
             for gpu in spec.clusters[Role.ACTOR_TRAIN].gpu_ids:
                 self._resident[gpu][name, "trainer"] = plan.memory.weights_gib + plan.memory.workspace_gib
         for name in pipelines:

@@ -2,7 +2,8 @@
 
 The memory plan fills in what a job leaves unset: the micro-batch size, the recomputed layers, whether a
 colocated optimizer is offloaded, and whether colocated engines sleep (free their memory) or only pause. Among
-the choices that fit with a margin, it picks the shortest predicted step.
+the choices that fit with a margin, it picks the shortest predicted step. If none does, in any placement, it
+offloads the optimizer, and then computes the logits in chunks.
 
 If the user sets a memory-saving option, peak memory must drop, so the plan must not spend the freed memory.
 The choices are therefore made for a reference job without such options, and then applied to the actual job.
@@ -47,6 +48,12 @@ _GROWTH: Final = (1.25, 1.5, 1.75, 2.0)
 """The factors by which the micro-batch may grow in one iteration of the search."""
 _MIN_GAIN: Final = 0.005
 """The minimum fraction of the step time that a larger micro-batch must save, since it takes more memory."""
+LEAN_CHUNK_TOKENS: Final = 1024
+"""The tokens per logits chunk of a trainer that is short of memory."""
+_SLEEPING_GIB: Final = 2.0
+"""The memory that a sleeping engine on one GPU keeps. This is an assumption."""
+_PARALLEL_SLEEPING_GIB: Final = 7.0
+"""The same for each GPU of a larger engine, as its users report (vLLM issue 47654, NeMo RL issue 223)."""
 _COSTS: Final = TrainCostConfig(recompute_logprobs=False, fixed_s=0.0)
 
 
@@ -57,7 +64,7 @@ class EngineMemory:
     Attributes:
         cache_bytes: The KV cache size per GPU, if the job sets it.
         cache_blocks: The KV cache size in blocks, if the job sets it.
-        sleeping_gib: The memory that a sleeping engine keeps on each GPU.
+        sleeping_gib: The memory that a sleeping engine keeps on each GPU, or None for the usual amount.
     """
 
     mode: EngineMode = "auto"
@@ -65,7 +72,14 @@ class EngineMemory:
     block_tokens: int = 16
     cache_bytes: int | None = None
     cache_blocks: int | None = None
-    sleeping_gib: float = 0.0
+    sleeping_gib: float | None = 0.0
+
+
+def sleeping_engine_gib(given_gib: float | None, engine_gpus: int) -> float:
+    """Return the memory that a sleeping engine keeps on each of its GPUs: `given_gib`, or the usual amount."""
+    if given_gib is not None:
+        return given_gib
+    return _PARALLEL_SLEEPING_GIB if engine_gpus > 1 else _SLEEPING_GIB
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +94,11 @@ class SharedEngines:
     memory: EngineMemory
     sizes: tuple[int, ...]
     trajectories_per_gpu: float
+
+    @property
+    def sleeping_gib(self) -> float:
+        """The most memory that one of the engines keeps on a GPU while it sleeps."""
+        return sleeping_engine_gib(self.memory.sleeping_gib, max(self.sizes))
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,13 +121,11 @@ class MemoryPlan:
         cache_bytes: The per-GPU KV cache that engines keep while paused for training, or None if they sleep
             and free it.
         engine_gib: The total memory that a paused engine keeps on each GPU.
-        warning: A message about a setting that could not be honored.
     """
 
     layout: TrainLayout
     cache_bytes: int | None = None
     engine_gib: float = 0.0
-    warning: str = ""
 
     @property
     def pauses(self) -> bool:
@@ -132,13 +149,28 @@ def with_offloaded_optimizer(config: TrainerLayoutConfig) -> TrainerLayoutConfig
     return replace(config, optimizer=optimizer)
 
 
+def with_open_savings(config: TrainerLayoutConfig, *, is_colocated: bool) -> TrainerLayoutConfig:
+    """Return the config with every memory saving that the plan may switch on."""
+    if config.optimizer.optimizer_cpu_offload is None and (is_colocated or config.plan_memory):
+        config = with_offloaded_optimizer(config)
+    if config.plan_memory and not config.logits_chunk_tokens:
+        config = replace(config, logits_chunk_tokens=LEAN_CHUNK_TOKENS)
+    return config
+
+
+def keeps_margin(layout: TrainLayout, job: Sizing) -> bool:
+    """Return whether a trainer leaves the margin of GPU memory free, beside a sleeping engine if colocated."""
+    engine_gib = job.engines.sleeping_gib if job.engines else 0.0
+    return _memory(layout, job).total_gib <= _trainer_budget_gib(job.pool.gpu, engine_gib)
+
+
 def degrees_of(layout: TrainLayout) -> Degrees:
     """Return the parallel sizes of a layout."""
     return Degrees(layout.tp, layout.pp, layout.cp, layout.dp, layout.ep)
 
 
 def choose_degrees(
-    config: TrainerLayoutConfig, model: Model, pool: TrainerPool, place: str, engines: EngineMemory | None
+    config: TrainerLayoutConfig, model: Model, pool: TrainerPool, place: str, engines: SharedEngines | None
 ) -> Degrees:
     """Fill in the parallel sizes that `config` leaves unset with the smallest that fit in memory.
 
@@ -147,16 +179,19 @@ def choose_degrees(
 
     Args:
         place: The config key to report in an error that no specific setting caused.
-        engines: The memory settings of colocated engines, or None if the trainer has its own GPUs.
+        engines: The colocated engines, or None if the trainer has its own GPUs.
 
     Raises:
         UserError: If no layout with the given sizes can be built.
     """
-    leanest = config if engines is None else with_offloaded_optimizer(config)
+    is_colocated = engines is not None
     if config.memory_plan_version == 1:
-        return degrees_of(nearest_layout(leanest, model, pool, place))
-    reference = _without_memory_savings(config)
-    reference = reference if engines is None else with_offloaded_optimizer(reference)
+        return degrees_of(
+            nearest_layout(with_offloaded_optimizer(config) if engines else config, model, pool, place)
+        )
+    leanest, reference = with_open_savings(config, is_colocated=is_colocated), _without_memory_savings(config)
+    if is_colocated and reference.optimizer.optimizer_cpu_offload is None:
+        reference = with_offloaded_optimizer(reference)
     room_gib = max(0.0, _trainer_budget_gib(pool.gpu, engines.sleeping_gib if engines else 0.0))
     within_margin = replace(pool, gpu=replace(pool.gpu, memory_gib=room_gib))
 
@@ -178,12 +213,18 @@ def plan_memory(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> M
     If nothing fits, return the plan that needs the least memory, for the caller's own check to reject.
 
     Raises:
-        UserError: If the sizes are invalid, or if the engines are configured to pause but do not fit.
+        UserError: If the sizes are invalid, or if a colocated trainer does not fit beside engines that are
+            configured to pause, or with an optimizer that may not be offloaded.
     """
+    config = _with_needed_savings(config, degrees, job)
     has_choices = config.plan_memory or config.recompute == "auto"
     if config.memory_plan_version == 1 or not has_choices:
-        return _fastest(config, degrees, job)
-    return _plan_from_reference(_reference_plan(config, degrees, job), config, degrees, job)
+        plan = _fastest(config, degrees, job)
+    else:
+        plan = _plan_from_reference(_reference_plan(config, degrees, job), config, degrees, job)
+    if config.optimizer.optimizer_cpu_offload is False and plan.layout.optimizer_offload_fraction:
+        raise _needs_offload_error(config, degrees, job)
+    return plan
 
 
 @lru_cache(maxsize=4096)
@@ -206,6 +247,25 @@ def _without_memory_savings(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
     if optimizer.optimizer_cpu_offload:
         optimizer = replace(optimizer, optimizer_cpu_offload=None, optimizer_offload_fraction=1.0)
     return replace(config, optimizer=optimizer, logits_chunk_tokens=0)
+
+
+def _with_needed_savings(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> TrainerLayoutConfig:
+    """Switch on the open savings without which the trainer would lack its margin: offloading, then logit chunks.
+
+    As for every choice, the user's own savings do not count, so that they only lower the peak.
+    """
+    if not config.plan_memory:
+        return config
+
+    def is_enough(settings: TrainerLayoutConfig) -> bool:
+        return keeps_margin(layout_with(settings, degrees, job.pool.longest_sequence_tokens), job)
+
+    reference, leanest = _without_memory_savings(config), with_open_savings(config, is_colocated=False)
+    if is_enough(reference):
+        return config
+    if config.optimizer.optimizer_cpu_offload is not False and is_enough(with_offloaded_optimizer(reference)):
+        return replace(config, optimizer=leanest.optimizer)
+    return leanest
 
 
 def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan | None:
@@ -285,8 +345,7 @@ def _plan_from_reference(
         )
         is_same = fit_recompute(job.pool.gpu, job.model, still_open.layout) == plan.layout
         return still_open if is_same else plan
-    asked = config.optimizer.optimizer_cpu_offload
-    if asked is None and not reference.layout.optimizer_offload_fraction:
+    if config.optimizer.optimizer_cpu_offload is None and not reference.layout.optimizer_offload_fraction:
         fixed = replace(fixed, optimizer=replace(config.optimizer, optimizer_cpu_offload=False))
     plan = None
     if job.engines.memory.mode == "auto" and reference.pauses:
@@ -294,8 +353,7 @@ def _plan_from_reference(
             plan = _fastest(
                 fixed, degrees, _with_engine_memory(job, replace(job.engines.memory, mode="pause"))
             )
-    plan = plan or _fastest(fixed, degrees, job)
-    return plan if asked is False else replace(plan, warning="")
+    return plan or _fastest(fixed, degrees, job)
 
 
 def _with_engine_memory(job: Sizing, memory: EngineMemory) -> Sizing:
@@ -366,14 +424,13 @@ def _colocated(
         settings = [offloaded if asked else resident]
 
     plans = _fitting_plans(settings, degrees, job, engines, leanest)
-    warning = ""
-    if not plans and asked is False:
-        warning = _forced_offload_warning(resident, degrees, job)
+    if (
+        not plans and asked is False
+    ):  # `plan_memory` refuses this if the user asked, and not a reference plan.
         plans = _fitting_plans([offloaded], degrees, job, engines, leanest)
     if not plans and engines.memory.mode == "pause":
         raise _pause_does_not_fit_error(leanest, job, engines)
-    best = min(plans, key=lambda plan: _step_s(plan, job, engines), default=leanest)
-    return replace(best, warning=warning)
+    return min(plans, key=lambda plan: _step_s(plan, job, engines), default=leanest)
 
 
 def _fitting_plans(
@@ -390,7 +447,7 @@ def _fitting_plans(
     Args:
         leanest: The plan that needs the least memory, which determines a paused engine's KV cache size.
     """
-    mode, gpu = engines.memory.mode, _gpu_left_by_engine(job.pool.gpu, engines.memory.sleeping_gib)
+    mode, gpu = engines.memory.mode, _gpu_left_by_engine(job.pool.gpu, engines.sleeping_gib)
     plans: list[MemoryPlan] = []
     if mode != "pause":
         sleeping = [_sleep_plan(each, degrees, job, engines) for each in settings]
@@ -423,7 +480,7 @@ def _sleep_plan(
     config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines
 ) -> MemoryPlan:
     """Return the plan in which the engines sleep during a train step."""
-    gpu = _gpu_left_by_engine(job.pool.gpu, engines.memory.sleeping_gib)
+    gpu = _gpu_left_by_engine(job.pool.gpu, engines.sleeping_gib)
     return MemoryPlan(fit_recompute(gpu, job.model, _with_micro_batch(config, degrees, job, gpu)))
 
 
@@ -540,14 +597,15 @@ def _decode_s(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> float:
     return waves * tokens * job.model.served_bytes(min(engines.sizes)) / job.pool.gpu.memory_bytes_per_s
 
 
-def _forced_offload_warning(resident: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> str:
+def _needs_offload_error(resident: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> UserError:
     gpu = job.pool.gpu
     memory = _memory(layout_with(resident, degrees, job.pool.longest_sequence_tokens), job)
-    return (
-        f"trainer.optimizer.optimizer_cpu_offload: false, but with its {memory.optimizer_gib:.1f} GiB of optimizer "
-        f"state a colocated rank needs {memory.total_gib:.1f} GiB of each {gpu.name}'s {gpu.memory_gib:g}, which "
-        "leaves too little for a margin or for its engine; the state is offloaded, so leave the key out, or use "
-        "more GPUs"
+    return UserError(
+        f"false, but with its {memory.optimizer_gib:.1f} GiB of optimizer state a colocated rank needs "
+        f"{memory.total_gib:.1f} GiB of each {gpu.name}'s {gpu.memory_gib:g}, which leaves too little for a "
+        "margin or for its engine",
+        key="trainer.optimizer.optimizer_cpu_offload",
+        fix="leave it out, or use more GPUs",
     )
 
 

@@ -46,9 +46,8 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
         num_turns=np.array(asked.recent_num_turns, dtype=np.int64),
         waits_s=np.array(asked.recent_waits_s, dtype=np.float64),
     ).with_shares(asked.start_share, asked.reward_share)
-    # This placeholder layout only supplies the settings that `asked.train_layout` omits.
-    single = layout_of(problem, Degrees(1, 1, 1, 1, 1), problem.longest_sequence_tokens)
-    layout = single.with_numbers(asked.train_layout)
+    *degrees, _, micro_batch_tokens = asked.train_layout
+    layout = layout_of(problem, Degrees(*degrees), micro_batch_tokens).with_numbers(asked.train_layout)
     current = Plan(layout, tuple(sorted(asked.rollout_tp, reverse=True)), problem.model.attention_dp)
     kept_share = asked.kept_share or problem.kept_share
     if (asked.train_scale, asked.rollout_scale, kept_share) != (1.0, 1.0, problem.kept_share):

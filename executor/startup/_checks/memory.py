@@ -11,7 +11,7 @@ from libra.config._runnable.fp8 import as_served
 from libra.config.job._executor_defaults import CPU_KV_BYTES
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
-from libra.cost._memory_plan import with_offloaded_optimizer
+from libra.cost._memory_plan import sleeping_engine_gib, with_offloaded_optimizer
 from libra.cost.hardware import GIB, Model, find_gpu, kv_capacity_tokens
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.layout_search import working_layout
@@ -49,7 +49,10 @@ def engine_gib_in_a_step(plan: RunPlan) -> float:
     """Return the memory that a colocated engine keeps on each trainer GPU during a train step."""
     if plan.layout.pauses:
         return plan.memory_plan.engine_gib
-    return plan.config.engines.sleeping_gib if plan.layout.colocated else 0.0
+    if not plan.layout.colocated:
+        return 0.0
+    sizes = [each.tp for each in plan.replicas if each.replica_id not in plan.layout.dedicated]
+    return sleeping_engine_gib(plan.config.engines.sleeping_gib, max(sizes))
 
 
 def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:

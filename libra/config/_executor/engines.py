@@ -48,9 +48,9 @@ class EnginesConfig:
     """Name of a vLLM tool call parser, such as `hermes`; the fallback is Libra's own text parser."""
     api_key_variable: str = ""
     """Name of the environment variable that contains the API key for the `endpoints`."""
-    sleeping_gib: float = 2.0
-    """Memory that a sleeping engine still occupies on each GPU, which is reserved on shared GPUs. The default
-    is an assumption.
+    sleeping_gib: float | None = None
+    """Memory that a sleeping engine still occupies on each GPU, which is reserved on shared GPUs. Null assumes
+    2 GiB for an engine on one GPU, and 7 GiB for a larger one.
     """
     transport: Literal["batched", "stock"] = "batched"
     """How the engines that Libra launches stream tokens. `batched` uses Libra's own route in vLLM's server.
@@ -67,7 +67,7 @@ class EnginesConfig:
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
         for name in ("stop_grace_s", "sleeping_gib"):
-            if getattr(self, name) < 0:
+            if (getattr(self, name) or 0) < 0:
                 raise ValueError(f"{name} must not be negative, got {getattr(self, name)}")
         if self.kv_cache_memory_bytes is not None and self.kv_cache_memory_bytes < 1:
             raise ValueError(f"kv_cache_memory_bytes must be at least 1, got {self.kv_cache_memory_bytes}")

@@ -60,6 +60,4 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
         warnings += staleness_warnings(resolved)
     warnings += sync_warnings(resolved)
     warnings += layout_warnings(resolved)
-    if experiment.colocate and (about_memory := experiment.memory_plan().warning):
-        warnings.append(about_memory)
     return Findings(marks_of(resolved, simulated_only(resolved, broken)), warnings)
