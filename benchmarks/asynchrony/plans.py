@@ -52,6 +52,7 @@ def with_limits(
     return {
         **settings,
         "total_steps": STEPS,
+        "policies.admission.beyond_last_step": True,  # The steps stand for those of a long run.
         "max_batches_ahead": ahead,
         "max_head_offpolicyness": age,
         "max_concurrent_rollouts": in_flight,

@@ -93,7 +93,7 @@ def _folder(out: Path | None) -> AbstractContextManager[str]:
 
 
 def _simulations(folder: str, jobs: int) -> Simulations:
-    return Simulations(Path(folder), provenance(print), LocalProcesses(jobs), fresh=False)
+    return Simulations(Path(folder), provenance(), LocalProcesses(jobs), fresh=False)
 
 
 def halved(setup: Mapping[str, Any]) -> dict[str, Any]:

@@ -25,6 +25,7 @@ global_resource_planner:
   plan_interval: 1
   min_history_size: 4
 policies:
+  admission: {beyond_last_step: true} # rollout goes on to the end, so that short jobs swap under load
   recovery: {batch_collection_timeout_s: 1800}
 slurm: {time: "24:00:00"}
 executor:

@@ -81,7 +81,11 @@ class JobModel:
             if revision not in (None, "main") and is_hub_id(name, Path()) and "@" not in name:
                 self.name = f"{name}@{revision}"
             elif revision not in (None, "main", name.partition("@")[2]):
-                self.notes.append(f"note: revision={revision!r} has no effect on the model {name}")
+                raise UserError(
+                    f"revision={revision!r} cannot apply to the model {name}",
+                    key="model_init_kwargs",
+                    fix="leave it out, or give a hub id without @",
+                )
 
     def _take_loaded(self, loaded: LoadedModel) -> None:
         if self.loading:

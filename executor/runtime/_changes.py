@@ -35,7 +35,7 @@ from libra.config.resolve import hash_tree
 from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.migrations.hashes import differs
-from libra.migrations.run_folder import EARLIER_CONFIG, sampling_of, unchecked_notes
+from libra.migrations.run_folder import EARLIER_CONFIG, sampling_of
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived.curves import EVAL_FILE, read_curve
 
@@ -112,13 +112,7 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
         warnings += _choose_curve(_evaluation(plan, entry, now.model), curves, folder)
     digests = dict(rewards.digests) if rewards else known.get("rewards")
     folder.store({"rewards": digests, "inputs": now._asdict(), "curves": curves}, warnings)
-    lines = [f"warning: {each}" for each in (*of_data, *warnings)]
-    if folder.checkpoint:
-        needs_weights = bool(plan.trainer.grpo.kl_coef) and not plan.trainer.fsdp
-        lines += unchecked_notes(
-            known, plan.model_path if needs_weights and _WEIGHTS not in before.model else None
-        )
-    return lines
+    return [f"warning: {each}" for each in (*of_data, *warnings)]
 
 
 def with_held_out_of(plan: RunPlan, root: Path) -> RunPlan:

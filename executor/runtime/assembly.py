@@ -7,7 +7,7 @@ import asyncio
 import dataclasses
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cached_property
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -96,6 +96,7 @@ from libra.core.state import GONE
 from libra.core.step import Step
 from libra.cost.colocation import share_beside_trainer
 from libra.policies._state import STATE_FILE, save_states
+from libra.policies.reachability import check_reachable
 from libra.record.derived._learning import has_fixed_lengths
 from libra.record.derived.curves import read_curve
 from libra.record.evidence import GIVEN_FILE, RunEvidence
@@ -106,10 +107,6 @@ _REPLICA_GONE_KINDS = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)
 """The ways in which a weight load can end without counting as a failed weight sync: its replica was lost, or
 was stopped by a plan transition.
 """
-_ASYNC_RESET_WARNING = (
-    "warning: the environment's async reset runs when a trajectory is admitted, so the trajectory waits for it; "
-    "set start_ahead.enabled: true to run it ahead of time"
-)
 
 
 @dataclass(frozen=True)
@@ -181,6 +178,7 @@ class RealWorld:
         self._evidence, self._loads = evidence, loads
         with watching_reads() as self._reads:
             self.controller = plan.resolved.build_controller({"evidence": evidence.given}, debug=config.debug)
+        check_reachable(self.controller.policies)
         self._learn = evidence.observer(self.controller.view)
         self.driver = ExecutorDriver(self.controller, self.clock, self._record, self._on_step)
         self._giving_up = GivingUp(max(64, 4 * experiment.batch_size), lambda: self.engines.last_turn_error)
@@ -548,8 +546,6 @@ class RealWorld:
             limit_reward=self._plan.config.limit_reward,
             slots=asyncio.Semaphore(limits.max_live) if limits else None,
         )
-        if limits is None:
-            port.on_async_reset = cache(lambda: self.status.say(_ASYNC_RESET_WARNING))
         port.on_limit, port.shares_problems = self._tally.on_limit, self._folder.sampling.shares_problems
         port.groups = GroupRewards(
             self.store, self._folder.progress, self.driver.emit, self.driver.spawn, self._schedule

@@ -151,9 +151,10 @@ def with_offloaded_optimizer(config: TrainerLayoutConfig) -> TrainerLayoutConfig
 
 def with_open_savings(config: TrainerLayoutConfig, *, is_colocated: bool) -> TrainerLayoutConfig:
     """Return the config with every memory saving that the plan may switch on."""
-    if config.optimizer.optimizer_cpu_offload is None and (is_colocated or config.plan_memory):
+    has_margin = config.memory_plan_version > 1
+    if config.optimizer.optimizer_cpu_offload is None and (is_colocated or has_margin):
         config = with_offloaded_optimizer(config)
-    if config.plan_memory and not config.logits_chunk_tokens:
+    if has_margin and not config.logits_chunk_tokens:
         config = replace(config, logits_chunk_tokens=LEAN_CHUNK_TOKENS)
     return config
 
@@ -254,7 +255,7 @@ def _with_needed_savings(config: TrainerLayoutConfig, degrees: Degrees, job: Siz
 
     As for every choice, the user's own savings do not count, so that they only lower the peak.
     """
-    if not config.plan_memory:
+    if config.memory_plan_version == 1:
         return config
 
     def is_enough(settings: TrainerLayoutConfig) -> bool:

@@ -12,7 +12,6 @@ from libra.migrations.config import (
     kept_defaults,
     migrated,
 )
-from libra.migrations.hashes import is_comparable
 
 KEPT_DEFAULTS: Final = "kept_defaults"
 """The `run.json` key that lists the config keys whose defaults have changed since the run began."""
@@ -75,27 +74,6 @@ def migrated_run(stored: Mapping[str, Any], path: Path) -> dict[str, Any]:
     if (stored.get(_VERSION) or 1) == 1 and not stored.get("inputs"):
         known[EARLIER_CONFIG] = migrated(stored.get(EARLIER_CONFIG, stored["config"]), version)
     return known
-
-
-def unchecked_notes(known: Mapping[str, Any], reference: Path | None) -> list[str]:
-    """Return a note on each input of a resumed run that cannot be compared with what its release stored.
-
-    Args:
-        reference: The model that becomes the KL reference, if the run stored no hash of its start weights.
-    """
-    notes: list[str] = []
-    rewards: Mapping[str, str] = known.get("rewards") or {}
-    if labels := [label for label, digest in rewards.items() if not is_comparable(digest)]:
-        notes.append(
-            f"note: an earlier release identified the reward {' and '.join(labels)} in another way, so only its "
-            "files were compared"
-        )
-    if reference is not None:
-        notes.append(
-            f"note: an earlier release did not record this run's start weights, so those now in {reference} "
-            "are taken for its KL reference"
-        )
-    return notes
 
 
 def changed_weights(metrics: Mapping[str, Any]) -> bool:

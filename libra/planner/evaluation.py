@@ -85,9 +85,10 @@ class Simulated:
 def turns_of_a_plan(problem: Problem, sizes: TrajectorySizes) -> float:
     """Estimate the maximum number of agent turns needed to simulate one plan.
 
-    This includes the batches that the staleness bound allows to be in flight when the last step ends.
+    This includes the batches that the staleness bound allows to be in flight when the last step ends. Without
+    weight sync there is no bound, and the simulation's own length limits them.
     """
-    num_batches = NUM_STEPS + problem.batches_ahead
+    num_batches = NUM_STEPS + min(problem.batches_ahead, NUM_STEPS)
     return num_batches * problem.batch_size * float(sizes.num_turns.mean())
 
 

@@ -1,7 +1,7 @@
 """Debugging hints for user-defined policies that fail, stall the run or never act."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from difflib import get_close_matches
 from inspect import isgeneratorfunction
 from traceback import walk_tb
@@ -9,15 +9,12 @@ from types import FrameType
 from typing import Final
 
 from libra.core._bookkeeping.entities import Group, Replica, Trajectory
-from libra.core.events import RunStarted
 from libra.core.ids import Place
 from libra.core.views import ClusterView
 from libra.policies._user_code_checks import (
     is_users,
     libras_base,
     overrides_of,
-    own_functions,
-    own_methods,
     place_of,
     place_of_answer,
 )
@@ -122,38 +119,6 @@ def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
             location = _source_location(policy, problem)
             return f"; {type(policy).__name__} {problem or f'must return {expected}'} ({location})"
     return ""
-
-
-def misspelt_overrides(policy: object) -> Iterator[str]:
-    """Yield warnings about probably misspelt overrides in a user's subclass of a built-in policy.
-
-    If the subclass overrides nothing, each of its public methods that no method calls gets a warning.
-    """
-    base, methods = libras_base(policy), own_methods(policy)
-    if base is None or overrides_of(policy):
-        return
-    members = [member for each in type(policy).__mro__ for member in vars(each).values()]
-    called = {name for each in members for name in getattr(getattr(each, "__code__", None), "co_names", ())}
-    known = [name for name in dir(base) if name[0] != "_" and callable(getattr(base, name))]
-    for name in sorted(methods.keys() - called - {"state_dict", "load_state_dict"}):
-        yield (
-            f"{type(policy).__name__}.{name} ({place_of(methods[name])}) is never called, because {base.__name__} "
-            f"has no such method; it has {', '.join(known)}"
-        )
-
-
-def unheard_events(policy: object, ignored: frozenset[type]) -> Iterator[str]:
-    """Yield a warning for each event type that a user's policy refers to but lists in `ignores`."""
-    if RunStarted in ignored:  # The policy is disabled in this job, like a training policy without a trainer.
-        return
-    for name, method in own_functions(policy).items():
-        if name == "__init__":  # The constructor may use event types to compute `ignores`.
-            continue
-        for event in sorted({each.__name__ for each in ignored}.intersection(method.__code__.co_names)):
-            yield (
-                f"{type(policy).__name__}.{name} ({place_of(method)}) looks for {event}, but its `ignores` lists "
-                "that, so it gets none; set ignores = frozenset() in the class"
-            )
 
 
 def _placement_problem(policy: object) -> str:

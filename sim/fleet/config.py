@@ -37,13 +37,13 @@ class FleetSimConfig:
     """The interval between polls of each pipeline's load and progress."""
     stop_s: float = 5.0
     """The time that a stopped pipeline's processes take to exit."""
-    max_sim_s: float = 1_000_000.0
-    """The simulated time after which the run is cut off."""
+    max_sim_s: float | None = None
+    """The simulated time after which the run is cut off. With null, it goes on while steps finish."""
     window_s: float = 3600.0
     """The length of the time windows over which fairness is reported."""
-    rollouts: Literal["fluid", "turns"] = "fluid"
+    rollouts: Literal["auto", "fluid", "turns"] = "auto"
     """How rollouts are simulated. `fluid` models progress as a rate. `turns` simulates every turn under the
-    pipeline's own policies, which is slower.
+    pipeline's own policies, which is slower. `auto` takes `fluid` unless that would leave out a setting.
     """
     signals_demand: bool = True
     """Whether pipelines announce their need for GPUs before a rollout starts. Otherwise, a pool whose engines
@@ -55,7 +55,7 @@ class FleetSimConfig:
 
     def __post_init__(self) -> None:
         for name in ("poll_s", "max_sim_s", "window_s"):
-            if not getattr(self, name) > 0:
+            if getattr(self, name) is not None and not getattr(self, name) > 0:
                 raise ValueError(f"{name} must be above 0, not {getattr(self, name):g}")
         if not self.stop_s >= 0:
             raise ValueError(f"stop_s must be at least 0, not {self.stop_s:g}")

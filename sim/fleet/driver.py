@@ -30,6 +30,7 @@ from sim.fleet.seat import Seat
 from sim.fleet.tenant import Tenant
 from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.driver import rare_collections
+from sim.model.time_limit import watch_time
 
 STALL_S: Final = 3600.0
 """The time with nothing but polls and timer ticks after which a run counts as stalled."""
@@ -108,7 +109,12 @@ class FleetDriver:
         with rare_collections():
             for seat in self.seats.values():
                 seat.start()
-            self.clock.call_later(to_ticks(self.config.max_sim_s), lambda: self._end(EndReason.TIME_LIMIT))
+            watch_time(
+                self.clock,
+                self.config.max_sim_s,
+                lambda: sum(seat.num_trained for seat in self.seats.values()),
+                lambda: self._end(EndReason.TIME_LIMIT),
+            )
             self.clock.call_later(to_ticks(self.config.poll_s), self._poll)
             self._check_end()
             if self._end_reason is None:

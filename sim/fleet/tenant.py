@@ -68,8 +68,12 @@ class WorkTimes:
     save_s: float
 
 
-def work_times(experiment: ExperimentConfig, tp: int) -> WorkTimes:
-    """Compute the durations of a pipeline's non-rollout work. `tp` is its rollout engines' TP size.
+def work_times(experiment: ExperimentConfig, tp: int, train_scale: float = 1.0) -> WorkTimes:
+    """Compute the durations of a pipeline's non-rollout work.
+
+    Args:
+        tp: The TP size of its rollout engines.
+        train_scale: The fraction of a train step's computation that remains if prompts are shared.
 
     Raises:
         UserError: If the experiment is invalid.
@@ -82,10 +86,10 @@ def work_times(experiment: ExperimentConfig, tp: int) -> WorkTimes:
     unpark_s, park_s = transitions.unpark_trainer_s(layout), transitions.park_trainer_s(layout)
 
     def step_s(num_tokens: float, num_trajectories: int) -> float:
-        return unpark_s + train.step_s(num_tokens, num_tokens / max(1, num_trajectories))
+        return unpark_s + train_scale * train.step_s(num_tokens, num_tokens / max(1, num_trajectories))
 
     def of_lengths(lengths: Sequence[int]) -> float:
-        return unpark_s + train.step_s(sum(lengths), priced_length(lengths, train.config))
+        return unpark_s + train_scale * train.step_s(sum(lengths), priced_length(lengths, train.config))
 
     return WorkTimes(
         build_trainer_s=transitions.config.join_boot_s + transitions.checkpoint_load_s(),

@@ -86,8 +86,8 @@ class SimConfig:
     """The interval between polls of the replicas' metrics. A value of 0 disables polling."""
     tool_timeout_s: float = 600.0
     """The time limit of a tool call."""
-    max_sim_s: float = 1_000_000.0
-    """The simulated time after which the run is stopped."""
+    max_sim_s: float | None = None
+    """The simulated time after which the run is cut off. With null, it goes on while it makes progress."""
     solve_s: float = 1.0
     """The simulated duration of a plan search. The default suits 256 GPUs. Add about 100 s per million
     `evaluate_turns`.
@@ -127,7 +127,7 @@ class SimConfig:
             )
         if self.tool_timeout_s <= 0:
             raise ValueError(f"tool_timeout_s must be positive, got {self.tool_timeout_s}")
-        if self.max_sim_s <= 0:
+        if self.max_sim_s is not None and self.max_sim_s <= 0:
             raise ValueError(f"max_sim_s must be positive, got {self.max_sim_s}")
 
 

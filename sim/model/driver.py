@@ -12,7 +12,7 @@ from math import inf
 
 from libra.controller import Controller
 from libra.core import events as ev
-from libra.core.ids import EndReason, ReplicaId, WeightVersion
+from libra.core.ids import EndReason, Place, ReplicaId, WeightVersion
 from libra.core.ports import Emit, Ports, Solve
 from libra.core.step import Step
 from libra.core.views import ClusterView
@@ -23,6 +23,7 @@ from sim.model.bounds import Done, WorkColumns
 from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.config import SimConfig
 from sim.model.event_loop import EventLoop, SimClockPort
+from sim.model.time_limit import watch_time
 from sim.model.world._evaluation import EvaluationPlan, SimEvaluator
 from sim.model.world._group_reward import GroupReward, score_group
 from sim.model.world._merged_turns import merged
@@ -280,7 +281,12 @@ class SimDriver:
         self._source.start_pushing()
         if self._config.metrics_period_s > 0:
             self._poll_metrics()
-        self.clock.call_later(to_ticks(self._config.max_sim_s), lambda: self._end(EndReason.TIME_LIMIT))
+        watch_time(
+            self.clock,
+            self._config.max_sim_s,
+            lambda: self.view.count(Place.TRAINED),
+            lambda: self._end(EndReason.TIME_LIMIT),
+        )
 
     def _run_started(self) -> ev.RunStarted:
         cluster = self._cluster

@@ -6,12 +6,13 @@ from pathlib import Path
 from libra.core.ids import LIVE_PLACES, EndReason, Place
 from libra.core.views import ClusterView
 from libra.record.directory import read_json
+from sim.model.time_limit import IDLE_LIMIT_S
 
 FINISHED: frozenset[str] = frozenset({EndReason.COMPLETED.value, EndReason.STEPS_DONE.value})
 """The `exit_reason` values of runs that completed normally."""
 
 
-def ending_problem(reason: EndReason, view: ClusterView, *, training: bool, max_sim_s: float) -> str:
+def ending_problem(reason: EndReason, view: ClusterView, *, training: bool, max_sim_s: float | None) -> str:
     """Return what went wrong with a run and how to fix it, or "" if it finished with usable results.
 
     A run cut off by the time limit is unusable, because it did less work than the runs it is compared with.
@@ -23,6 +24,11 @@ def ending_problem(reason: EndReason, view: ClusterView, *, training: bool, max_
         return view.failure
     if reason is EndReason.TIME_LIMIT:
         left = f" ({_places(view)})" if _places(view) else ""
+        if max_sim_s is None:
+            return (
+                f"the run was cut off after {IDLE_LIMIT_S:g} s of simulated time without progress{left}; if it is "
+                "only that slow, set sim.max_sim_s"
+            )
         return (
             f"the run was cut off at sim.max_sim_s = {max_sim_s:g} s of simulated time with work left{left}: "
             "its metrics are of an unfinished run; raise sim.max_sim_s, or make the run smaller"

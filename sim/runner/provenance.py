@@ -1,10 +1,11 @@
 """Identifies the code version of a simulated run, for its manifest."""
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from libra.core.errors import UserError
 from libra.record.host import WORLD_PACKAGES, code_hash, git_state
 from libra.record.manifest import package_versions
 
@@ -28,25 +29,21 @@ class Provenance:
     calibration_id: str = ""
 
 
-def provenance(warn: Callable[[str], None] = lambda warning: None) -> Provenance:
-    """Return the git commit and source hash of the running code.
-
-    If the source files were edited after import, warn and return a hash that matches neither the old nor the
-    new code.
-    """
+def provenance() -> Provenance:
+    """Return the git commit and source hash of the running code. Raises UserError as `source_hash` does."""
     commit, dirty = git_state(PACKAGES)
-    if (digest := source_hash()) != _IMPORTED_HASH:
-        warn("Libra's source files changed since they were imported; restart Python to run the new code")
-        dirty = True
-    return Provenance(commit=commit, dirty=dirty, code_hash=digest)
+    return Provenance(commit=commit, dirty=dirty, code_hash=source_hash())
 
 
 def source_hash() -> str:
-    """Return the `code_hash` of `provenance`, without asking git."""
-    digest = code_hash(PACKAGES)
-    return (
-        digest if digest == _IMPORTED_HASH else hashlib.sha256((_IMPORTED_HASH + digest).encode()).hexdigest()
-    )
+    """Return the `code_hash` of `provenance`, without asking git.
+
+    Raises:
+        UserError: If the source files were edited after import, so that a result could mix old and new code.
+    """
+    if code_hash(PACKAGES) != _IMPORTED_HASH:
+        raise UserError("Libra's source files changed since they were imported", fix="restart Python")
+    return _IMPORTED_HASH
 
 
 def software_hash(source: str) -> str:

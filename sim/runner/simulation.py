@@ -21,9 +21,9 @@ from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
-from libra.policies._hints import misspelt_overrides, stall_hint, unheard_events
+from libra.policies._hints import stall_hint
 from libra.policies.causal.history import CompletedTrajectory
-from libra.policies.guard import ignored_by
+from libra.policies.reachability import check_reachable
 from libra.record.derived.replicas import ReplicaUsage
 from libra.record.evidence import GIVEN_FILE, RunEvidence
 from libra.record.manifest import HostInfo, RunInfo, package_versions
@@ -120,6 +120,7 @@ def simulate(
         if _replans(resolved):
             record = both(record, plan_monitor.on_step)
         driver = make_driver(resolved, world, record, on_progress, learnt)
+        check_reachable(driver.controller.policies)
         if plans:
             log.begin(resolved, driver)
         if watch is not None:
@@ -213,16 +214,8 @@ def _samples(resolved: Resolved, writer: RunWriter, driver: SimDriver) -> Sample
 
 
 def _inactive_policy_warnings(resolved: Resolved, driver: SimDriver) -> list[str]:
-    """Return warnings for policies that never acted, and for policy code that is never called.
-
-    Misspelt overrides and handlers of ignored events are such code. A policy counts as never having acted
-    only if it says so in `idle_because`.
-    """
-    unreached: list[str] = []
-    for policy in driver.controller.policies:
-        unreached += misspelt_overrides(policy)
-        unreached += unheard_events(policy, ignored_by(policy))
-    return unreached + [
+    """Return a warning for each policy that says in `idle_because` why it never acted."""
+    return [
         f"{chosen.entry.kind} never acted, because {reason}"
         for chosen, policy in zip(resolved.policies.values(), driver.controller.policies, strict=False)
         if (reason := getattr(policy, "idle_because", ""))

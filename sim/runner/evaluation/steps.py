@@ -31,7 +31,7 @@ _SETTINGS: Final[dict[str, Any]] = {
     "global_resource_planner": {},  # Keep the plan fixed, and lend no GPUs.
     "policies.planning": {},
     "sim.faults": {},
-    "sim.max_sim_s": 1e9,  # The full run's time limit does not apply to this evaluation.
+    "sim.max_sim_s": None,  # The full run's time limit does not apply to this evaluation.
 }
 
 

@@ -13,10 +13,13 @@ from libra.config._findings.idle import layout_warnings
 from libra.config._findings.key_effects import unpriced_warnings
 from libra.config._findings.statement import job_lines, marks_of
 from libra.config._runnable.rules import faults, refusal_warnings, simulated_only
+from libra.config.job._origins import is_chosen
 from libra.config.job.priced_model import model_warnings
 from libra.config.resolve import Resolved
+from libra.core.errors import UserError
 from libra.cost.model_config import context_warnings
 from libra.workloads.opening import workload_warnings
+from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import WorkloadSource
 from sim.runner.inputs._defaults import sync_warnings
 from sim.runner.inputs._hosted import hosted_warnings
@@ -44,9 +47,13 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
 
     Args:
         source: The opened workload, or None to skip the workload checks.
+
+    Raises:
+        UserError: If a preset has too few prompts for the job's steps.
     """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
+    _check_prompts_last(resolved)
     broken = faults(resolved)
     warnings = [] if source is None else contradictions(experiment, source, resolved.workload_folder)
     warnings += [] if source is None else workload_warnings(source)
@@ -61,3 +68,23 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     warnings += sync_warnings(resolved)
     warnings += layout_warnings(resolved)
     return Findings(marks_of(resolved, simulated_only(resolved, broken)), warnings)
+
+
+def _check_prompts_last(resolved: Resolved) -> None:
+    """Raise UserError if the user has given both `total_steps` and a preset's `num_prompts`, and they conflict."""
+    experiment, document = resolved.experiment, resolved.document
+    workload, key = experiment.workload, "workload.num_prompts"
+    if workload.kind == "environment":
+        workload, key = workload.simulated, "workload.simulated.num_prompts"
+    if not (experiment.training and isinstance(workload, PresetWorkload) and workload.num_prompts):
+        return
+    needed = experiment.total_steps * (experiment.batch_size // experiment.n_samples)
+    is_given = not (document.stored or is_chosen(document, "total_steps") or is_chosen(document, key))
+    if is_given and workload.num_prompts * workload.num_epochs < needed:
+        epochs = f" in each of {workload.num_epochs} epochs" * (workload.num_epochs > 1)
+        raise UserError(
+            f"{workload.num_prompts:,}{epochs}, but {experiment.total_steps:,} steps train on {needed:,} prompts",
+            place=document.origin(tuple(key.split("."))),
+            key=key,
+            fix="set it to null for as many as the run needs, or lower total_steps",
+        )

@@ -42,7 +42,7 @@ SHIPPED = ["sync", "pipelinerl", "seer"]
 
 
 def simulations(folder):
-    return Simulations(folder, provenance(print), LocalProcesses(1), fresh=False)
+    return Simulations(folder, provenance(), LocalProcesses(1), fresh=False)
 
 
 @pytest.fixture(scope="module")

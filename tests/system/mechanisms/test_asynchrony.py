@@ -37,6 +37,7 @@ JOB = {
     "max_concurrent_rollouts": 64,
     "heterogeneous_rollout": {"instances": [{"tp": 1}]},
     "workload": {"kind": "preset", "preset": "polytrace_math", "num_prompts": 256, "tail_weight": 2.0},
+    "policies": {"admission": {"beyond_last_step": True}},  # as in the middle of a long run
     "sim": {"metrics_period_s": 0},
 }
 COLOCATED = {"colocate": True, "train_gpus": 2, "heterogeneous_rollout.instances": [{"tp": 1, "count": 2}]}

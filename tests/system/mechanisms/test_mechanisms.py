@@ -65,6 +65,7 @@ def test_after_a_swap_of_all_replicas_the_first_one_up_does_not_keep_all_the_wor
         "enabled": True,
         "initial_allocation_strategy": "configured",
         "runtime_cluster_swap_enabled": True,
+        "runtime_reconfigure_training": True,
     }
     planner |= {"force_rollout_tp_list": [2] * 4, "force_runtime_reconfigure": True, "warmup_steps": 0}
     job = {
@@ -79,6 +80,7 @@ def test_after_a_swap_of_all_replicas_the_first_one_up_does_not_keep_all_the_wor
         "n_samples": 8,
         "max_concurrent_rollouts": 768,
         "total_steps": 4,
+        "policies": {"admission": {"beyond_last_step": True}},
     }
     job |= {"workload": {"kind": "preset", "preset": "polytrace_long_math", "num_prompts": 400}}
     job["heterogeneous_rollout"] = {

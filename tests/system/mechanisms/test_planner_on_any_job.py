@@ -92,6 +92,7 @@ def test_a_plan_whose_replica_was_refused_is_not_tried_again():
     """A calibration prices TP 2 of this model and GPU, and none prices the planner's TP 4."""
     job = draw_job(1015).settings | {"total_steps": 25, "train_gpus": 14, INSTANCES: [{"tp": 2}]}
     job |= {f"{PLANNER}.enabled": True, f"{PLANNER}.runtime_cluster_swap_enabled": True}
+    job |= {f"{PLANNER}.runtime_reconfigure_training": True, "policies.admission.beyond_last_step": True}
     job["cost"] = {"transition": {"start_warm_s": 13.6}}  # A change is cheap, and restarts no trainer.
     run = sim.run({}, set=job | {f"{PLANNER}.initial_allocation_strategy": "configured"})
     assert (run.record.actions["type"] == "StartReplica").sum() <= 3

@@ -269,7 +269,12 @@ def found(world: LendingWorld, dp: int, *rollout_tp: int) -> None:
 
 @pytest.mark.parametrize("dies", [False, True])
 def test_another_plan_waits_for_loans_in_its_way_and_is_dropped_if_a_replica_dies(dies):
-    planner = {"enabled": True, "plan_interval": 3, "reconfiguration_cost_s": 0.0}
+    planner = {
+        "enabled": True,
+        "plan_interval": 3,
+        "reconfiguration_cost_s": 0.0,
+        "runtime_reconfigure_training": True,
+    }
     world = lending_world(wants=0, **planner, runtime_online_replanning=False)
     while not world.of(act.SolvePlan):  # the first look waits for all that the run began with
         world.train()

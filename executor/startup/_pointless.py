@@ -1,0 +1,33 @@
+"""Refuses settings of a new run that have no effect, or with which it cannot learn.
+
+A resumed run keeps the settings that it began with.
+"""
+
+from typing import Final
+
+from executor.system.launchers.steps import is_withheld
+from libra.config._executor.trainer import TrainerConfig
+from libra.config.resolve import Resolved
+from libra.core.errors import UserError
+
+_VISIBLE_LR: Final = 1e-3
+"""The lowest learning rate at which one Adam step changes any bfloat16 weight below 0.5."""
+
+
+def check_new_run(resolved: Resolved, trainer: TrainerConfig, engine_dtype: str) -> None:
+    """Raise UserError if a setting has no effect, or the engines would round away the trainer's updates."""
+    resolved.experiment.global_resource_planner.check_effects()
+    if withheld := [name for name in resolved.private["slurm"].keep_env if is_withheld(name)]:
+        raise UserError(
+            f"{withheld[0]} describes one step or rank, and is never passed on",
+            key="slurm.keep_env",
+            fix="remove it",
+        )
+    # A bfloat16 trainer has no such problem, because it rounds its updates without bias.
+    if trainer.dtype == "float32" != engine_dtype and not trainer.lora and trainer.optimizer.lr < _VISIBLE_LR:
+        raise UserError(
+            "float32, but the engines round the weights to bfloat16, which drops most updates at lr "
+            f"{trainer.optimizer.lr:g}",
+            key="executor.trainer.dtype",
+            fix="set it to bfloat16, or executor.engines.dtype to float32",
+        )
