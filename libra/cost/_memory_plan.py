@@ -489,7 +489,7 @@ def _pause_plan(
     config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines, cache_bytes: int
 ) -> MemoryPlan | None:
     """Return the plan in which engines keep their memory during training, or None if it does not fit."""
-    engine_gib = _engine_gib(job, engines, cache_bytes)
+    engine_gib = max(_engine_gib(job, engines, cache_bytes), engines.sleeping_gib)
     if _trainer_budget_gib(job.pool.gpu, engine_gib) <= 0 or cache_bytes < _min_cache_bytes(job, engines):
         return None
     smaller = _gpu_left_by_engine(job.pool.gpu, engine_gib)

@@ -8,13 +8,13 @@ from dataclasses import replace
 import pytest
 import yaml
 
-import sim
 from executor.cli.main import main as executor_main
 from libra.cost.hardware import GIB
 from libra.cost.training.memory import feasibility, fit_recompute
 from sim._calls.job_check import given_job
 from sim.cli.main import main
 from sim.model.cluster import build_world
+from sim.search.space import FAMILIES, Space
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
@@ -73,7 +73,7 @@ def test_logits_are_chunked_where_offloading_is_not_enough():
 def test_a_simulated_trainer_that_shrinks_plans_its_memory_anew():
     larger = job_of(TIGHT, {"train_gpus": 32, "heterogeneous_rollout.instances": [{"tp": 8}]})
     assert not larger.experiment.train_layout().optimizer_offload_fraction
-    assert build_world(larger).cluster.trainer((4, 1, 1, 1, 1, 1, 32768)).step_s(4096, 1) > 0
+    assert build_world(larger).cluster.trainers.plan((4, 1, 1, 1, 1, 1, 32768)).step_s(4096, 1) > 0
 
 
 def test_a_plan_states_the_host_memory_of_its_offloaded_optimizer(tmp_path, capsys):
@@ -110,13 +110,24 @@ def drawn_job(rng):
     }
 
 
-@pytest.mark.parametrize(
-    "first", [0, *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 200, 4))]
-)
-def test_no_plan_and_no_winner_fills_over_95_percent_of_a_gpu(first, tmp_path):
-    for seed in range(first, first + 4):
-        job = drawn_job(random.Random(seed))
-        planned = job_of(job)
-        assert filled_share(planned.experiment) <= 0.95, (seed, "plan")
-        sim.search(job, candidates=3, steps=1, seeds=2, choices=False, jobs=1, out=tmp_path / str(seed))
-        assert filled_share(job_of(tmp_path / str(seed) / "best.yaml").experiment) <= 0.95, (seed, "winner")
+def setups_of(space):
+    """Yield the placements among which a search finds its winner."""
+    for is_colocated, mechanisms in FAMILIES:
+        for plan in space.colocations if is_colocated else space.splits:
+            if space.allows(setup := space.setup(plan, colocated=is_colocated, mechanisms=mechanisms)):
+                yield setup
+
+
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 200), marks=pytest.mark.soak)])
+def test_no_plan_and_no_possible_winner_fills_over_95_percent_of_a_gpu(seeds):
+    shares = {}
+    for seed in seeds:
+        planned = job_of(drawn_job(random.Random(seed)))
+        shares[seed, "the plan"] = filled_share(planned.experiment)
+        space = Space(planned.document)
+        shares |= {
+            (seed, str(each)): filled_share(space.resolved(each).experiment) for each in setups_of(space)
+        }
+    print(f"{len(shares)} placements, the fullest at {max(shares.values()):.1%}")
+    assert len(shares) > 3 * len(seeds)
+    assert {key: share for key, share in shares.items() if share > 0.95} == {}
