@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 from libra.config._findings.concurrency import staleness_window
 from libra.config._sources.arguments import Experiment
 from libra.config._workload import opened_workload
-from libra.config.job._origins import is_chosen
+from libra.config.choices import is_chosen
 from libra.config.resolve import Resolved
 from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT, limits_label
 from libra.core._error_parts import option

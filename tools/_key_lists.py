@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from executor.runtime._changes import _EVALUATION_KEYS, _TRAINING_KEYS
 from executor.runtime.store._identity import CHANGEABLE
 from libra.config._findings.key_effects import UNPRICED
-from libra.config.job._aliases import ALIASES, MIRRORED
+from libra.config._loading.aliases import ALIASES, MIRRORED
 from tools.config_tables import listed, table
 
 

@@ -10,11 +10,11 @@ from executor.startup._checks.memory import check_host_memory, engine_gib_in_a_s
 from executor.startup.plan import RunPlan, train_layout
 from executor.startup.planning import real_solver
 from executor.startup.trainer import plan_trainer
-from libra.config._completion.resuming import recorded_choices
+from libra.config.choices import recorded_choices
 from libra.config._reading.origin import SET
-from libra.config.job._aliases import shown
-from libra.config.job._memory import is_left_to_plan, leanest_settings
-from libra.config.job._origins import OUT_OF_MEMORY
+from libra.config._loading.aliases import shown
+from libra.config._deriving.memory import is_left_to_plan, leanest_settings
+from libra.config.choices import OUT_OF_MEMORY
 from libra.core.errors import UserError
 
 

@@ -24,7 +24,7 @@ from executor.trainer._models.shape import (
 )
 from executor.trainer.checkpoint_facts import read_facts
 from libra.config._models.hub_config import cached_snapshot
-from libra.config.job._adapter import ADAPTER_CONFIG
+from libra.config._loading.adapter import ADAPTER_CONFIG
 from libra.core.errors import UserError
 from libra.cost.model_config import ModelConfig, is_hub_id
 from libra.system._hub_retries import passing_refusal, retried

@@ -14,7 +14,7 @@ import numpy as np
 from libra.config._engine_layouts import spreads_experts, wide_sizes
 from libra.config._runnable.data_parallel import dp_obstacle
 from libra.config.problem import ROLLOUT_TP, with_replicas
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.cost._architectures import is_cpu
 from libra.cost.hardware import Model, shares_kv_heads

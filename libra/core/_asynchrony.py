@@ -8,6 +8,8 @@ AHEAD: Final = "max_batches_ahead"
 AGE: Final = "max_head_offpolicyness"
 NO_AGE_LIMIT: Final = 1_000_000
 """The staleness bound that means "unlimited", since policies require an integer."""
+NO_LIMIT_IN_FLIGHT: Final = 1_000_000
+"""The number of trajectories in flight, in all or on one replica, that means "unlimited"."""
 _ROUNDING_TOLERANCE: Final = 1e-9
 
 

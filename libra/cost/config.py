@@ -29,8 +29,8 @@ class CostConfig:
     transition: TransitionCostConfig = field(default_factory=TransitionCostConfig)
     migration: MigrationCostConfig = field(default_factory=MigrationCostConfig)
     profile: Literal["generic", "libra", "nemo_rl", "nemo_rl_0.8", "slime", "verl"] | None = None
-    """The RL framework to simulate, which supplies defaults for settings that the job omits. If null, it is
-    `libra` for a training job and `generic` otherwise.
+    """The RL framework to simulate, which supplies defaults for settings that the job omits. The default is
+    `libra`, the executor's own trainer and weight sync.
     """
     fitted_sizes: dict[str, tuple[float, float]] = field(default_factory=dict[str, tuple[float, float]])
     """The minimum and maximum of each workload size, such as `tokens_per_step`, in the run to which

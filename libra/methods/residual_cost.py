@@ -37,7 +37,7 @@ class ResidualCostConfig:
     """The upper bound in tokens of each remaining-length bucket, except the last, which is unbounded."""
     decode_s: dict[int, tuple[float, ...]] = field(default_factory=dict[int, tuple[float, ...]])
     """The remaining decoding time of each length bucket, by TP size. It overrides Libra's cost model."""
-    max_queue_length: int = 100
+    max_queue_length: int = 1_000_000
     cmlfq_warm_start_tree: str = ""
 
     def __post_init__(self) -> None:

@@ -1,8 +1,10 @@
-"""Infers what Libra chose for a training run of release 0.7 or earlier, whose `run.json` has no `choices`.
+"""Reads what Libra chose for a stored training run. Up to release 0.7, `run.json` has no `choices`.
 
 The functions take two config trees: the user's `job`, and the run's `stored` config.
 """
 
+from collections.abc import Mapping
+from copy import deepcopy
 from typing import Any, Final, Literal
 
 from libra.migrations._tree import Tree, value_of
@@ -12,11 +14,12 @@ _PLAN_VERSION: Final = "trainer.memory_plan_version"
 _SHARES: Final = "trainer.share_prompts"
 _OFFLOAD: Final = "trainer.optimizer.optimizer_cpu_offload"
 
+_IN_FLIGHT: Final = "max_concurrent_rollouts"
+_QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
+FIRST_SPLIT: Final = "global_resource_planner.initial_allocation_strategy"
+
 _SIZES: Final = ("hardware_config", "cluster", "heterogeneous_rollout.max_model_len")
-_FROM_TABLE: Final = (
-    *("n_samples", "batch_size", "total_steps", "max_head_offpolicyness", "max_concurrent_rollouts"),
-    "heterogeneous_rollout.scheduling.max_queue_length",
-)
+_FROM_TABLE: Final = ("n_samples", "batch_size", "total_steps", "max_head_offpolicyness", _IN_FLIGHT, _QUEUE)
 _PLACEMENT: Final = (
     *(
         "colocate",
@@ -30,7 +33,34 @@ _REMEDIES: Final = {_OFFLOAD: True, "trainer.logits_chunk_tokens": 1024}
 """What Libra set if the trainer did not fit otherwise."""
 
 
-def unrecorded_choices(
+def stored_choices(job: Tree, stored: Tree, recorded: Mapping[str, str] | None, *, is_placed: bool) -> dict[str, Tree]:
+    """Return the values that Libra chose for the run, by kind of choice and key.
+
+    Args:
+        recorded: The kind of each chosen key, or None if the run did not record them.
+        is_placed: Whether the job fully specifies its GPU placement.
+    """
+    has_table = value_of(job, "workload.kind") in ("turns", "run")
+    kinds = _unrecorded_choices(stored, is_placed=is_placed, has_table=has_table) if recorded is None else recorded
+    values: dict[str, Tree] = {"job": {}, "placement": {}, "out_of_memory": {}}
+    for key, kind in kinds.items():
+        if (value := value_of(stored, key)) is not None:
+            values[kind][key] = deepcopy(value)
+    if recorded is None:
+        values["job"] |= _unrecorded_memory_choices(job, stored)
+    # Earlier releases set the router's queue to the limit in flight, which a resume may raise.
+    if value_of(job, _IN_FLIGHT) not in (None, stored[_IN_FLIGHT]):
+        values["job"].pop(_QUEUE, None)
+    return values
+
+
+def kept_value(stored: Tree, key: str) -> Any:
+    """Return the value with which a key that the job leaves out must resume."""
+    # Once a run has planned its first split, it stores `configured` in place of the default that it began with.
+    return "grp" if key == FIRST_SPLIT else deepcopy(value_of(stored, key))
+
+
+def _unrecorded_choices(
     stored: Tree, *, is_placed: bool, has_table: bool
 ) -> dict[str, Literal["job", "placement"]]:
     """Return the config keys that Libra may have chosen, each with its kind of choice.
@@ -51,7 +81,7 @@ def unrecorded_choices(
     return kinds
 
 
-def unrecorded_memory_choices(job: Tree, stored: Tree) -> dict[str, Any]:
+def _unrecorded_memory_choices(job: Tree, stored: Tree) -> dict[str, Any]:
     """Return the memory settings that the resumed run keeps, where the job does not set its own.
 
     The memory plan itself is not stored, but it is deterministic, so these keys and the job's sizes reproduce

@@ -5,7 +5,7 @@ from dataclasses import replace
 from math import ceil
 from typing import Final
 
-from libra.config._completion.table import fewest_steps
+from libra.config._deriving.table import fewest_steps
 from libra.config.planning import workload_sizes
 from sim.search._confirming import FreshSeeds
 from sim.search._progress import duration

@@ -3,8 +3,8 @@
 from functools import partial
 
 from libra.config._findings.concurrency import concurrency_warnings, staleness_window
-from libra.config.job._origins import PLANNED
-from libra.config.job.priced_model import model_warnings
+from libra.config.choices import PLANNED
+from libra.config._deriving.model import model_warnings
 from libra.cost.serving.sources import rollout_costs
 from sim.runner.inputs._defaults import sync_warnings
 from sim.search._rollout_notes import rollout_notes

@@ -20,7 +20,7 @@ from executor.trainer._common.pretrained import from_pretrained
 from executor.trainer._models.shape import float32_weights
 from executor.trainer.batch import Sample
 from executor.trainer.spec import TrainerSpec
-from libra.config.job._adapter import ADAPTER_WEIGHTS, matrix_key
+from libra.config._loading.adapter import ADAPTER_WEIGHTS, matrix_key
 from libra.cost.model_config import ModelConfig
 
 

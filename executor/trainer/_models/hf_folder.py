@@ -16,7 +16,7 @@ from torch import Tensor
 from executor.tasks.environments._serving import write_own_stop_tokens
 from executor.trainer._models.shape import SMALL_FILE_SUFFIXES
 from executor.trainer.buckets import buckets
-from libra.config.job._adapter import ADAPTER_CONFIG
+from libra.config._loading.adapter import ADAPTER_CONFIG
 from libra.system import atomic
 
 _FILE_BYTES = 3 * 10**9

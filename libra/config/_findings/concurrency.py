@@ -3,7 +3,7 @@
 from math import ceil
 from typing import Final
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import value_at
 from libra.core._asynchrony import AGE, AHEAD, groups_ahead

@@ -9,7 +9,7 @@ from libra.config._runnable.fp8 import fp8_keys, why_no_fp8
 from libra.config._runnable.rules import refusal_warnings
 from libra.config._runnable.speculation import check_draft_model
 from libra.config._runnable.vllm import vllm_on_paper
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.cost.serving._speculation import KEY, SpeculationConfig
 

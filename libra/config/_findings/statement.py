@@ -6,8 +6,8 @@ The line gives the batch size, group size, staleness bound, concurrency and GPU 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
-from libra.config.job._origins import choices_of, is_chosen
-from libra.config.resolve import Resolved
+from libra.config.choices import choices_of, is_chosen
+from libra.config.resolved import Resolved
 from libra.core._asynchrony import AGE, AHEAD, describe_limits, stored_batches_ahead
 from libra.core._layouts import gpus_of, name_of
 

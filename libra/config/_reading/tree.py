@@ -3,7 +3,7 @@
 import os
 import shlex
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeAlias, cast
 
@@ -27,6 +27,8 @@ class Document:
         policies: Already loaded policy classes (`PolicyEntry`) by role and kind, which need no import.
         stored: Whether this is a complete config that a run saved. If so, no defaults are filled in, and the
             files that it refers to may no longer exist.
+        is_settled: Whether the tree has what Libra chose from the job's table and record, so that resolving it
+            again need not read them.
     """
 
     tree: Tree = field(default_factory=dict[str, Any])
@@ -35,6 +37,7 @@ class Document:
     source: str = "the experiment"
     policies: Mapping[tuple[str, str], Any] = field(default_factory=dict[tuple[str, str], Any])
     stored: bool = False
+    is_settled: bool = False
 
     def origin(self, path: KeyPath) -> Origin:
         """Return where the value at `path` was set, falling back to its nearest enclosing section."""
@@ -67,9 +70,7 @@ class Document:
 
     def copy(self) -> "Document":
         """Return a copy whose tree and origins can be modified independently."""
-        return Document(
-            copied(self.tree), dict(self.origins), self.directory, self.source, self.policies, self.stored
-        )
+        return replace(self, tree=copied(self.tree), origins=dict(self.origins))
 
     def replace(self, dotted: str, value: Any, origin: str) -> None:
         """Set the value at a dotted key path, replacing any existing value or section without merging.
@@ -89,6 +90,15 @@ class Document:
             node = cast(Tree, child)
         _put(node, path[-1], value)
         self.claim(path, origin)
+
+    def remove(self, dotted: str) -> None:
+        """Remove the value at a dotted key path, if there is one."""
+        *sections, name = dotted.split(".")
+        node: Any = self.tree
+        for key in sections:
+            node = cast(Tree, node).get(key) if isinstance(node, dict) else None
+        if isinstance(node, dict):
+            cast(Tree, node).pop(name, None)
 
     def claim(self, path: KeyPath, origin: str) -> None:
         """Record `origin` as the source of `path` and everything under it, including absent keys."""

@@ -2,7 +2,7 @@
 
 from libra.config._launchers import abilities_of
 from libra.config._runnable.vllm import Installed, has_own_worker_extension
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 
 _ENGINE = "heterogeneous_rollout.engine"

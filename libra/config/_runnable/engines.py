@@ -7,7 +7,7 @@ from libra.config._launchers import abilities_of
 from libra.config._runnable.caches import check_caches
 from libra.config._runnable.fp8 import as_served
 from libra.config._runnable.vllm import Device, Installed, flag_name
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core._error_parts import Key
 from libra.core._layouts import layout_name
 from libra.core.errors import UserError

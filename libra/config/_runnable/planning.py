@@ -4,7 +4,7 @@ from typing import Final
 
 from libra.config._launchers import abilities_of
 from libra.config.planning import problem_of
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.config.unchecked import origin_at
 from libra.core._error_parts import Key
 from libra.core.errors import UserError, changed

@@ -1,7 +1,7 @@
 """Checks that a job has a trainer and the tasks needed for training and evaluation."""
 
 from libra.config.policies._start_ahead import lacks_evaluation_room
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
 from libra.workloads.environment import EnvironmentWorkload

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from libra.config._executor.engines import EnginesConfig
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 

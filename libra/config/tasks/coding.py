@@ -29,7 +29,7 @@ class R2EGymConfig:
     backend: Literal["local", "apptainer", "docker"] = "local"
     """Where commands run; `docker` and `apptainer` use the image specified in each row."""
     container: ContainerCommands = field(default_factory=ContainerCommands)
-    max_turns: int = 4
+    max_turns: int = 40
     """Maximum turns, after which the repository is graded."""
     max_prompt_tokens: int = 0
     """End and grade an episode whose next prompt is longer than this; 0 means no limit."""

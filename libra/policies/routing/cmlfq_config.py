@@ -6,6 +6,7 @@ from itertools import pairwise
 from math import inf
 from typing import Final, Literal
 
+from dataclasses import field
 from libra.policies.causal.signals import CHARACTERS_PER_TOKEN, SignalConfig
 from libra.policies.causal.tree import TreeConfig
 from libra.policies.routing._bucket_sizes import derived_sizes
@@ -67,8 +68,10 @@ class CmlfqConfig:
     """The waiting time after which a trajectory is promoted by one priority level. The default is about one
     long turn.
     """
-    max_queue_length: int = 100
-    """The maximum number of turns in flight per replica."""
+    max_queue_length: int = field(default=100, metadata={"spills": True})
+    """The maximum number of turns in flight per replica. A full replica passes work on to others. The default
+    rises to a replica's share of `max_concurrent_rollouts`, so that it holds nothing back.
+    """
     enable_fallback: bool = True
     """Let trajectories spill to other buckets when their own is full or crowded."""
     cmlfq_spill_ratio: float | None = None

@@ -7,6 +7,7 @@ from typing import Final, Literal
 
 import numpy as np
 
+from dataclasses import field
 from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import PromptId, ReplicaId
@@ -33,8 +34,10 @@ class IdTurnConfig:
     scheduler_type: Literal["id_turn"] = "id_turn"
     id_turn_buckets: tuple[Bucket, ...] = DEFAULT_BUCKETS
     """The buckets of remaining trajectory length, in increasing order."""
-    max_queue_length: int = 100
-    """The maximum number of trajectories per replica."""
+    max_queue_length: int = field(default=100, metadata={"spills": True})
+    """The maximum number of trajectories per replica. A full replica passes work on to others. The default
+    rises to a replica's share of `max_concurrent_rollouts`, so that it holds nothing back.
+    """
     cmlfq_tree_path: str = ""
     """The file stem for saving the trajectory history. A relative path is under the run's `evidence/`."""
     cmlfq_warm_start_tree: str = ""

@@ -6,6 +6,7 @@ from typing import Literal
 
 import numpy as np
 
+from dataclasses import field
 from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import ReplicaId, ReplicaStatus
@@ -68,8 +69,10 @@ class LengthAwareConfig:
     """When a trajectory may migrate to another replica. `every_turn` ignores where its prefix is cached."""
     enable_fallback: bool = True
     """Use other TP sizes when the preferred ones are full."""
-    max_queue_length: int = 100
-    """The maximum number of trajectories per replica."""
+    max_queue_length: int = field(default=100, metadata={"spills": True})
+    """The maximum number of trajectories per replica. A full replica passes work on to others. The default
+    rises to a replica's share of `max_concurrent_rollouts`, so that it holds nothing back.
+    """
     cmlfq_tree_path: str = ""
     """The file stem for saving the trajectory history. A relative path is under the run's `evidence/`."""
     cmlfq_warm_start_tree: str = ""

@@ -7,6 +7,7 @@ from typing import Literal
 
 import numpy as np
 
+from libra.core._asynchrony import NO_LIMIT_IN_FLIGHT
 from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import ReplicaId, ReplicaStatus
@@ -24,7 +25,7 @@ class LoadBalanceConfig:
     """Choose the least loaded replica, the next in round-robin order, or the least loaded relative to its weight."""
     sticky: bool = True
     """Keep all turns of a trajectory on one replica."""
-    max_queue_length: int = 100
+    max_queue_length: int = NO_LIMIT_IN_FLIGHT
     """The maximum number of trajectories per replica, or of in-flight turns if `sticky` is false."""
     weights: dict[int, float] = field(default_factory=dict[int, float])
     """The relative capacity of each TP size, for the `weighted` strategy. The default is the TP size itself."""

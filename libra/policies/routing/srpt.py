@@ -7,6 +7,7 @@ from typing import Final, Literal
 import numpy as np
 import numpy.typing as npt
 
+from libra.core._asynchrony import NO_LIMIT_IN_FLIGHT
 from libra.core import events as ev
 from libra.core.actions import Action
 from libra.core.events import Event
@@ -120,7 +121,7 @@ class SrptConfig:
     """The relative capacity of each TP size. The default is the TP size itself."""
     rebalance_ratio: float = 2.0
     """Migrate a trajectory if its replica has this many times the best replica's work per weight. 0 disables this."""
-    max_queue_length: int = 100
+    max_queue_length: int = NO_LIMIT_IN_FLIGHT
     """The maximum number of trajectories per replica."""
     cmlfq_tree_path: str = ""
     """The file stem for saving the trajectory history. A relative path is under the run's `evidence/`."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from libra.config._findings.margins import describe_error, least_certain
 from libra.config._findings.statement import PLACEMENT, job_lines, placement_of
-from libra.config.job._profiles import VERSIONS
+from libra.config._loading.profiles import VERSIONS
 from libra.core._names import listed
 from libra.cost.hardware import find_gpu
 from libra.migrations.record import cost_methods_of

@@ -7,14 +7,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from libra.config._completion.forms import staleness_warnings
-from libra.config._completion.table import contradictions
+from libra.config._deriving.table import contradictions
 from libra.config._findings.fast_rollouts import unused_draft
 from libra.config._findings.idle import layout_warnings
 from libra.config._findings.key_effects import unpriced_warnings
 from libra.config._findings.statement import job_lines, marks_of
 from libra.config._runnable.rules import faults, refusal_warnings, simulated_only
-from libra.config.job._origins import is_chosen
-from libra.config.job.priced_model import model_warnings
+from libra.config.choices import is_chosen
+from libra.config._deriving.model import model_warnings
+from libra.config._deriving.model import model_warnings
 from libra.config.resolve import Resolved
 from libra.core.errors import UserError
 from libra.cost.model_config import context_warnings

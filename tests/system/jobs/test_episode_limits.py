@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 import sim
 from executor.tasks.environments import registry
 from libra.config.document import mapping_document
-from libra.config.job._episodes import BUILT_IN
+from libra.config._deriving.episodes import BUILT_IN
 from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from libra.record.reader import Run

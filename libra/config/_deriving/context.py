@@ -1,0 +1,202 @@
+"""Derives a job's context length and its limit on new tokens, from its task, its table and its model."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from math import ceil
+from typing import Final, NamedTuple
+
+from libra.config._deriving.episodes import task_limits
+from libra.config._deriving.model_traits import longest_context, stated_context, thinks
+from libra.config._deriving.presets import task_presets
+from libra.config._deriving.table import RecordedSizes
+from libra.config._executor.sampling import SamplingConfig
+from libra.config._spec.section import default_of
+from libra.config._spec.spec import Spec
+from libra.config.choices import CHOSEN, FROM_TABLE
+from libra.config.schema import HeterogeneousRolloutConfig
+from libra.config.tasks.agent import AgentConfig
+from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
+from libra.config.tasks.questions import DapoMathConfig, SearchR1Config
+from libra.workloads.parquet import RunWorkload
+from libra.workloads.preset import load_preset
+from libra.workloads.synthetic import PresetWorkload, SyntheticSource
+from libra.workloads.turn_table import TurnTableWorkload
+
+CONTEXT: Final = "heterogeneous_rollout.max_model_len"
+NEW_TOKENS: Final = "executor.sampling.max_new_tokens"
+PROMPT_TOKENS: Final = 2048
+"""The tokens reserved for the initial prompt when Libra chooses the context length."""
+_UNIT: Final = 1024
+_CHARACTERS_PER_TOKEN: Final = 3
+"""The assumed characters per token, below the four of English because code and logs are denser."""
+_SHORT_TURN_TOKENS: Final = 256
+_SHORT_RESULT_TOKENS: Final = 512
+_ONE_LINE_TOKENS: Final = 32
+_ALL_RESULTS_TOKENS: Final = 32_768
+"""The most tokens reserved for all of an episode's tool results, since few reach their limit."""
+
+_PLAIN_TURN_TOKENS: Final[int] = default_of(SamplingConfig, "max_new_tokens")
+_CODING_TURN_TOKENS: Final = 4096
+_DAPO_TOKENS: Final = 20_480
+"""The response limit of DAPO (arXiv:2503.14476)."""
+_THINKING_ANSWER_TOKENS: Final = 32_768
+"""The response limit with which Qwen3's thinking mode was evaluated (arXiv:2505.09388)."""
+_THINKING_TURN_TOKENS: Final = 8192
+"""The assumed limit for a thinking model's turn in an episode of several."""
+
+
+class Turns(NamedTuple):
+    """The number of turns in an episode, and the tokens of a tool's longest result.
+
+    Attributes:
+        is_known: Whether the numbers come from a built-in task, and are not assumed.
+    """
+
+    count: int
+    result_tokens: int = 0
+    is_known: bool = False
+
+    def roomy_tokens(self, turn_tokens: int) -> int:
+        """Return a context with room for the prompt, every turn at its limit, and most tool results."""
+        results = min((self.count - 1) * self.result_tokens, _ALL_RESULTS_TOKENS)
+        return PROMPT_TOKENS + self.count * turn_tokens + results
+
+    def least_tokens(self, turn_tokens: int) -> int:
+        """Return a minimal context, which assumes short turns and only one tool result of maximum length."""
+        turns = self.count * min(turn_tokens, _SHORT_TURN_TOKENS)
+        return turns + self.result_tokens + (self.count - 2) * min(self.result_tokens, _SHORT_RESULT_TOKENS)
+
+
+def turns_of(spec: Spec) -> Turns:
+    """Return the turns that the job's task allows. A task counts as single-turn unless it says otherwise."""
+    task = spec.task
+    if isinstance(task, AgentConfig):  # Its call limit is only a safeguard, and calls need not share a context.
+        return Turns(2, _ALL_RESULTS_TOKENS)
+    if task is None:
+        count = spec.environment and spec.environment.environment.get("max_turns")
+        return Turns(count, _SHORT_RESULT_TOKENS) if type(count) is int and count > 1 else Turns(1)
+    match task:
+        case CodeAgentConfig() | R2EGymConfig() | DapoMathConfig(tool="python"):
+            characters = task.sandbox.output_limit_bytes
+        case SearchR1Config():
+            characters = task.num_hits * task.max_hit_characters
+        case _:
+            characters = _ONE_LINE_TOKENS * _CHARACTERS_PER_TOKEN
+    return Turns(task_limits(task).max_turns or 1, ceil(characters / _CHARACTERS_PER_TOKEN), is_known=True)
+
+
+def derive_lengths(spec: Spec, table: RecordedSizes | None, fits: Callable[[int], bool]) -> None:
+    """Set `max_model_len`, and for a task `max_new_tokens`, within what the model allows.
+
+    Args:
+        table: The sizes of the rollouts that the job plays or is simulated with.
+        fits: Whether any placement on the job's cluster has room for a context of this length.
+
+    Raises:
+        UserError: If the given context exceeds what the model's `config.json` allows.
+    """
+    given = spec.experiment.heterogeneous_rollout.max_model_len
+    if given and given > (stated := stated_context(spec) or given):
+        raise spec.error(
+            CONTEXT,
+            f"{given:,}, but the model's config.json allows {stated:,} tokens, so an engine would refuse it; "
+            "lower it, or add rope scaling to that file",
+        )
+    if spec.environment:
+        _derive_for_task(spec, table, fits)
+    elif table:
+        # Only a `config.json` can contradict a table, whose job may have extended its model's context.
+        context = _table_context(spec, table)
+        spec.choose({CONTEXT: min(context, stated_context(spec) or context)}, FROM_TABLE)
+    elif given is None:
+        spec.choose({CONTEXT: min(_preset_context(spec.experiment.workload), longest_context(spec))}, CHOSEN)
+
+
+def cut_at_model_limit(spec: Spec) -> None:
+    """End a preset's trajectories where the model's context does, as a real run would, and not refuse them."""
+    workload, context = spec.experiment.workload, spec.experiment.heterogeneous_rollout.max_model_len or 0
+    if isinstance(workload, PresetWorkload) and workload.max_context_tokens is None:
+        limit = max(context, longest_context(spec))
+        preset = load_preset(workload.preset)
+        if preset.first_prompt_tokens.maximum < limit < preset.max_context_tokens:
+            spec.experiment.workload = replace(workload, max_context_tokens=limit)
+            spec.credit("workload.max_context_tokens", limit, CHOSEN)
+
+
+def _preset_context(workload: object) -> int:
+    if isinstance(workload, PresetWorkload):
+        return workload.max_context_tokens or load_preset(workload.preset).max_context_tokens
+    return default_of(HeterogeneousRolloutConfig, "max_model_len")
+
+
+def _table_context(spec: Spec, table: RecordedSizes) -> int:
+    played = spec.environment.simulated if spec.environment else spec.experiment.workload
+    limit = played.max_context_tokens if isinstance(played, TurnTableWorkload | RunWorkload) else None
+    return (min(table.longest_tokens, limit or table.longest_tokens) // _UNIT + 1) * _UNIT
+
+
+def _derive_for_task(spec: Spec, table: RecordedSizes | None, fits: Callable[[int], bool]) -> None:
+    given_tokens, context = spec.executor.sampling.max_new_tokens, spec.experiment.heterogeneous_rollout.max_model_len
+    if given_tokens and context:
+        return
+    wanted_tokens = given_tokens or _wanted_new_tokens(spec, table)
+    if context is None:
+        contexts = _task_contexts(spec, table, wanted_tokens)
+        context = next(filter(fits, contexts[:-1]), contexts[-1])
+    new_tokens = max(_PLAIN_TURN_TOKENS, min(wanted_tokens, context - PROMPT_TOKENS))
+    spec.choose({CONTEXT: context, NEW_TOKENS: new_tokens}, CHOSEN)
+
+
+def _wanted_new_tokens(spec: Spec, table: RecordedSizes | None) -> int:
+    """Return a limit on a turn's tokens that cuts few turns of this task and model."""
+    task = spec.task
+    if task and (own := task_limits(task).max_turn_tokens):
+        return max(own, _PLAIN_TURN_TOKENS)
+    is_single_turn = turns_of(spec).count == 1
+    wanted = [_PLAIN_TURN_TOKENS, _simulated_turn_tokens(spec, table)]
+    if thinks(spec):
+        wanted.append(_THINKING_ANSWER_TOKENS if is_single_turn else _THINKING_TURN_TOKENS)
+    if isinstance(task, DapoMathConfig):
+        wanted.append(_DAPO_TOKENS)
+    if isinstance(task, AgentConfig | CodeAgentConfig | R2EGymConfig):
+        wanted.append(_CODING_TURN_TOKENS)
+    return max(wanted)
+
+
+def _simulated_turn_tokens(spec: Spec, table: RecordedSizes | None) -> int:
+    """Return the longest turn of the lengths that the user gave for the task, rounded up, or 0."""
+    simulated = spec.environment and spec.environment.simulated
+    longest = table.longest_turn_tokens if table else 0
+    if isinstance(simulated, PresetWorkload) and simulated.preset not in task_presets(spec, turns_of(spec).count):
+        longest = int(SyntheticSource(simulated, seed=0, n_samples=16).chunk(0).output_tokens.max())
+    return ceil(longest / _UNIT) * _UNIT
+
+
+def _task_contexts(spec: Spec, table: RecordedSizes | None, new_tokens: int) -> list[int]:
+    """Return the contexts to try, longest first: what the task can use, and then the powers of two below it."""
+    limits = task_limits(spec.task)
+    turn_tokens = min(new_tokens, limits.max_turn_tokens or new_tokens)
+    least = PROMPT_TOKENS + (spec.executor.sampling.max_new_tokens or _PLAIN_TURN_TOKENS)
+    useful = turns_of(spec).roomy_tokens(turn_tokens)
+    if limits.max_prompt_tokens:
+        useful = min(useful, limits.max_prompt_tokens + turn_tokens)
+    useful = max(useful, least, _table_context(spec, table) if table else 0)
+    longest = min(useful, longest_context(spec), spec.executor.trainer.max_seq_length_tokens or useful)
+    powers = (1 << exponent for exponent in reversed(range((longest - 1).bit_length())))
+    return [longest, *(each for each in powers if each > least), *([least] if least < longest else [])]
+
+
+def short_context_warnings(spec: Spec) -> list[str]:
+    """Return a warning if even short turns would fill the context before a built-in task's last turn."""
+    turns, context = turns_of(spec), spec.experiment.heterogeneous_rollout.max_model_len or 0
+    if not (spec.executor.model_path and turns.is_known and turns.count > 1) or spec.executor.playback:
+        return []
+    new_tokens = spec.executor.sampling.max_new_tokens or _PLAIN_TURN_TOKENS
+    least = turns.least_tokens(min(new_tokens, task_limits(spec.task).max_turn_tokens or new_tokens))
+    if context >= least:
+        return []
+    return [
+        f"warning: {CONTEXT} is {context:,}, but {turns.count} turns with results of up to about "
+        f"{turns.result_tokens:,} tokens need {least:,} or more, so episodes will end at a full context; "
+        "raise it, or lower the task's max_turns or the size of its results"
+    ]

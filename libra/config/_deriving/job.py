@@ -1,0 +1,62 @@
+"""Derives a job from its spec. Each step reads only what the user set and what earlier steps derived."""
+
+from dataclasses import replace
+from functools import partial
+
+from libra.config._deriving.assembly import assemble
+from libra.config._deriving.asynchrony import derive_limits
+from libra.config._deriving.candidates import PLACEMENT_KEYS, has_room_for
+from libra.config._deriving.context import cut_at_model_limit, derive_lengths, short_context_warnings, turns_of
+from libra.config._deriving.hardware import derive_hardware, require_inputs
+from libra.config._deriving.max_count import expand_max_counts
+from libra.config._deriving.model import derive_model
+from libra.config._deriving.placement import derive_placement, placement_note
+from libra.config._deriving.presets import derive_preset
+from libra.config._deriving.table import derive_sizes, derive_tokenizer, read_table, table_notes
+from libra.config._deriving.trainer import derive_profile
+from libra.config._loading.steps import name_of
+from libra.config._spec.spec import Spec
+from libra.config.choices import CHOSEN, PLANNED, RESUMED_PLAN
+from libra.config.unchecked import origin_at
+from libra.config.resolved import Resolved
+
+
+def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
+    """Give every unset key its value, in place, and return the job. No value that the user set changes.
+
+    Args:
+        has_lengths: Whether the caller has trajectory lengths of its own, so that no note about a preset applies.
+
+    Raises:
+        UserError: If the job is incomplete or invalid.
+    """
+    given, before, after = spec.copy(), list[str](), list[str]()
+    if spec.document.stored:
+        derive_profile(spec)
+        derive_limits(spec)
+    else:
+        before, after = _derive_sizes(spec, has_lengths)
+    expand_max_counts(spec)
+    derive_placement(spec)
+    job = assemble(spec)
+    job.document.is_settled = True
+    is_planned = any(origin_at(job.document, key) in (PLANNED, RESUMED_PLAN) for key in PLACEMENT_KEYS)
+    return replace(job, spec=given, notes=(*before, *([placement_note(job.experiment)] if is_planned else []), *after))
+
+
+def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
+    """Derive what the job is, whatever its placement, and return notes on its table and on its task."""
+    require_inputs(spec)
+    spec.choose({"name": name_of(spec.document)}, CHOSEN)
+    derive_hardware(spec)
+    derive_model(spec)
+    derive_profile(spec)
+    derive_tokenizer(spec)
+    table = read_table(spec)
+    derive_sizes(spec, table)
+    derive_limits(spec)
+    derive_lengths(spec, table, partial(has_room_for, spec))
+    cut_at_model_limit(spec)
+    assumed = derive_preset(spec, turns_of(spec).count)
+    plays_lengths = spec.executor.playback or not (spec.runs or has_lengths)
+    return table_notes(spec, table), [*(assumed if plays_lengths else []), *short_context_warnings(spec)]

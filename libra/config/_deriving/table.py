@@ -1,0 +1,289 @@
+"""Fills in the config of a job that replays a rollout table or a run record.
+
+The batch size, group size and similar settings default to those of the job that produced the data. A log of
+plain text also gets the model's tokenizer. Configured sizes that contradict the data cause a warning.
+"""
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from importlib import import_module
+from importlib.util import find_spec
+from math import ceil, inf
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from libra.config._deriving.asynchrony import batches_ahead
+from libra.config._reading.origin import Origin
+from libra.config._spec.spec import Spec
+from libra.config.choices import FROM_TABLE
+from libra.config.schema import ExperimentConfig
+from libra.core.errors import UserError
+from libra.core.ids import Supply
+from libra.workloads._read_options import read_options
+from libra.workloads._shaping.groups import group_sizes
+from libra.workloads._shaping.limits import chunks_of
+from libra.workloads._shaping.overview import overview
+from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.formats.detect import OWN_FORMAT, read_trace
+from libra.workloads.formats.tokens import ESTIMATED
+from libra.workloads.opening import trace_of
+from libra.workloads.parquet import RunWorkload
+from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
+from libra.workloads.table import Ints, WorkloadSource
+from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
+
+_TRIAL_TURNS: Final = 2_000
+"""The turn budget of a short simulation, which keeps a search within about a minute."""
+_MAX_TRIAL_STEPS: Final = 6
+
+_FILE: Final = "tokenizer.json"
+_FROM_MODEL_FILES: Final = Origin("the model's files")
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedSizes:
+    """The group, batch and length statistics of a rollout table or run record.
+
+    Attributes:
+        groups: The number of trajectories in each group, including copies from `workload.repeat`.
+        step: The trajectories in a typical train step, or 0 if no steps are recorded.
+        longest_tokens: The longest context length.
+        longest_turn_tokens: The most output tokens of one turn.
+        has_groups: Whether groups are recorded. If not, consecutive trajectories form groups.
+        overview: Lines that describe the table to the user.
+    """
+
+    groups: Ints
+    step: int
+    longest_tokens: int
+    longest_turn_tokens: int
+    mean_turns: float
+    has_groups: bool = True
+    overview: tuple[str, ...] = ()
+
+    @property
+    def usual_group(self) -> int:
+        """The most common group size."""
+        return int(np.bincount(self.groups).argmax())
+
+    def num_groups(self, n_samples: int) -> int:
+        """Return the number of groups per epoch if each group must have `n_samples` trajectories.
+
+        Larger recorded groups are split, and smaller ones are padded.
+        """
+        if not self.has_groups:
+            return -(-int(self.groups.sum()) // n_samples)
+        return int((-(-self.groups // n_samples)).sum())
+
+
+def _played(spec: Spec) -> tuple[TurnTableWorkload | RunWorkload | None, tuple[str, ...]]:
+    """Return the table or record that the job plays or is simulated with, if any, and its key path."""
+    config, place = spec.experiment.workload, ("workload",)
+    if isinstance(config, EnvironmentWorkload):
+        config, place = config.simulated, ("workload", "simulated")
+    return config if isinstance(config, TurnTableWorkload | RunWorkload) else None, place
+
+
+def read_table(spec: Spec) -> RecordedSizes | None:
+    """Return the sizes of the job's rollouts, if an unset key follows from them. A large table is slow to read.
+
+    A record of requests with their own arrival times has no sizes. Raises UserError if the table is unreadable.
+    """
+    (config, place), experiment = _played(spec), spec.experiment
+    follow = [experiment.n_samples, experiment.heterogeneous_rollout.max_model_len]
+    follow += [experiment.batch_size, experiment.total_steps] if spec.train_gpus != 0 else []
+    follow += [spec.executor.sampling.max_new_tokens] if spec.environment else []
+    if config is None or None not in follow:
+        return None
+    folder = spec.document.folder_of((*place, "path"))
+    if isinstance(config, RunWorkload):
+        return record_sizes(folder / config.path)
+    source = TurnTableSource(config, seed=0, n_samples=1, base_dir=folder)
+    # For tables in any other format, the run itself prints the overview.
+    lines = overview([source.turn_data()]) if source.format == OWN_FORMAT else []
+    return replace(table_sizes(source, config), overview=tuple(lines))
+
+
+def derive_sizes(spec: Spec, table: RecordedSizes | None) -> None:
+    """Set the group size, and for a job that trains the batch size and steps, to those of its rollouts."""
+    config, experiment = _played(spec)[0], spec.experiment
+    if table is None or config is None:
+        return
+    n_samples = experiment.n_samples or table.usual_group
+    spec.choose({"n_samples": n_samples}, FROM_TABLE)
+    if spec.train_gpus == 0:
+        return
+    num_groups = table.num_groups(n_samples) * getattr(config, "num_epochs", 1)
+    groups = table.step // n_samples or unrecorded_batch(table, n_samples, num_groups, ceil(batches_ahead(spec)))
+    batch_size = experiment.batch_size or groups * n_samples
+    total_steps = max(1, min(spec.size("total_steps"), num_groups * n_samples // batch_size))
+    spec.choose({"batch_size": batch_size, "total_steps": total_steps}, FROM_TABLE)
+
+
+def table_notes(spec: Spec, table: RecordedSizes | None) -> list[str]:
+    """Return notes that describe the table and list what Libra chose from it."""
+    chosen = {key: value for key, (value, origin) in spec.chosen.items() if origin == FROM_TABLE}
+    if table is None or not chosen:
+        return []
+    listed = ", ".join(f"{key}={value}" for key, value in chosen.items())
+    notes = [f"note: workload: {line}" for line in table.overview]
+    notes.append(f"note: chose {listed}; set any that differ in your job")
+    if chosen.get("total_steps", inf) < fewest_steps(ceil(batches_ahead(spec))):
+        notes.append(
+            "note: the table has fewer steps than two cycles of the staleness bound, so results show mostly the "
+            "start of the job; give more steps, or set workload.num_epochs"
+        )
+    return notes
+
+
+def unrecorded_batch(sizes: RecordedSizes, n_samples: int, num_groups: int, staleness: int) -> int:
+    """Choose the groups per batch for a rollout table that does not record its train steps.
+
+    The result is a power of two, small enough that a short simulation gets past its warm-up steps.
+    """
+    available = min(num_groups, int(_TRIAL_TURNS / sizes.mean_turns) // n_samples)
+    most = max(1, available // fewest_steps(staleness))
+    return 1 << (most.bit_length() - 1)
+
+
+def fewest_steps(staleness: int) -> int:
+    """Return the minimum train steps for a simulation to show more than its warm-up.
+
+    This is two cycles of `staleness + 1` steps.
+    """
+    return 2 * (staleness + 1)
+
+
+def trial_steps(batch_size: int, staleness: int, mean_turns: float) -> int:
+    """Return how many train steps a search or benchmark should simulate of a rollout table.
+
+    The count is small for speed, but large enough to get past the warm-up.
+    """
+    affordable = int(_TRIAL_TURNS / mean_turns) // batch_size
+    return max(fewest_steps(staleness), min(_MAX_TRIAL_STEPS, affordable))
+
+
+def table_sizes(source: TurnTableSource, config: TurnTableWorkload) -> RecordedSizes:
+    """Return the group, batch and length statistics of a rollout table."""
+    turns = source.turn_data()
+    copies = config.repeat or 1
+    groups = source.recorded_sizes() * copies
+    return RecordedSizes(
+        groups=groups,
+        step=min(source.step_size() * copies, int(groups.sum())),
+        longest_tokens=int((turns.prompt_tokens + turns.output_tokens).max()),
+        longest_turn_tokens=int(turns.output_tokens.max()),
+        mean_turns=float(np.diff(turns.first_turn).mean()),
+        has_groups=source.has_groups,
+    )
+
+
+def record_sizes(path: Path) -> RecordedSizes | None:
+    """Return the group, batch and length statistics of a run record.
+
+    Returns None if the path is not a recorded run, or if its requests had their own arrival times. Raises
+    UserError if the record is unreadable.
+    """
+    if not is_recorded_run(path):
+        return None
+    source = RecordedSource(path)
+    source.pace(has_trainer=True)
+    if source.supply is Supply.PUSH:
+        return None
+    chunks = list(chunks_of(source))
+    groups = group_sizes(source)
+    step = 0
+    with suppress(OSError, ValueError, LookupError, TypeError):  # The record of a killed job has no manifest.
+        config = json.loads((record_folder(path) / "manifest.json").read_bytes())["config"]
+        step = int(config["batch_size"]) if config["train_gpus"] else 0
+    return RecordedSizes(
+        groups=groups,
+        step=min(step, int(groups.sum())),
+        longest_tokens=max(int((each.prompt_tokens + each.output_tokens).max()) for each in chunks),
+        longest_turn_tokens=max(int(each.output_tokens.max()) for each in chunks),
+        mean_turns=sum(len(each.output_tokens) for each in chunks) / int(groups.sum()),
+    )
+
+
+def contradictions(experiment: ExperimentConfig, source: WorkloadSource, folder: Path) -> list[str]:
+    """Return warnings if the configured batch or group size differs from that of the replayed data.
+
+    Args:
+        source: The opened workload.
+        folder: The base directory of the workload's path.
+    """
+    config = experiment.workload
+    if isinstance(config, EnvironmentWorkload):
+        config = config.simulated
+    trace = trace_of(source)
+    if not experiment.training or trace.supply is Supply.PUSH:
+        return []
+    if isinstance(config, TurnTableWorkload) and isinstance(trace, TurnTableSource):
+        what, sizes = "table", table_sizes(trace, config)
+    elif isinstance(config, RunWorkload):
+        what, sizes = "record", record_sizes(folder / config.path)
+    else:
+        return []
+    if sizes is None:
+        return []
+    found: list[str] = []
+    if sizes.step and sizes.step // experiment.n_samples != experiment.batch_size // experiment.n_samples:
+        found.append(
+            f"batch_size is {experiment.batch_size:,}, but the {what}'s steps have {sizes.step:,} rollouts"
+        )
+    # If groups are not regrouped, the run emits its own warning.
+    if config.regroup and sizes.has_groups and sizes.usual_group != experiment.n_samples:
+        found.append(f"n_samples is {experiment.n_samples}, but the {what}'s groups have {sizes.usual_group}")
+    return [f"{line}, so this is another job than the recorded one" for line in found]
+
+
+def derive_tokenizer(spec: Spec) -> None:
+    """Use the model's tokenizer for a text log whose token counts would otherwise be estimated."""
+    config, place = _played(spec)
+    if spec.document.is_settled or not isinstance(config, TurnTableWorkload) or config.tokenizer or not config.tidy:
+        return
+    found = next(_local_tokenizers(spec), None) if find_spec("tokenizers") else None
+    if found is None:
+        return
+    try:
+        trace = read_trace(spec.document.folder_of((*place, "path")) / config.path, "turns", read_options(config, None))
+    except UserError:  # The error is reported when the workload is opened.
+        return
+    if any(warning.startswith(ESTIMATED) for warning in trace.warnings):
+        config = replace(config, tokenizer=str(found))
+        spec.experiment.workload = replace(spec.environment, simulated=config) if spec.environment else config
+        spec.document.replace(".".join((*place, "tokenizer")), str(found), _FROM_MODEL_FILES)
+
+
+def _local_tokenizers(spec: Spec) -> Iterator[Path]:
+    """Yield the model's tokenizer files from its folder or the hub cache, without downloading."""
+    written = spec.document.tree.get("model_arch_config")  # Validation has replaced a mapping's `base`.
+    base = spec.document.section(("model_arch_config",)).tree.get("base")
+    for path, name in (
+        (("executor", "model_path"), spec.executor.model_path),
+        (("model_arch_config", "base"), base),
+        (("model_arch_config",), written),
+    ):
+        if not isinstance(name, str) or not name:
+            continue
+        file = (spec.document.folder_of(path) / name).absolute()
+        beside = file.with_name(_FILE) if file.is_file() else file / _FILE
+        if beside.is_file():
+            yield beside
+        yield from _cached_tokenizers(name)
+
+
+def _cached_tokenizers(name: str) -> list[Path]:
+    """Return a model's tokenizer files from the Hugging Face cache.
+
+    Args:
+        name: A hub id, or a catalogue name, which is a hub id without its owner.
+    """
+    constants: Any = import_module("huggingface_hub.constants")
+    ending = "--" + name.replace("/", "--")
+    models = (each for each in Path(constants.HF_HUB_CACHE).glob("models--*") if each.name.endswith(ending))
+    return sorted(file for model in models for file in model.glob(f"snapshots/*/{_FILE}") if file.is_file())

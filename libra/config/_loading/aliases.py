@@ -1,0 +1,111 @@
+"""Config keys that have an alias under `executor`, and the rules for merging the two."""
+
+from dataclasses import fields
+from typing import Any, Final, cast
+
+from libra.config._reading.tree import Document, Tree
+from libra.config.unchecked import has_key, origin_at, value_at
+from libra.core.errors import UserError
+from libra.cost.training._keys import TrainerKeys
+from libra.cost.training.layout_search import TrainerOptimizerConfig
+
+SYNC_MODE: Final = "cost.sync.mode"
+_EXECUTOR_TRAINER: Final = "executor.trainer"
+_ZERO_MEANS_UNSET: Final = (
+    "train_tp_size",
+    "train_pp_size",
+    "train_dp_size",
+    "train_ep_size",
+    "micro_batch_tokens",
+)
+_ALIASED: Final = (
+    *(each.name for each in fields(TrainerKeys)),
+    "train_etp_size",
+    *(f"optimizer.{each.name}" for each in fields(TrainerOptimizerConfig)),
+)
+
+ALIASES: Final = {
+    f"{_EXECUTOR_TRAINER}.{name}": f"trainer.{name.replace('train_etp_size', 'expert_tensor_parallel_size')}"
+    for name in _ALIASED
+}
+"""The canonical key that replaces each alias. Stored configs contain only the canonical key."""
+
+MIRRORED: Final = {
+    f"{_EXECUTOR_TRAINER}.dtype": "trainer.dtype",
+    f"{_EXECUTOR_TRAINER}.grpo.mini_batches": "trainer.mini_batches",
+    "executor.weight_sync.mode": SYNC_MODE,
+}
+"""The `executor` keys that are kept equal to a canonical key, mapped to that key."""
+
+
+def rename_aliases(document: Document) -> None:
+    """Merge alias keys into their canonical keys in place, raising UserError on a conflict."""
+    for alias, key in (ALIASES | MIRRORED).items():
+        if alias in ALIASES or has_key(document, key):
+            _merge_alias(document, alias, key)
+
+
+def merge_mirrored(document: Document) -> None:
+    """Also move the keys that both sections keep to their canonical keys, raising UserError on a conflict."""
+    for alias, key in MIRRORED.items():
+        _merge_alias(document, alias, key)
+
+
+def without_aliases(tree: Tree) -> Tree:
+    """Remove the `executor.trainer` alias keys from a resolved config tree, in place."""
+    for alias in ALIASES:
+        Document(tree).remove(alias)
+    return tree
+
+
+def ready_for_plan(document: Document) -> Document:
+    """Return a copy of the config in which a plan can set `trainer` keys without causing a conflict.
+
+    Alias keys are merged into `trainer`, and `micro_batch_size` is removed.
+    """
+    document = document.copy()
+    rename_aliases(document)
+    document.remove(f"{_EXECUTOR_TRAINER}.micro_batch_size")
+    return document
+
+
+def _merge_alias(document: Document, alias: str, key: str) -> None:
+    """Move an alias's value to `key`, unless `key` was set by a higher-precedence source.
+
+    Raises:
+        UserError: If the values differ and have equal precedence.
+    """
+    value, origin = value_at(document, alias), origin_at(document, alias)
+    shared = value_at(document, key)
+    if key.removeprefix("trainer.") in _ZERO_MEANS_UNSET:
+        value, shared = (None if each == 0 else each for each in (value, shared))
+    document.remove(alias)
+    if value is None:
+        return
+    other = origin_at(document, key)
+    if shared is None or origin.rank > other.rank:
+        document.remove(key)
+        _set_default(document, key, value, origin)
+    elif shared != value and origin.rank == other.rank:
+        raise UserError(
+            f"{shown(value)}, but {key} is {shown(shared)}; give it once (see {other})",
+            place=origin,
+            key=alias,
+        )
+
+
+def shown(value: Any) -> str:
+    """Format a value for a message, with booleans in lowercase as in YAML."""
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _set_default(document: Document, key: str, value: Any, origin: str) -> None:
+    """Set a dotted key if it is absent. Do nothing if one of its parents is not a mapping."""
+    node: Any = document.tree
+    for name in key.split("."):
+        if not isinstance(node, dict):
+            return
+        if name not in node:
+            document.replace(key, value, origin)
+            return
+        node = cast(Tree, node)[name]

@@ -1,0 +1,143 @@
+"""Restores Libra's automatic choices when a run resumes, so that only user changes take effect.
+
+A run's sizes are always kept. Its placement is kept while it is valid, and its lowest-memory settings until it
+moves to other GPUs.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final, Literal, TypeAlias
+
+from libra.config._reading.origin import Rank
+from libra.config._reading.tree import Document, copied
+from libra.config.choices import KEPT_DEFAULT, OUT_OF_MEMORY, RESUMED, RESUMED_PLAN, Kind, fill, is_left_to_plan
+from libra.config.policies.sections import SECTIONS, kind_key, section_key
+from libra.config.resolved import Resolved
+from libra.config.schema import DEFAULT_KINDS
+from libra.config.unchecked import has_key, origin_at, value_at
+from libra.core._layouts import gpus_of
+from libra.core.errors import UserError
+from libra.migrations.choices import kept_value, lacks_inheritance, stored_choices
+
+_POLICY_KINDS: Final = {f"{section_key(role)}.{kind_key(role)}": DEFAULT_KINDS[role] for role in SECTIONS}
+
+
+class StoredJob(dict[str, Any]):
+    """The config saved by a run, along with which of its keys Libra chose automatically.
+
+    Attributes:
+        choices: Maps each such key to `job`, `placement` or `out_of_memory`, which decides when a resumed run
+            keeps the value. None if the run did not record them.
+        kept_defaults: The keys whose defaults have changed since the run began, and which decide what it learns.
+    """
+
+    choices: Mapping[str, Kind] | None = None
+    kept_defaults: Sequence[str] = ()
+
+
+def pool_change(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
+    """Return the hardware or cluster key that differs between two resolved configs, or ""."""
+    return next((key for key in ("hardware_config", "cluster") if before.get(key) != now.get(key)), "")
+
+
+def placement_change(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
+    """Return the first hardware or GPU placement key that differs between two resolved configs, or ""."""
+
+    def placement(config: Mapping[str, Any]) -> dict[str, Any]:
+        instances: Any = config["heterogeneous_rollout"]["instances"]
+        sizes = sorted(gpus_of(each) for each in instances for _ in range(each.get("count", 1)))
+        return {
+            "colocate": bool(config.get("colocate")),
+            "train_gpus": config.get("train_gpus"),
+            "heterogeneous_rollout.instances": sizes,
+        }
+
+    then, wanted = placement(before), placement(now)
+    return pool_change(before, now) or next((key for key in wanted if wanted[key] != then[key]), "")
+
+
+def resumed(document: Document, stored: Mapping[str, Any], derive: Callable[[Document], Resolved]) -> Resolved:
+    """Return the job with the values that Libra chose for the run being resumed, as far as they still suit it.
+
+    Args:
+        document: The user's loaded config, which is modified in place.
+        stored: The config saved by the run.
+        derive: Turns a loaded config into a job.
+
+    Raises:
+        UserError: If the job is invalid.
+    """
+    is_placed = has_key(document, "train_gpus") and has_key(document, "heterogeneous_rollout.instances")
+    recorded = stored.choices if isinstance(stored, StoredJob) else None
+    chosen = stored_choices(document.tree, dict(stored), recorded, is_placed=is_placed)
+    fill(document, _of_same_policies(chosen["job"], document, stored), RESUMED)
+    _keep_defaults(document, stored)
+    lean = document.copy()
+    for key, value in chosen["out_of_memory"].items():
+        if is_left_to_plan(lean, key):
+            lean.replace(key, value, OUT_OF_MEMORY)
+    placed = lean.copy()
+    fill(placed, chosen["placement"], RESUMED_PLAN)
+    notes, reason = kept_defaults_note(document), "the earlier placement does not fit the changed keys"
+    with suppress(UserError):
+        job = derive(placed)
+        if not (changed := placement_change(stored, job.tree())):
+            if chosen["placement"]:
+                job.experiment.require_trainer_fits()
+            return replace(job, notes=(*notes, *job.notes))
+        reason = f"{changed} has changed"
+    job = derive(lean)
+    if moved := pool_change(stored, job.tree()):
+        job, reason = derive(document) if chosen["out_of_memory"] else job, f"{moved} has changed"
+    if not is_placed or (moved and chosen["out_of_memory"]):
+        notes.append(f"note: {reason}, so what the job leaves open of its placement and memory plan is chosen again")
+    return replace(job, notes=(*notes, *job.notes))
+
+
+def _keep_defaults(document: Document, stored: Mapping[str, Any]) -> None:
+    """Set the keys whose defaults have changed since the run began, unless the job sets them."""
+    keys = stored.kept_defaults if isinstance(stored, StoredJob) else ()
+    # A policy's kind comes first, because it decides whether its other keys apply.
+    for key in sorted(keys, key=lambda key: key not in _POLICY_KINDS):
+        if not has_key(document, key) and _has_same_policy(document, stored, key):
+            document.replace(key, kept_value(dict(stored), key), KEPT_DEFAULT)
+
+
+def _of_same_policies(values: Mapping[str, Any], document: Document, stored: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if _has_same_policy(document, stored, key)}
+
+
+def keep_uninherited(document: Document, inherited: Iterable[str], stored: Mapping[str, Any]) -> None:
+    """Keep a resumed run's saved policy settings instead of those that its sweep variant inherits.
+
+    This is for runs that began without inheriting them.
+
+    Args:
+        inherited: The policy keys that the variant inherits from the sweep's base config.
+    """
+    recorded = stored.choices if isinstance(stored, StoredJob) else None
+    for key in inherited:
+        was_kept = lacks_inheritance(dict(stored)) or key in (recorded or {})
+        value = kept_value(dict(stored), key)
+        if was_kept and origin_at(document, key).rank <= Rank.FILE and value is not None:
+            document.replace(key, value, RESUMED)
+
+
+def kept_defaults_note(document: Document) -> list[str]:
+    """Return a note that names the keys for which a resumed run keeps the defaults that it began with."""
+    keys = ", ".join(str(path[-1]) for path, origin in document.origins.items() if origin == KEPT_DEFAULT)
+    if not keys:
+        return []
+    return [f"note: it began under the earlier defaults of {keys}, and keeps them; a new run gets today's"]
+
+
+def _has_same_policy(document: Document, stored: Mapping[str, Any], key: str) -> bool:
+    """Return false if `key` is a setting of a policy that the job has replaced with another."""
+    for kind, default in _POLICY_KINDS.items():
+        if key != kind and key.startswith(kind.rpartition(".")[0] + "."):
+            now, was = (
+                str(value_at(each, kind) or default).rpartition(":")[2] for each in (document, Document(dict(stored)))
+            )
+            return now == was
+    return True

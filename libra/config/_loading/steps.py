@@ -1,0 +1,75 @@
+"""Prepares a config tree for validation. Nothing here computes a default from other settings."""
+
+from pathlib import Path
+
+from libra.config.unchecked import origin_at
+from libra.config._loading.adapter import follow_adapter
+from libra.config._loading.aliases import merge_mirrored, rename_aliases
+from libra.config._loading.profiles import with_profile
+from libra.config._loading.recorded_job import fill_from_record
+from libra.config._reading.short_keys import expand_short_keys
+from libra.config._reading.tree import Document, Tree
+from libra.config._sizes import check_sizes
+from libra.config.choices import refuse_ambiguous_files
+from libra.config.policies.sections import with_full_policy_names
+from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT
+from libra.core.errors import UserError
+
+
+def load(document: Document) -> None:
+    """Expand short keys and aliases in place, and add the settings of a recorded job or a saved adapter.
+
+    Raises:
+        UserError: If two spellings of a key conflict, or a file that the job names cannot be read.
+    """
+    if not document.stored:
+        expand_short_keys(document)
+        check_sizes(document)
+    rename_aliases(document)
+    _read_age_limit(document)
+    if not (document.stored or document.is_settled):
+        refuse_ambiguous_files(document)
+        fill_from_record(document)
+        follow_adapter(document)
+
+
+def tree_to_validate(document: Document) -> Tree:
+    """Return a loaded config's values, with its profile's and with every key under its one name.
+
+    The document gets only the origins of the added values, so that they follow a later change of the profile.
+    """
+    full = with_full_policy_names(with_profile(document))
+    merge_mirrored(full)
+    document.origins = full.origins
+    return full.tree
+
+
+def is_real_job(document: Document) -> bool:
+    """Return whether the config describes a job for the executor: it has a task, or a model or trainer for one."""
+    has_task = document.section(("workload",)).tree.get("kind") == "environment"
+    block = document.section(("executor",)).tree
+    return has_task or any(block.get(key) is not None for key in ("model_path", "trainer", "weight_sync"))
+
+
+def name_of(document: Document) -> str:
+    """Return the experiment's `name`, falling back to the name of its config file or workload file."""
+    if document.tree.get("name") is not None:
+        return str(document.tree["name"])
+    if Path(document.source).suffix:
+        return Path(document.source).stem
+    return Path(str(document.section(("workload",)).tree.get("path") or "")).name.partition(".")[0] or "job"
+
+
+def _read_age_limit(document: Document) -> None:
+    """Replace a staleness bound of `none` or null, which switches it off, with `NO_AGE_LIMIT`."""
+    bound = document.tree.get(AGE, 0)
+    if str(bound).lower() != "none":
+        return
+    if document.tree.get(AHEAD) is not None:
+        document.replace(AGE, NO_AGE_LIMIT, origin_at(document, AGE))
+    elif bound is not None:
+        raise UserError(
+            f"none would let any amount of work start ahead; set {AHEAD} too, for example to 1",
+            place=origin_at(document, AGE),
+            key=AGE,
+        )

@@ -1,0 +1,349 @@
+"""A job with every key derived: its experiment, its policies and the source of each setting."""
+
+import dataclasses
+import hashlib
+import json
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+from math import ceil
+from pathlib import Path
+from typing import Any, Final, cast
+
+import numpy as np
+
+from libra.config._executor.block import ExecutorConfig
+from libra.config._key_tree import dotted, leaves
+from libra.config._reading.origin import DEFAULT, SET, Rank
+from libra.config._reading.tree import Document, KeyPath, Tree
+from libra.config._spec.spec import Spec
+from libra.config.choices import Kind, without_choices
+from libra.config._loading.aliases import without_aliases
+from libra.config.document import apply_overrides, locate_files
+from libra.config.policies._start_ahead import ahead_limits, check_admission
+from libra.config.policies.sections import SECTIONS, kind_key
+from libra.config.problem import planning_problem
+from libra.config.router_files import EvidencePaths, evidence_paths, locate_evidence
+from libra.config.schema import DEFAULT_KINDS, ExperimentConfig, InstanceConfig
+from libra.config.unchecked import origin_at
+from libra.config.validate import PRIVATE_BLOCKS, named_field, nearest_hint, take_private, validate
+from libra.controller import Controller
+from libra.core._asynchrony import AGE, AHEAD
+from libra.core._error_parts import Subject
+from libra.core.controller_config import ControllerConfig
+from libra.core.errors import PolicyError, UserError
+from libra.core.streams import stream
+from libra.policies._start_ahead import StartAhead
+from libra.policies._user_code_checks import place_of_class
+from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
+from libra.policies.guard import described
+from libra.policies.kv_aware import KvAware
+from libra.policies.planning.replan import ReplanConfig
+from libra.policies.planning.splitter import Splitter
+from libra.policies.registry import PolicyEntry, Role, find_policy, source_of
+from libra.record.manifest import config_sha256
+from libra.system._secrets.removing import remember_secrets, without_secrets
+from libra.system._usercode.digest import code_of, digests_of
+from libra.system.slurm.config import SlurmConfig
+from libra.workloads._job_load import EpisodeSlots
+from libra.workloads._shaping.prompt_columns import workload_columns
+from libra.workloads.environment import episode_slots
+
+
+@dataclass(frozen=True, slots=True)
+class ChosenPolicy:
+    """A policy and its validated config."""
+
+    entry: PolicyEntry
+    config: Any
+
+
+@dataclass(frozen=True, slots=True)
+class Resolved:
+    """A validated experiment config and its selected policies.
+
+    Attributes:
+        private: The extra config sections that the caller asked to validate, such as `sim`, by name.
+        document: The config tree with Libra's choices from the table and the planner, and each value's origin.
+        spec: The validated values of that tree, in which `None` means unset.
+        notes: Messages for the user about what was chosen and assumed.
+        resolve_again: Resolves another config tree for the same program.
+    """
+
+    experiment: ExperimentConfig
+    policies: Mapping[Role, ChosenPolicy]
+    private: Mapping[str, Any]
+    document: Document
+    spec: Spec = dataclasses.field(repr=False, compare=False)
+    _executor: ExecutorConfig = dataclasses.field(repr=False)
+    notes: tuple[str, ...] = ()
+    resolve_again: "Callable[[Document], Resolved] | None" = dataclasses.field(default=None, repr=False, compare=False)
+
+    def vary(self, changes: Mapping[str, Any], origin: str = SET, *, keeps: Collection[Kind] = ()) -> "Resolved":
+        """Return the job that the user would get by setting these dotted keys, with its defaults derived again.
+
+        Args:
+            origin: The source that errors and `--show-config` give for the changed values.
+            keeps: The kinds of Libra's earlier choices that stay as they are.
+
+        Raises:
+            UserError: If the changed job is invalid.
+        """
+        assert self.resolve_again is not None, "only a job that `resolve` returned can be varied"
+        document = without_choices(self.document, keeps)
+        apply_overrides(document, changes, origin)
+        return self.resolve_again(document)
+
+    @property
+    def executor(self) -> ExecutorConfig:
+        """The `executor` settings for a real run.
+
+        A simulation can read them, but omits them from its saved config.
+        """
+        return self.private.get("executor", self._executor)
+
+    @property
+    def workload_folder(self) -> Path:
+        """The base directory for the workload's relative paths."""
+        inner = ("simulated",) if self.experiment.workload.kind == "environment" else ()
+        return self.document.folder_of(("workload", *inner, "path"))
+
+    def tree(self) -> Tree:
+        """Return the full config, with defaults and without secrets, as the data that a run stores and hashes."""
+        return without_secrets(self.tree_with_secrets())
+
+    def tree_with_secrets(self) -> Tree:
+        """Return the full config for another process of this job. It must not be stored or shown."""
+        tree = to_plain(self.experiment)
+        for role, chosen in self.policies.items():
+            section = SECTIONS[role]
+            own = {
+                name: value
+                for name, value in to_plain(chosen.config).items()
+                if name not in SHARED_SETTINGS and name != kind_key(role)
+            }
+            _put(tree, section, {kind_key(role): chosen.entry.kind, **own})
+        for name, block in self.private.items():
+            tree[name] = to_plain(block)
+        return without_aliases(tree)
+
+    def config_hash(self) -> str:
+        """Return the SHA-256 of the resolved config, as recorded in the run manifest."""
+        return config_sha256(self.tree())
+
+    def origins(self) -> list[tuple[str, Any, str]]:
+        """Return `(key path, value, source)` for every setting, for `--show-config`."""
+        rows: list[tuple[str, Any, str]] = []
+        flatten(self.tree(), (), self.document, rows)
+        return rows
+
+    def shown(self) -> str:
+        """Return the `--show-config` output: one line per setting, with its source."""
+        return "\n".join(f"{path} = {value!r}  # {origin}" for path, value, origin in self.origins())
+
+    def policy_hashes(self) -> dict[str, str]:
+        """Return the SHA-256 of each policy's code, by role."""
+        return {role: policy_hash(chosen.entry) for role, chosen in self.policies.items()}
+
+    def changed_policies(self, recorded: Mapping[str, str]) -> list[str]:
+        """Return the roles whose policy code no longer matches the hash in `recorded`."""
+        entries: dict[str, PolicyEntry] = {role: chosen.entry for role, chosen in self.policies.items()}
+        return [
+            role
+            for role, known in recorded.items()
+            if role not in entries or _policy_code_changed(entries[role], known)
+        ]
+
+    def edited_policies(self, recorded: Mapping[str, str]) -> list[str]:
+        """Return the `changed_policies` that are the user's own. A built-in one changes with Libra."""
+        own = [role for role, chosen in self.policies.items() if chosen.entry.is_own]
+        return self.changed_policies({role: recorded[role] for role in own if role in recorded})
+
+    def build_policies(self, given: Mapping[str, object] | None = None) -> list[Policy]:
+        """Instantiate the policies, each with its own random number generator.
+
+        Args:
+            given: Constructor arguments that policies may request, by name (`libra.policies.base.GIVEN`). The
+                cost models need not be included.
+
+        Raises:
+            PolicyError: If a constructor fails.
+            UserError: If a policy requests an unavailable argument.
+        """
+        experiment = self.experiment
+        cost_models: dict[str, object] = {
+            "costs": experiment.rollout_costs(),
+            "kv_copies": experiment.migration_cost(),
+        }
+        if "planning" in self.policies:
+            planning: dict[str, Any] = {
+                "costs": cost_models["costs"],
+                "transitions": experiment.transition_cost(),
+                "train_layout": experiment.train_layout(),
+                "problem": planning_problem(experiment, self.policies["routing"].config),
+            }
+            cost_models |= planning
+            if self.asks_for("splitter"):
+                shared = {field.name for field in dataclasses.fields(ReplanConfig)} & SHARED_SETTINGS
+                config = ReplanConfig(**{name: getattr(experiment, name) for name in shared})
+                cost_models["splitter"] = Splitter(config, **planning)
+        known = {"evidence": (), **cost_models, **(given or {})}
+        built = {role: self._build(role, chosen, known) for role, chosen in self.policies.items()}
+        if isinstance(admission := built.get("admission"), KvAware):
+            built["routing"] = admission.gate(built["routing"])
+        limits = ahead_limits(experiment)
+        return [*built.values(), *([StartAhead(limits)] if limits else [])]
+
+    def check_policies(self, given: Collection[str] = ()) -> None:
+        """Raise `UserError` if a policy's constructor requests an argument that this backend cannot supply.
+
+        Args:
+            given: The names of the backend's extra arguments, such as the simulator's `foresight`.
+        """
+        for chosen in self.policies.values():
+            missing = chosen.entry.asks - GIVEN_EVERYWHERE - frozenset(given)
+            if missing:
+                what = "; ".join(f"{name}: {GIVEN[name]}" for name in sorted(missing))
+                raise UserError(
+                    f"policy {chosen.entry.kind} cannot run here: it asks for {what}; choose another policy"
+                )
+
+    def asks_for(self, name: str) -> bool:
+        """Return whether any policy's constructor requests the argument `name` (`libra.policies.base.GIVEN`)."""
+        return any(name in chosen.entry.asks for chosen in self.policies.values())
+
+    def _build(self, role: Role, chosen: ChosenPolicy, known: Mapping[str, object]) -> Policy:
+        policy = chosen.entry.policy
+        self.check_policies(known)
+        if missing := sorted(chosen.entry.asks - known.keys()):
+            raise UserError(
+                f"policy {chosen.entry.kind} asks for {', '.join(missing)}, which only a run with a planner has; "
+                "name a planner under policies.planning, or as planner= in Python"
+            )
+        asked = {name: known[name] for name in chosen.entry.asks}
+        own_seed = self.experiment.policies.seed
+        seed = self.experiment.seed if own_seed is None else own_seed
+        try:
+            return policy(chosen.config, stream(seed, f"policy.{role}"), **asked)
+        except (Exception, SystemExit) as error:
+            what = described(error, policy.__module__)
+            raise PolicyError(f"policy {chosen.entry.kind} failed when it was constructed: {what}") from error
+
+    def evidence_paths(self) -> EvidencePaths | None:
+        """Return the router's paths for reading and writing trajectory history, or None if no policy uses it."""
+        if not any("evidence" in chosen.entry.asks for chosen in self.policies.values()):
+            return None
+        return evidence_paths(self.policies["routing"].config)
+
+    def build_controller(
+        self, given: Mapping[str, object] | None = None, *, debug: bool = False
+    ) -> Controller:
+        """Build a controller with new policy instances, for a run or a replay.
+
+        Args:
+            given: Constructor arguments that policies may request, by name.
+        """
+        experiment = self.experiment
+        limits = ahead_limits(experiment)
+        slots = episode_slots(experiment.workload) or EpisodeSlots()
+        config = ControllerConfig(
+            training=experiment.training,
+            total_steps=experiment.total_steps,
+            max_head_offpolicyness=experiment.max_head_offpolicyness,
+            debug=debug,
+            max_environments=limits.max_live if limits else 0,
+            tool_slots=slots.num_calls(experiment.cluster.num_nodes),
+            reward_slots=slots.rewards,
+            rewards_are_calls=slots.rewards_are_calls,
+        )
+        return Controller(config, self.build_policies(given))
+
+    def prompt_columns(self, controller: Controller) -> Callable[[int], str] | None:
+        """Return a function that maps a simulated prompt's id to its dataset columns, as JSON.
+
+        Only columns that the controller's policies request are included. Return None if they request none.
+
+        Raises:
+            UserError: If the workload lacks a requested column.
+        """
+        if not (names := controller.prompt_columns):
+            return None
+        experiment = self.experiment
+        return workload_columns(experiment.workload, names, experiment.seed, self.workload_folder)
+
+    def policies_of(self, controller: Controller) -> dict[str, object]:
+        """Return the policy instances of a controller from `build_controller`, by role."""
+        return dict(zip(self.policies, controller.policies, strict=False))
+
+
+def policy_hash(entry: PolicyEntry) -> str:
+    """Return the SHA-256 of a built-in policy's module, or of a user-defined policy's loaded code."""
+    return entry.digest or (code_of(entry.policy).digest if entry.is_own else _source_hash(entry))
+
+
+def _source_hash(entry: PolicyEntry) -> str:
+    return hashlib.sha256(source_of(entry).encode()).hexdigest()
+
+
+def _policy_code_changed(entry: PolicyEntry, recorded: str) -> bool:
+    """Return whether a policy's code differs from the recorded hash, of its loaded code or of its source text."""
+    if recorded == policy_hash(entry) or (entry.is_own and recorded in digests_of(entry.policy)[1:]):
+        return False
+    try:
+        return recorded != _source_hash(entry)
+    except UserError:
+        return True
+
+
+def hash_tree(tree: Any) -> str:
+    """Return the SHA-256 of a value's canonical JSON."""
+    return hashlib.sha256(json.dumps(tree, sort_keys=True, default=str).encode()).hexdigest()
+
+
+def to_plain(value: Any) -> Any:
+    """Recursively convert dataclasses, enums, tuples and paths to plain dicts, strings and lists."""
+    # Omit `dp`, because these entries are compared with stored job configs.
+    if isinstance(value, InstanceConfig) and value.dp == 1:
+        return {"tp": value.tp, "count": value.count}
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return {f.name: to_plain(getattr(value, f.name)) for f in dataclasses.fields(value)}
+    if isinstance(value, dict):
+        return {str(key): to_plain(item) for key, item in cast(dict[Any, Any], value).items()}
+    if isinstance(value, (list, tuple)):
+        return [to_plain(item) for item in cast(Sequence[Any], value)]
+    if isinstance(value, Enum):
+        return value.value
+    if isinstance(value, Path):
+        return str(value)
+    if isinstance(value, np.generic):
+        return cast(Any, value.item())  # pyright: ignore[reportUnknownMemberType]
+    return value
+
+
+def _put(tree: Tree, section: KeyPath, value: Any) -> None:
+    for name in section[:-1]:
+        tree = tree[str(name)]
+    tree[str(section[-1])] = value
+
+
+def flatten(value: Any, place: KeyPath, document: Document, rows: list[tuple[str, Any, str]]) -> None:
+    """Append `(key path, value, source)` to `rows` for every leaf of `value`, located at key path `place`."""
+    is_tree = _is_section(place, value)
+    for path, leaf in leaves(value, _is_section, place) if is_tree else [(place, value)]:
+        origin = document.origin(path)
+        if not (_is_given(document.tree, path) or path in document.origins or origin.rank <= Rank.CHOSEN):
+            origin = DEFAULT
+        rows.append((dotted(path), leaf, origin.label))
+
+
+def _is_section(path: KeyPath, value: Any) -> bool:
+    return isinstance(value, dict) and value != {}
+
+
+def _is_given(tree: Any, place: KeyPath) -> bool:
+    for key in place:
+        if not isinstance(tree, dict) or key not in tree:
+            return False
+        tree = cast(Tree, tree)[str(key)]
+    return True

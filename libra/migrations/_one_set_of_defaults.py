@@ -1,0 +1,56 @@
+"""The step from config version 2, whose defaults depended on which keys a job had."""
+
+from typing import Any, Final
+
+from libra.migrations._step import OldDefault, Step
+from libra.migrations._tree import Tree, value_of
+from libra.migrations.choices import FIRST_SPLIT
+
+_CONSTANTS: Final[Tree] = {
+    "max_head_offpolicyness": 4,
+    "max_concurrent_rollouts": 64,
+    "heterogeneous_rollout.scheduling.max_queue_length": 100,
+    "heterogeneous_rollout.max_model_len": 40_960,
+    "executor.sampling.max_new_tokens": 1024,
+    "hardware_config": "A800",
+    "model_arch_config": "Qwen3-14B",
+    "cluster": {"num_nodes": 1, "gpus_per_node": 8},
+}
+_BESIDE_A_TABLE: Final[Tree] = {"batch_size": 32, "n_samples": 4, "total_steps": 100}
+_ON_CPUS: Final[Tree] = {
+    "trainer.dtype": "bfloat16",
+    "executor.engines.dtype": "auto",
+    "heterogeneous_rollout.engine.block_size": 16,
+}
+
+
+def _kept(defaults: Tree, key: str = "", *values: Any) -> list[OldDefault]:
+    """Return the defaults that a run keeps if it has their values, and one of `values` under `key`."""
+
+    def kept(name: str, was: Any) -> OldDefault:
+        def applies(config: Tree) -> bool:
+            return value_of(config, name) == was and (not key or value_of(config, key) in values)
+
+        return OldDefault(name, was, "kept", applies)
+
+    return [kept(name, was) for name, was in defaults.items()]
+
+
+def _repairs_in_four_turns(config: Tree) -> bool:
+    task: Tree = value_of(config, "workload.environment") or {}
+    return task.get("kind") == "r2e_gym" and "max_turns" not in task
+
+
+def _has_planner(config: Tree) -> bool:
+    return bool(value_of(config, "global_resource_planner.enabled"))
+
+
+ONE_SET_OF_DEFAULTS: Final = Step(
+    defaults=(
+        *_kept(_CONSTANTS),
+        *_kept(_BESIDE_A_TABLE, "workload.simulated.kind", "turns", "run"),
+        *_kept(_ON_CPUS, "hardware_config", "CPU"),
+        OldDefault("workload.environment.max_turns", 4, "kept", _repairs_in_four_turns),
+        OldDefault(FIRST_SPLIT, "grp", "kept", _has_planner),
+    ),
+)
