@@ -22,7 +22,6 @@ from sim.results._staleness import AXIS, Limits, StalenessResult
 from sim.runner.shortening import first_steps
 
 _IN_FLIGHT: Final = "max_concurrent_rollouts"
-_QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
 _DEFAULT_STEPS: Final = 24
 
 
@@ -60,7 +59,7 @@ def sweep_staleness(
     Raises:
         UserError: If the input is invalid.
     """
-    job = given_job(experiment, None, None, set, None, None, None, None).resolved
+    job = given_job(experiment, None, None, set, None, None, None, None)
     if not job.experiment.training:
         raise UserError("0, so no sample has an age; give the trainer GPUs", key="train_gpus")
     pairs = _pairs(_checked_ahead(ahead), _checked_ages(ages), job.experiment.sync_interval)
@@ -145,9 +144,9 @@ def _affordable_steps(job: Resolved, most_ahead: float) -> int:
 def _settings(job: Resolved, limits: Limits) -> dict[str, Any]:
     experiment = job.experiment
     settings: dict[str, Any] = {AHEAD: limits.ahead, AGE: limits.age}
-    in_flight = experiment.max_concurrent_rollouts
-    if is_chosen(job.document, _IN_FLIGHT) or in_flight >= staleness_window(experiment):
-        in_flight = settings[_IN_FLIGHT] = ceil((1 + limits.ahead) * experiment.batch_size)
-    if hasattr(job.policies["routing"].config, "max_queue_length") and is_chosen(job.document, _QUEUE):
-        settings[_QUEUE] = in_flight
+    # A limit that Libra derives follows by itself. One that the user set follows if it holds nothing back.
+    if not is_chosen(job.document, _IN_FLIGHT) and experiment.max_concurrent_rollouts >= staleness_window(
+        experiment
+    ):
+        settings[_IN_FLIGHT] = ceil((1 + limits.ahead) * experiment.batch_size)
     return settings

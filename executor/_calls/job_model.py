@@ -16,8 +16,8 @@ from executor._calls.job_folder import JobFolder
 from executor._calls.loaded_adapter import resolved_by_peft
 from executor._calls.loaded_model import ADAPTER_FOLDER, LoadedModel
 from executor._calls.trl_objects import check_tokenizer, described, lora_values, model_name, pretrained
-from libra.config._trl.translation import Translation
 from libra.config._loading.adapter import ADAPTER_CONFIG, base_model
+from libra.config._trl.translation import Translation
 from libra.core.errors import UserError
 from libra.cost.model_config import is_hub_id
 

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor._calls.trl_objects import lora_values
+from libra.config._loading.adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, matrix_key
 from libra.config._trl.table import LORA
 from libra.config._trl.translation import Translation
-from libra.config._loading.adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, matrix_key
 from libra.core.errors import UserError
 
 _LAYER_SELECTOR_FIELDS: Final = ("exclude_modules", "layers_to_transform", "layers_pattern")

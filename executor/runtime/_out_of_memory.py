@@ -4,17 +4,15 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from executor.config import resolve_for_executor
 from executor.runtime.store.run_folder import RunFolder
 from executor.startup._checks.memory import check_host_memory, engine_gib_in_a_step
 from executor.startup.plan import RunPlan, train_layout
 from executor.startup.planning import real_solver
 from executor.startup.trainer import plan_trainer
-from libra.config.choices import recorded_choices
-from libra.config._reading.origin import SET
+from libra.config._deriving.memory import leanest_settings
 from libra.config._loading.aliases import shown
-from libra.config._deriving.memory import is_left_to_plan, leanest_settings
-from libra.config.choices import OUT_OF_MEMORY
+from libra.config._reading.origin import SET
+from libra.config.choices import EVERY_KIND, OUT_OF_MEMORY, is_left_to_plan, recorded_choices
 from libra.core.errors import UserError
 
 
@@ -62,9 +60,8 @@ class MemoryFallback:
 
     def _with_setting(self, plan: RunPlan, key: str, value: Any) -> RunPlan:
         """Return the plan with one config key changed, or raise UserError if that is infeasible."""
-        document = plan.resolved.document.copy()
-        document.replace(key, value, OUT_OF_MEMORY if is_left_to_plan(document, key) else SET)
-        resolved = resolve_for_executor(document)
+        origin = OUT_OF_MEMORY if is_left_to_plan(plan.resolved.document, key) else SET
+        resolved = plan.resolved.vary({key: value}, origin, keeps=EVERY_KIND)
         experiment = resolved.experiment
         trainer, memory_plan = plan_trainer(plan.trainer, experiment, plan.shape, gpu_gib=plan.gpu_gib)
         solve = real_solver(resolved, train_layout(trainer).numbers, plan.shape, plan.installed)

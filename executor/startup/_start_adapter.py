@@ -14,8 +14,8 @@ from executor.trainer._models.shape import (
     checked_headers,
     refuse_adapter,
 )
-from libra.config._models.hub_config import cached_snapshot
 from libra.config._loading.adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, matrix_key, read_adapter
+from libra.config._models.hub_config import cached_snapshot
 from libra.core.errors import UserError
 from libra.cost._lora import LoraConfig, target_names
 from libra.cost.model_config import is_hub_id

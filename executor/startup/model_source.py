@@ -23,8 +23,8 @@ from executor.trainer._models.shape import (
     shard_names,
 )
 from executor.trainer.checkpoint_facts import read_facts
-from libra.config._models.hub_config import cached_snapshot
 from libra.config._loading.adapter import ADAPTER_CONFIG
+from libra.config._models.hub_config import cached_snapshot
 from libra.core.errors import UserError
 from libra.cost.model_config import ModelConfig, is_hub_id
 from libra.system._hub_retries import passing_refusal, retried

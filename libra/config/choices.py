@@ -107,7 +107,9 @@ def with_choices_named(error: UserError, chosen: Mapping[str, tuple[Any, Origin]
     remarks = [
         f"{key}={value} {_ORIGIN_PHRASES[origin]}"
         for key, (value, origin) in chosen.items()
-        if origin in _ORIGIN_PHRASES and isinstance(value, int) and not words.isdisjoint((key, key.rpartition(".")[2]))
+        if origin in _ORIGIN_PHRASES
+        and isinstance(value, int)
+        and not words.isdisjoint((key, key.rpartition(".")[2]))
     ]
     if not remarks:
         return error

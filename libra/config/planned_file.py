@@ -7,9 +7,9 @@ from typing import Any, Final, cast
 import yaml
 
 from libra.config._launchers import abilities_of
+from libra.config._loading.aliases import ready_for_plan
 from libra.config._reading.tree import Document, KeyPath, Tree
 from libra.config.document import apply_overrides, locate_files
-from libra.config._loading.aliases import ready_for_plan
 from libra.config.planning import plan_settings
 from libra.config.router_files import WARM_START
 from libra.config.unchecked import value_at

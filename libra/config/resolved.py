@@ -6,46 +6,38 @@ import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from functools import partial
-from math import ceil
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, cast
 
 import numpy as np
 
 from libra.config._executor.block import ExecutorConfig
 from libra.config._key_tree import dotted, leaves
+from libra.config._loading.aliases import without_aliases
 from libra.config._reading.origin import DEFAULT, SET, Rank
 from libra.config._reading.tree import Document, KeyPath, Tree
 from libra.config._spec.spec import Spec
 from libra.config.choices import Kind, without_choices
-from libra.config._loading.aliases import without_aliases
-from libra.config.document import apply_overrides, locate_files
-from libra.config.policies._start_ahead import ahead_limits, check_admission
+from libra.config.document import apply_overrides
+from libra.config.policies._start_ahead import ahead_limits
 from libra.config.policies.sections import SECTIONS, kind_key
 from libra.config.problem import planning_problem
-from libra.config.router_files import EvidencePaths, evidence_paths, locate_evidence
-from libra.config.schema import DEFAULT_KINDS, ExperimentConfig, InstanceConfig
-from libra.config.unchecked import origin_at
-from libra.config.validate import PRIVATE_BLOCKS, named_field, nearest_hint, take_private, validate
+from libra.config.router_files import EvidencePaths, evidence_paths
+from libra.config.schema import ExperimentConfig, InstanceConfig
 from libra.controller import Controller
-from libra.core._asynchrony import AGE, AHEAD
-from libra.core._error_parts import Subject
 from libra.core.controller_config import ControllerConfig
 from libra.core.errors import PolicyError, UserError
 from libra.core.streams import stream
 from libra.policies._start_ahead import StartAhead
-from libra.policies._user_code_checks import place_of_class
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.guard import described
 from libra.policies.kv_aware import KvAware
 from libra.policies.planning.replan import ReplanConfig
 from libra.policies.planning.splitter import Splitter
-from libra.policies.registry import PolicyEntry, Role, find_policy, source_of
+from libra.policies.registry import PolicyEntry, Role, source_of
 from libra.record.manifest import config_sha256
-from libra.system._secrets.removing import remember_secrets, without_secrets
+from libra.system._secrets.removing import without_secrets
 from libra.system._usercode.digest import code_of, digests_of
-from libra.system.slurm.config import SlurmConfig
 from libra.workloads._job_load import EpisodeSlots
 from libra.workloads._shaping.prompt_columns import workload_columns
 from libra.workloads.environment import episode_slots
@@ -78,9 +70,13 @@ class Resolved:
     spec: Spec = dataclasses.field(repr=False, compare=False)
     _executor: ExecutorConfig = dataclasses.field(repr=False)
     notes: tuple[str, ...] = ()
-    resolve_again: "Callable[[Document], Resolved] | None" = dataclasses.field(default=None, repr=False, compare=False)
+    resolve_again: "Callable[[Document], Resolved] | None" = dataclasses.field(
+        default=None, repr=False, compare=False
+    )
 
-    def vary(self, changes: Mapping[str, Any], origin: str = SET, *, keeps: Collection[Kind] = ()) -> "Resolved":
+    def vary(
+        self, changes: Mapping[str, Any], origin: str = SET, *, keeps: Collection[Kind] = ()
+    ) -> "Resolved":
         """Return the job that the user would get by setting these dotted keys, with its defaults derived again.
 
         Args:

@@ -33,7 +33,9 @@ _REMEDIES: Final = {_OFFLOAD: True, "trainer.logits_chunk_tokens": 1024}
 """What Libra set if the trainer did not fit otherwise."""
 
 
-def stored_choices(job: Tree, stored: Tree, recorded: Mapping[str, str] | None, *, is_placed: bool) -> dict[str, Tree]:
+def stored_choices(
+    job: Tree, stored: Tree, recorded: Mapping[str, str] | None, *, is_placed: bool
+) -> dict[str, Tree]:
     """Return the values that Libra chose for the run, by kind of choice and key.
 
     Args:
@@ -41,7 +43,11 @@ def stored_choices(job: Tree, stored: Tree, recorded: Mapping[str, str] | None, 
         is_placed: Whether the job fully specifies its GPU placement.
     """
     has_table = value_of(job, "workload.kind") in ("turns", "run")
-    kinds = _unrecorded_choices(stored, is_placed=is_placed, has_table=has_table) if recorded is None else recorded
+    kinds = (
+        _unrecorded_choices(stored, is_placed=is_placed, has_table=has_table)
+        if recorded is None
+        else recorded
+    )
     values: dict[str, Tree] = {"job": {}, "placement": {}, "out_of_memory": {}}
     for key, kind in kinds.items():
         if (value := value_of(stored, key)) is not None:

@@ -16,11 +16,10 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config._completion.job import job_of
 from libra.config._sources.arguments import Experiment, Policy, given_document, put_policies
 from libra.config.document import apply_overrides
 from libra.config.planning import with_initial_plan
-from libra.config.resolve import Resolved
+from libra.config.resolve import Resolved, resolve
 from libra.core.errors import PolicyError, UserError, worded_for_python
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
@@ -252,7 +251,7 @@ class _Check:
         )
         put_policies(document, self._roles, None)
         apply_overrides(document, dict(overrides), "check_policy")
-        return with_initial_plan(job_of(document, {"sim": SimConfig}).resolved)
+        return with_initial_plan(resolve(document, {"sim": SimConfig}))
 
     def _simulate(
         self, name: str, resolved: Resolved, checkpoint: Checkpoint | None = None, *, resumes: bool = False

@@ -20,7 +20,7 @@ from sim.runner.simulation import priced_by
 def run(args: argparse.Namespace) -> int:
     """Simulate one experiment and print its result, ignoring any `sweep:` block."""
     notes = notes_for(args)
-    resolved = load_job(args, notes.add).resolved
+    resolved = load_job(args, notes.add)
     if args.show_config:
         return show_config(resolved)
     if args.allow_mixed:

@@ -11,7 +11,6 @@ from typing import Protocol
 
 import numpy as np
 
-from libra.config._findings.concurrency import concurrency_warnings
 from libra.config._findings.margins import error_of
 from libra.config._findings.planner_limits import bucket_warnings, unmodelled_warnings
 from libra.config.planning import with_initial_plan
@@ -43,7 +42,7 @@ from sim.runner.assembly import both, evidence_of, make_driver, warm_evidence
 from sim.runner.endings import ending_problem
 from sim.runner.evaluation.steps import StepSimulator
 from sim.runner.inputs._checked import Findings, findings_of
-from sim.runner.inputs._defaults import Demand, input_notes
+from sim.runner.inputs._defaults import input_notes
 from sim.runner.locks import only_writer
 from sim.runner.provenance import Provenance
 
@@ -111,8 +110,7 @@ def simulate(
         source = NamingSource(world.workload, writer.add_source_ids, check.note, writer.add_offered_tokens)
         world = replace(world, workload=source)
         _add_inputs(writer, resolved, learnt, level, on_note)
-        demand = Demand(experiment, world.workload.supply, lambda: driver.view)
-        record = both(both(check.observing(writer.append), demand.observer), watch.on_step if watch else None)
+        record = both(check.observing(writer.append), watch.on_step if watch else None)
         log, plans = ChangeLog(), "planning" in resolved.policies
         plan_monitor = PlanDoubts()
         if plans:
@@ -130,9 +128,7 @@ def simulate(
         except (PolicyError, InvariantViolation) as error:
             if keep_stalled and not writer.is_empty:
                 learnt.close()
-                writer.close(
-                    info(EndReason.FAILED, [*notes, str(error)], demand.most()), _host(host, resolved)
-                )
+                writer.close(info(EndReason.FAILED, [*notes, str(error)]), _host(host, resolved))
                 error.args = (f"{error}; what happened is in {directory}",)
             raise
         problem = ending_problem(reason, driver.view, training=experiment.training, max_sim_s=limit_s)
@@ -146,7 +142,7 @@ def simulate(
         if problem and on_problem is not None:
             on_problem(problem)
         learnt.close()
-        ended = info(reason, [*notes, *learnt.notes], demand.most())
+        ended = info(reason, [*notes, *learnt.notes])
         ended = replace(ended, warnings=(*ended.warnings, *log.warnings, *plan_monitor.warnings()))
         gains: dict[str, float] = {}
         if log.changes and max_twins and not problem:
@@ -242,7 +238,7 @@ def _run_info(
     tree, hashes, packages = resolved.tree(), resolved.policy_hashes(), package_versions()
     experiment = resolved.experiment
 
-    def info(reason: EndReason, notes: Sequence[str], wanted: int) -> RunInfo:
+    def info(reason: EndReason, notes: Sequence[str]) -> RunInfo:
         return RunInfo(
             world="sim",
             config=tree,
@@ -259,7 +255,6 @@ def _run_info(
                 *findings.warnings,
                 *bucket_warnings(resolved),
                 *(unmodelled_warnings(resolved) if _replans(resolved) else ()),
-                *concurrency_warnings(resolved, wanted),
             ),
             job=findings.marks,
             cell=known.cell,

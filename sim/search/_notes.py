@@ -2,11 +2,9 @@
 
 from functools import partial
 
-from libra.config._findings.concurrency import concurrency_warnings, staleness_window
-from libra.config.choices import PLANNED
 from libra.config._deriving.model import model_warnings
+from libra.config.choices import PLANNED
 from libra.cost.serving.sources import rollout_costs
-from sim.runner.inputs._defaults import sync_warnings
 from sim.search._rollout_notes import rollout_notes
 from sim.search.setups import SPECULATION, untried_drafts, untried_start_ahead
 from sim.search.space import Space
@@ -29,8 +27,6 @@ def search_notes(space: Space) -> list[str]:
     """
     given, experiment = space.given, space.given.experiment
     notes = [f"workload: {note}" for note in check_worlds([given])]
-    defaults = (*concurrency_warnings(given, staleness_window(experiment)), *sync_warnings(given))
-    notes += [f"as given, {line}" for line in defaults]
     notes += filter(None, [untried_drafts(given), untried_start_ahead(given)])
     notes += rollout_notes(given, may_speculate=SPECULATION in space.mechanisms)
     return [*notes, *_mixed_sources(space), *model_warnings(experiment)]

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from libra.config.planned_file import dumped, may_replace, standing_alone
+from libra.config._loading.steps import is_real_job
 from libra.config._reading.moved import with_origin
 from libra.config._sources.cell_files import HEADER, JOBS, cell_file
-from libra.config._loading.steps import is_real_job
+from libra.config.planned_file import dumped, may_replace, standing_alone
 from libra.config.policies._snapshots import move_to_files, spare_copies
 from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError

@@ -12,14 +12,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config.document import apply_overrides
-from libra.config.resolve import Resolved, resolve
+from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.cost._regression import overhead_and_factor
 from libra.record.reader import Run
 from sim.model.cluster import build_world
-from sim.model.config import SimConfig
 from sim.validation._engine_factors import FACTORS_KEY, fit_engines
 from sim.validation._sizes import ranges, recorded_sizes
 from sim.validation._tables import pauses_for_loads
@@ -60,9 +58,7 @@ class RunCalibration:
 
     def resolved(self, more: dict[str, Any] | None = None) -> Resolved:
         """Return the run's config and workload, with the settings fitted so far and `more` applied."""
-        document = experiment_of(self.run).document.copy()
-        apply_overrides(document, self.settings | (more or {}), "calibration")
-        return resolve(document, {"sim": SimConfig})
+        return experiment_of(self.run).vary(self.settings | (more or {}), "calibration")
 
     def fit(self, what: str, key: str, measured: Sequence[float], model: Model, least: float = 0.0) -> None:
         """Fit the cost setting `key` so that `model` predicts the measured durations, in seconds.

@@ -5,9 +5,9 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 import sim
-from libra.config._completion.job import job_of
 from libra.config._workload import workload_of
 from libra.config.document import mapping_document
+from libra.config.resolve import resolve
 from sim.model.config import SimConfig
 from tests.support.agent_table import agent_table
 from tests.support.examples import examples
@@ -38,7 +38,7 @@ NEVER_BINDING = st.sampled_from(
 
 
 def resolved_of(job):
-    return job_of(mapping_document(job), {"sim": SimConfig}).resolved
+    return resolve(mapping_document(job), {"sim": SimConfig})
 
 
 def played(resolved):

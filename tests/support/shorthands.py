@@ -2,7 +2,6 @@
 
 import json
 
-from libra.config._completion.job import complete
 from libra.config._sources.arguments import given_document
 from libra.record.timeline import trace_json
 

@@ -7,8 +7,8 @@ from typing import Final, Literal, NamedTuple
 
 from executor.startup.plan import OTHER_GPU, RunPlan
 from executor.trainer.spec import running_layout
-from libra.config._runnable.fp8 import as_served
 from libra.config._deriving.engines import CPU_KV_BYTES
+from libra.config._runnable.fp8 import as_served
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
 from libra.cost._memory_plan import sleeping_engine_gib, with_offloaded_optimizer

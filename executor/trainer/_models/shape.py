@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from executor.trainer._models.any_family import read_any_model
-from libra.config._models.safetensors import read_header
 from libra.config._loading.adapter import ADAPTER_CONFIG
+from libra.config._models.safetensors import read_header
 from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.cost.hardware import Model

@@ -8,13 +8,12 @@ import ast
 import importlib.util
 from dataclasses import fields
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from libra.config._executor.algorithms import ESTIMATORS, LOSSES, Traits, check_name
-from libra.config._reading.tree import Document
+from libra.config._executor.algorithms import ESTIMATORS, LOSSES, Traits
 from libra.config._spec.sections import GrpoSpec
 from libra.config._spec.spec import Spec
-from libra.config.unchecked import origin_at, value_at
+from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
 from libra.system._usercode.loading import is_file, located
 

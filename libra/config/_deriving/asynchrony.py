@@ -3,11 +3,11 @@
 from math import ceil
 from typing import Any, Final
 
-from libra.config.unchecked import origin_at
 from libra.config._reading.tree import Document
 from libra.config._spec.spec import Spec
 from libra.config.choices import CHOSEN
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
+from libra.config.unchecked import origin_at
 from libra.core._asynchrony import AGE, AHEAD, NO_LIMIT_IN_FLIGHT, groups_ahead
 from libra.core.errors import UserError
 from libra.policies.registry import PolicyEntry
@@ -73,7 +73,9 @@ def check_work_ahead(experiment: ExperimentConfig, training: Any, document: Docu
         )
 
 
-def check_starts_ahead(experiment: ExperimentConfig, admission: PolicyEntry, config: Any, document: Document) -> None:
+def check_starts_ahead(
+    experiment: ExperimentConfig, admission: PolicyEntry, config: Any, document: Document
+) -> None:
     """Raise UserError if rollout would not run ahead of training by the given `max_batches_ahead`.
 
     Args:

@@ -64,7 +64,9 @@ def trainers_beside(spec: Spec, rollout_gpus: int) -> Iterator[Settings]:
     A disaggregated trainer takes all the free GPUs if it can, and otherwise only some of them.
     """
     colocate, left = spec.experiment.colocate, spec.cluster.num_gpus - rollout_gpus
-    sizes = [_pinned_size(spec)] if _pinned_size(spec) else [left, *_trainer_sizes(spec), *range(left, 0, -1)[:8]]
+    sizes = (
+        [_pinned_size(spec)] if _pinned_size(spec) else [left, *_trainer_sizes(spec), *range(left, 0, -1)[:8]]
+    )
     for train_gpus in () if colocate is True else dict.fromkeys(sizes):
         if 0 < train_gpus <= left:
             yield {"train_gpus": train_gpus}
@@ -114,7 +116,10 @@ def fitting(spec: Spec, settings: Mapping[str, Any]) -> Resolved:
     job.experiment.require_trainer_fits()
     if spec.instances is None:
         _check_engines(job.experiment)
-        blocks, wanted = cache_blocks(job.experiment), spec.experiment.heterogeneous_rollout.engine.max_num_seqs
+        blocks, wanted = (
+            cache_blocks(job.experiment),
+            spec.experiment.heterogeneous_rollout.engine.max_num_seqs,
+        )
         if blocks is not None and wanted is not None and blocks < wanted:
             problem = (
                 f"{wanted}, but vLLM needs a cache block for each sequence of this model, and no engine has more "
@@ -169,5 +174,8 @@ def has_room_for(spec: Spec, context_tokens: int) -> bool:
 def on_cluster(spec: Spec, cluster: ClusterConfig) -> Spec:
     """Return a copy of the spec with another cluster."""
     spec = spec.copy()
-    spec.experiment.cluster.num_nodes, spec.experiment.cluster.gpus_per_node = cluster.num_nodes, cluster.gpus_per_node
+    spec.experiment.cluster.num_nodes, spec.experiment.cluster.gpus_per_node = (
+        cluster.num_nodes,
+        cluster.gpus_per_node,
+    )
     return spec

@@ -70,7 +70,9 @@ class Turns(NamedTuple):
 def turns_of(spec: Spec) -> Turns:
     """Return the turns that the job's task allows. A task counts as single-turn unless it says otherwise."""
     task = spec.task
-    if isinstance(task, AgentConfig):  # Its call limit is only a safeguard, and calls need not share a context.
+    if isinstance(
+        task, AgentConfig
+    ):  # Its call limit is only a safeguard, and calls need not share a context.
         return Turns(2, _ALL_RESULTS_TOKENS)
     if task is None:
         count = spec.environment and spec.environment.environment.get("max_turns")
@@ -136,7 +138,10 @@ def _table_context(spec: Spec, table: RecordedSizes) -> int:
 
 
 def _derive_for_task(spec: Spec, table: RecordedSizes | None, fits: Callable[[int], bool]) -> None:
-    given_tokens, context = spec.executor.sampling.max_new_tokens, spec.experiment.heterogeneous_rollout.max_model_len
+    given_tokens, context = (
+        spec.executor.sampling.max_new_tokens,
+        spec.experiment.heterogeneous_rollout.max_model_len,
+    )
     if given_tokens and context:
         return
     wanted_tokens = given_tokens or _wanted_new_tokens(spec, table)
@@ -167,7 +172,9 @@ def _simulated_turn_tokens(spec: Spec, table: RecordedSizes | None) -> int:
     """Return the longest turn of the lengths that the user gave for the task, rounded up, or 0."""
     simulated = spec.environment and spec.environment.simulated
     longest = table.longest_turn_tokens if table else 0
-    if isinstance(simulated, PresetWorkload) and simulated.preset not in task_presets(spec, turns_of(spec).count):
+    if isinstance(simulated, PresetWorkload) and simulated.preset not in task_presets(
+        spec, turns_of(spec).count
+    ):
         longest = int(SyntheticSource(simulated, seed=0, n_samples=16).chunk(0).output_tokens.max())
     return ceil(longest / _UNIT) * _UNIT
 

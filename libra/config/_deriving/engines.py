@@ -2,12 +2,12 @@
 
 from typing import Final
 
-from libra.config.unchecked import origin_at
 from libra.config._deriving.model import other_model
 from libra.config._executor.block import ExecutorConfig
 from libra.config._launchers import abilities_of
 from libra.config._reading.origin import DEFAULT
 from libra.config._spec.spec import Spec
+from libra.config.unchecked import origin_at
 
 CPU_KV_BYTES: Final = 2**28
 """The default KV cache size of a CPU engine. vLLM's default is a fraction of all memory, too much for several
@@ -36,13 +36,18 @@ def derive_kv_cache(spec: Spec, executor: ExecutorConfig) -> None:
             return
         size, origin = CPU_KV_BYTES, DEFAULT
     # The cost model then does not know the real engines' cache size per token.
-    if size is None or "kv-cache-dtype" in " ".join(engines.extra_args).replace("_", "-") or other_model(spec):
+    if (
+        size is None
+        or "kv-cache-dtype" in " ".join(engines.extra_args).replace("_", "-")
+        or other_model(spec)
+    ):
         return
     if engines.dtype == "float32":
         size = -(-size // 2)
     if (given := rollout.kv_cache_bytes) not in (None, size):
         raise spec.error(
-            _KV_BYTES, f"{given}, but in a real job it follows from {_REAL_KV_BYTES}, which makes it {size}; leave it out"
+            _KV_BYTES,
+            f"{given}, but in a real job it follows from {_REAL_KV_BYTES}, which makes it {size}; leave it out",
         )
     rollout.kv_cache_bytes = size
     spec.credit(_KV_BYTES, size, origin)

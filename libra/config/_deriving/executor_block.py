@@ -26,7 +26,9 @@ def executor_of(spec: Spec) -> ExecutorConfig:
         block.trainer.grpo.mini_batches = shared.trainer.mini_batches
     if shared.cost.sync.mode not in (None, "host"):
         block.weight_sync.mode = shared.cost.sync.mode
-    if lacks_sync_waiver(spec):  # Only a real run needs the waiver, so `libra.config._runnable` checks for it.
+    if lacks_sync_waiver(
+        spec
+    ):  # Only a real run needs the waiver, so `libra.config._runnable` checks for it.
         block.weight_sync.required = False
     return block.built(spec.document, ("executor",))
 
@@ -43,7 +45,9 @@ def with_derived_settings(config: ExecutorConfig, experiment: ExperimentConfig, 
         trainer = replace(trainer, max_seq_length_tokens=experiment.heterogeneous_rollout.max_model_len)
     engines = config.engines
     if spec.executor.engines.startup_timeout_s is None:
-        engines = replace(engines, startup_timeout_s=_startup_timeout_s(experiment, engines.startup_timeout_s))
+        engines = replace(
+            engines, startup_timeout_s=_startup_timeout_s(experiment, engines.startup_timeout_s)
+        )
     return replace(config, trainer=trainer, engines=engines)
 
 

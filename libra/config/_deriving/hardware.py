@@ -36,13 +36,21 @@ def require_inputs(spec: Spec) -> None:
 def _missing(spec: Spec) -> Iterator[UserError]:
     experiment, document = spec.experiment, spec.document
     # A simulation needs no data or reward.
-    of_dataset = [each for each in short_key_errors(document) if spec.runs or (each.key == "model" and experiment.model_arch_config is None)]
+    of_dataset = [
+        each
+        for each in short_key_errors(document)
+        if spec.runs or (each.key == "model" and experiment.model_arch_config is None)
+    ]
     yield from of_dataset
     # A job's submitting host may differ from its compute nodes.
     is_local = spec.runs and not abilities_of(spec.executor.launcher).spans_nodes
     has_model = experiment.model_arch_config is not None or bool(spec.executor.model_path)
     if spec.runs and not (has_model or of_dataset):
-        yield UserError("is required, for example model_path: Qwen/Qwen3-8B", place=document.source, key="executor.model_path")
+        yield UserError(
+            "is required, for example model_path: Qwen/Qwen3-8B",
+            place=document.source,
+            key="executor.model_path",
+        )
     given = {
         "workload": experiment.workload is not None,
         "model_arch_config": has_model or spec.runs or bool(of_dataset),

@@ -6,7 +6,12 @@ from functools import partial
 from libra.config._deriving.assembly import assemble
 from libra.config._deriving.asynchrony import derive_limits
 from libra.config._deriving.candidates import PLACEMENT_KEYS, has_room_for
-from libra.config._deriving.context import cut_at_model_limit, derive_lengths, short_context_warnings, turns_of
+from libra.config._deriving.context import (
+    cut_at_model_limit,
+    derive_lengths,
+    short_context_warnings,
+    turns_of,
+)
 from libra.config._deriving.hardware import derive_hardware, require_inputs
 from libra.config._deriving.max_count import expand_max_counts
 from libra.config._deriving.model import derive_model
@@ -17,8 +22,8 @@ from libra.config._deriving.trainer import derive_profile
 from libra.config._loading.steps import name_of
 from libra.config._spec.spec import Spec
 from libra.config.choices import CHOSEN, PLANNED, RESUMED_PLAN
-from libra.config.unchecked import origin_at
 from libra.config.resolved import Resolved
+from libra.config.unchecked import origin_at
 
 
 def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
@@ -41,7 +46,9 @@ def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
     job = assemble(spec)
     job.document.is_settled = True
     is_planned = any(origin_at(job.document, key) in (PLANNED, RESUMED_PLAN) for key in PLACEMENT_KEYS)
-    return replace(job, spec=given, notes=(*before, *([placement_note(job.experiment)] if is_planned else []), *after))
+    return replace(
+        job, spec=given, notes=(*before, *([placement_note(job.experiment)] if is_planned else []), *after)
+    )
 
 
 def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
@@ -59,4 +66,10 @@ def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
     cut_at_model_limit(spec)
     assumed = derive_preset(spec, turns_of(spec).count)
     plays_lengths = spec.executor.playback or not (spec.runs or has_lengths)
-    return table_notes(spec, table), [*(assumed if plays_lengths else []), *short_context_warnings(spec)]
+    notes = [*(assumed if plays_lengths else []), *short_context_warnings(spec)]
+    if spec.needs_data and spec.executor.model_path:
+        notes.append(
+            "note: the job names no data; a new real run needs workload.environment.data_path, or num_tasks there "
+            "to train on generated tasks"
+        )
+    return table_notes(spec, table), notes

@@ -38,7 +38,9 @@ def expand_max_counts(spec: Spec) -> None:
 def _grown_trainer(spec: Spec, least: int, free_gpus: int) -> int:
     """Return the trainer's size after it has taken as many free GPUs as its layout allows."""
     trainer, planner = spec.experiment.trainer, spec.experiment.global_resource_planner
-    is_pinned = planner.force_train_gpus or planner.fixed_train_gpus or planner.runtime_training_pool_target_gpus
+    is_pinned = (
+        planner.force_train_gpus or planner.fixed_train_gpus or planner.runtime_training_pool_target_gpus
+    )
     if trainer.train_dp_size or is_pinned or spec.experiment.colocate:
         return least
     sizes = (trainer.train_tp_size, trainer.train_pp_size, trainer.train_cp_size)

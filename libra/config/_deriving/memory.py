@@ -71,7 +71,9 @@ def _knows_engine_memory(spec: Spec, executor: ExecutorConfig) -> bool:
     """
     engines, speculation = executor.engines, spec.experiment.heterogeneous_rollout.engine.speculation
     is_plain = not (engines.extra_args or engines.dtype == "float32" or (speculation and speculation.enabled))
-    is_cache_modeled = not engines.kv_cache_memory_bytes or spec.experiment.cost.rollout.kv_cache_bytes is not None
+    is_cache_modeled = (
+        not engines.kv_cache_memory_bytes or spec.experiment.cost.rollout.kv_cache_bytes is not None
+    )
     return is_plain and is_cache_modeled and abilities_of(executor.launcher).starts_engines
 
 

@@ -8,11 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config.unchecked import origin_at
 from libra.config._models.hub_config import locate_model
 from libra.config._spec.spec import Spec
 from libra.config.choices import KEPT_DEFAULT
 from libra.config.schema import ExperimentConfig
+from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
 from libra.cost.hardware import Model, catalogue, catalogue_name, catalogue_name_of_hub_id, find_model
 from libra.cost.model_config import is_hub_id
@@ -51,7 +51,11 @@ def _located_trained_model(spec: Spec) -> str | dict[str, Any]:
     reference = str(trained_folder(spec) or name)
     try:
         located = locate_model(reference, base)
-        return located if located == catalogue_name_of_hub_id(name) else catalogue_name(find_model(located)) or located
+        return (
+            located
+            if located == catalogue_name_of_hub_id(name)
+            else catalogue_name(find_model(located)) or located
+        )
     except UserError as error:
         with suppress(UserError):
             located = locate_model({"base": reference, "approximate": True}, base)

@@ -45,7 +45,9 @@ def stated_context(spec: Spec) -> int:
 
 def longest_context(spec: Spec) -> int:
     """Return the model's longest context, from its `config.json` or else from its family."""
-    known = (tokens for name in _names(spec) for pattern, tokens in _CONTEXTS.items() if re.search(pattern, name))
+    known = (
+        tokens for name in _names(spec) for pattern, tokens in _CONTEXTS.items() if re.search(pattern, name)
+    )
     return stated_context(spec) or next(known, _USUAL_CONTEXT)
 
 

@@ -9,7 +9,14 @@ from contextlib import suppress
 from dataclasses import replace
 
 from libra.config._deriving.assembly import assemble, configs_of
-from libra.config._deriving.candidates import SEQUENCES, Settings, cache_blocks, fitting, placed, trainers_beside
+from libra.config._deriving.candidates import (
+    SEQUENCES,
+    Settings,
+    cache_blocks,
+    fitting,
+    placed,
+    trainers_beside,
+)
 from libra.config._deriving.memory import without_savings
 from libra.config._deriving.refusal import first_fitting
 from libra.config._dp_attention import with_best_layouts
@@ -86,7 +93,11 @@ def _best_plans(spec: Spec, first: Settings) -> list[Plan]:
         problem = replace(problem, routing="evenly")
     # A trainer whose layout is left open does not use context parallelism.
     limits = replace(problem.constraints, train_cp=(resolved.experiment.trainer.train_cp_size,))
-    problem, colocate, train_gpus = replace(problem, constraints=limits), spec.experiment.colocate, spec.train_gpus
+    problem, colocate, train_gpus = (
+        replace(problem, constraints=limits),
+        spec.experiment.colocate,
+        spec.train_gpus,
+    )
     found: list[tuple[float, Plan]] = []
     if colocate is not True:
         with suppress(UserError):  # No disaggregated plan fits.

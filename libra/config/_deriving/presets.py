@@ -34,7 +34,11 @@ def derive_preset(spec: Spec, num_turns: int) -> list[str]:
     workload, context = spec.environment, spec.experiment.heterogeneous_rollout.max_model_len or 0
     if workload is None or workload.simulated is not None:
         return []
-    fitting = (each for each in task_presets(spec, num_turns) if context > load_preset(each).first_prompt_tokens.maximum)
+    fitting = (
+        each
+        for each in task_presets(spec, num_turns)
+        if context > load_preset(each).first_prompt_tokens.maximum
+    )
     if (name := next(fitting, None)) is None:
         return []
     preset = PresetWorkload(preset=name, max_context_tokens=preset_context(name, context, has_limits=True))

@@ -5,19 +5,19 @@ If none fits, the error is phrased in terms of the user's config, since the user
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
-from typing import Any, Final
+from dataclasses import replace
+from typing import Final
 
 from libra.config._deriving.candidates import SEQUENCES, Settings, candidates, fitting, on_cluster
 from libra.config._runnable.trainer import check_trainable
 from libra.config._spec.spec import INSTANCES, Spec
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at
-from libra.cost._lora import LoraConfig
 from libra.core._error_parts import Place, Subject
 from libra.core.errors import UserError
+from libra.cost._lora import LoraConfig
 from libra.cost._memory_plan import with_offloaded_optimizer
 from libra.cost.hardware import find_model
 from libra.cost.training.layout_search import choose_layout
@@ -49,7 +49,8 @@ def _user_config_error(spec: Spec, errors: Sequence[UserError]) -> UserError | N
     own = [
         error
         for error in errors
-        if not _PLACEMENT_ERROR_KEYS.fullmatch(error.key) or (error.key == INSTANCES and spec.instances is not None)
+        if not _PLACEMENT_ERROR_KEYS.fullmatch(error.key)
+        or (error.key == INSTANCES and spec.instances is not None)
     ]
     counts = Counter(map(str, own))
     return max(own, key=lambda error: counts[str(error)], default=None)
@@ -90,9 +91,7 @@ def _no_fit_error(spec: Spec, refused: Sequence[tuple[Settings, UserError]]) -> 
 
 def _placement_size(settings: Settings) -> tuple[int, int]:
     """Return a placement's trainer GPU count and smallest replica TP size, as a sort key."""
-    return settings["train_gpus"], min(
-        (each["tp"] for each in settings.get(INSTANCES, ())), default=0
-    )
+    return settings["train_gpus"], min((each["tp"] for each in settings.get(INSTANCES, ())), default=0)
 
 
 def _require_trainable_precision(spec: Spec) -> None:

@@ -118,7 +118,9 @@ def derive_sizes(spec: Spec, table: RecordedSizes | None) -> None:
     if spec.train_gpus == 0:
         return
     num_groups = table.num_groups(n_samples) * getattr(config, "num_epochs", 1)
-    groups = table.step // n_samples or unrecorded_batch(table, n_samples, num_groups, ceil(batches_ahead(spec)))
+    groups = table.step // n_samples or unrecorded_batch(
+        table, n_samples, num_groups, ceil(batches_ahead(spec))
+    )
     batch_size = experiment.batch_size or groups * n_samples
     total_steps = max(1, min(spec.size("total_steps"), num_groups * n_samples // batch_size))
     spec.choose({"batch_size": batch_size, "total_steps": total_steps}, FROM_TABLE)
@@ -244,13 +246,20 @@ def contradictions(experiment: ExperimentConfig, source: WorkloadSource, folder:
 def derive_tokenizer(spec: Spec) -> None:
     """Use the model's tokenizer for a text log whose token counts would otherwise be estimated."""
     config, place = _played(spec)
-    if spec.document.is_settled or not isinstance(config, TurnTableWorkload) or config.tokenizer or not config.tidy:
+    if (
+        spec.document.is_settled
+        or not isinstance(config, TurnTableWorkload)
+        or config.tokenizer
+        or not config.tidy
+    ):
         return
     found = next(_local_tokenizers(spec), None) if find_spec("tokenizers") else None
     if found is None:
         return
     try:
-        trace = read_trace(spec.document.folder_of((*place, "path")) / config.path, "turns", read_options(config, None))
+        trace = read_trace(
+            spec.document.folder_of((*place, "path")) / config.path, "turns", read_options(config, None)
+        )
     except UserError:  # The error is reported when the workload is opened.
         return
     if any(warning.startswith(ESTIMATED) for warning in trace.warnings):

@@ -4,7 +4,6 @@ from contextlib import suppress
 from operator import attrgetter
 from typing import Final
 
-from libra.config.unchecked import origin_at
 from libra.config._deriving.algorithm import SECTION, checked_estimator, derive_loss_defaults
 from libra.config._deriving.episodes import has_graded_rewards
 from libra.config._deriving.model import other_model
@@ -14,6 +13,7 @@ from libra.config._loading.aliases import shown
 from libra.config._loading.steps import is_real_job
 from libra.config._reading.origin import DEFAULT
 from libra.config._spec.spec import Spec
+from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
 from libra.cost.hardware import find_model
 from libra.cost.training.layout_search import FSDP_SETTINGS
@@ -34,7 +34,11 @@ def derive_profile(spec: Spec) -> None:
     trainer, optimizer = experiment.trainer, experiment.trainer.optimizer
     if experiment.cost.profile is None and not spec.document.stored:
         experiment.cost.profile = "libra"
-    if optimizer.optimizer_offload_fraction and optimizer.optimizer_cpu_offload is None and not spec.document.stored:
+    if (
+        optimizer.optimizer_offload_fraction
+        and optimizer.optimizer_cpu_offload is None
+        and not spec.document.stored
+    ):
         optimizer.optimizer_cpu_offload = True
         fraction = origin_at(spec.document, "trainer.optimizer.optimizer_offload_fraction")
         spec.credit("trainer.optimizer.optimizer_cpu_offload", True, fraction)
@@ -65,7 +69,11 @@ def _needs_fsdp(spec: Spec) -> str:
                 return ""
     with suppress(UserError):  # The job's checks report an unknown model with its place.
         model = find_model(spec.experiment.model_arch_config or "")
-        if model.layers and (model.weight_dtype, model.kv_dtype) == ("bf16", "bf16") and not other_model(spec):
+        if (
+            model.layers
+            and (model.weight_dtype, model.kv_dtype) == ("bf16", "bf16")
+            and not other_model(spec)
+        ):
             return "model_arch_config"
     return ""
 
@@ -112,7 +120,9 @@ def _derive_from_loss(spec: Spec, executor: ExecutorConfig) -> None:
         if given is None:
             spec.credit(key, value, origin_at(spec.document, cause) if value else DEFAULT)
         elif given != value and (spec.runs or spec.executor.model_path or grpo.kl_coef):
-            problem = f"{shown(given)}, but in a real job it follows from {cause}, which makes it {shown(value)}"
+            problem = (
+                f"{shown(given)}, but in a real job it follows from {cause}, which makes it {shown(value)}"
+            )
             raise spec.error(key, f"{problem}; leave it out")
     if trainer.reference_model is None:
         trainer.reference_model = grpo.kl_coef > 0
@@ -128,7 +138,10 @@ def _derive_micro_batch_tokens(spec: Spec) -> None:
     if not size or (size == 1 and (tokens is not None or spec.document.stored)):
         return
     longest = spec.experiment.heterogeneous_rollout.max_model_len or 0
-    if tokens and tokens in (size * longest, *(spec.experiment.global_resource_planner.micro_batch_tokens or ())):
+    if tokens and tokens in (
+        size * longest,
+        *(spec.experiment.global_resource_planner.micro_batch_tokens or ()),
+    ):
         return
     origin, other = origin_at(spec.document, _SIZE), origin_at(spec.document, _TOKENS)
     if not tokens or origin.rank > other.rank:

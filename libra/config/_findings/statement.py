@@ -6,9 +6,10 @@ The line gives the batch size, group size, staleness bound, concurrency and GPU 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
-from libra.config.choices import choices_of, is_chosen
+from libra.config.choices import PLANNED, is_chosen, recorded_choices
 from libra.config.resolved import Resolved
-from libra.core._asynchrony import AGE, AHEAD, describe_limits, stored_batches_ahead
+from libra.config.unchecked import origin_at
+from libra.core._asynchrony import AGE, AHEAD, NO_LIMIT_IN_FLIGHT, describe_limits, stored_batches_ahead
 from libra.core._layouts import gpus_of, name_of
 
 Stated: TypeAlias = tuple[Mapping[str, Any], Mapping[str, Any]]
@@ -16,21 +17,28 @@ Stated: TypeAlias = tuple[Mapping[str, Any], Mapping[str, Any]]
 
 PLACEMENT: Final = "placement"
 _INSTANCES: Final = "heterogeneous_rollout.instances"
-_SIZES: Final = ("batch_size", "n_samples", "max_head_offpolicyness", "max_concurrent_rollouts")
+_IN_FLIGHT: Final = "max_concurrent_rollouts"
+_QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
+_SIZES: Final = ("batch_size", "n_samples", AGE, _IN_FLIGHT)
 _MAX_ALTERNATIVES: Final = 3
 
 
 def marks_of(resolved: Resolved, simulated_only: Sequence[str] = ()) -> dict[str, Any]:
     """Return which of a job's main settings Libra chose automatically, for the run's manifest.
 
+    `derived` lists the keys that would follow a change of the job's other settings.
+
     Args:
         simulated_only: Any reasons why the job cannot run for real, which are included in the result.
     """
     document = resolved.document
     chosen = [key for key in _SIZES if is_chosen(document, key)]
-    if not choices_of(document).keys().isdisjoint(("train_gpus", _INSTANCES)):
+    if not recorded_choices(document).keys().isdisjoint(("train_gpus", _INSTANCES)):
         chosen.append(PLACEMENT)
-    return {"chosen": chosen, "simulated_only": list(simulated_only)}
+    derived = [key for key in (AGE, _IN_FLIGHT, _QUEUE) if is_chosen(document, key)]
+    if origin_at(document, "global_resource_planner.initial_allocation_strategy") != PLANNED:
+        derived += [key for key in ("colocate", "train_gpus", _INSTANCES) if is_chosen(document, key)]
+    return {"chosen": chosen, "derived": derived, "simulated_only": list(simulated_only)}
 
 
 def stated(resolved: Resolved, simulated_only: Sequence[str] = ()) -> Stated:
@@ -52,7 +60,7 @@ def job_lines(jobs: Sequence[Stated]) -> list[str]:
     parts.append(f"groups of {_values(jobs, 'n_samples')}")
     if training:
         parts.append(_limits(training))
-    parts.append(f"{_values(jobs, 'max_concurrent_rollouts')} in flight")
+    parts.append(f"{_values(jobs, _IN_FLIGHT).replace(f'{NO_LIMIT_IN_FLIGHT:,}', 'all')} in flight")
     placements = _join_alternatives(placement_of(config) + _star(marks, PLACEMENT) for config, marks in jobs)
     line = f"job: {', '.join(parts)}; {placements}"
     reasons = dict.fromkeys(reason for _, marks in jobs for reason in marks.get("simulated_only", ()))

@@ -3,8 +3,7 @@
 from typing import Final
 
 from libra.config._reading.tree import Document
-from libra.config.unchecked import has_key, origin_at, value_at
-from libra.core.errors import UserError
+from libra.config.unchecked import has_key, value_at
 from libra.cost.hardware import catalogue
 
 PROFILE: Final = "cost.profile"

@@ -9,7 +9,7 @@ from libra.config._models.hub_config import locate_model
 from libra.config._reading.short_keys import is_record
 from libra.config._reading.tree import Document
 from libra.config.choices import FROM_RECORD
-from libra.config.unchecked import has_key, origin_at, value_at
+from libra.config.unchecked import has_key
 from libra.core._asynchrony import AGE, AHEAD, stored_batches_ahead
 from libra.system.attempts import HOST_JOB_FILE
 

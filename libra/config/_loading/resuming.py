@@ -7,11 +7,19 @@ moves to other GPUs.
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final
 
 from libra.config._reading.origin import Rank
-from libra.config._reading.tree import Document, copied
-from libra.config.choices import KEPT_DEFAULT, OUT_OF_MEMORY, RESUMED, RESUMED_PLAN, Kind, fill, is_left_to_plan
+from libra.config._reading.tree import Document
+from libra.config.choices import (
+    KEPT_DEFAULT,
+    OUT_OF_MEMORY,
+    RESUMED,
+    RESUMED_PLAN,
+    Kind,
+    fill,
+    is_left_to_plan,
+)
 from libra.config.policies.sections import SECTIONS, kind_key, section_key
 from libra.config.resolved import Resolved
 from libra.config.schema import DEFAULT_KINDS
@@ -57,7 +65,9 @@ def placement_change(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     return pool_change(before, now) or next((key for key in wanted if wanted[key] != then[key]), "")
 
 
-def resumed(document: Document, stored: Mapping[str, Any], derive: Callable[[Document], Resolved]) -> Resolved:
+def resumed(
+    document: Document, stored: Mapping[str, Any], derive: Callable[[Document], Resolved]
+) -> Resolved:
     """Return the job with the values that Libra chose for the run being resumed, as far as they still suit it.
 
     Args:
@@ -91,7 +101,9 @@ def resumed(document: Document, stored: Mapping[str, Any], derive: Callable[[Doc
     if moved := pool_change(stored, job.tree()):
         job, reason = derive(document) if chosen["out_of_memory"] else job, f"{moved} has changed"
     if not is_placed or (moved and chosen["out_of_memory"]):
-        notes.append(f"note: {reason}, so what the job leaves open of its placement and memory plan is chosen again")
+        notes.append(
+            f"note: {reason}, so what the job leaves open of its placement and memory plan is chosen again"
+        )
     return replace(job, notes=(*notes, *job.notes))
 
 
@@ -104,7 +116,9 @@ def _keep_defaults(document: Document, stored: Mapping[str, Any]) -> None:
             document.replace(key, kept_value(dict(stored), key), KEPT_DEFAULT)
 
 
-def _of_same_policies(values: Mapping[str, Any], document: Document, stored: Mapping[str, Any]) -> dict[str, Any]:
+def _of_same_policies(
+    values: Mapping[str, Any], document: Document, stored: Mapping[str, Any]
+) -> dict[str, Any]:
     return {key: value for key, value in values.items() if _has_same_policy(document, stored, key)}
 
 
@@ -137,7 +151,8 @@ def _has_same_policy(document: Document, stored: Mapping[str, Any], key: str) ->
     for kind, default in _POLICY_KINDS.items():
         if key != kind and key.startswith(kind.rpartition(".")[0] + "."):
             now, was = (
-                str(value_at(each, kind) or default).rpartition(":")[2] for each in (document, Document(dict(stored)))
+                str(value_at(each, kind) or default).rpartition(":")[2]
+                for each in (document, Document(dict(stored)))
             )
             return now == was
     return True

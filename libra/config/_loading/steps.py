@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-from libra.config.unchecked import origin_at
 from libra.config._loading.adapter import follow_adapter
 from libra.config._loading.aliases import merge_mirrored, rename_aliases
 from libra.config._loading.profiles import with_profile
@@ -12,6 +11,7 @@ from libra.config._reading.tree import Document, Tree
 from libra.config._sizes import check_sizes
 from libra.config.choices import refuse_ambiguous_files
 from libra.config.policies.sections import with_full_policy_names
+from libra.config.unchecked import origin_at
 from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT
 from libra.core.errors import UserError
 
@@ -26,7 +26,7 @@ def load(document: Document) -> None:
         expand_short_keys(document)
         check_sizes(document)
     rename_aliases(document)
-    _read_age_limit(document)
+    read_age_limit(document)
     if not (document.stored or document.is_settled):
         refuse_ambiguous_files(document)
         fill_from_record(document)
@@ -60,7 +60,7 @@ def name_of(document: Document) -> str:
     return Path(str(document.section(("workload",)).tree.get("path") or "")).name.partition(".")[0] or "job"
 
 
-def _read_age_limit(document: Document) -> None:
+def read_age_limit(document: Document) -> None:
     """Replace a staleness bound of `none` or null, which switches it off, with `NO_AGE_LIMIT`."""
     bound = document.tree.get(AGE, 0)
     if str(bound).lower() != "none":

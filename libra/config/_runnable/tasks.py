@@ -29,6 +29,15 @@ def check_tasks(resolved: Resolved) -> None:
         )
 
 
+def require_data(resolved: Resolved) -> None:
+    """Raise UserError if a new run would train on generated tasks that the job does not ask for."""
+    if resolved.spec.needs_data:
+        raise resolved.spec.error(
+            "workload.environment.data_path",
+            "is required; name the data set, or set workload.environment.num_tasks to train on generated tasks",
+        )
+
+
 def check_has_trainer(resolved: Resolved) -> None:
     """Raise UserError if the job is rollout-only, with no training GPUs."""
     if not resolved.experiment.training:

@@ -1,9 +1,9 @@
 """Checks that the executor's trainer can train a job's model with its settings."""
 
+from libra.config._deriving.algorithm import traits_of
 from libra.config._executor.engines import EnginesConfig
 from libra.config._executor.trainer import GrpoConfig, TrainerConfig
 from libra.config._runnable.vllm import Installed, has_own_worker_extension
-from libra.config._deriving.algorithm import traits_of
 from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.cost.hardware import Model

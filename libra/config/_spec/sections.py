@@ -107,7 +107,7 @@ class PlannerSpec(Section[PlannerConfig]):
     """The `global_resource_planner` section."""
 
     enabled: bool | None
-    initial_allocation_strategy: str | None
+    elastic_hybrid_planning_enabled: bool | None
     fixed_train_gpus: int | None
     force_train_gpus: int | None
     runtime_training_pool_target_gpus: int | None

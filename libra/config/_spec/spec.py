@@ -5,14 +5,21 @@ from dataclasses import dataclass, field, replace
 from functools import reduce
 from typing import Any, Final
 
-from libra.config.unchecked import origin_at
 from libra.config._reading.origin import Origin
 from libra.config._reading.tree import Document, Tree
 from libra.config._spec.section import default_of
 from libra.config._spec.sections import ExecutorSpec, ExperimentSpec, InstanceSpec
 from libra.config.document import locate_files
 from libra.config.schema import ClusterConfig, ExperimentConfig, InstanceConfig
-from libra.config.tasks.registry import PLACE, TASK_CONFIGS, TaskConfig, task_config
+from libra.config.tasks.registry import (
+    PLACE,
+    TASK_CONFIGS,
+    TaskConfig,
+    asks_for_generated_tasks,
+    lacks_data,
+    task_config,
+)
+from libra.config.unchecked import origin_at
 from libra.config.validate import PRIVATE_BLOCKS, nearest_hint, validate
 from libra.core.errors import UserError, all_of
 from libra.system.slurm.config import SlurmConfig
@@ -113,6 +120,17 @@ class Spec:
         given = self.experiment.train_gpus
         return given["at_least"] if isinstance(given, dict) else given
 
+    @property
+    def is_placed(self) -> bool:
+        """Whether the job names both its replicas and its trainer's GPUs."""
+        return self.instances is not None and self.train_gpus is not None
+
+    @property
+    def needs_data(self) -> bool:
+        """Whether a real run would train on generated tasks, although the job does not ask for them."""
+        is_asked = self.environment is not None and asks_for_generated_tasks(self.environment.environment)
+        return lacks_data(self.task) and not is_asked and not self.executor.playback
+
     def size(self, name: str) -> int:
         """Return a top-level count such as `batch_size`, or its constant default while it is unset."""
         return getattr(self.experiment, name) or default_of(ExperimentConfig, name)
@@ -172,5 +190,7 @@ def _task(settings: Mapping[str, Any], spec: Spec) -> TaskConfig | None:
         return task_config(settings, spec.document)
     if isinstance(kind, str) and ":" not in kind and kind not in preset_names():
         known = [*TASK_CONFIGS, "file.py:Class"]
-        raise spec.error(".".join((*map(str, PLACE), "kind")), f"no environment {kind!r}{nearest_hint(kind, known)}")
+        raise spec.error(
+            ".".join((*map(str, PLACE), "kind")), f"no environment {kind!r}{nearest_hint(kind, known)}"
+        )
     return None

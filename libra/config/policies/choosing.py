@@ -60,7 +60,9 @@ def _check_unused_planner(spec: Spec) -> None:
     The built-in planner with an explicit `enabled: false` is allowed, because sweeps turn it off that way.
     """
     section = spec.experiment.policies.planning
-    if section and not (section == {"kind": "replan"} and spec.experiment.global_resource_planner.enabled is False):
+    if section and not (
+        section == {"kind": "replan"} and spec.experiment.global_resource_planner.enabled is False
+    ):
         raise spec.error(
             "policies.planning",
             f"{section.get('kind', 'replan')} would not run, because {_PLANNER}.enabled is false; set it to true, "
@@ -91,7 +93,10 @@ def _choose(role: Role, given: Any, experiment: ExperimentConfig, spec: Spec) ->
         if (key := json.dumps([role, entry.kind, own], sort_keys=True, default=str)) not in spec.validated:
             spec.validated[key] = validate(entry.config, own, document, section)
         config = spec.validated[key]
-        if spills and (share := ceil(experiment.max_concurrent_rollouts / len(tp_list))) > config.max_queue_length:
+        if (
+            spills
+            and (share := ceil(experiment.max_concurrent_rollouts / len(tp_list))) > config.max_queue_length
+        ):
             config = dataclasses.replace(config, max_queue_length=share)
         _check_replicas(config, tp_list, section, document)
     except UserError:
@@ -99,7 +104,9 @@ def _choose(role: Role, given: Any, experiment: ExperimentConfig, spec: Spec) ->
     except (Exception, SystemExit) as error:  # Raised by the validation in a user-defined config class.
         what = described(error, entry.config.__module__)
         place = ".".join(map(str, section))
-        raise UserError(f"{entry.kind} refuses its config: {what}", place=document.origin(section), key=place) from error
+        raise UserError(
+            f"{entry.kind} refuses its config: {what}", place=document.origin(section), key=place
+        ) from error
     return ChosenPolicy(entry, config)
 
 
@@ -107,7 +114,9 @@ def _entry(role: Role, kind: object, document: Document) -> PolicyEntry:
     path = (*SECTIONS[role], kind_key(role))
     key = ".".join(map(str, path))
     if not isinstance(kind, str):
-        raise UserError((Subject(key), f" must name a policy, such as {DEFAULT_KINDS[role]}"), place=document.origin(path))
+        raise UserError(
+            (Subject(key), f" must name a policy, such as {DEFAULT_KINDS[role]}"), place=document.origin(path)
+        )
     try:
         return document.policies.get((role, kind)) or find_policy(role, kind)
     except UserError as error:
@@ -119,14 +128,18 @@ def _check_keys(own: dict[str, Any], entry: PolicyEntry, document: Document) -> 
     section, key = SECTIONS[entry.role], kind_key(entry.role)
     declared = {field.name for field in dataclasses.fields(entry.config)}
     for name in own:
-        at = partial(UserError, place=document.origin((*section, name)), key=".".join(map(str, (*section, name))))
+        at = partial(
+            UserError, place=document.origin((*section, name)), key=".".join(map(str, (*section, name)))
+        )
         if name in SHARED_SETTINGS:
             raise at(f"set {name} at the top of the experiment; every policy shares it")
         if name in declared:
             continue
         if hasattr(entry.config, name):
             where = f" in {line}" if (line := place_of_class(entry.config)) else ""
-            raise at(f"is no field of {entry.config.__name__}{where}; give it a type there, as in `{name}: int = 1`")
+            raise at(
+                f"is no field of {entry.config.__name__}{where}; give it a type there, as in `{name}: int = 1`"
+            )
         set_in, chosen_in = (document.origin((*section, each)).file for each in (name, key))
         if set_in and chosen_in and set_in != chosen_in:
             raise at(f"unknown key of {entry.kind}, which {chosen_in.name} selects; delete this line")

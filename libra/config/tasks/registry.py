@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
 from libra.config._reading.tree import Document, KeyPath
@@ -10,6 +11,7 @@ from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
 from libra.config.tasks.generated import ArithmeticConfig, CipherConfig, CompareConfig, LookupConfig
 from libra.config.tasks.questions import DapoMathConfig, DatasetConfig, Gsm8kConfig, SearchR1Config
 from libra.config.validate import validate
+from libra.core.errors import UserError
 
 TaskConfig: TypeAlias = (
     AgentConfig
@@ -61,6 +63,14 @@ def task_config(settings: Mapping[str, Any], document: Document) -> TaskConfig:
     return validate(config, own, document, PLACE)
 
 
+def stored_task(config: Mapping[str, Any]) -> TaskConfig | None:
+    """Return the built-in task of a stored config, or None if it has none that is valid today."""
+    settings = config["workload"].get("environment") or {}
+    with suppress(UserError):
+        return task_config(settings, Document()) if settings.get("kind") in TASK_CONFIGS else None
+    return None
+
+
 def missing_input(task: TaskConfig) -> tuple[str, str] | None:
     """Return a key that a real run of the task needs but a simulation does not, and the reason."""
     match task:
@@ -74,3 +84,16 @@ def missing_input(task: TaskConfig) -> tuple[str, str] | None:
             return "searxng.url", "name the server, such as http://searxng-host:8080"
         case _:
             return None
+
+
+def lacks_data(task: TaskConfig | None) -> bool:
+    """Return whether a task that is meant for a data set has none, so that it would generate toy tasks."""
+    has_data_set = isinstance(
+        task, CodeAgentConfig | DapoMathConfig | Gsm8kConfig | R2EGymConfig | SearchR1Config
+    )
+    return has_data_set and not task.data_path
+
+
+def asks_for_generated_tasks(settings: Mapping[str, Any]) -> bool:
+    """Return whether a task's section has a key that only applies to generated tasks."""
+    return not settings.keys().isdisjoint(("num_tasks", "made", "task_seed"))

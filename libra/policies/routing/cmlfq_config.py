@@ -1,12 +1,11 @@
 """Settings of the `cmlfq` router and their validation. The keys match docs/reference/cluster_manual.md."""
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from math import inf
 from typing import Final, Literal
 
-from dataclasses import field
 from libra.policies.causal.signals import CHARACTERS_PER_TOKEN, SignalConfig
 from libra.policies.causal.tree import TreeConfig
 from libra.policies.routing._bucket_sizes import derived_sizes

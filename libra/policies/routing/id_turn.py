@@ -2,12 +2,11 @@
 
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Literal
 
 import numpy as np
 
-from dataclasses import field
 from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import PromptId, ReplicaId

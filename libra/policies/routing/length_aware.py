@@ -6,7 +6,6 @@ from typing import Literal
 
 import numpy as np
 
-from dataclasses import field
 from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import ReplicaId, ReplicaStatus

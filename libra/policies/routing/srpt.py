@@ -7,8 +7,8 @@ from typing import Final, Literal
 import numpy as np
 import numpy.typing as npt
 
-from libra.core._asynchrony import NO_LIMIT_IN_FLIGHT
 from libra.core import events as ev
+from libra.core._asynchrony import NO_LIMIT_IN_FLIGHT
 from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import ReplicaId, ReplicaStatus, TrajectoryId

@@ -6,9 +6,9 @@ from math import inf
 from typing import Any, Final
 
 from libra.config._workload import kept_share
-from libra.config.document import apply_overrides
+from libra.config.choices import EVERY_KIND
 from libra.config.planning import plan_settings
-from libra.config.resolve import Resolved, resolve
+from libra.config.resolve import Resolved
 from libra.core.events import TrainStepFinished
 from libra.core.step import Step
 from libra.planner.history import TrajectorySizes
@@ -93,8 +93,5 @@ class StepSimulator:
 
     def _config_for_plan(self, plan: Plan, num_steps: int) -> Resolved:
         """Return the experiment config with the plan applied and `total_steps` set to `num_steps`."""
-        document = self._resolved.document.copy()
         settings = {**self._settings, **plan_settings(plan), **first_steps(self._resolved, num_steps)}
-        apply_overrides(document, settings, "simulated plan")
-        blocks: dict[str, type[Any]] = {name: type(block) for name, block in self._resolved.private.items()}
-        return resolve(document, blocks)
+        return self._resolved.vary(settings, "simulated plan", keeps=EVERY_KIND)

@@ -22,7 +22,6 @@ from executor.trainer._fsdp.loading import local
 from executor.trainer._plans import plan_of
 from executor.trainer.batch import Softmax, TrainBatch
 from executor.trainer.spec import TrainerSpec
-from libra.config._completion.job import complete
 from libra.config.document import load_document
 
 ROOT, BACKEND = Path(sys.argv[1]), sys.argv[2]

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 import sim
 from executor.tasks.environments import registry
-from libra.config.document import mapping_document
 from libra.config._deriving.episodes import BUILT_IN
+from libra.config.document import mapping_document
 from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from libra.record.reader import Run

@@ -3,8 +3,8 @@
 import pytest
 
 import sim
-from libra.config._completion.job import job_of
 from libra.config.document import mapping_document
+from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from sim.model.config import SimConfig
 from tests.support.agent_table import agent_table
@@ -20,7 +20,7 @@ def task(kind, **settings):
 
 
 def experiment_of(job):
-    return job_of(mapping_document(job), {"sim": SimConfig}).resolved.experiment
+    return resolve(mapping_document(job), {"sim": SimConfig}).experiment
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_a_repository_agent_is_simulated_as_an_agent_with_or_without_its_replica
     ],
 )
 def test_the_preset_follows_from_the_task_and_a_note_names_it(job, preset):
-    found = [job_of(mapping_document(SMALL | job | form), {"sim": SimConfig}) for form in ({}, LAYOUT)]
+    found = [resolve(mapping_document(SMALL | job | form), {"sim": SimConfig}) for form in ({}, LAYOUT)]
     assert found[0].resolved.experiment.workload.simulated == found[1].resolved.experiment.workload.simulated
     assert found[0].resolved.experiment.workload.simulated.preset == preset
     assert all(f"the preset {preset}," in "".join(each.notes) for each in found)

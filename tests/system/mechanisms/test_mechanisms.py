@@ -7,9 +7,9 @@ import sim
 from benchmarks.studies.mechanisms import setups
 from benchmarks.studies.mechanisms.measuring import Study
 from benchmarks.studies.mechanisms.picture import draw, ratios
-from libra.config._completion.job import job_of
 from libra.config.document import apply_overrides, load_document
 from libra.config.planning import configured_plan, with_initial_plan
+from libra.config.resolve import resolve
 from sim.cli.main import main
 from sim.model.config import SimConfig
 
@@ -30,9 +30,9 @@ NEEDS_TP_2 = [
 def test_a_job_starts_from_the_split_that_the_planner_would_choose_for_whole_lengths(job):
     document = load_document(setups.JOBS[job])
     apply_overrides(document, setups.WHOLE_LENGTHS, "test")
-    shipped = configured_plan(job_of(document, {"sim": SimConfig}).resolved.experiment)
+    shipped = configured_plan(resolve(document, {"sim": SimConfig}).experiment)
     document.replace("global_resource_planner.initial_allocation_strategy", "grp", "test")
-    planned = configured_plan(with_initial_plan(job_of(document, {"sim": SimConfig}).resolved).experiment)
+    planned = configured_plan(with_initial_plan(resolve(document, {"sim": SimConfig})).experiment)
     assert (planned.train_gpus, planned.rollout_tp) == (shipped.train_gpus, shipped.rollout_tp)
 
 

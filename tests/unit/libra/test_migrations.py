@@ -11,8 +11,7 @@ import pytest
 import libra.api
 from executor.cli._resuming import open_folder
 from executor.runtime.store.run_folder import RunFolder, stored_config
-from libra.config._completion.job import job_of
-from libra.config.resolve import REAL_RUN
+from libra.config.resolve import REAL_RUN, resolve
 from libra.core import events
 from libra.migrations import config
 from libra.migrations._step import OldDefault, Step
@@ -58,8 +57,8 @@ def test_a_step_fills_old_values_and_drops_retired_keys_in_older_configs_only(ad
 @pytest.mark.parametrize("was_stored", [True, False], ids=["changed default", "new key"])
 def test_a_run_keeps_an_old_default_through_every_resume(tmp_path, add_step, was_stored):
     def attempt(*sets):
-        job = job_of(document(tmp_path, *sets), REAL_RUN, stored=stored_config(root))
-        open_folder(job.resolved, root, print, fresh=False).close()
+        job = resolve(document(tmp_path, *sets), REAL_RUN, stored=stored_config(root))
+        open_folder(job, root, print, fresh=False).close()
         return job
 
     root = tmp_path / "run"
@@ -72,12 +71,12 @@ def test_a_run_keeps_an_old_default_through_every_resume(tmp_path, add_step, was
     add_step(Step((OldDefault(CLIP, 0.35, "kept"), OldDefault("executor.hang_timeout_s", 77, "replayed"))))
     for _ in range(2):
         job = attempt()
-        assert job.resolved.executor.trainer.grpo.clip == 0.35
-        assert job.resolved.executor.hang_timeout_s != 77
+        assert job.executor.trainer.grpo.clip == 0.35
+        assert job.executor.hang_timeout_s != 77
         assert "earlier defaults of clip," in "\n".join(job.notes)
     with pytest.raises(libra.api.UserError, match=r"clip was 0\.35, is 0\.1"):
         attempt(f"{CLIP}=0.1")
-    RunFolder.open(root, job.resolved.tree(), {}, fresh=True).close()
+    RunFolder.open(root, job.tree(), {}, fresh=True).close()
     assert not stored_config(root).kept_defaults
 
 

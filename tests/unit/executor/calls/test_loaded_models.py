@@ -11,8 +11,8 @@ from executor.startup._start_adapter import check_adapter
 from executor.startup.model_source import ModelSource
 from executor.testing.tiny_model import make_tiny_model
 from executor.trainer._models.shape import read_shape
-from libra.config.document import load_document
 from libra.config._loading.adapter import read_adapter
+from libra.config.document import load_document
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 

@@ -14,9 +14,8 @@ from executor.cli import _selftest as command
 from executor.cli.main import main
 from executor.startup._checks.memory import Verdict
 from executor.testing.tiny_model import make_tiny_model
-from libra.config._completion.job import job_of
 from libra.config.document import load_document
-from libra.config.resolve import REAL_RUN
+from libra.config.resolve import REAL_RUN, resolve
 from libra.core.errors import UserError
 from tests.support.examples import soak_except
 
@@ -185,7 +184,7 @@ def test_one_run_has_the_jobs_own_layout(planned, tmp_path, job):
         return (*placement, experiment.train_layout().numbers[:5], experiment.cost.sync.mode)
 
     tiny, config = planned("own_layout", **OWN, **job)
-    own = job_of(load_document(tmp_path / "job.yaml"), REAL_RUN).resolved.experiment
+    own = resolve(load_document(tmp_path / "job.yaml"), REAL_RUN).experiment
     assert layout(tiny) == layout(own)
     assert config.engines.kv_cache_memory_bytes is None
 

@@ -11,8 +11,8 @@ from executor.tasks.builtin.gsm8k import Gsm8k
 from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.datasets.__main__ import write_index
 from executor.tasks.datasets.corpus import read_corpus
-from libra.config._completion.job import job_of
 from libra.config.document import mapping_document
+from libra.config.resolve import resolve
 from libra.config.tasks.questions import DapoMathConfig, Gsm8kConfig, SearchR1Config
 from libra.core.errors import UserError
 from tests.support.fake_run import write_model
@@ -93,7 +93,7 @@ def test_the_short_key_model_works_beside_a_built_in_task(tmp_path):
     model = str(write_model(tmp_path / "model"))
     job = {"model": model, "workload": {"kind": "environment", "environment": {"kind": "dapo_math"}}}
     cluster = {"hardware_config": "H100", "cluster": {"num_nodes": 1, "gpus_per_node": 1}}
-    assert job_of(mapping_document(job | cluster), {}).resolved.executor.model_path == model
+    assert resolve(mapping_document(job | cluster), {}).executor.model_path == model
 
 
 def evaluate(folder, *sets):
