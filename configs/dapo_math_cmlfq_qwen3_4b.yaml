@@ -9,6 +9,7 @@ heterogeneous_rollout: {instances: [{tp: 4, max_count: 5}]}
 trainer: {train_tp_size: 4, train_pp_size: 1}
 workload:
   kind: environment
-  environment: {kind: dapo_math, tool: checker, dialogue: {max_turns: 2}}
+  # num_tasks: generated tasks, while no data set is given
+  environment: {kind: dapo_math, tool: checker, dialogue: {max_turns: 2}, num_tasks: 64}
 executor:
   sampling: {max_new_tokens: 14336}

@@ -11,6 +11,7 @@ workload:
   environment:
     kind: r2e_gym
     max_turns: 30
+    num_tasks: 10 # generated repositories, while no data set is given
     # Each node runs commands on three quarters of its cores. With fewer than about 96 cores a node, the GPUs wait
     # for those slots (docs/reference/waits.md).
     all_nodes: true

@@ -9,7 +9,8 @@ workload:
   kind: environment
   # SearXNG gets 20 requests a second, and the GPUs could use more. If its engines allow that, raise
   # searxng.max_requests_per_s (docs/reference/waits.md).
-  environment: {kind: search_r1, dialogue: {max_turns: 5}}
+  # num_tasks: generated tasks, while no data set is given
+  environment: {kind: search_r1, dialogue: {max_turns: 5}, num_tasks: 64}
 executor:
   sampling: {max_new_tokens: 2048}
   # Four engines of TP 4, started by hand; VLLM_ENDPOINTS names others. `--launcher local|slurm` starts its own.

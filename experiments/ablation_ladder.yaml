@@ -15,15 +15,15 @@ sweep:
         train_gpus: 24
         heterogeneous_rollout.instances: [{tp: 4, count: 6}]
       planner: # the best split with replicas of one degree, which is TP 8
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, allowed_rollout_tp: [8]}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true, allowed_rollout_tp: [8]}
       mixed_tp: # two degrees or more
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, require_heterogeneous_rollout_tp: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true, require_heterogeneous_rollout_tp: true}
       causal: # and routed by what tools returned
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, require_heterogeneous_rollout_tp: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true, require_heterogeneous_rollout_tp: true}
         heterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}
       elastic: # and replicas are lent to the trainer
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, require_heterogeneous_rollout_tp: true, elastic_hybrid_planning_enabled: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true, require_heterogeneous_rollout_tp: true, elastic_hybrid_planning_enabled: true}
         heterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}
       free: # the planner and the router, with nothing forced on them
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true}
         heterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}

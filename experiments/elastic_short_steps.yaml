@@ -7,7 +7,7 @@ batch_size: 64
 max_head_offpolicyness: 8
 max_concurrent_rollouts: 1024
 heterogeneous_rollout: {scheduling: {scheduler_type: cmlfq_cost}}
-global_resource_planner: {enabled: true, runtime_reconfigure_training: true}
+global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true}
 sim: {metrics_period_s: 60}
 sweep:
   seeds: 10

@@ -11,6 +11,7 @@ batch_size: 1024
 n_samples: 16
 max_head_offpolicyness: 8 # AReaL's for mathematics (arXiv 2505.24298)
 max_concurrent_rollouts: 2048
+cost: {profile: generic}  # stock Megatron-Core, with weights sent through host memory
 heterogeneous_rollout:
   instances: [{tp: 4, count: 5}]
   max_model_len: 32768

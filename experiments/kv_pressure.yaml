@@ -8,6 +8,7 @@ cluster: {num_nodes: 1, gpus_per_node: 8}
 train_gpus: 0
 n_samples: 4
 max_concurrent_rollouts: 512
+cost: {profile: generic}  # stock Megatron-Core, with weights sent through host memory
 heterogeneous_rollout:
   max_model_len: 40960
   instances: [{tp: 2, count: 4}]

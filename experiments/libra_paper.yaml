@@ -24,18 +24,18 @@ sweep:
       colocated_tp8: {colocate: true, train_gpus: 48, heterogeneous_rollout.instances: [{tp: 8, count: 6}]}
       # The planner's first split, which stays. The first has the baselines' TP size, and the second any.
       planned_tp2:
-        global_resource_planner: {enabled: true, runtime_dynamic_reconfiguration_enabled: false, allowed_rollout_tp: [2]}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_dynamic_reconfiguration_enabled: false, allowed_rollout_tp: [2]}
       planned:
-        global_resource_planner: {enabled: true, runtime_dynamic_reconfiguration_enabled: false}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_dynamic_reconfiguration_enabled: false}
       # The further rungs of the ablation. The planner replaces these replicas, which only have to be of two sizes.
       mixed_tp:
         heterogeneous_rollout.instances: [{tp: 4, count: 4}, {tp: 2, count: 4}]
-        global_resource_planner: {enabled: true, runtime_dynamic_reconfiguration_enabled: false, require_heterogeneous_rollout_tp: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_dynamic_reconfiguration_enabled: false, require_heterogeneous_rollout_tp: true}
       cmlfq:
         heterogeneous_rollout.instances: [{tp: 4, count: 4}, {tp: 2, count: 4}]
         heterogeneous_rollout.scheduling.scheduler_type: cmlfq
-        global_resource_planner: {enabled: true, runtime_dynamic_reconfiguration_enabled: false, require_heterogeneous_rollout_tp: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_dynamic_reconfiguration_enabled: false, require_heterogeneous_rollout_tp: true}
       full:
         heterogeneous_rollout.instances: [{tp: 4, count: 4}, {tp: 2, count: 4}]
         heterogeneous_rollout.scheduling.scheduler_type: cmlfq
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, elastic_hybrid_planning_enabled: true, require_heterogeneous_rollout_tp: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true, elastic_hybrid_planning_enabled: true, require_heterogeneous_rollout_tp: true}

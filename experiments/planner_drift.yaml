@@ -8,7 +8,7 @@ max_head_offpolicyness: 8 # AReaL's for mathematics (arXiv 2505.24298)
 max_concurrent_rollouts: 1024
 heterogeneous_rollout: {scheduling: {scheduler_type: cmlfq_cost}}
 workload: {kind: preset, preset: r2e_gym, num_prompts: 1680, drift: {from_mean_tokens: 2500, to_mean_tokens: 11500, over_groups: 1680}}
-global_resource_planner: {enabled: true, runtime_reconfigure_training: true}
+global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true}
 sim: {metrics_period_s: 60} # the router looks at every turn at each poll: at 5 s that is most of the CPU time
 sweep:
   seeds: 5

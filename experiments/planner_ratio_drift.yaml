@@ -10,6 +10,7 @@ n_samples: 8
 max_concurrent_rollouts: 640
 max_head_offpolicyness: 4
 total_steps: 40
+cost: {profile: generic}  # stock Megatron-Core, with weights sent through host memory
 heterogeneous_rollout:
   instances: [{tp: 4, count: 4}]
   scheduling: {scheduler_type: load_balance, load_balance_strategy: weighted, max_queue_length: 640}

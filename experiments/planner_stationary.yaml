@@ -8,7 +8,7 @@ max_head_offpolicyness: 8
 max_concurrent_rollouts: 1024
 heterogeneous_rollout: {scheduling: {scheduler_type: cmlfq_cost}}
 workload: {kind: preset, preset: r2e_gym, num_prompts: 1760}
-global_resource_planner: {enabled: true, runtime_reconfigure_training: true, elastic_hybrid_planning_enabled: true}
+global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true, elastic_hybrid_planning_enabled: true}
 sim: {metrics_period_s: 60}
 sweep:
   seeds: 5

@@ -15,6 +15,7 @@ n_samples: 8
 max_concurrent_rollouts: 512
 max_head_offpolicyness: 3
 total_steps: 10
+cost: {profile: generic}  # stock Megatron-Core, with weights sent through host memory
 heterogeneous_rollout:
   max_model_len: 40960
   instances: [{tp: 4, count: 2}]
@@ -34,11 +35,11 @@ sweep:
         train_gpus: 16
         heterogeneous_rollout.instances: [{tp: 8, count: 2}]
       planner:
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true}
         heterogeneous_rollout.scheduling.load_balance_strategy: weighted
       planner_router:
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true}
         heterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}
       planner_router_pool:
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, elastic_hybrid_planning_enabled: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true, elastic_hybrid_planning_enabled: true}
         heterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}

@@ -11,6 +11,7 @@ max_concurrent_rollouts: 512
 max_head_offpolicyness: 4
 sync_interval: 1
 total_steps: 4
+cost: {profile: generic}  # stock Megatron-Core, with weights sent through host memory
 heterogeneous_rollout:
   max_model_len: 40960
   instances:

@@ -5,7 +5,7 @@ sweep:
     method:
       # The planner's split for the first lengths. Later plans change only the replicas.
       planner:
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: false}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: false}
 
       # The scenario's split. Later plans also move GPUs between the trainer and the replicas.
       swap:
@@ -17,6 +17,6 @@ sweep:
 
       # The planner's best split with at least two TP sizes, under the router that weighs them by their speed.
       mixed_tp:
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, require_heterogeneous_rollout_tp: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true, require_heterogeneous_rollout_tp: true}
         heterogeneous_rollout.instances: [{tp: 8}, {tp: 4}] # any two sizes, which the first plan replaces
         heterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}

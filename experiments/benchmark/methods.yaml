@@ -51,7 +51,7 @@ sweep:
       # replaces. The limits are the authors' code's; the buckets overlap so that every plan fills both.
       # Unlike the paper's, the router has Libra's options (docs/reference/routers.md), and a move recomputes the KV cache.
       cmlfq:
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true}
         heterogeneous_rollout.scheduling.scheduler_type: cmlfq
         heterogeneous_rollout.scheduling.cmlfq_predict_start: true
         heterogeneous_rollout.scheduling.cmlfq_min_support: 3

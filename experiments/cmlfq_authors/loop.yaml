@@ -13,6 +13,7 @@ max_head_offpolicyness: 0
 max_concurrent_rollouts: 32
 trainer: {recompute: none}
 cost:
+  profile: generic
   rollout: {async_scheduling: false}
   train: {recompute_logprobs: false}
   sync: {mode: direct}

@@ -9,6 +9,7 @@ train_gpus: 0
 n_samples: 1
 max_concurrent_rollouts: 64
 cost:
+  profile: generic
   rollout:
     calibrations: [calibration_tp1.yaml, calibration_tp4.yaml]
 heterogeneous_rollout:

@@ -11,7 +11,7 @@ sweep:
     method:
       even_split: {train_gpus: 24, heterogeneous_rollout.instances: [{tp: 4, count: 6}]}
       cmlfq:
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, allowed_rollout_tp: [2, 4], require_heterogeneous_rollout_tp: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true, allowed_rollout_tp: [2, 4], require_heterogeneous_rollout_tp: true}
         heterogeneous_rollout.scheduling.scheduler_type: cmlfq
         heterogeneous_rollout.scheduling.cmlfq_buckets:
           - {name: short, tp: [2], max_tokens: 5000}

@@ -18,9 +18,9 @@ sweep:
       even_tp2: {train_gpus: 24, heterogeneous_rollout.instances: [{tp: 2, count: 12}]}
       even_tp4: {train_gpus: 24, heterogeneous_rollout.instances: [{tp: 4, count: 6}]}
       even_tp8: {train_gpus: 24, heterogeneous_rollout.instances: [{tp: 8, count: 3}]}
-      planner: {global_resource_planner: {enabled: true, runtime_reconfigure_training: true, allowed_rollout_tp: [8]}}
+      planner: {global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true, allowed_rollout_tp: [8]}}
       cmlfq:
-        global_resource_planner: {enabled: true, runtime_reconfigure_training: true, require_heterogeneous_rollout_tp: true}
+        global_resource_planner: {enabled: true, initial_allocation_strategy: grp, runtime_reconfigure_training: true, require_heterogeneous_rollout_tp: true}
         heterogeneous_rollout.scheduling.scheduler_type: cmlfq
         heterogeneous_rollout.scheduling.cmlfq_buckets:
           - {name: short, tp: [1, 2, 4], max_tokens: 5000}

@@ -11,6 +11,7 @@ model_arch_config: Qwen2.5-1.5B
 cluster: {num_nodes: 1, gpus_per_node: 4}
 colocate: true
 train_gpus: 4
+cost: {profile: generic}  # stock Megatron-Core, with weights sent through host memory
 heterogeneous_rollout: {instances: [{tp: 1, count: 4}], gpu_memory_utilization: 0.6, max_model_len: 4096}
 policies: {training: {dynamic_sampling: true}}
 batch_size: 128

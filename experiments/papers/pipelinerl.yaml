@@ -5,7 +5,7 @@ name: papers_pipelinerl
 description: In-flight weight updates against conventional RL; Qwen2.5-7B on 32 H100, batches of 1,024.
 hardware_config: H100
 model_arch_config: Qwen2.5-7B
-cost: {sync: {mode: direct}}
+cost: {profile: generic, sync: {mode: direct}}
 cluster: {num_nodes: 4, gpus_per_node: 8}
 heterogeneous_rollout: {max_model_len: 10240, scheduling: {max_queue_length: 128}}
 n_samples: 8

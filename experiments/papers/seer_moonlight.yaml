@@ -6,6 +6,8 @@ description: Seer against groups dealt in turn; one rollout of Moonlight on 32 H
 hardware_config: H800
 model_arch_config: Moonlight-16B-A3B
 cluster: {num_nodes: 4, gpus_per_node: 8}
+cost: {profile: generic}  # stock Megatron-Core, with weights sent through host memory
+train_gpus: 0
 heterogeneous_rollout: {instances: [{tp: 1, count: 32}], max_model_len: 67584}
 n_samples: 8
 max_concurrent_rollouts: 3200

@@ -1,4 +1,6 @@
-"""Tracks and explains the config values that Libra chooses. There are three kinds of choice:
+"""Tracks and explains the config values that Libra chooses.
+
+There are three kinds of choice:
 
 - `job`: Sizes such as the context length, which say what the job is.
 - `placement`: The GPUs of the trainer and the replicas.

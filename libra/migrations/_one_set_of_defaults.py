@@ -45,6 +45,18 @@ def _has_planner(config: Tree) -> bool:
     return bool(value_of(config, "global_resource_planner.enabled"))
 
 
+def _has_default_admission(config: Tree) -> bool:
+    return value_of(config, "policies.admission.kind") in ("concurrency_and_staleness", "kv_aware")
+
+
+def _convert(config: Tree) -> None:
+    planner: Tree = config.get("global_resource_planner") or {}
+    if (
+        planner and planner.get("runtime_reconfigure_training") is None
+    ):  # Null allowed it only in simulations.
+        planner["runtime_reconfigure_training"] = "executor" not in config
+
+
 ONE_SET_OF_DEFAULTS: Final = Step(
     defaults=(
         *_kept(_CONSTANTS),
@@ -52,5 +64,7 @@ ONE_SET_OF_DEFAULTS: Final = Step(
         *_kept(_ON_CPUS, "hardware_config", "CPU"),
         OldDefault("workload.environment.max_turns", 4, "kept", _repairs_in_four_turns),
         OldDefault(FIRST_SPLIT, "grp", "kept", _has_planner),
+        OldDefault("policies.admission.beyond_last_step", True, "replayed", _has_default_admission),
     ),
+    convert=_convert,
 )

@@ -3,14 +3,13 @@
 import json
 
 from libra.config._sources.arguments import given_document
+from libra.config.resolve import resolve
 from libra.record.timeline import trace_json
 
 
 def completed_document(experiment, overrides=None):
     """Return an experiment's config with the overrides applied and the omitted settings filled in."""
-    document = given_document(experiment, overrides, None)
-    complete(document)
-    return document
+    return resolve(given_document(experiment, overrides, None), {}).document
 
 
 def timeline_entries(run, actions=None):

@@ -18,11 +18,7 @@ _EXAMPLES: Final = {
     "hardware_config": "H100",
     "cluster": "{num_nodes: 1, gpus_per_node: 8}",
 }
-_CPU_DEFAULTS: Final = {
-    "heterogeneous_rollout.engine.block_size": 32,
-    "executor.engines.dtype": "float32",
-    "trainer.dtype": "float32",
-}
+_CPU_BLOCK_TOKENS: Final = 32
 _RACK_NODE_GPUS: Final = 4
 """The GPUs in a node of a rack that NVLink joins, such as a GB200 NVL72."""
 
@@ -83,4 +79,7 @@ def derive_hardware(spec: Spec) -> None:
         if find_gpu(experiment.hardware_config or "").nvlink_domain_gpus:
             spec.choose({"cluster.gpus_per_node": _RACK_NODE_GPUS}, CHOSEN)
     if spec.is_on_cpu and spec.executor.model_path:
-        spec.choose(_CPU_DEFAULTS, CHOSEN)
+        given = (experiment.trainer.dtype, spec.executor.engines.dtype)
+        dtype = "bfloat16" if "bfloat16" in given else "float32"
+        spec.choose({"trainer.dtype": dtype, "executor.engines.dtype": dtype}, CHOSEN)
+        spec.choose({"heterogeneous_rollout.engine.block_size": _CPU_BLOCK_TOKENS}, CHOSEN)

@@ -60,7 +60,8 @@ def _derive_sleeping_memory(spec: Spec, executor: ExecutorConfig) -> None:
     elif rollout.sleeping_gib != kept_gib and (executor.model_path or kept_gib is not None):
         raise spec.error(
             "cost.rollout.sleeping_gib",
-            f"{rollout.sleeping_gib}, but in a real job it follows from executor.engines.sleeping_gib; set that instead",
+            f"{rollout.sleeping_gib}, but in a real job it follows from executor.engines.sleeping_gib; "
+            "set that instead",
         )
 
 

@@ -53,7 +53,7 @@ def placement_change(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """Return the first hardware or GPU placement key that differs between two resolved configs, or ""."""
 
     def placement(config: Mapping[str, Any]) -> dict[str, Any]:
-        instances: Any = config["heterogeneous_rollout"]["instances"]
+        instances: Any = config.get("heterogeneous_rollout", {}).get("instances", ())
         sizes = sorted(gpus_of(each) for each in instances for _ in range(each.get("count", 1)))
         return {
             "colocate": bool(config.get("colocate")),
