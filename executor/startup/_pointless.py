@@ -14,8 +14,8 @@ _VISIBLE_LR: Final = 1e-3
 """The lowest learning rate at which one Adam step changes any bfloat16 weight below 0.5."""
 
 
-def check_new_run(resolved: Resolved, trainer: TrainerConfig, engine_dtype: str) -> None:
-    """Raise UserError if a setting has no effect, or the engines would round away the trainer's updates."""
+def check_new_run(resolved: Resolved, trainer: TrainerConfig, engine_dtype: str, *, on_gpus: bool) -> None:
+    """Raise UserError if a setting has no effect, or engines on GPUs would round away the trainer's updates."""
     resolved.experiment.global_resource_planner.check_effects()
     if withheld := [name for name in resolved.private["slurm"].keep_env if is_withheld(name)]:
         raise UserError(
@@ -23,11 +23,19 @@ def check_new_run(resolved: Resolved, trainer: TrainerConfig, engine_dtype: str)
             key="slurm.keep_env",
             fix="remove it",
         )
-    # A bfloat16 trainer has no such problem, because it rounds its updates without bias.
-    if trainer.dtype == "float32" != engine_dtype and not trainer.lora and trainer.optimizer.lr < _VISIBLE_LR:
-        raise UserError(
-            "float32, but the engines round the weights to bfloat16, which drops most updates at lr "
-            f"{trainer.optimizer.lr:g}",
-            key="executor.trainer.dtype",
-            fix="set it to bfloat16, or executor.engines.dtype to float32",
-        )
+    if on_gpus and (problem := lost_updates(trainer, engine_dtype)):
+        raise UserError(problem)
+
+
+def lost_updates(trainer: TrainerConfig, engine_dtype: str) -> str:
+    """Return a message if casting float32 trainer weights to the engines' bfloat16 would lose small updates.
+
+    A bfloat16 trainer avoids this problem, because it rounds updates without bias.
+    """
+    is_coarser = trainer.dtype == "float32" != engine_dtype
+    if not is_coarser or trainer.lora or trainer.optimizer.lr >= _VISIBLE_LR:
+        return ""
+    return (
+        "the trainer has float32, but the engines round its weights to bfloat16, which drops most updates at lr "
+        f"{trainer.optimizer.lr:g}; set executor.trainer.dtype: bfloat16, or executor.engines.dtype: float32"
+    )

@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 
 from libra.core.actions import SolvePlan
+from libra.core.errors import UserError
 from libra.core.ports import Solution
 from libra.cost.training.layout_search import Degrees
 from libra.planner._correction import with_correction
@@ -102,6 +103,12 @@ def _with_wanted_split(problem: Problem, asked: SolvePlan, current: Plan) -> Pro
     wanted = {"train_gpus": asked.wanted_train_gpus, "rollout_tp_list": asked.wanted_rollout_tp}
     problem = replace(problem, constraints=replace(problem.constraints, **wanted))
     if asked.wanted_train_gpus != current.train_gpus:
+        if problem.abilities.layout:
+            raise UserError(
+                f"is false, so the trainer keeps its {current.train_gpus} GPUs",
+                key="global_resource_planner.runtime_reconfigure_training",
+                fix="set it to true",
+            )
         return problem
     return replace(problem, abilities=replace(problem.abilities, layout=asked.train_layout))
 

@@ -185,6 +185,10 @@ def regret_notes(sweep: Sweep) -> list[str]:
     found = regrets(sweep)
     if not any(row.to_bound for row in found):
         notes.append("no distance to the bound: these records have no makespan_bound_s")
+    elif _with_bounds(sweep.frame)[BOUND].count() > sweep.frame.reindex(columns=[BOUND])[BOUND].count():
+        notes.append(
+            f"the bound is loose: records without {BOUND} assume the cheapest samples and any staleness"
+        )
     widths = [half_width(value[0]) for row in found for value in (row.to_oracle, row.to_bound) if value]
     known = [width for width in widths if isfinite(width)]
     if known:

@@ -37,7 +37,7 @@ def write_sweep(folder: Path, num_prompts: int = 16, **changes: Any) -> Path:
     return write_experiment(
         folder,
         {
-            "workload": {"kind": "preset", "preset": "terminal_agent", "num_prompts": num_prompts},
+            "workload": {"kind": "preset", "preset": "terminal_agent", "num_prompts": max(8, num_prompts)},
             "batch_size": 8,
             "total_steps": max(2, num_prompts // 4),
             "sim": {"faults": {"slow_tool": {"fraction": 0.1, "hang_fraction": 0.01}}},

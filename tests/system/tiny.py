@@ -50,6 +50,7 @@ def write_experiment(folder: Path, changes: dict[str, Any] | None = None, name: 
             del node[last]
         else:
             node[last] = copy.deepcopy(value)
+    tree.setdefault("sweep", {}).setdefault("seeds", 1)
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / name
     path.write_text(yaml.safe_dump(tree, sort_keys=False), encoding="utf-8")

@@ -13,15 +13,14 @@ from libra.system.slurm._options import (
 )
 
 
-def for_one_core(options: Sequence[str]) -> tuple[tuple[str, ...], list[str]]:
-    """Reduce `sbatch` options to suit a one-core job, and return the kept and the removed options.
+def for_one_core(options: Sequence[str]) -> tuple[str, ...]:
+    """Reduce `sbatch` options to suit a one-core job.
 
     Requests for GPUs, whole nodes, all memory or multiple tasks are removed. If any is present, the options
     were sized for training, so CPU core requests are removed too. Other entries are kept verbatim.
     """
     has_real_size = any(map(_is_for_training_job, parse_options(options)))
     kept: list[str] = []
-    left_out: list[str] = []
     for entry in options:
         parsed = [part for each in parse_options([entry]) for part in _split_off_gpus(each)]
         unwanted = [
@@ -29,9 +28,8 @@ def for_one_core(options: Sequence[str]) -> tuple[tuple[str, ...], list[str]]:
             for each in parsed
             if _is_for_training_job(each) or (has_real_size and each.name in CORE_OPTIONS)
         ]
-        left_out += map(str, unwanted)
         kept += [str(each) for each in parsed if each not in unwanted] if unwanted else [entry]
-    return tuple(kept), left_out
+    return tuple(kept)
 
 
 def _is_for_training_job(option: SbatchOption) -> bool:

@@ -102,7 +102,7 @@ class SlurmArray:
             raise UserError(
                 "a sweep sets --array itself", key="slurm.options", fix=("give its size as ", option("jobs"))
             )
-        options, self._left_out = for_one_core(site.options)
+        options = for_one_core(site.options)
         # Otherwise each task would request the training job's nodes.
         self._site = replace(site, nodes="", options=options)
         self._inputs = inputs
@@ -158,10 +158,6 @@ class SlurmArray:
             forget_failure(output.directory, cell)  # An old error would be mistaken for this array's result.
         file = folder / "job.sbatch"
         atomic.write_file(file, self._script(folder, count))
-        if self._left_out:
-            self._note(
-                f"note: a simulated cell needs one core and no GPU, so the job leaves out {' '.join(self._left_out)}"
-            )
         self._note(f"job {script.submit(file)}: {len(cells)} cells in {count} elements; logs in {folder}")
         return owners
 

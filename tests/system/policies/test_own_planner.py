@@ -13,6 +13,7 @@ from tests.system.tiny import write_experiment
 LONGER = {
     "total_steps": 40,
     "cluster.num_nodes": 2,
+    "global_resource_planner.runtime_reconfigure_training": True,
     "heterogeneous_rollout.instances": [{"tp": 4}, {"tp": 2}, {"tp": 1, "count": 2}],
     "workload": {"kind": "preset", "preset": "search_r1", "num_prompts": 200},
 }
@@ -31,6 +32,14 @@ class NoSizes(Always):
 @pytest.fixture
 def experiment(tmp_path):
     return write_experiment(tmp_path, LONGER)
+
+
+def test_a_planner_that_may_not_resize_the_trainer_is_told_the_key(experiment):
+    settings = {"policies.planning": {"kind": Always, "train_gpus": 8}, "total_steps": 4}
+    with pytest.warns(
+        UserWarning, match="runtime_reconfigure_training: is false, so the trainer keeps its 4 GPUs"
+    ):
+        sim.run(experiment, set=settings | {"global_resource_planner.runtime_reconfigure_training": False})
 
 
 @pytest.mark.parametrize("train_gpus", [4, 8])

@@ -40,7 +40,6 @@ EXPERIMENT = {
     "hardware_config": "H100",
     "model_arch_config": "Qwen3-4B",
     "train_gpus": 4,
-    "total_steps": 8,
     "batch_size": 8,
     "n_samples": 4,
     "max_concurrent_rollouts": 16,

@@ -148,8 +148,8 @@ LISTENS = """class Mine(Admission):
 """
 
 
-def test_waiting_for_an_ignored_event_is_warned_of(run):
-    with pytest.warns(ResultWarning, match=r"Mine.on_event .*mine.py:9. looks for TurnFinished.* ignores = "):
+def test_waiting_for_an_ignored_event_is_refused(run):
+    with pytest.raises(UserError, match=r"Mine.on_event .*mine.py:9. looks for TurnFinished.* ignores = "):
         run(LISTENS, "admission")
     assert "looks for" not in str(run(LISTENS + "    ignores = frozenset()\n", "admission").warnings)
 
@@ -162,8 +162,8 @@ def test_small_batches_are_put_down_to_the_users_choice(run):
         run(source, "training")
 
 
-def test_mistakes_that_raise_nothing_are_warned_of(run):
-    with pytest.warns(ResultWarning, match=r"Mine.select_batch .*mine.py:9. is never called.* choose_batch"):
+def test_mistakes_that_raise_nothing_are_reported(run):
+    with pytest.raises(UserError, match=r"Mine.select_batch .*mine.py:9. is never called.* choose_batch"):
         run("class Mine(TrainLoop):\n    def select_batch(self, view): return []\n", "training")
     with pytest.warns(ResultWarning, match="drew from the global random generator"):
         run("import random\n" + ROUTER.replace("view.least_turns()[0]", "random.randrange(2)"))

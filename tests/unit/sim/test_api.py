@@ -308,11 +308,9 @@ def test_replay_takes_text_results_and_sweeps(tmp_path):
 
 
 def test_libras_own_edited_source_is_not_taken_for_what_runs(monkeypatch):
-    before = sim.run(QUICKSTART, set=TINY, record="summary").manifest["code_hash"]
     monkeypatch.setattr("sim.runner.provenance.code_hash", lambda packages: "edited")
-    with pytest.warns(UserWarning, match="restart Python"):
-        after = sim.run(QUICKSTART, set=TINY, record="summary").manifest["code_hash"]
-    assert after not in (before, "edited")
+    with pytest.raises(UserError, match="restart Python"):
+        sim.run(QUICKSTART, set=TINY, record="summary")
 
 
 def test_the_module_offers_its_names_and_no_others():

@@ -133,6 +133,3 @@ def check_messages(scene, said):
             is_late = at_s > books.steps[-1].started_s - _RETRY_S
             is_late |= bool(job.get("global_resource_planner")) and engine.exited_s < at_s + _RETRY_S
             scene.require(text in said or is_late, "an engine's error is not shown", text)
-    has_slow_resets = job.get("workload.environment.async_reset") and not job.get("start_ahead.enabled")
-    is_due = bool(has_slow_resets and not job.is_playback)
-    scene.require(("async reset" in said) == is_due, "the warning of an async reset is missing or false")

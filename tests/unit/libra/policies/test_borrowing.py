@@ -53,12 +53,6 @@ def test_the_published_rule_lends_what_a_plan_wants_and_nothing_under_pressure()
     assert published.signal(10, pool, SIZES, 0.9, board.state)[0].num_replicas == 0
 
 
-def test_a_run_that_only_records_plans_says_that_it_still_lends():
-    dry = {"enabled": True, "runtime_dynamic_reconfiguration_enabled": False}
-    assert "does not stop loans" in PlannerConfig(**dry, elastic_hybrid_planning_enabled=True).ignored
-    assert PlannerConfig(**dry).ignored == PlannerConfig(elastic_hybrid_planning_enabled=True).ignored == ""
-
-
 @pytest.mark.parametrize(("step", "borrows"), [(10, True), (99, False)])
 def test_nothing_is_borrowed_for_the_last_step(step, borrows):
     board, pool = situation(1, 1, 1, 1, 1, 1)

@@ -74,9 +74,8 @@ def queue_run(folder, **site):
     ],
 )  # fmt: skip
 def test_no_spelling_of_a_gpu_or_a_whole_node_reaches_an_element(option):
-    kept, left_out = for_one_core(["--reservation night", option, "--mem=8G"])
+    kept = for_one_core(["--reservation night", option, "--mem=8G"])
     assert kept == ("--reservation night", "--mem=8G")
-    assert left_out
 
 
 @pytest.mark.parametrize(
@@ -89,16 +88,15 @@ def test_no_spelling_of_a_gpu_or_a_whole_node_reaches_an_element(option):
     ],
 )
 def test_other_options_stay(given, kept):
-    assert list(for_one_core([given])[0]) == kept
+    assert list(for_one_core([given])) == kept
 
 
-def test_a_sweep_leaves_out_the_real_jobs_gpus_and_says_so(slurm, tmp_path, monkeypatch, capsys):
+def test_a_sweep_leaves_out_the_real_jobs_gpus(slurm, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("SBATCH_GPUS_PER_NODE", "8")
     queue_sweep(tmp_path, {"options": ["--gres=gpu:h100:8", "--exclusive", "--mem-per-gpu=80G"]})
     text, said = (slurm / "script").read_text(), capsys.readouterr().err
     assert [word for word in ("--gres", "--exclusive", "-gpu", "--mem=4G") if word in text] == ["--mem=4G"]
     assert "SBATCH_GPUS" not in (slurm / "variables").read_text()
-    assert "leaves out --gres=gpu:h100:8 --exclusive --mem-per-gpu=80G" in said
     assert "not SBATCH_GPUS_PER_NODE" in said
 
 

@@ -17,6 +17,7 @@ from tests.support.measured import known_cost
 COMMITTED = Path(__file__).parents[4] / "libra" / "cost" / "calibrations"
 ERROR_KEYS = {"output_tokens_per_s", "makespan_s", "mean_latency_s", "mean_ttft_s", "mean_tpot_s"}
 ENGINE = ("--gpu", "H200", "--model", "Qwen3-4B", "--engine-version", "0.26.0", "--date", "2026-11-30")
+ENGINE += ("--max-num-seqs", "128")
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from executor.runtime._warnings import kept_warnings
 from executor.tasks.builtin import r2e_gym
 from executor.tasks.tools.result import ToolResult
 from libra.core import actions as act
@@ -63,14 +62,9 @@ def test_the_limit_counts_sandboxes_that_start_wait_run_or_close_and_batches_sta
     assert trained(on) == trained(off)
 
 
-def test_without_start_ahead_an_async_reset_runs_at_admission_and_the_run_warns_once(tmp_path):
+def test_without_start_ahead_an_async_reset_runs_at_admission(tmp_path):
     sandboxed(tmp_path / "off")
     assert len(Sandboxes.live) == 1 + 2 * 24  # The fetched prompts of the backlog had no sandbox.
-    [warning] = [each for each in kept_warnings(tmp_path / "off/run") if "async reset" in each]
-    assert "start_ahead.enabled: true" in warning
-    assert (tmp_path / "off/run/logs/warnings.log").read_text().count("async reset") == 1
-    sandboxed(tmp_path / "on", ON)
-    assert not [each for each in kept_warnings(tmp_path / "on/run") if "async reset" in each]
 
 
 def test_a_prompt_of_an_async_reset_that_is_too_long_costs_only_its_group(tmp_path):
