@@ -12,7 +12,6 @@ from executor.startup._checks.site import device_mismatch, installed_vllm
 from executor.startup._dry_run import local_source
 from libra.config._launchers import abilities_of
 from libra.config.resolve import Resolved
-from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 from libra.system.slurm import commands
 
@@ -33,7 +32,7 @@ def why_script_only(resolved: Resolved) -> str:
         installed = installed_vllm(resolved, planning.find_vllm)
     except UserError:
         return "this machine has no vLLM"
-    is_for_gpus = value_at(resolved.document, "hardware_config") and device_mismatch(resolved, installed)
+    is_for_gpus = device_mismatch(resolved, installed)
     return "this machine has no GPU build of vLLM" if is_for_gpus else ""
 
 
@@ -53,9 +52,7 @@ def dry_run_lines(reason: str) -> list[str]:
 
 def needs_several_nodes(resolved: Resolved) -> bool:
     """Return whether the job has several nodes and no explicit launcher, and so is meant for `submit`."""
-    return (
-        resolved.experiment.cluster.num_nodes > 1 and value_at(resolved.document, "executor.launcher") is None
-    )
+    return resolved.experiment.cluster.num_nodes > 1 and resolved.spec.executor.launcher is None
 
 
 def summary_of(verdicts: Sequence[Verdict]) -> str:

@@ -24,7 +24,6 @@ from executor.startup._checks.submitting import check_reach, cluster_hosts
 from executor.system.launchers._containers import uses_container
 from executor.system.launchers.allocation import current_allocation
 from libra.config._launchers import abilities_of
-from libra.config.unchecked import value_at
 from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError, file_system_error
 from libra.system._usercode.shadowing import module_command
@@ -63,7 +62,7 @@ def selftest(args: argparse.Namespace) -> int:
         raise UserError(
             "slurm runs inside a job", key="executor.launcher", fix="add --submit, or --launcher local"
         )
-    if not plan.on_slurm and (value_at(site.document, "slurm") or {}).keys() - {"max_requeues"}:
+    if not plan.on_slurm and site.document.section(("slurm",)).tree.keys() - {"max_requeues"}:
         say("note: this tests this machine alone, without the slurm block; --submit tests the job's nodes")
     _prepare(site)
     return _run_here(site, names)

@@ -16,7 +16,6 @@ from executor.startup._checks.mounts import mount_of
 from executor.startup.plan import RunPlan
 from executor.trainer._models.shape import SMALL_FILE_SUFFIXES, shard_names
 from libra.config._models.hub_config import cached_snapshot, looking_first_in
-from libra.config.unchecked import value_at
 from libra.cost.model_config import is_hub_id
 from libra.system import atomic
 
@@ -45,7 +44,7 @@ def with_shared_model(plan: _Plan, root: Path, say: Callable[[str], None]) -> _P
         )
         copy = _copy(plan.model_path, plan.config.model_path, root, shard_names(plan.model_path))
         plan = replace(plan, model_path=copy)
-    arch_config = value_at(plan.resolved.document, "model_arch_config")
+    arch_config = plan.resolved.document.tree.get("model_arch_config")  # As written, before it was read.
     name = arch_config.get("base") if isinstance(arch_config, Mapping) else arch_config
     if isinstance(name, str) and is_hub_id(name, plan.resolved.document.folder_of(("model_arch_config",))):
         repo_id, _, revision = name.partition("@")

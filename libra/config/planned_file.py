@@ -28,10 +28,8 @@ def planned_experiment(document: Document, plan: Plan, settings: Mapping[str, An
     """
     document = standing_alone(with_own_engines(ready_for_plan(document)))
     apply_overrides(document, {**plan_settings(plan), **settings}, "the plan")
-    if value_at(document, _PLANNER):
-        if value_at(document, f"{_PLANNER}.initial_allocation_strategy") != "configured":
-            # It would take effect under `configured`.
-            value_at(document, _PLANNER).pop("fixed_train_gpus", None)
+    if document.section((_PLANNER,)).tree.get("initial_allocation_strategy") == "grp":
+        document.remove(f"{_PLANNER}.fixed_train_gpus")  # It would take effect under `configured`.
         document.replace(f"{_PLANNER}.initial_allocation_strategy", "configured", "the plan")
     return f"{_HEADER}: {plan}.\n{dumped(document)}"
 

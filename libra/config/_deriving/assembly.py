@@ -7,13 +7,13 @@ from libra.config._deriving.engines import derive_api_server, derive_kv_cache
 from libra.config._deriving.episodes import derive_episodes
 from libra.config._deriving.executor_block import executor_of, with_derived_settings
 from libra.config._deriving.memory import derive_memory, derive_trainer_costs
+from libra.config._deriving.policies import choose_policies, derive_planner
 from libra.config._deriving.trainer import derive_training_costs, runs_as_libra
 from libra.config._executor.block import ExecutorConfig
 from libra.config._loading.aliases import SYNC_MODE
 from libra.config._reading.origin import Origin
 from libra.config._spec.spec import Spec
 from libra.config.policies._start_ahead import check_admission
-from libra.config.policies.choosing import choose_policies, derive_planner
 from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at

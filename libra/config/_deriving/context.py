@@ -46,25 +46,25 @@ _THINKING_TURN_TOKENS: Final = 8192
 
 
 class Turns(NamedTuple):
-    """The number of turns in an episode, and the tokens of a tool's longest result.
+    """The most turns of an episode, and the tokens of a tool's longest result.
 
     Attributes:
         is_known: Whether the numbers come from a built-in task, and are not assumed.
     """
 
-    count: int
+    most: int
     result_tokens: int = 0
     is_known: bool = False
 
     def roomy_tokens(self, turn_tokens: int) -> int:
         """Return a context with room for the prompt, every turn at its limit, and most tool results."""
-        results = min((self.count - 1) * self.result_tokens, _ALL_RESULTS_TOKENS)
-        return PROMPT_TOKENS + self.count * turn_tokens + results
+        results = min((self.most - 1) * self.result_tokens, _ALL_RESULTS_TOKENS)
+        return PROMPT_TOKENS + self.most * turn_tokens + results
 
     def least_tokens(self, turn_tokens: int) -> int:
         """Return a minimal context, which assumes short turns and only one tool result of maximum length."""
-        turns = self.count * min(turn_tokens, _SHORT_TURN_TOKENS)
-        return turns + self.result_tokens + (self.count - 2) * min(self.result_tokens, _SHORT_RESULT_TOKENS)
+        turns = self.most * min(turn_tokens, _SHORT_TURN_TOKENS)
+        return turns + self.result_tokens + (self.most - 2) * min(self.result_tokens, _SHORT_RESULT_TOKENS)
 
 
 def turns_of(spec: Spec) -> Turns:
@@ -157,7 +157,7 @@ def _wanted_new_tokens(spec: Spec, table: RecordedSizes | None) -> int:
     task = spec.task
     if task and (own := task_limits(task).max_turn_tokens):
         return max(own, _PLAIN_TURN_TOKENS)
-    is_single_turn = turns_of(spec).count == 1
+    is_single_turn = turns_of(spec).most == 1
     wanted = [_PLAIN_TURN_TOKENS, _simulated_turn_tokens(spec, table)]
     if thinks(spec):
         wanted.append(_THINKING_ANSWER_TOKENS if is_single_turn else _THINKING_TURN_TOKENS)
@@ -173,7 +173,7 @@ def _simulated_turn_tokens(spec: Spec, table: RecordedSizes | None) -> int:
     simulated = spec.environment and spec.environment.simulated
     longest = table.longest_turn_tokens if table else 0
     if isinstance(simulated, PresetWorkload) and simulated.preset not in task_presets(
-        spec, turns_of(spec).count
+        spec, turns_of(spec).most
     ):
         longest = int(SyntheticSource(simulated, seed=0, n_samples=16).chunk(0).output_tokens.max())
     return ceil(longest / _UNIT) * _UNIT
@@ -196,14 +196,14 @@ def _task_contexts(spec: Spec, table: RecordedSizes | None, new_tokens: int) -> 
 def short_context_warnings(spec: Spec) -> list[str]:
     """Return a warning if even short turns would fill the context before a built-in task's last turn."""
     turns, context = turns_of(spec), spec.experiment.heterogeneous_rollout.max_model_len or 0
-    if not (spec.executor.model_path and turns.is_known and turns.count > 1) or spec.executor.playback:
+    if not (spec.executor.model_path and turns.is_known and turns.most > 1) or spec.executor.playback:
         return []
     new_tokens = spec.executor.sampling.max_new_tokens or _PLAIN_TURN_TOKENS
     least = turns.least_tokens(min(new_tokens, task_limits(spec.task).max_turn_tokens or new_tokens))
     if context >= least:
         return []
     return [
-        f"warning: {CONTEXT} is {context:,}, but {turns.count} turns with results of up to about "
+        f"warning: {CONTEXT} is {context:,}, but {turns.most} turns with results of up to about "
         f"{turns.result_tokens:,} tokens need {least:,} or more, so episodes will end at a full context; "
         "raise it, or lower the task's max_turns or the size of its results"
     ]

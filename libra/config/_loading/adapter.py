@@ -9,6 +9,7 @@ from typing import Any, Final, cast
 
 from libra.config._models.safetensors import read_header
 from libra.config._reading.tree import Document
+from libra.config.choices import fill
 from libra.config.unchecked import origin_at, value_at
 from libra.core._error_parts import Key
 from libra.core.errors import UserError
@@ -149,10 +150,9 @@ def follow_adapter(document: Document) -> None:
         UserError: If the adapter is invalid or conflicts with the config.
     """
     name, folder = value_at(document, _MODEL), document.folder_of(("executor", "model_path"))
-    key = "executor.trainer.lora" if value_at(document, "executor.trainer.lora") else "trainer.lora"
-    path_key = f"{key}.adapter_path"
+    path_key = "trainer.lora.adapter_path"
     given, origin = value_at(document, path_key), origin_at(document, path_key)
-    if document.stored or not isinstance(given, str | None):
+    if not isinstance(given, str | None):
         return
     path = given and (document.folder_of(tuple(path_key.split("."))) / given).resolve()
     if name and isinstance(name, str) and ((own := (folder / name).resolve()) / ADAPTER_CONFIG).is_file():
@@ -161,8 +161,7 @@ def follow_adapter(document: Document) -> None:
             raise UserError(
                 f"{name} is an adapter, and {path_key} names another; give one", place=origin, key=_MODEL
             )
-        section = value_at(document, "trainer")
-        if not path and isinstance(section, dict) and cast(Any, section).get("lora", {}) is None:
+        if not path and document.section(("trainer",)).tree.get("lora", {}) is None:
             raise UserError(
                 f"{name} has an adapter, so trainer.lora cannot be null; remove it, or {MERGE}",
                 place=origin,
@@ -174,6 +173,4 @@ def follow_adapter(document: Document) -> None:
         lora = read_adapter(path).lora
         document.replace(path_key, str(path), origin)
         settings = {"rank": lora.rank, "alpha": lora.alpha, "target_modules": list(lora.target_modules)}
-        for setting, value in settings.items():
-            if value_at(document, f"{key}.{setting}") is None:
-                document.replace(f"{key}.{setting}", value, origin)
+        fill(document, {f"trainer.lora.{name}": value for name, value in settings.items()}, origin)

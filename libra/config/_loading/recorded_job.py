@@ -87,7 +87,7 @@ def complete_from_record(document: Document, path: Path, *, fills: bool) -> None
 
 def _given_number(document: Document, key: str) -> Any:
     """Return a top-level number, or None if it is unset or malformed. Validation reports the latter."""
-    value = document.tree.get(key)
+    value: Any = document.tree.get(key, "")
     return value if type(value) in (int, float) and 0 <= value < inf else None
 
 

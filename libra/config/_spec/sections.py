@@ -108,6 +108,7 @@ class PlannerSpec(Section[PlannerConfig]):
 
     enabled: bool | None
     elastic_hybrid_planning_enabled: bool | None
+    decouple_communication_domains: bool | None
     fixed_train_gpus: int | None
     force_train_gpus: int | None
     runtime_training_pool_target_gpus: int | None

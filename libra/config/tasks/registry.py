@@ -65,7 +65,7 @@ def task_config(settings: Mapping[str, Any], document: Document) -> TaskConfig:
 
 def stored_task(config: Mapping[str, Any]) -> TaskConfig | None:
     """Return the built-in task of a stored config, or None if it has none that is valid today."""
-    settings = config["workload"].get("environment") or {}
+    settings: Mapping[str, Any] = config["workload"].get("environment") or {}
     with suppress(UserError):
         return task_config(settings, Document()) if settings.get("kind") in TASK_CONFIGS else None
     return None

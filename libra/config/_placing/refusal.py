@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from libra.config._deriving.candidates import SEQUENCES, Settings, candidates, fitting, on_cluster
+from libra.config._placing.candidates import SEQUENCES, Settings, candidates, fitting, on_cluster
 from libra.config._runnable.trainer import check_trainable
 from libra.config._spec.spec import INSTANCES, Spec
 from libra.config.schema import ClusterConfig

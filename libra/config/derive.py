@@ -5,7 +5,6 @@ from functools import partial
 
 from libra.config._deriving.assembly import assemble
 from libra.config._deriving.asynchrony import derive_limits
-from libra.config._deriving.candidates import PLACEMENT_KEYS, has_room_for
 from libra.config._deriving.context import (
     cut_at_model_limit,
     derive_lengths,
@@ -15,11 +14,12 @@ from libra.config._deriving.context import (
 from libra.config._deriving.hardware import derive_hardware, require_inputs
 from libra.config._deriving.max_count import expand_max_counts
 from libra.config._deriving.model import derive_model
-from libra.config._deriving.placement import derive_placement, placement_note
 from libra.config._deriving.presets import derive_preset
 from libra.config._deriving.table import derive_sizes, derive_tokenizer, read_table, table_notes
 from libra.config._deriving.trainer import derive_profile
 from libra.config._loading.steps import name_of
+from libra.config._placing.candidates import PLACEMENT_KEYS, has_room_for
+from libra.config._placing.placement import derive_placement, placement_note
 from libra.config._spec.spec import Spec
 from libra.config.choices import CHOSEN, PLANNED, RESUMED_PLAN
 from libra.config.resolved import Resolved
@@ -64,7 +64,7 @@ def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
     derive_limits(spec)
     derive_lengths(spec, table, partial(has_room_for, spec))
     cut_at_model_limit(spec)
-    assumed = derive_preset(spec, turns_of(spec).count)
+    assumed = derive_preset(spec, turns_of(spec).most)
     plays_lengths = spec.executor.playback or not (spec.runs or has_lengths)
     notes = [*(assumed if plays_lengths else []), *short_context_warnings(spec)]
     if spec.needs_data and spec.executor.model_path:

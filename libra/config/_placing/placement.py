@@ -9,7 +9,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 from libra.config._deriving.assembly import assemble, configs_of
-from libra.config._deriving.candidates import (
+from libra.config._deriving.memory import without_savings
+from libra.config._dp_attention import with_best_layouts
+from libra.config._placing.candidates import (
     SEQUENCES,
     Settings,
     cache_blocks,
@@ -17,9 +19,7 @@ from libra.config._deriving.candidates import (
     placed,
     trainers_beside,
 )
-from libra.config._deriving.memory import without_savings
-from libra.config._deriving.refusal import first_fitting
-from libra.config._dp_attention import with_best_layouts
+from libra.config._placing.refusal import first_fitting
 from libra.config._sampling import keep_file_order
 from libra.config._spec.spec import INSTANCES, Spec
 from libra.config._workload import with_mean_skipping
