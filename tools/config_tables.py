@@ -14,6 +14,7 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 import yaml
 
 from libra.config.resolve import to_plain
+from tools._derived_defaults import FOLLOW_THE_JOB, profile_defaults
 
 _TYPES = {str: "text", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 _SELECTORS = ("kind", "scheduler_type")
@@ -59,7 +60,14 @@ def block(
         meaning = meanings.get(field.name, "")
         is_selector = field.name in _SELECTORS and not meaning
         if not is_selector and (meaning or not is_block):  # A block has its own section.
-            rows.append((f"`{field.name}`", _type(kind), "see below" if is_block else shown(value), meaning))
+            rows.append(
+                (
+                    f"`{field.name}`",
+                    _type(kind),
+                    "see below" if is_block else shown_default(below, value),
+                    meaning,
+                )
+            )
         members = [
             each
             for each in (kind, *get_args(kind))
@@ -80,6 +88,13 @@ def block(
     if rows:
         yield from table(("key", "type", "default", "meaning"), rows)
     yield from inner
+
+
+def shown_default(key: str, declared: Any) -> str:
+    """Return the default that a job gets for a key, given the one that its class declares."""
+    if key in FOLLOW_THE_JOB:
+        return "[derived](defaults.md)"
+    return shown(profile_defaults().get(key, declared))
 
 
 def without_repeats(text: str) -> str:

@@ -9,7 +9,7 @@ from libra._frameworks.hosted import POLL_S, HostedJob, by_key_path, stored_job
 from libra._frameworks.hosted_steps import Steps, steps_of
 from libra._frameworks.job import Job
 from libra.config._reading.short_keys import is_record
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import record_folder

@@ -33,8 +33,7 @@ class SyncCostConfig:
 
     mode: Literal["host", "direct", "disk", "none"] = "host"
     """How weights reach the engines: through `host` memory (simulation only), by `direct` broadcast, through
-    `disk`, or `none`. This is the same setting as `executor.weight_sync.mode`, and a training job uses that
-    key's default.
+    `disk`, or `none`. This is the same setting as `executor.weight_sync.mode`.
     """
     h2d_gib_per_s: float = stamp(51.6, f"{H200}, pinned 1 GiB copies")
     """Pinned copy bandwidth from the host to one GPU."""

@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from libra.config._findings.margins import error_of
-from libra.config.resolve import hash_tree
+from libra.config.resolved import hash_tree
 from libra.config.schema import ExperimentConfig
 from libra.cost._accuracy import STEP_PERCENT
 from libra.cost.hardware import find_gpu

@@ -2,7 +2,7 @@
 generic:
   trainer.implementation: generic
   cost.sync.mode: host
-libra: {}  # priced as a real job, whose defaults follow from the executor's settings
+libra: {}  # the default, whose settings follow from the executor's settings
 nemo_rl:
   # Fitted to the whole steps of NeMo RL 0.3 to 0.6 on H100 (its performance summary and NVIDIA's blog), by
   # `python -m benchmarks.published.fit_profile`.
