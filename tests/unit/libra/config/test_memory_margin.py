@@ -15,6 +15,7 @@ from sim._calls.job_check import given_job
 from sim.cli.main import main
 from sim.model.cluster import build_world
 from sim.search.space import FAMILIES, Space
+from tests.support.examples import soak_except
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
@@ -118,7 +119,7 @@ def setups_of(space):
                 yield setup
 
 
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 200), marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", soak_except([range(first, first + 4) for first in range(0, 200, 4)], 0))
 def test_no_plan_and_no_possible_winner_fills_over_95_percent_of_a_gpu(seeds):
     shares = {}
     for seed in seeds:
