@@ -18,7 +18,8 @@ EXPERIMENT: dict[str, Any] = {
     "max_concurrent_rollouts": 6,
     "max_head_offpolicyness": 1,
     "total_steps": 2,
-    "heterogeneous_rollout": {"instances": [{"tp": 2, "count": 2}]},
+    "cost": {"profile": "generic"},
+    "heterogeneous_rollout": {"instances": [{"tp": 2, "count": 2}], "max_model_len": 40_960},
     "workload": {"kind": "turns", "path": "turns.csv", "repeat": 2},
 }
 """What the tests vary. The trace stands beside the experiment file."""
