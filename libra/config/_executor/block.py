@@ -115,7 +115,8 @@ class WeightSyncConfig:
 
     mode: Literal["none", "disk", "direct"] = "disk"
     """How engines get new weights: as safetensors from `disk`, by `direct` broadcast, or not at all (`none`).
-    The default is `direct` where Libra starts the engines, and uses CUDA IPC with `colocate`. This is the same setting as `cost.sync.mode`.
+    The default is `direct` where Libra starts the engines, and uses CUDA IPC with `colocate`. This is the same
+    setting as `cost.sync.mode`.
     """
     required: bool = True
     """Abort the run if a weight sync fails. If false, the run warns and the engine keeps its old weights."""

@@ -16,7 +16,7 @@ class SamplingConfig:
     """Token sampling settings for rollouts."""
 
     max_new_tokens: int = 1024
-    """Maximum generated tokens per turn. By default, it [follows from](defaults.md#lengths) the task and the model."""
+    """Maximum generated tokens per turn. The default [follows from](defaults.md#lengths) the task and model."""
     temperature: float = 1.0
     """Sampling temperature, from 0.01 to 2; the loss uses the same temperature."""
     top_p: float = 1.0

@@ -6,11 +6,13 @@ from pathlib import Path
 import pytest
 
 import sim
+from executor.cli._resuming import check_folder
 from executor.cli.main import main as executor_main
 from libra.config.document import mapping_document
 from libra.config.resolve import REAL_RUN, resolve
 from libra.core.errors import UserError
 from sim.model.config import SimConfig
+from tests.support.fake_run import plan_with
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
@@ -179,3 +181,9 @@ def test_a_check_accepts_a_job_without_data_and_says_so(tmp_path, capsys):
     path.write_text(str(real({"kind": "gsm8k"}) | COLOCATED))
     assert executor_main(["check", str(path), "--plan-only"]) == 0
     assert "the job names no data" in capsys.readouterr().err
+
+
+def test_a_new_run_needs_data_unless_it_asks_for_generated_tasks(tmp_path):
+    with pytest.raises(UserError, match=r"workload\.environment\.data_path: is required; .*num_tasks"):
+        check_folder(plan_with(tmp_path, {"kind": "gsm8k"}), tmp_path / "run", fresh=False)
+    check_folder(plan_with(tmp_path, {"kind": "gsm8k", "num_tasks": 8}), tmp_path / "run", fresh=False)
