@@ -137,6 +137,7 @@ UNVERSIONED: Final = Step(
             OldDefault(f"{_PLANNER}.{key}", was, "replayed", _has_planner)
             for key, was in _PLANNER_RULES.items()
         ),
+        OldDefault("cost.rollout.dispersed_kv", "always", "estimate", _predates_gpu_fits),
         OldDefault("cost.transition.start_warm_s", 13.6, "estimate", _predates_gpu_fits),
         OldDefault("cost.train.compute.launch_s", 2.2e-3, "estimate", _predates_gpu_fits),
         *(

@@ -27,7 +27,7 @@ from libra.workloads._read_options import read_options
 from libra.workloads._shaping.groups import group_sizes
 from libra.workloads._shaping.limits import chunks_of
 from libra.workloads._shaping.overview import overview
-from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.environment import EnvironmentWorkload, keys_under_simulated
 from libra.workloads.formats.detect import OWN_FORMAT, read_trace
 from libra.workloads.formats.tokens import ESTIMATED
 from libra.workloads.opening import trace_of
@@ -99,7 +99,13 @@ def read_table(spec: Spec) -> RecordedSizes | None:
     follow += [spec.executor.sampling.max_new_tokens] if spec.environment else []
     if config is None or None not in follow:
         return None
-    folder = spec.document.folder_of((*place, "path"))
+    try:
+        return _sizes(config, spec.document.folder_of((*place, "path")))
+    except UserError as error:
+        raise keys_under_simulated(error) if spec.environment else error from None
+
+
+def _sizes(config: TurnTableWorkload | RunWorkload, folder: Path) -> RecordedSizes:
     if isinstance(config, RunWorkload):
         return record_sizes(folder / config.path)
     source = TurnTableSource(config, seed=0, n_samples=1, base_dir=folder)

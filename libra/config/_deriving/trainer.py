@@ -13,12 +13,13 @@ from libra.config._loading.aliases import shown
 from libra.config._loading.steps import is_real_job
 from libra.config._reading.origin import DEFAULT
 from libra.config._spec.spec import Spec
-from libra.config.unchecked import origin_at
+from libra.config.unchecked import has_key, origin_at
 from libra.core.errors import UserError
 from libra.cost.hardware import find_model
 from libra.cost.training.layout_search import FSDP_SETTINGS
 from libra.workloads.synthetic import PresetWorkload
 
+_OFFLOAD: Final = "trainer.optimizer.optimizer_cpu_offload"
 _TOKENS: Final = "trainer.micro_batch_tokens"
 _SIZE: Final = "executor.trainer.micro_batch_size"
 
@@ -34,14 +35,13 @@ def derive_profile(spec: Spec) -> None:
     trainer, optimizer = experiment.trainer, experiment.trainer.optimizer
     if experiment.cost.profile is None and not spec.document.stored:
         experiment.cost.profile = "libra"
-    if (
-        optimizer.optimizer_offload_fraction
-        and optimizer.optimizer_cpu_offload is None
-        and not spec.document.stored
+    # A null, as in a resolved config, leaves offloading to the memory plan.
+    if optimizer.optimizer_offload_fraction and not (
+        has_key(spec.document, _OFFLOAD) or spec.document.stored
     ):
         optimizer.optimizer_cpu_offload = True
         fraction = origin_at(spec.document, "trainer.optimizer.optimizer_offload_fraction")
-        spec.credit("trainer.optimizer.optimizer_cpu_offload", True, fraction)
+        spec.credit(_OFFLOAD, True, fraction)
     if not runs_as_libra(spec):
         return
     starts_engines = abilities_of(spec.executor.launcher).starts_engines
