@@ -47,7 +47,11 @@ JOBS: Final = {
 }
 _REPLICAS: Final = "heterogeneous_rollout.instances"
 _COLOCATED: Final[dict[str, Any]] = {"colocate": True, "train_gpus": 8, _REPLICAS: [{"tp": 2, "count": 4}]}
-_SPLIT: Final[dict[str, Any]] = {"train_gpus": 4, _REPLICAS: [{"tp": 2, "count": 2}]}
+_SPLIT: Final[dict[str, Any]] = {
+    "train_gpus": 4,
+    _REPLICAS: [{"tp": 2, "count": 2}],
+    "cost.sync.mode": "disk",
+}
 
 
 def experiment_of(job: Job, workload: dict[str, Any]) -> dict[str, Any]:

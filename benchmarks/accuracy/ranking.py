@@ -74,6 +74,7 @@ def job(model: Path, steps: int) -> dict[str, Any]:
             "model_path": str(model),
             "sampling": {"max_new_tokens": 512},
             "engines": {"dtype": "float32", "kv_cache_memory_bytes": 1 << 26},
+            "weight_sync": {"mode": "disk"},
             "trainer": {"dtype": "float32", "max_seq_length_tokens": 2048},
         },
     }

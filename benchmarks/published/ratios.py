@@ -75,11 +75,16 @@ def _makespan_s(row: Row, engine: dict[str, Any], folder: Path) -> float:
         "name": "published",
         "hardware_config": row.text("gpu"),
         "model_arch_config": model_of(row),
+        "cluster": {"num_nodes": 1, "gpus_per_node": 8},
+        "train_gpus": 0,
         "workload": turn_table(folder, prompt, outputs, 1),
         "n_samples": 1,
         "batch_size": count,
         "max_concurrent_rollouts": in_flight,
-        "cost": {"rollout": {"async_scheduling": bool(row.number("async_scheduling", 1))}},
+        "cost": {
+            "profile": "generic",
+            "rollout": {"async_scheduling": bool(row.number("async_scheduling", 1))},
+        },
         "sim": {"metrics_period_s": 0},
         "heterogeneous_rollout": {
             "max_model_len": prompt + longest + 16,

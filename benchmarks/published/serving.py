@@ -72,11 +72,12 @@ def predict(row: Row, folder: Path) -> Prediction:
         "hardware_config": row.text("gpu"),
         "model_arch_config": model_of(row),
         "cluster": {"num_nodes": -(-tp // 8)},
+        "train_gpus": 0,
         "workload": workload,
         "n_samples": 1,
         "batch_size": count,
         "max_concurrent_rollouts": in_flight,
-        "cost": {"rollout": rollout_cost},
+        "cost": {"profile": "generic", "rollout": rollout_cost},
         "sim": {"metrics_period_s": 0},
         "heterogeneous_rollout": {
             "max_model_len": prompt + longest + 16,

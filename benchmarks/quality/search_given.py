@@ -46,6 +46,7 @@ def _job(number: int) -> dict[str, Any]:
         "hardware_config": draw(("H100", "H200", "A100")),
         "cluster": {"num_nodes": 1, "gpus_per_node": num_gpus},
         "model_arch_config": draw(("Qwen3-0.6B", "Qwen3-1.7B")),
+        "cost": {"profile": "generic"},
         "workload": {
             "kind": "preset",
             "preset": draw(_PRESETS),

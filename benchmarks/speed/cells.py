@@ -35,6 +35,8 @@ def _requests(folder: Path, count: int) -> list[str]:
         "name": "requests",
         "hardware_config": "H100",
         "model_arch_config": "Qwen3-8B",
+        "cluster": {"num_nodes": 1, "gpus_per_node": 8},
+        "cost": {"profile": "generic"},
         "train_gpus": 0,
         "n_samples": 1,
         "max_concurrent_rollouts": 1024,

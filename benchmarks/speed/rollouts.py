@@ -34,12 +34,14 @@ _JOB: Final[dict[str, Any]] = {
     "hardware_config": "H100",
     "model_arch_config": "Qwen3-4B",
     "cluster": {"num_nodes": 1, "gpus_per_node": 8},
+    "cost": {"profile": "generic"},
     "train_gpus": 4,
-    "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 4}]},
+    "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 4}], "max_model_len": 40_960},
     "batch_size": 32,
     "n_samples": 8,
     "total_steps": 3,
     "max_head_offpolicyness": 1,
+    "max_concurrent_rollouts": 64,
 }
 _READ: Final = """
 import sys, time

@@ -29,6 +29,7 @@ TINY: Final = {
     "hardware_config": "H100",
     "model_arch_config": "Qwen3-8B",
     "cluster": {"num_nodes": 1, "gpus_per_node": 8},
+    "cost": {"profile": "generic"},
     "train_gpus": 4,
     "batch_size": 4,
     "n_samples": 2,

@@ -26,6 +26,7 @@ _JOB: Final = {
     "hardware_config": "H100",
     "cluster": {"num_nodes": 1, "gpus_per_node": 8},
     "model_arch_config": "Qwen3-4B",
+    "cost": {"profile": "generic"},
 }
 
 

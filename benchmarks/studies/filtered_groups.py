@@ -25,10 +25,17 @@ _INSTANCES: Final = "heterogeneous_rollout.instances"
 _PLANNER: Final = "global_resource_planner"
 SETUPS: Final[dict[str, dict[str, Any]]] = {
     "best static split": {"train_gpus": 14, _INSTANCES: [{"tp": 2, "count": 9}], "trainer.train_cp_size": 2},
-    "planner's first split": {_PLANNER: {"enabled": True, "runtime_dynamic_reconfiguration_enabled": False}},
+    "planner's first split": {
+        _PLANNER: {
+            "enabled": True,
+            "initial_allocation_strategy": "grp",
+            "runtime_dynamic_reconfiguration_enabled": False,
+        }
+    },
     "everything on": {
         _PLANNER: {
             "enabled": True,
+            "initial_allocation_strategy": "grp",
             "runtime_reconfigure_training": True,
             "elastic_hybrid_planning_enabled": True,
             "runtime_cluster_swap_enabled": True,
@@ -71,6 +78,7 @@ def job(folder: Path, seed: int = 1) -> dict[str, Any]:
         "hardware_config": "H20",
         "model_arch_config": "Qwen3-8B",
         "cluster": {"num_nodes": 4, "gpus_per_node": 8},
+        "cost": {"profile": "generic"},
         "train_gpus": 12,
         "batch_size": _BATCH_SIZE,
         "n_samples": _GROUP_SIZE,

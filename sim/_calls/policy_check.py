@@ -42,6 +42,7 @@ _EXPERIMENT: Final = {
     "hardware_config": "H100",
     "model_arch_config": "Qwen3-4B",
     "cluster": {"num_nodes": 2, "gpus_per_node": 8},
+    "cost": {"profile": "generic"},
     "train_gpus": 4,
     "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 2}, {"tp": 2}, {"tp": 4}]},
     "total_steps": 6,

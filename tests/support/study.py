@@ -13,7 +13,8 @@ JOB = {
     "colocate": True,
     "train_gpus": 8,
     "max_head_offpolicyness": 0,
-    "heterogeneous_rollout": {"instances": [{"tp": 2, "count": 4}]},
+    "cost": {"profile": "generic"},
+    "heterogeneous_rollout": {"instances": [{"tp": 2, "count": 4}], "max_model_len": 40_960},
     "workload": {"kind": "preset", "preset": "dapo_math"},
     **SMALL,
 }

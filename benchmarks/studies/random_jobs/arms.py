@@ -18,9 +18,9 @@ from sim.runner.simulation import simulate
 GOOD: Final = 0.95
 """A run below this ratio should warn."""
 _PLANNER: Final = "global_resource_planner"
-_EVERYTHING: Final[Settings] = {
+_FIRST_PLAN: Final[Settings] = {f"{_PLANNER}.enabled": True, f"{_PLANNER}.initial_allocation_strategy": "grp"}
+_EVERYTHING: Final[Settings] = _FIRST_PLAN | {
     "heterogeneous_rollout.scheduling.scheduler_type": "cmlfq",
-    f"{_PLANNER}.enabled": True,
     f"{_PLANNER}.runtime_reconfigure_training": True,
     f"{_PLANNER}.elastic_hybrid_planning_enabled": True,
     f"{_PLANNER}.runtime_cluster_swap_enabled": True,
@@ -32,9 +32,7 @@ _ABOUT_THE_LAYOUT: Final = ("replanning and loans", "the plan", "the step time m
 def measure(job: Job, folder: Path) -> dict[str, Any]:
     """Return the job's row. The best static layout is the grid's, or the first plan if that is faster."""
     grid = grid_of(job, folder)
-    plan = configured_plan(
-        with_initial_plan(resolved_of(job, placeholder(job), {f"{_PLANNER}.enabled": True})).experiment
-    )
+    plan = configured_plan(with_initial_plan(resolved_of(job, placeholder(job), _FIRST_PLAN)).experiment)
     assert plan is not None
     first = grid.whole.get(str(plan)) or pace_of(resolved_of(job, plan_settings(plan)))
     best = max(first.throughput, grid.whole[grid.best].throughput)

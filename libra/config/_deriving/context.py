@@ -10,6 +10,7 @@ from libra.config._deriving.model_traits import longest_context, stated_context,
 from libra.config._deriving.presets import task_presets
 from libra.config._deriving.table import RecordedSizes
 from libra.config._executor.sampling import SamplingConfig
+from libra.config._loading.profiles import VERSIONS
 from libra.config._spec.section import default_of
 from libra.config._spec.spec import Spec
 from libra.config.choices import CHOSEN, FROM_TABLE
@@ -98,7 +99,9 @@ def derive_lengths(spec: Spec, table: RecordedSizes | None, fits: Callable[[int]
         UserError: If the given context exceeds what the model's `config.json` allows.
     """
     given = spec.experiment.heterogeneous_rollout.max_model_len
-    if given and given > (stated := stated_context(spec) or given):
+    # Another framework's job may override its model's limit in a setting of its own.
+    is_foreign = spec.experiment.cost.profile in VERSIONS
+    if given and not is_foreign and given > (stated := stated_context(spec) or given):
         raise spec.error(
             CONTEXT,
             f"{given:,}, but the model's config.json allows {stated:,} tokens, so an engine would refuse it; "

@@ -207,7 +207,8 @@ def _trainer(busy: float, run: Run) -> Bottleneck:
     if setting(run, "colocate"):
         return Bottleneck("trainer", cause, recompute, "more GPUs")
     if not setting(run, f"{_PLANNER}.enabled"):
-        return Bottleneck("trainer", cause, {f"{_PLANNER}.enabled": True}, "more train_gpus")
+        planned = {f"{_PLANNER}.enabled": True, f"{_PLANNER}.initial_allocation_strategy": "grp"}
+        return Bottleneck("trainer", cause, planned, "more train_gpus")
     if not setting(run, f"{_PLANNER}.elastic_hybrid_planning_enabled"):
         return Bottleneck("trainer", cause, {f"{_PLANNER}.elastic_hybrid_planning_enabled": True})
     return Bottleneck("trainer", cause, recompute, "more GPUs")

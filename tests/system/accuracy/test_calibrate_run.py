@@ -19,6 +19,8 @@ JOB = {
     "batch_size": 16,
     "total_steps": 4,
     "max_head_offpolicyness": 0,
+    "cost": {"profile": "generic"},
+    "max_concurrent_rollouts": 64,
     "heterogeneous_rollout": {"instances": [{"tp": 2, "count": 2}], "max_model_len": 8192},
     "workload": {"kind": "preset", "preset": "search_r1", "max_context_tokens": 8000},
 }

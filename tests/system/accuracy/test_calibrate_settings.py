@@ -29,6 +29,7 @@ JOB = {
     "batch_size": 16,
     "total_steps": 4,
     "max_head_offpolicyness": 0,
+    "max_concurrent_rollouts": 64,
     "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 2}], "max_model_len": 8192},
     "workload": {"kind": "preset", "preset": "single_turn", "num_prompts": 64, "max_new_tokens": 2000},
     "cost": {"profile": "libra"},
@@ -83,7 +84,11 @@ CASES = {
         "heterogeneous_rollout.instances": [{"tp": 1, "count": 3}],
         "workload.num_prompts": 200,
     },
-    "planned": {f"{PLANNER}.enabled": True, f"{PLANNER}.allowed_rollout_tp": [1]},
+    "planned": {
+        f"{PLANNER}.enabled": True,
+        f"{PLANNER}.initial_allocation_strategy": "grp",
+        f"{PLANNER}.allowed_rollout_tp": [1],
+    },
     "trained draft": DRAFTS | {f"{ENGINE}.speculation.method": "eagle3"},
     "drafts on the host": DRAFTS | {f"{ENGINE}.speculation.method": "ngram"},
     "plain engines": ASYNC

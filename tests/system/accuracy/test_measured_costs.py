@@ -56,7 +56,7 @@ def test_a_long_tail_lengthens_a_train_step_of_the_same_tokens(tmp_path, setting
             "n_samples": 8,
             "total_steps": 1,
             "max_head_offpolicyness": 0,
-            "cost": {"train": {"fixed_s": 0}},
+            "cost": {"profile": "generic", "train": {"fixed_s": 0}},
         }
         step = sim.run(job, set=settings).train_steps.iloc[0]
         assert step.num_tokens == sum(lengths)

@@ -22,6 +22,8 @@ SCENARIO = {
     "total_steps": 3,
     "batch_size": 8,
     "n_samples": 2,
+    "cost": {"profile": "generic"},
+    "max_concurrent_rollouts": 64,
     "heterogeneous_rollout": {"max_model_len": 8192, "scheduling": {"max_queue_length": 100}},
     "workload": {"kind": "preset", "preset": "single_turn", "num_prompts": 12, "max_new_tokens": 6000},
     "sweep": {

@@ -24,7 +24,10 @@ EXPERIMENT = {
     "batch_size": 16,
     "n_samples": 4,
     "max_head_offpolicyness": 0,
-    "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 3}]},
+    "cluster": {"num_nodes": 1, "gpus_per_node": 8},
+    "cost": {"profile": "generic"},
+    "max_concurrent_rollouts": 64,
+    "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 3}], "max_model_len": 40_960},
     "workload": {"kind": "preset", "preset": "dapo_math", "num_prompts": 200, "length_scale": 0.2},
 }
 FILTERED = {"policies.training.dynamic_sampling": True}

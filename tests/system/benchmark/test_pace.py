@@ -24,6 +24,7 @@ EXPERIMENT = {
     "n_samples": 4,
     "max_concurrent_rollouts": 128,
     "max_head_offpolicyness": 0,
+    "cost": {"profile": "generic"},
     "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 4}], "max_model_len": 16384},
     "workload": {
         "kind": "preset",

@@ -29,6 +29,7 @@ JOB = {
     "max_head_offpolicyness": 1,
     "max_concurrent_rollouts": 2 * BATCH,
     "train_gpus": 8,
+    "cost": {"profile": "generic"},
     "heterogeneous_rollout": {"max_model_len": 12288, "instances": [{"tp": 2, "count": 4}]},
     "workload": {
         "kind": "preset",

@@ -35,7 +35,8 @@ JOB = {
     "batch_size": GROUPS * SAMPLES,
     "n_samples": SAMPLES,
     "max_concurrent_rollouts": 64,
-    "heterogeneous_rollout": {"instances": [{"tp": 1}]},
+    "cost": {"profile": "generic"},
+    "heterogeneous_rollout": {"instances": [{"tp": 1}], "max_model_len": 40_960},
     "workload": {"kind": "preset", "preset": "polytrace_math", "num_prompts": 256, "tail_weight": 2.0},
     "policies": {"admission": {"beyond_last_step": True}},  # as in the middle of a long run
     "sim": {"metrics_period_s": 0},

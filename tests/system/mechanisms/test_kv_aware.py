@@ -21,7 +21,12 @@ PRESSED = {
     "train_gpus": 0,
     "n_samples": 4,
     "max_concurrent_rollouts": 64,
-    "heterogeneous_rollout": {"instances": [{"tp": 2}], "gpu_memory_utilization": 0.6},
+    "cost": {"profile": "generic"},
+    "heterogeneous_rollout": {
+        "instances": [{"tp": 2}],
+        "max_model_len": 40_960,
+        "gpu_memory_utilization": 0.6,
+    },
     "workload": {
         "kind": "preset",
         "preset": "terminal_agent",

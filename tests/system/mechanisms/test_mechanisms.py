@@ -73,6 +73,8 @@ def test_after_a_swap_of_all_replicas_the_first_one_up_does_not_keep_all_the_wor
         "hardware_config": "H100",
         "model_arch_config": "Qwen3-14B",
         "cluster": {"num_nodes": 2},
+        "cost": {"profile": "generic"},
+        "max_head_offpolicyness": 4,
     }
     job |= {
         "train_gpus": 8,

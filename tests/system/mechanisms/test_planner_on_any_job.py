@@ -32,6 +32,7 @@ CODE = {
     "total_steps": 20,
     "max_concurrent_rollouts": 1024,
     "max_head_offpolicyness": 4,
+    "cost": {"profile": "generic"},
     "heterogeneous_rollout": {
         "max_model_len": 20480,
         "instances": [{"tp": 2, "count": 10}],
@@ -41,6 +42,7 @@ CODE = {
     "sim": {"metrics_period_s": 0},
 }
 FILTERED = {"policies.training.dynamic_sampling": True, "workload.reward_probability": 0.8}
+FIRST_PLAN = {f"{PLANNER}.enabled": True, f"{PLANNER}.initial_allocation_strategy": "grp"}
 SMALL = {"cluster.num_nodes": 1, "train_gpus": 4, INSTANCES: [{"tp": 2, "count": 2}], "batch_size": 32}
 
 
@@ -55,7 +57,7 @@ def predicted_s(job, **changes):
 
 def test_the_planner_counts_the_groups_that_dynamic_sampling_discards():
     by_hand = resolved(FILTERED | {"seed": 1})
-    planned = with_initial_plan(resolved(FILTERED | {"seed": 1, f"{PLANNER}.enabled": True}))
+    planned = with_initial_plan(resolved(FILTERED | FIRST_PLAN | {"seed": 1}))
     pace = pace_of(by_hand)
     assert pace_of(planned).throughput > 0.97 * pace.throughput
     assert predicted_s(by_hand) == pytest.approx(pace.step_s, rel=0.1)
@@ -63,7 +65,7 @@ def test_the_planner_counts_the_groups_that_dynamic_sampling_discards():
 
 
 def test_replanning_stays_on_a_split_that_suits_steady_lengths():
-    settings = {"seed": 9003, "total_steps": 50, "workload.num_prompts": 1000, f"{PLANNER}.enabled": True}
+    settings = {"seed": 9003, "total_steps": 50, "workload.num_prompts": 1000, **FIRST_PLAN}
     run = sim.run(CODE, set=settings | {f"{PLANNER}.runtime_cluster_swap_enabled": True}, record="summary")
     assert run.summary["num_plan_changes"] == 0
     assert not run.warnings
@@ -82,7 +84,7 @@ def test_replanning_that_leaves_the_trainer_too_few_gpus_warns():
     }
     settings |= {"trainer.logits_chunk_tokens": 1024}
     by_hand = {"train_gpus": 16, "trainer.train_tp_size": 2, INSTANCES: [{"tp": 2, "count": 4}]}
-    replanning = {PLANNER: {"enabled": True, "runtime_cluster_swap_enabled": True}}
+    replanning = FIRST_PLAN | {f"{PLANNER}.runtime_cluster_swap_enabled": True}
     best, run = (sim.run(job, set=settings | each, record="summary") for each in (by_hand, replanning))
     assert run.summary["trained_tokens_per_s"] < 0.95 * best.summary["trained_tokens_per_s"]
     assert any("a layout with more training GPUs may be faster" in line for line in run.warnings)
@@ -93,7 +95,8 @@ def test_a_plan_whose_replica_was_refused_is_not_tried_again():
     job = draw_job(1015).settings | {"total_steps": 25, "train_gpus": 14, INSTANCES: [{"tp": 2}]}
     job |= {f"{PLANNER}.enabled": True, f"{PLANNER}.runtime_cluster_swap_enabled": True}
     job |= {f"{PLANNER}.runtime_reconfigure_training": True, "policies.admission.beyond_last_step": True}
-    job["cost"] = {"transition": {"start_warm_s": 13.6}}  # A change is cheap, and restarts no trainer.
+    # A change is cheap, and restarts no trainer.
+    job["cost"] = {"profile": "generic", "transition": {"start_warm_s": 13.6}}
     run = sim.run({}, set=job | {f"{PLANNER}.initial_allocation_strategy": "configured"})
     assert (run.record.actions["type"] == "StartReplica").sum() <= 3
     assert run.plans["declined"].str.contains("refused before: tp 4 has no cost").any()
@@ -200,9 +203,7 @@ def test_the_published_study_has_the_jobs_that_the_generator_draws_and_meets_its
 @pytest.mark.parametrize(("seed", "warns"), [(1014, True), (1000, False)])
 def test_a_plan_warns_if_only_its_own_replicas_are_calibrated(seed, warns):
     job = draw_job(seed)
-    resolved = with_initial_plan(
-        resolved_of(job, placeholder(job), {"global_resource_planner.enabled": True})
-    )
+    resolved = with_initial_plan(resolved_of(job, placeholder(job), FIRST_PLAN))
     assert _has_finer_costs(resolved) == warns
 
 
@@ -228,6 +229,7 @@ def test_plan_finds_that_a_trainer_on_all_gpus_beats_the_models_partial_colocati
         "max_concurrent_rollouts": 512,
         "max_batches_ahead": 1,
         "max_head_offpolicyness": "none",
+        "cost": {"profile": "generic"},
         "heterogeneous_rollout": {"max_model_len": 32768, "scheduling": {"max_queue_length": 512}},
         "workload": {
             "kind": "preset",

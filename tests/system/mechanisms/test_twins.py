@@ -120,7 +120,11 @@ def random_job(seed):
         "total_steps": 100 if IS_SOAK else 20,
         "max_head_offpolicyness": rng.choice([0, 1, 4]),
         "max_concurrent_rollouts": batch_size * rng.choice([1, 2, 4]),
-        "heterogeneous_rollout": {"instances": [{"tp": tp, "count": (16 - train_gpus) // tp}]},
+        "cost": {"profile": "generic"},
+        "heterogeneous_rollout": {
+            "instances": [{"tp": tp, "count": (16 - train_gpus) // tp}],
+            "max_model_len": 40_960,
+        },
         "workload": {
             "kind": "preset",
             "preset": rng.choice(["search_r1", "dapo_math", "tau_dialogue"]),

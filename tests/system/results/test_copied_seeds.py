@@ -30,6 +30,7 @@ def job(tmp_path):
         "train_gpus": 0,
         "n_samples": 1,
         "max_concurrent_rollouts": 32,
+        "cost": {"profile": "generic"},
         "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 4}]},
         "workload": {"kind": "turns", "path": str(tmp_path / "trace.csv"), "order": "file"},
     }

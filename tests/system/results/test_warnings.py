@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 import sim
+from libra.core.errors import UserError
 from libra.core.errors import ResultWarning
 from sim.cli.main import main
 from sim.results import SweepResult
@@ -94,16 +95,23 @@ def test_without_a_trainer_one_refused_prompt_counts_and_drops_are_reported():
     )
 
 
+def test_only_another_frameworks_job_may_exceed_the_context_of_its_model(tmp_path):
+    model = checkpoint(tmp_path / "my_checkpoint", max_position_embeddings=4096)
+    experiment = write_experiment(tmp_path, {"model_arch_config": model, "train_gpus": 0})
+    with pytest.raises(UserError, match=r"40,960, but the model's config\.json allows 4,096 tokens"):
+        sim.check(experiment)
+    sim.check(experiment, set={"cost.profile": "verl"})
+
+
 @pytest.mark.parametrize(("gpu", "words"), [("H200", "measured"), ("A800", "analytic"), ("H20", "analytic")])
 def test_a_run_says_where_its_costs_come_from(tmp_path, capsys, gpu, words):
-    model = checkpoint(tmp_path / "my_checkpoint", max_position_embeddings=4096)
+    model = checkpoint(tmp_path / "my_checkpoint")
     experiment = write_experiment(
         tmp_path, {"hardware_config": gpu, "model_arch_config": model, "train_gpus": 0}
     )
     assert main(["run", str(experiment), "--out", str(tmp_path / "out")]) == 0
     out, err = capsys.readouterr()
     assert f"costs: engine steps are {words} (" in err
-    assert "config.json allows 4,096 tokens" in err
     assert "nan" not in out.split()
     assert "e+0" not in out
     named = sim.run(experiment, set={"model_arch_config": "Qwen3-14B"})

@@ -132,6 +132,8 @@ def test_a_routers_range_covers_a_slower_prefill_beside_the_same_decoding(tmp_pa
         "cluster": {"num_nodes": 1, "gpus_per_node": 4},
         "train_gpus": 0,
         "n_samples": 4,
+        "cost": {"profile": "generic"},
+        "max_concurrent_rollouts": 64,
         "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 4}], "max_model_len": 16384},
         "workload": {"kind": "turns", "path": str(tmp_path / "long.csv"), "order": "sample"},
         "sweep": {"cost_range": "always", "metric": "output_tokens_per_s"},
