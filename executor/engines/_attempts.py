@@ -44,7 +44,7 @@ class Attempts:
         self.passes_elsewhere: Callable[[GenerateRequest], Awaitable[bool]] | None = None
         self._client = client
         self._config = config
-        self._suspect = suspect
+        self.suspect = suspect
         self._silence = Silence(client, config.silence_timeout_s)
         self._paused_at = self._past_pauses_s = 0.0
 
@@ -94,7 +94,7 @@ class Attempts:
             Whether the replay succeeded on this engine, which earns the turn an extra retry.
         """
         request = generation.request
-        await self._suspect()
+        await self.suspect()
         await self._report_fault(await self._short_trial(request.dp_rank))
         if not is_last_try or self.passes_elsewhere is None:
             return False
@@ -131,7 +131,7 @@ class Attempts:
     async def _report_fault(self, fault: str) -> None:
         if fault:
             self.fault = self.fault or fault
-            await self._suspect()
+            await self.suspect()
 
     async def _short_trial(self, dp_rank: int | None) -> str:
         """Test the engine with a three-token request, with retries. Return why it fails, or "" on success."""

@@ -134,7 +134,7 @@ class VllmEngines:
     @property
     def last_turn_error(self) -> str:
         """The engine error from the most recent failed turn, or ""."""
-        return self._server.last_error
+        return self._server.runner.last_error
 
     def client(self, replica_id: ReplicaId) -> EngineClient | None:
         """Return a replica's HTTP client, or None if the replica is down."""

@@ -11,24 +11,16 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
-from executor.engines._attempts import AttemptCut
 from executor.engines._group_drafts.exchange import DraftExchange, request_suffix
-from executor.engines._http.wire import GenerateRequest, GenerateResult, inexact_settings_of
-from executor.engines.command import has_logits_processors
 from executor.engines.errors import (
     EngineError,
-    EngineTimeout,
-    EngineUnreachable,
-    PromptTooLong,
-    RequestRefused,
 )
+from executor.engines.generating import Interrupted, TurnRunner, kept_part
 from executor.engines.lives import Life
 from executor.engines.replica import RealReplica
 from executor.engines.turns import Turn, TurnStore
-from executor.tasks.episodes import TurnPrompt
 from libra.config._executor.engines import EnginesConfig
 from libra.core import actions as act
-from libra.core._continuation import ENDED, PAUSED, Continuation
 from libra.core.ids import ActionId, FailureKind, TrajectoryId
 from libra.core.ports import Emit, turn_unserved
 
@@ -87,25 +79,6 @@ class Surroundings:
     is_last_try: Callable[[TrajectoryId], bool] = lambda trajectory_id: False
 
 
-def request_for(prompt: TurnPrompt, request_id: str, priority: int = 0) -> GenerateRequest:
-    """Build the engine request for one turn."""
-    return GenerateRequest(
-        request_id=request_id,
-        token_ids=prompt.token_ids,
-        max_tokens=prompt.max_tokens,
-        temperature=prompt.temperature,
-        top_p=prompt.top_p,
-        top_k=prompt.top_k,
-        seed=prompt.seed,
-        priority=priority,
-        stop_token_ids=prompt.stop_token_ids,
-        allowed_token_ids=prompt.allowed_token_ids,
-        stop=prompt.stop,
-        ignore_eos=prompt.ignore_eos,
-        routed_experts_from=prompt.routed_experts_from,
-    )
-
-
 class TurnServer:
     """Sends turns to engines, stores their tokens and emits their completion or failure events.
 
@@ -113,9 +86,6 @@ class TurnServer:
         after_end: Called after a turn's final event is emitted.
         drafts: Shares tokens between rollouts of the same prompt for speculative decoding, or None if
             disabled.
-
-    Attributes:
-        last_error: The engine error from the most recent failed turn.
     """
 
     def __init__(
@@ -129,20 +99,14 @@ class TurnServer:
         after_end: Callable[[Life], None],
         drafts: DraftExchange | None = None,
     ) -> None:
-        self.last_error = ""
-        self._num_breaks = 0
+        self.runner = TurnRunner(config, around.note)
         self._is_last_try = around.is_last_try
         self._drafts = drafts
         self._turns = store
         self._now = around.now
         self._emit = around.emit
-        self._note = around.note
         self._tasks = tasks
         self._by_priority = by_priority
-        self._parses_calls = bool(config.tool_call_parser)
-        self._failed_parsers: set[str] = set()
-        self._inexact_flags = ["--logits-processors"] if has_logits_processors(config) else []
-        self._has_noted_whole = False
         self._after_end = after_end
         self._by_action: dict[ActionId, tuple[Life, Turn]] = {}
 
@@ -159,45 +123,21 @@ class TurnServer:
         request_id = f"{action.trajectory_id}.{action.turn}.{action_id}"
         if self._drafts is not None:
             request_id += request_suffix(prompt)
-        request = request_for(prompt, request_id, action.priority if self._by_priority else 0)
-        stays_whole = self._cannot_resume(request)
-        is_limited = 0 < action.max_tokens < prompt.max_tokens and not stays_whole
-        if is_limited:
-            request = replace(request, max_tokens=action.max_tokens)
-        if (rank := life.ranks.enter(action.trajectory_id)) is not None:
-            request = replace(request, dp_rank=rank)
-        generation = replica.client.open(request)
-        turn = Turn(action_id, action, len(prompt.token_ids), generation, replica.version, now_s)
-        turn.is_limited, turn.stays_whole = is_limited, stays_whole
+        sent = action if self._by_priority else replace(action, priority=0)
+        rank = life.ranks.enter(action.trajectory_id)
+        turn = self.runner.open(self._turns, replica.client, action_id, sent, prompt, request_id, rank)
+        turn.version, turn.submitted_s = replica.version, now_s
         if life.paused_for is not None:
             turn.note_load(life.paused_for, recomputed=False)
-        turn.continuation = Continuation(
-            prompt.token_ids,
-            prompt.num_generated,
-            prompt.stop_token_ids,
-            prompt.stop,
-            self._turns.engine_text,
-            prompt.is_quoted,
-        )
         # Do not abort a request for routed experts early, because they could be lost.
         if turn.continuation.reach_tokens and prompt.routed_experts_from is None:
-            generation.on_data = partial(self._watch_for_split_stop, replica, turn)
+            turn.generation.on_data = partial(self._watch_for_split_stop, replica, turn)
         life.turns[action_id] = turn
-        life.slots.enter(action_id, request.priority, now_s)
+        life.slots.enter(action_id, sent.priority, now_s)
         self._by_action[action_id] = life, turn
         if self._drafts is not None:
             self._drafts.begin(life, replica, turn, prompt)
         turn.task = self._tasks.spawn(self._run(life, replica, turn))
-
-    def _cannot_resume(self, request: GenerateRequest) -> bool:
-        names = self._inexact_flags + inexact_settings_of(request)
-        if names and not self._has_noted_whole:
-            self._has_noted_whole = True
-            self._note(
-                f"warning: a turn cannot be continued exactly with {', '.join(names)}, so turns are not split "
-                "into chunks, and one that is aborted or lost starts again"
-            )
-        return bool(names)
 
     def _watch_for_split_stop(self, replica: RealReplica, turn: Turn) -> None:
         """Abort a resumed turn's request once it completes a stop string begun before the interruption.
@@ -223,72 +163,19 @@ class TurnServer:
 
         Losing the replica or forcing an abort cancels this task.
         """
-        try:
-            result = await replica.attempts.run(turn.generation)
-        except PromptTooLong:
-            self._fail_turn(life, turn, FailureKind.PROMPT_TOO_LONG)
-        # A turn that cannot be resumed restarts from scratch, so it would time out forever.
-        except AttemptCut:
-            self._fail_turn(life, turn, FailureKind.TIMEOUT if turn.stays_whole else FailureKind.ABORTED)
-        except EngineError as error:
-            await self._after_error(life, replica, turn, error)
-        else:
-            result = turn.settled(result)
-            if (kind := _failure_of(turn, result)) is FailureKind.ENGINE_ERROR:
-                error = EngineError(f"{replica.client.base_url}: a turn ended with {result.finish_reason}")
-                await self._after_error(life, replica, turn, error)
-                return
-            if kind:
-                self._fail_turn(life, turn, kind)
-                return
-            if self._parses_calls:
-                result = await self._with_tool_call(replica, turn, result)
-            started_s = self._untrack_turn(life, turn)
-            if self._drafts is not None:
-                self._drafts.end(turn, result.token_ids)
-            trajectory_id, number = turn.action.trajectory_id, turn.action.turn
-            outcome = self._turns.on_turn_end(trajectory_id, number, result)
-            self._emit(turn.finished_event(result, outcome, started_s))
-            self._turns.after_turn(trajectory_id, number)
-            self._after_end(life)
-
-    async def _after_error(self, life: Life, replica: RealReplica, turn: Turn, error: EngineError) -> None:
-        """Check the engine's health after a request error, then emit `TurnFailed`.
-
-        If the request produced usable tokens, the turn is reported as aborted, which uses none of the
-        trajectory's retries.
-        """
-        self.last_error, trajectory_id = str(error), turn.action.trajectory_id
-        has_advanced = bool(_kept_part(turn).token_ids)
-        is_last_try = not has_advanced and self._is_last_try(trajectory_id)
-        is_cleared = await replica.attempts.judge(turn.generation, str(error), is_last_try=is_last_try)
-        if has_advanced:
-            self._num_breaks += 1
-            if self._num_breaks.bit_count() == 1:
-                self._note(f"warning: a turn broke off and continues ({self._num_breaks} so far): {error}")
-        elif isinstance(error, RequestRefused):
-            self._note(f"{replica.name}: turn of trajectory {trajectory_id}: {error}")
-        kind = FailureKind.TIMEOUT if isinstance(error, EngineTimeout) else FailureKind.ENGINE_ERROR
-        self._fail_turn(life, turn, FailureKind.ABORTED if has_advanced or is_cleared else kind)
-
-    async def _with_tool_call(
-        self, replica: RealReplica, turn: Turn, result: GenerateResult
-    ) -> GenerateResult:
-        """Add the tool call that the engine's parser finds to the result. A parser error does not fail the turn."""
-        request = self._turns.parse_request(turn.action.trajectory_id, result)
-        if request is None:
-            return result
-        turn.parsing = True
-        try:
-            return replace(result, call=await replica.client.parse_call(request))
-        except EngineError as error:
-            if isinstance(error, EngineUnreachable):
-                # If the replica is lost, the turn finishes on another replica, which can parse it.
-                await replica.suspect()
-            if replica.name not in self._failed_parsers:
-                self._failed_parsers.add(replica.name)
-                self._note(f"{replica.name}: calls are read from the text when its parser fails: {error}")
-            return result
+        trajectory_id, number = turn.action.trajectory_id, turn.action.turn
+        is_last_try = partial(self._is_last_try, trajectory_id)
+        result = await self.runner.generate(self._turns, replica.client, replica.attempts, turn, is_last_try)
+        if isinstance(result, Interrupted):
+            self._fail_turn(life, turn, result.kind)
+            return
+        started_s = self._untrack_turn(life, turn)
+        if self._drafts is not None:
+            self._drafts.end(turn, result.token_ids)
+        outcome = self._turns.on_turn_end(trajectory_id, number, result)
+        self._emit(turn.finished_event(result, outcome, started_s))
+        self._turns.after_turn(trajectory_id, number)
+        self._after_end(life)
 
     async def _abort(self, life: Life, replica: RealReplica, turn: Turn) -> None:
         assert turn.task is not None
@@ -318,7 +205,7 @@ class TurnServer:
         """Store a turn's partial output, then emit `TurnFailed`."""
         if self._drafts is not None:
             self._drafts.end(turn, turn.settled(turn.generation.so_far()).token_ids)
-        result = _kept_part(turn)
+        result = kept_part(turn)
         self._turns.on_turn_failed(turn.action.trajectory_id, turn.action.turn, result)
         self._emit(turn.failed_event(result, kind, self._now()))
 
@@ -330,33 +217,7 @@ class TurnServer:
         return life.slots.leave(turn.action_id, self._now())
 
 
-def _kept_part(turn: Turn) -> GenerateResult:
-    """Return the output of an interrupted request that its retry can reuse.
-
-    No tokens are kept if sampling cannot be resumed exactly.
-    """
-    result = turn.settled(turn.generation.so_far())
-    if turn.stays_whole:
-        return replace(result.first_tokens(0, "broken"), routed_experts=None)
-    # Drop the final token, so that the retry does not generate past the end of the turn.
-    return result.without_last_token() if result.finish_reason in ENDED else result
-
-
 async def _send_abort(replica: RealReplica, turn: Turn) -> None:
     # The request also ends at its limit, or when the connection closes.
     with contextlib.suppress(EngineError):
         await replica.client.abort(turn.generation.request.request_id)
-
-
-def _failure_of(turn: Turn, result: GenerateResult) -> FailureKind | None:
-    """Return why a finished request left its turn incomplete, or None if the turn is complete.
-
-    `result` must already be trimmed to the turn's end by `Turn.settled`.
-    """
-    reason = result.finish_reason
-    lacks_experts = turn.generation.request.routed_experts_from is not None and result.routed_experts is None
-    if reason not in (PAUSED, "abort", "error", "broken") and not lacks_experts:
-        return None
-    # vLLM 0.26 sends no final message for a request that is aborted without a new token.
-    is_error = reason == "error" or (reason == "broken" and not turn.aborting)
-    return FailureKind.ENGINE_ERROR if is_error else FailureKind.ABORTED

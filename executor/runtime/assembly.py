@@ -42,12 +42,12 @@ from executor.runtime.store.checkpoints import Checkpoints, Progress
 from executor.runtime.store.journal import JournaledRecord
 from executor.runtime.store.removal import remove_in_background
 from executor.runtime.store.run_folder import CHECKPOINTS, RunFolder
-from executor.runtime.world._agents import port_type
-from executor.runtime.world._group_rewards import GroupRewards
 from executor.runtime.world._prompt_digests import mixed_groups_warning
 from executor.runtime.world.environment import RealEnvironment
 from executor.runtime.world.learning_signal import SolvedTask
+from executor.runtime.world.outages import OutageError, Outages
 from executor.runtime.world.planner import RealPlanner
+from executor.runtime.world.referee import Referee
 from executor.runtime.world.saving import Saver
 from executor.runtime.world.source import TaskOrder, TaskSource, task_columns
 from executor.runtime.world.trainer import RealTrainer, Resizer, StepLog, TrainerHooks
@@ -70,6 +70,7 @@ from executor.system.launchers.base import Launcher
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import Schedule
 from executor.tasks._rewards.weighted_rewards import rewards_of
+from executor.tasks.environments._data_source import data_source_of
 from executor.tasks.environments._hosting import LeavesOutNodes, UsesNodes
 from executor.tasks.environments._lifetime import OpenEpisodes
 from executor.tasks.environments._serving import serving_notes
@@ -187,7 +188,9 @@ class RealWorld:
         self.status = self._new_status()
         self._prepare_policies()
         self.prediction = PredictionWatch(plan.resolved, self.status.show)
-        self._tally = RolloutTally(self.status.say, config.limit_reward)
+        self._tally = RolloutTally(self.status.say)
+        self._outages = Outages(config.outage_limit_s, self.status.say)
+        self.status.outage = self._outages.describe
         self._retries = Retries(
             self.controller.view, plan.resolved.policies["recovery"].config, self.status.say
         )
@@ -440,8 +443,8 @@ class RealWorld:
             await unless_set(self._out_of_time, self._finish_last_step())
             return
         is_cut_off = self.engines.has_lost_contact and self._has_no_engines()
-        is_defect = isinstance(error, PolicyError | InvariantViolation)
-        is_stuck = is_defect or self._is_hopeless or reason is EndReason.STALLED
+        is_halted = isinstance(error, PolicyError | InvariantViolation | OutageError)
+        is_stuck = is_halted or self._is_hopeless or reason is EndReason.STALLED
         was_saving = self.is_saving and has_failed and not isinstance(error, TrainerLost)
         if was_saving or (is_stuck and not is_cut_off):
             is_consistent = await unless_set(self._out_of_time, self._training.finish_update())
@@ -532,29 +535,29 @@ class RealWorld:
             {name for each in pools for name in each.left_out_nodes()}
         )
         limits = ahead_limits(self._plan.resolved.experiment)
-        port = port_type(self._plan.environment)(
+        config, progress = self._plan.config, self._folder.progress
+        port = RealEnvironment(
             self._plan.environment,
             tokens,
             self.store,
-            self._folder.progress,
+            progress,
             self.driver.emit,
             self.driver.spawn,
-            self.clock,
             seed=self._plan.resolved.experiment.seed,
-            tool_timeout_s=self._plan.config.tool_timeout_s,
-            score_timeout_s=self._plan.config.score_timeout_s,
+            tool_timeout_s=config.tool_timeout_s,
+            score_timeout_s=config.score_timeout_s,
             open_episodes=self._open_episodes,
-            step_timeout_s=self._plan.config.step_timeout_s,
-            limit_reward=self._plan.config.limit_reward,
+            step_timeout_s=config.step_timeout_s,
             slots=asyncio.Semaphore(limits.max_live) if limits else None,
+            referee=Referee(
+                self._outages, config.limit_reward, progress.lowest_rewards, self._tally.on_penalty
+            ),
+            schedule=self._schedule,
+            overlong=config.overlong,
         )
         if limits is None:
-            port.on_async_reset = cache(lambda: self.status.say(_ASYNC_RESET_WARNING))
-        port.on_limit, port.shares_problems = self._tally.on_limit, self._folder.sampling.shares_problems
-        port.groups = GroupRewards(
-            self.store, self._folder.progress, self.driver.emit, self.driver.spawn, self._schedule
-        )
-        port.overlong = port.groups.overlong = self._plan.config.overlong
+            port.stepper.on_async_reset = cache(lambda: self.status.say(_ASYNC_RESET_WARNING))
+        port.stepper.shares_problems = self._folder.sampling.shares_problems
         return port
 
     def _new_status(self) -> Status:
@@ -589,7 +592,13 @@ class RealWorld:
     def _build_evaluator(self, held_out: HeldOut, tokens: ChatTokens) -> Evaluator:
         experiment, config = self._plan.resolved.experiment, self._plan.config
         rollout = experiment.heterogeneous_rollout
-        player = EpisodePlayer(held_out, tokens, config, rollout.max_model_len, self._open_episodes)
+        player = EpisodePlayer(
+            held_out, tokens, config, rollout.max_model_len, self._open_episodes, self._outages
+        )
+        sources, earned = set(map(data_source_of, held_out.tasks)), self._folder.progress.lowest_rewards
+        player.lowest_reward = lambda: min(
+            [self._log.lowest_reward(), *(earned.get(each, 0.0) for each in sources)]
+        )
         player.schedule, player.has_own_streams = self._schedule, self._folder.sampling.separates_evaluation
         player.check_prompts()
         if max_open := evaluation_limit(experiment):

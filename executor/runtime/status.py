@@ -39,6 +39,7 @@ class Status:
         on_trouble: Called with each warning or error passed to `say`.
         on_line: Called with every printed line except the live status line.
         left_out_nodes: Returns the nodes currently excluded from running containers.
+        outage: Returns the service that episodes are waiting for, or "".
         first_turn_s: When the first turn was submitted.
     """
 
@@ -57,6 +58,7 @@ class Status:
         self.on_trouble: Callable[[str], None] = lambda text: None
         self.on_line: Callable[[str], None] = lambda text: None
         self.left_out_nodes: Callable[[], Iterable[str]] = tuple
+        self.outage: Callable[[], str] = str
         self.first_turn_s: float | None = None
         self.is_closed = False
         self._view = view
@@ -157,11 +159,14 @@ class Status:
             if r.wanted or r.status not in GONE  # Omit replicas that a plan has removed.
         )
         nodes = f" | nodes left out: {names}" if (names := ", ".join(self.left_out_nodes())) else ""
+        step += f" | waiting for {outage}" if (outage := self.outage()) else ""
         return f"{now_s:7.1f} s | {step}{metrics_text} | {rate:,.0f} tokens/s | {places}{nodes} | engines {loads}"
 
     def waiting_for(self) -> str:
         """Return a description of what the run is waiting for."""
         trainer = self._view.trainer
+        if outage := self.outage():
+            return outage
         if trainer.stepping and self._last is not None and self._last.version > trainer.version:
             return f"the checkpoint of step {self._last.version}"
         if trainer.stepping:

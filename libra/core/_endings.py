@@ -18,6 +18,9 @@ class Ending(StrEnum):
     GRADER_TIMEOUT = "grader_timeout"
     FAILED = "failed"
     NODE_LOST = "node_lost"
+    INTERRUPTED = "interrupted"
 
 
 AT_A_LIMIT: Final = (Ending.TURNS, Ending.TOKENS, Ending.CONTEXT, Ending.TIME)
+SAMPLED_AGAIN: Final = (Ending.NODE_LOST, Ending.INTERRUPTED)
+"""The endings after which an episode's whole group is sampled again."""

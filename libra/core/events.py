@@ -303,7 +303,7 @@ class TrajectoryFinished:
             trajectory.
         forked_tokens: The tokens to train on besides the last turn's context, from conversation branches that
             an agent abandoned.
-        awaits_reward: Whether the group is scored as a whole, so that the reward arrives in
+        awaits_reward: Whether the reward depends on the whole group, so that it arrives in
             `TrajectoryScored`.
         ending: Why the episode ended, such as `answer` or `context` (the length limit), or empty if unknown.
         waited_s: The time spent queued for concurrency slots since the last turn.
@@ -327,7 +327,7 @@ class TrajectoryFinished:
 
 @value
 class TrajectoryScored:
-    """A finished trajectory has received its reward from scoring its prompt group as a whole.
+    """A finished trajectory has received a reward that depends on its whole prompt group.
 
     A group is complete only once none of its trajectories awaits a reward.
 
@@ -335,6 +335,7 @@ class TrajectoryScored:
         error: Why no reward could be computed, or empty.
         waited_s: The time that the group's scoring was queued for a concurrency slot.
         is_placeholder: Whether `reward` is only a placeholder, as in `TrajectoryFinished`.
+        fault: The error that the model's answer caused, if `reward` is the penalty for that.
     """
 
     trajectory_id: TrajectoryId
@@ -342,6 +343,7 @@ class TrajectoryScored:
     error: str = ""
     waited_s: float = 0.0
     is_placeholder: bool = False
+    fault: str = ""
 
 
 @value

@@ -8,7 +8,7 @@ import numpy as np
 
 from libra.core import events as ev
 from libra.core._bookkeeping.ranks import node_shares
-from libra.core._endings import Ending
+from libra.core._endings import SAMPLED_AGAIN
 from libra.core.actions import (
     AbortTurn,
     Action,
@@ -142,8 +142,8 @@ class Recovery:
       `max_turn_failures` times in a row, or if its environment does not start.
     - An episode that ends with an error instead of a reward is dropped. Too many such errors stop the run
       (`max_failure_rate`).
-    - If a node failure destroys an episode's sandbox, its group is sampled again. This does not count as a
-      failure.
+    - If an episode loses its node, or cannot continue after an outage, its group is sampled again. This does
+      not count as a failure.
     - A lost replica restarts in place, at most `max_restarts` times, unless a policy had stopped it. If it
       cannot restart, `StopReplica` retires it and frees its GPUs.
     - If no train step starts within `batch_collection_timeout_s`, turns in flight are aborted and rerouted
@@ -170,7 +170,7 @@ class Recovery:
             if answer:
                 return answer
         match event:
-            case ev.TrajectoryFinished(ending=Ending.NODE_LOST):
+            case ev.TrajectoryFinished() if event.ending in SAMPLED_AGAIN:
                 return (RequeueGroup(view.trajectories[event.trajectory_id].group_id, event.error),)
             case ev.TrajectoryFinished():
                 return () if event.awaits_reward else self._failures.on_finished(event)

@@ -118,7 +118,7 @@ def groups_of(episodes: Sequence[Episode]) -> dict[int, TrainedGroup]:
         members.setdefault(episode.group_id, []).append(episode)
     return {
         group_id: TrainedGroup(
-            min(each.turn_spans[0][0] if each.turn_spans else 0 for each in own),
+            min(each.turns[0].start if each.turns else 0 for each in own),
             [sum(len(sequence.tokens) for sequence in each.sequences) for each in own],
             [each.reward for each in own],
         )

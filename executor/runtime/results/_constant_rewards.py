@@ -28,7 +28,7 @@ class ConstantRewards:
         for label in list(self._watched):
             groups: dict[int, list[float]] = {}
             for each in episodes:
-                if (score := each.reward if self._is_single else each.reward_parts.get(label)) is not None:
+                if (score := each.reward if self._is_single else each.scores.parts.get(label)) is not None:
                     groups.setdefault(each.group_id, []).append(score)
             self._num_groups[label] += sum(len(scores) > 1 for scores in groups.values())
             if any(len(set(scores)) > 1 for scores in groups.values()):

@@ -34,10 +34,10 @@ class CopiedSamples:
             return []
         groups: dict[tuple[int, int], dict[tuple[int, ...], float]] = {}
         for episode in sorted(episodes, key=lambda each: each.sample_index):
-            if not episode.turn_spans:
+            if not episode.turns:
                 continue
-            sequence, (start, end) = episode.sequences[0], episode.turn_spans[0]
-            end = min(end, start + _PREFIX_TOKENS)
+            first = episode.turns[0]
+            sequence, start, end = first.sequence, first.start, min(first.end, first.start + _PREFIX_TOKENS)
             earlier = groups.setdefault((episode.group_id, hash(tuple(sequence.tokens[:start]))), {})
             output, logprob = tuple(sequence.tokens[start:end]), sum(sequence.logprobs[start:end])
             self._expected += min(1.0, sum(earlier.values()))

@@ -39,7 +39,7 @@ def keep_samples(root: Path, episodes: Sequence[Episode]) -> None:
     """
     samples: list[Sample] = []
     for episode in episodes[:: max(1, len(episodes) // _ROWS)]:
-        if (sample := _excerpt(episode.tokens, episode.generated)) is None:
+        if (sample := _excerpt(episode.tokens, episode.sequence.generated)) is None:
             continue
         more = [*samples, sample]
         padded, scored = (

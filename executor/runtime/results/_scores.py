@@ -7,6 +7,7 @@ from typing import Any
 
 from executor.tasks.environments._data_source import data_source_of
 from executor.tasks.episodes import Episode
+from executor.tasks.outcomes import Penalized
 from libra.record._summary.sources import UNNAMED
 
 
@@ -40,8 +41,12 @@ def _scores(episodes: Sequence[Episode], unsolved_reward: float) -> dict[str, An
         "reward_mean": fmean(tasks),
         "reward_stderr": stdev(questions) / len(questions) ** 0.5 if len(questions) > 1 else 0.0,
         "num_tasks": len(tasks),
-        "num_failed": sum(not episode.finished for episode in episodes),
+        "num_failed": sum(map(_has_failed, episodes)),
     }
+
+
+def _has_failed(episode: Episode) -> bool:
+    return not episode.finished or (isinstance(episode.outcome, Penalized) and episode.outcome.is_fault)
 
 
 def _grouped(episodes: Sequence[Episode], key: Callable[[Episode], Any]) -> dict[Any, list[Episode]]:

@@ -2,8 +2,8 @@
 
 An engine joins once it has loaded that version, and keeps it until the evaluation ends, so results never mix
 versions. A lost engine's episodes restart on the others. If none remains, the evaluation is abandoned, and
-the next version loaded is evaluated instead. An episode whose environment or turn fails is retried, and
-eventually counts as unsolved.
+the next version loaded is evaluated instead. An episode that is dropped for a fault of its environment or
+engine is played again, and eventually counts as unsolved.
 """
 
 import asyncio
@@ -15,8 +15,8 @@ from typing import Final
 from executor.engines.replica import RealReplica
 from executor.engines.rollout import VllmEngines
 from executor.runtime.results.player import EpisodePlayer
-from executor.tasks.environments._blame import is_machine_fault
 from executor.tasks.episodes import Episode
+from executor.tasks.outcomes import Cause, Dropped
 from libra.core.ids import ReplicaId, WeightVersion
 
 _MAX_TRIES: Final = 3
@@ -164,7 +164,10 @@ class Evaluator:
                     worker.cancel()
         except ExceptionGroup as errors:  # Any other error ends the run.
             self.stop()
-            raise errors.exceptions[0] from errors.exceptions[0].__cause__
+            first: BaseException = errors
+            while isinstance(first, BaseExceptionGroup):
+                first = first.exceptions[0]
+            raise first from first.__cause__
 
     async def _work(self, evaluation: _Evaluation, replica: RealReplica) -> None:
         played = evaluation.played
@@ -176,7 +179,7 @@ class Evaluator:
                 if not episode.error or evaluation.failures[index] >= _MAX_TRIES:
                     # If this task is cancelled while scoring, another task reruns the last episode.
                     if len(played) + 1 == self._player.num_episodes:
-                        await self._player.score_groups([*played.values(), episode], evaluation.version)
+                        await self._player.settle([*played.values(), episode], evaluation.version)
                     played[index] = episode
             finally:  # This task is cancelled if its engine is lost.
                 if index not in played:
@@ -196,7 +199,7 @@ class Evaluator:
         )
         # If every episode hit an infrastructure fault, nothing was measured, and the evaluation can be
         # retried.
-        if all(not episode.finished and is_machine_fault(episode.fault_kind) for episode in episodes):
+        if all(map(_measures_nothing, episodes)):
             evaluation.problem = failed or "no prompt fits into heterogeneous_rollout.max_model_len"
             return
         if failed:
@@ -205,3 +208,9 @@ class Evaluator:
         self._on_result(
             evaluation.version, episodes, asyncio.get_running_loop().time() - evaluation.started_at
         )
+
+
+def _measures_nothing(episode: Episode) -> bool:
+    """Return whether an episode's prompt was too long, or a machine made it fail."""
+    outcome = episode.outcome
+    return outcome is None or (isinstance(outcome, Dropped) and outcome.cause is Cause.MACHINE)

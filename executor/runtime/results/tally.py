@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
+from executor.tasks.outcomes import Penalized
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory
 from libra.core.ids import DropReason
@@ -23,13 +24,12 @@ class RolloutTally:
         drops: The trajectories dropped in this attempt, by reason.
     """
 
-    def __init__(self, warn: Callable[[str], None], limit_reward: float = 0.0) -> None:
-        self._warn, self._limit_reward = warn, limit_reward
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
         self._limits: Counter[str] = Counter()
         self._logged_limits: Counter[str] = Counter()
         self._endings: Counter[str] = Counter()
-        self._has_warned_of_reward = False
-        self._lowest_reward = limit_reward
+        self._num_faults = 0
         self.drops: Counter[str] = Counter()
         self._logged: Counter[str] = Counter()
         self._reward_sum = 0.0
@@ -44,8 +44,6 @@ class RolloutTally:
         if isinstance(event, ev.TrajectoryFinished | ev.TrajectoryScored) and not (event.error or awaits):
             self._reward_sum += event.reward
             self._num_rewards += 1
-            self._lowest_reward = min(self._lowest_reward, event.reward)
-            self._check_limit_reward()
         for action in step.actions:
             if isinstance(action, DropTrajectory) and action.drop_reason is not DropReason.SKIPPED:
                 reason = action.drop_reason
@@ -55,24 +53,14 @@ class RolloutTally:
                         f"warning: an episode failed and was dropped ({count} so far): {action.reason}"
                     )
 
-    def on_limit(self, limit: str, fault: str) -> None:
-        """Count an episode that a limit ended without a reward, and report the first case of each limit.
-
-        Such episodes get `executor.limit_reward`. `fault` describes what happened.
-        """
-        self._limits[limit] += 1
-        if self._limits[limit] == 1:
+    def on_penalty(self, outcome: Penalized) -> None:
+        """Count an episode that the model made fail, and warn unless a limit explains the failure."""
+        self._limits[outcome.limit or outcome.ending] += 1
+        self._num_faults += not outcome.limit
+        if not outcome.limit and self._num_faults.bit_count() == 1:
             self._warn(
-                f"note: an episode ended at a limit ({limit}) without a reward, and such episodes get "
-                f"executor.limit_reward, {self._limit_reward:g}: {fault}"
-            )
-
-    def _check_limit_reward(self) -> None:
-        if self._limits and self._lowest_reward < self._limit_reward and not self._has_warned_of_reward:
-            self._has_warned_of_reward = True
-            self._warn(
-                f"warning: executor.limit_reward is {self._limit_reward:g}, but another episode earned "
-                f"{self._lowest_reward:g}, so running into a limit can pay; set it to the task's lowest reward"
+                f"warning: an answer made its episode fail, and was scored {outcome.reward:g} "
+                f"({self._num_faults} so far): {outcome.message}"
             )
 
     def on_too_long(self, num_trajectories: int) -> None:
@@ -96,11 +84,11 @@ class RolloutTally:
         return fields
 
     def summary(self) -> list[str]:
-        """Return summary lines on drops, uses of `executor.limit_reward`, and frequently hit limits."""
+        """Return summary lines on drops, penalties, and frequently hit limits."""
         lines = [
             f"trajectories {what} in this attempt: "
             + ", ".join(f"{count:,} {reason}" for reason, count in counts.most_common())
-            for what, counts in (("dropped", self.drops), ("that got executor.limit_reward", self._limits))
+            for what, counts in (("dropped", self.drops), ("scored for a limit or a failure", self._limits))
             if counts
         ]
         at_limits = limits_warning(self._endings)

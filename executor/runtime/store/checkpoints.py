@@ -34,12 +34,14 @@ class Progress:
         version: The resulting weight version.
         is_ending: Whether the run has been told to end. Prompts that are dropped from then on stay
             unconsumed, because the ending itself may have failed their episodes.
+        lowest_rewards: The lowest reward that each data source has earned, if that is below 0.
     """
 
     version: int = 0
     watermark: int = 0
     beyond: set[int] = field(default_factory=set)
     is_ending: bool = False
+    lowest_rewards: dict[str, float] = field(default_factory=dict)
 
     def is_done(self, number: int) -> bool:
         """Return whether prompt `number` has already been trained on or dropped."""
@@ -59,7 +61,8 @@ class Progress:
 
     def to_plain(self) -> dict[str, Any]:
         """Return a JSON-serializable dict for a checkpoint."""
-        return {"version": self.version, "watermark": self.watermark, "beyond": sorted(self.beyond)}
+        prompts = {"watermark": self.watermark, "beyond": sorted(self.beyond)}
+        return {"version": self.version, **prompts, "lowest_rewards": dict(self.lowest_rewards)}
 
     @classmethod
     def from_plain(cls, plain: Mapping[str, Any], place: str) -> "Progress":
@@ -67,11 +70,12 @@ class Progress:
         try:
             version, watermark = int(plain["version"]), int(plain["watermark"])
             beyond = {int(number) for number in plain["beyond"]}
+            lowest = {name: float(each) for name, each in dict(plain.get("lowest_rewards", {})).items()}
         except (KeyError, OverflowError, TypeError, ValueError) as error:
             raise UserError(
                 f"{place}: not a checkpoint's progress ({error}); remove that checkpoint"
             ) from error
-        return cls(version, watermark, beyond)
+        return cls(version, watermark, beyond, lowest_rewards=lowest)
 
 
 CHECKPOINT_VERSION = 1

@@ -1,67 +1,122 @@
-"""The environment adapter for external agents, which reports their turns to the controller."""
+"""The calls into an external agent, whose model calls are its episode's turns."""
 
-from executor.engines._http.wire import GenerateResult
+from dataclasses import replace
+from typing import Any
+
 from executor.engines.turns import TurnOutcome
-from executor.runtime.world.environment import RealEnvironment
+from executor.runtime.world._stepping import NextTurn, Result, Stepper
 from executor.tasks._agents.conversation import Conversation
 from executor.tasks._agents.environment import Agent
+from executor.tasks._agents.session import Call
 from executor.tasks._rewards.groups import GroupEnd, Reward
 from executor.tasks._rewards.weighted_rewards import rewards_of
-from executor.tasks.environments._lifetime import fault_of
-from executor.tasks.environments.base import End, Environment
+from executor.tasks.environments._failures import UNREPEATABLE, failure_of
+from executor.tasks.environments.base import End
 from executor.tasks.episodes import Episode
-from libra.core import events as ev
-from libra.core.ids import NextStep, ToolStatus, TrajectoryId
+from executor.tasks.outcomes import START, TURN, Failure, Report
+from libra.core.ids import NextStep, ToolStatus
 
 
-class AgentPort(RealEnvironment):
-    """The environment adapter for runs in which the user's external agent drives each episode."""
+class AgentStepper(Stepper):
+    """The `Stepper` for runs in which the user's external agent drives each episode."""
 
     def open(self, episode: Episode) -> None:
-        """Do nothing, because an agent's first prompt is unknown until `launch` starts the agent.
+        """Do nothing, because an agent's first prompt is unknown until `launch` starts the agent."""
 
-        Until then, the episode has no agent process.
-        """
-
-    async def launch(self, episode: Episode) -> None:
+    async def launch(self, episode: Episode) -> Failure | None:
         """Start the episode's agent and wait for its first model call."""
-        agent, store = self._environment, self._store
+        agent, store = self.environment, self.store
         assert isinstance(agent, Agent)
-        state = episode.state = Conversation(agent, self._tokens, store.max_model_len, store.temperature)
-        state.session = await agent.start(episode.task, state.prepare, state.count)
-        self._open_episodes.add(episode, state.session)
-        # The trajectory may have been dropped while the agent was being imported.
-        if episode.trajectory_id in store:
-            state.begin_turn(episode, call := await state.session.first_call())
-            state.first_messages = call.request.body["messages"]
+        state = Conversation(agent, self.tokens, store.max_model_len, store.temperature)
+        if isinstance(call := await self._start(episode, state), Failure):
+            return call
+        state.begin_turn(episode, call)
+        state.first_messages, episode.num_agent_retries = call.request.body["messages"], 0
+        return None
 
-    def _end_turn(self, episode: Episode, result: GenerateResult) -> TurnOutcome:
-        text = self._store_turn(episode, result)
-        name = episode.state.end_turn(episode, text, result.call, result.cached_tokens)
-        self._outcomes[episode.trajectory_id] = name
-        return TurnOutcome(NextStep.UNKNOWN, name)
+    def step(self, episode: Episode, cached_tokens: int) -> tuple[TurnOutcome, Any]:
+        """Add the episode's last turn to the response of the agent's call."""
+        name = episode.state.end_turn(episode, cached_tokens)
+        return TurnOutcome(NextStep.UNKNOWN, name), name
 
-    async def respond(self, trajectory_id: TrajectoryId, turn: int) -> None:
+    async def follow(self, episode: Episode, action: Any) -> Result:
         """Send the model's response to the agent, then wait for its next call or its reward."""
-        episode, called = self._store[trajectory_id], self._outcomes.pop(trajectory_id)
         state: Conversation = episode.state
         try:
-            if (following := await state.next_turn(episode)) is not None:
-                episode.turn, size = turn + 1, len(episode.tokens)
-                name, is_ok, wait_s, shared = following
-                status = ToolStatus.SUCCESS if is_ok else ToolStatus.FAILURE
-                self._emit(
-                    ev.ToolReturned(trajectory_id, turn, called or name, status, size - shared, wait_s, size)
-                )
-                return
+            following = await state.next_call()
+        except BaseException as error:
+            return self._failed(episode, error)
+        if following is None:
+            return await self._finish(episode)
+        name, is_ok, wait_s = state.between_turns(following)
+        return NextTurn(
+            action or name, ToolStatus.SUCCESS if is_ok else ToolStatus.FAILURE, following, wait_s
+        )
+
+    def begin_turn(self, episode: Episode, prompt: Any) -> int:
+        """Start the turn that answers an agent's call, and return its new tokens' count."""
+        shared = episode.state.begin_turn(episode, prompt)
+        return len(episode.tokens) - shared
+
+    async def replay(self, episode: Episode, twin: Episode) -> tuple[Result, bool]:
+        """Run the agent again, and answer its calls with the responses that it got in `episode`."""
+        before: Conversation = episode.state
+        state = before.again()
+        twin.sequence, twin.turns = episode.sequence, episode.turns
+        if isinstance(call := await self._start(twin, state), Failure):
+            return call, True
+        is_same = call.request.body["messages"] == before.first_messages
+        remaining = list(before.session.delivered)
+        try:
+            while call is not None and remaining:
+                state.repeat(call, remaining)
+                call = await state.session.next_call()
+        except BaseException as error:
+            return self._failed(twin, error), is_same
+        if call is not None:
+            return NextTurn("", ToolStatus.SUCCESS, call, 0.0), is_same
+        result = await self._finish(twin)
+        return UNREPEATABLE if remaining and isinstance(result, Report) else result, is_same
+
+    def report(self, episode: Episode, reason: str = "") -> Report:
+        """Return the facts about the end of the agent's turns."""
+        state: Conversation = episode.state
+        session = state.session
+        return Report(reason=session.ending, full=session.open_limit, cut_off_by=state.cut_off_by(episode))
+
+    def failure(self, episode: Episode, error: BaseException, stage: str) -> Failure:
+        """Describe an exception of the agent or its reward."""
+        state: Conversation = episode.state
+        # Before the agent has received a response, the model cannot have caused anything.
+        failure = failure_of(error, stage if state.session.delivered else START)
+        return state.with_limit(episode, failure, getattr(error, "unparsed", ""))
+
+    async def _start(self, episode: Episode, state: Conversation) -> Call | Failure:
+        assert isinstance(self.environment, Agent)
+        episode.state = state
+        try:
+            state.session = await self.environment.start(episode.task, state.prepare, state.count)
+            self.open_episodes.add(episode, state.session)
+            return await state.session.first_call()
+        except BaseException as error:
+            return failure_of(error, START)
+
+    def _failed(self, episode: Episode, error: BaseException) -> Failure:
+        failure = self.failure(episode, error, TURN)
+        episode.state.finish(episode, failure.limit)
+        return replace(
+            failure, ending=failure.ending or ("" if failure.limit else episode.state.session.ending)
+        )
+
+    async def _finish(self, episode: Episode) -> Report | Failure:
+        """Compute the reward of an agent that has exited."""
+        state: Conversation = episode.state
+        try:
             end = self._end_of(episode, state)
         except BaseException as error:
-            episode.error, end = fault_of(error), End()
-            state.finish(episode, error)
-        else:
-            state.finish(episode, None)
-        await self._end(trajectory_id, end)
-        episode.state = None  # Free the messages while the episode waits for its train step.
+            return self._failed(episode, error)
+        state.finish(episode, state.session.open_limit)
+        return await self.score(episode, end)
 
     def _end_of(self, episode: Episode, state: Conversation) -> End:
         """Return the episode ending from which an exited agent's reward is computed.
@@ -69,7 +124,7 @@ class AgentPort(RealEnvironment):
         Raises:
             EnvironmentFailed: If the agent failed, or omitted a required reward.
         """
-        if (rewards := rewards_of(self._environment)) is None:
+        if (rewards := rewards_of(self.environment)) is None:
             return End(state.session.reward())
         own = None
         if (value := state.session.returned()) is not None:
@@ -79,8 +134,3 @@ class AgentPort(RealEnvironment):
         chat = [*last.request.body["messages"], last.prepared.response["choices"][-1]["message"]]
         added = chat[len(prompt) :] if chat[: len(prompt)] == prompt else chat
         return GroupEnd(score_group=rewards.score_group, task=episode.task, own=own, chat=(prompt, added))
-
-
-def port_type(environment: Environment) -> type[RealEnvironment]:
-    """Return the adapter class that runs this environment's episodes."""
-    return AgentPort if isinstance(environment, Agent) else RealEnvironment

@@ -1,41 +1,35 @@
-"""Group-level rewards, computed once all trajectories of a prompt group have ended.
+"""Calls the reward functions that score a whole group, and finds the answers that make such a call fail."""
 
-A trajectory that awaits its group reward has finished, so it occupies no admission slot, environment or KV
-cache.
-"""
-
-import asyncio
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple
 
-from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world.outages import now_s
+from executor.runtime.world.trials import Trials
 from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks._rewards.groups import Completion, GroupEnd, Reward, Schedule
+from executor.tasks._rewards.groups import Completion, GroupEnd, Reward
+from executor.tasks.environments._data_source import data_source_of
 from executor.tasks.environments._endings import ending_in
-from executor.tasks.environments._faults import fault_kind_of
+from executor.tasks.environments._failures import failure_of
 from executor.tasks.environments.base import End
-from executor.tasks.episodes import Episode, EpisodeStore
+from executor.tasks.episodes import Episode
+from executor.tasks.outcomes import REWARD, TURN, Cause, Failure, Report, Scores
 from executor.tasks.tools.queueing import SlotWaits
-from libra.config._executor.overlong import OverlongConfig, has_masked_placeholder
-from libra.core import events as ev
-from libra.core._endings import Ending
-from libra.core.ids import GroupId
-from libra.core.ports import Emit
 
 
-class _PendingReward(NamedTuple):
+class _GroupInput(NamedTuple):
     end: GroupEnd
     completion: Completion
 
 
-async def await_group(episode: Episode, end: GroupEnd, tokens: ChatTokens, limit_s: float) -> None:
-    """Prepare a finished episode to be scored later, together with its group.
+def group_input_of(episode: Episode, end: GroupEnd, own: float | None, tokens: ChatTokens) -> _GroupInput:
+    """Return what a group's reward functions need of an episode.
 
-    The part of the reward that needs no other episode is computed here, and its errors propagate.
+    Args:
+        own: The part of its reward that needs no other episode.
     """
-    own = None if end.own is None else await end.own.final_reward(limit_s)
     assert own is None or isinstance(own, Reward)
     token_ids = [token for each in episode.sequences for token in compress(each.tokens, each.generated)]
     if end.chat is not None:
@@ -43,72 +37,88 @@ async def await_group(episode: Episode, end: GroupEnd, tokens: ChatTokens, limit
     else:
         prompt = episode.tokens[: episode.turn_start] if end.task.messages else None
         completion = Completion.of(end.task, tokens.as_in_trl(token_ids, prompt), token_ids)
-    episode.awaited = _PendingReward(end, replace(completion, own=own))
+    return _GroupInput(end, replace(completion, own=own))
 
 
-async def score_groups(groups: Sequence[Sequence[Episode]], state: Mapping[str, Any]) -> None:
-    """Score the groups, and store a reward or an error in each episode.
+def reward_report(report: Report, reward: float) -> Report | Failure:
+    """Add a reward to a report, or return the failure if the reward is only `reward_on_error`."""
+    if not isinstance(reward, Reward):
+        return replace(report, reward=float(reward), grader_ending=ending_in(reward))
+    if reward.error is not None:
+        return replace(failure_of(reward.error, REWARD), given_reward=float(reward))
+    return replace(report, reward=float(reward), scores=Scores(reward.parts, reward.metrics, reward.columns))
 
-    If cancelled, this leaves all episodes unchanged.
+
+async def score_group(reports: Sequence[Report], state: Mapping[str, Any], trials: Trials) -> list[Report]:
+    """Return the reports of a group's episodes with a reward or a failure in place of their `group_input`.
+
+    If the call keeps failing, each answer is tried in a group of its own copies. Those that fail there are to
+    blame, and the others are scored without them.
     """
-    clock = asyncio.get_running_loop().time
+    source, results = data_source_of(reports[0].group_input.end.task), list[Report | Failure]()
 
-    async def score(members: Sequence[Episode]) -> list[tuple[Episode, Reward | Exception, float, float]]:
-        end, began_s = members[0].awaited.end, clock()
-        with SlotWaits() as waits:
-            rewards = await end.score_group(end.task, [each.awaited.completion for each in members], state)
+    async def attempt() -> Failure | None:
+        results[:] = await _call(reports, state)
+        return _first_failure(results)
+
+    failure = await attempt()
+    failure = failure and await trials.examine(failure, source, attempt)
+    if failure and failure.given_reward is None and failure.cause is not Cause.MACHINE:
+        results, failure = await _without_culprits(reports, state, failure)
+    if scored := [report for report, each in zip(reports, results, strict=True) if isinstance(each, Report)]:
+        trials.note_success(source, (TURN,), 0.0, partial(_failure_of_call, scored, state))
+    cause = failure.cause if failure else Cause.UNKNOWN
+    return [
+        each
+        if isinstance(each, Report)
+        else replace(report, group_input=None, failure=_blamed(report, each, cause))
+        for report, each in zip(reports, results, strict=True)
+    ]
+
+
+def _blamed(report: Report, failure: Failure, cause: Cause) -> Failure:
+    limit = report.full or ("tokens" if report.cut_off_by else "")
+    return replace(failure, cause=cause, limit=str(limit))
+
+
+async def _without_culprits(
+    reports: Sequence[Report], state: Mapping[str, Any], failure: Failure
+) -> tuple[list[Report | Failure], Failure]:
+    """Return each episode's result if the answers that fail alone are left out, and the failure's cause."""
+    alone = [await _failure_of_call([each] * len(reports), state) for each in reports]
+    working = [each for each, failed in zip(reports, alone, strict=True) if not failed]
+    if not working:
+        return [each or failure for each in alone], failure
+    scored = await _call(working, state)
+    cause = Cause.MACHINE if _first_failure(scored) else Cause.MODEL
+    remaining = iter(scored)
+    return [each or next(remaining) for each in alone], replace(failure, cause=cause)
+
+
+async def _call(reports: Sequence[Report], state: Mapping[str, Any]) -> list[Report | Failure]:
+    end, began_s = reports[0].group_input.end, now_s()
+    with SlotWaits() as waits:
+        rewards = await end.score_group(end.task, [each.group_input.completion for each in reports], state)
+    group_s = now_s() - began_s - waits.seconds
+
+    async def result_of(report: Report, reward: Reward | Exception) -> Report | Failure:
+        if isinstance(reward, Exception):
+            return failure_of(reward, REWARD)
         try:
-            for reward in rewards:
-                await End(reward if isinstance(reward, Reward) else 0.0).final_reward()
-        except ValueError as error:  # A reward is out of range.
-            rewards = [error] * len(members)
-        times = clock() - began_s - waits.seconds, waits.seconds
-        return [(each, reward, *times) for each, reward in zip(members, rewards, strict=True)]
+            found = reward_report(report, await End(reward).final_reward())
+        except ValueError as error:  # The reward is out of range.
+            return failure_of(error, REWARD)
+        if isinstance(found, Failure):
+            return found
+        scores = replace(found.scores, group_s=group_s)
+        return replace(found, group_input=None, scores=scores, waited_s=waits.seconds)
 
-    for scored in await asyncio.gather(*map(score, groups)):
-        for episode, reward, duration_s, waited_s in scored:
-            episode.awaited, episode.group_reward_s, episode.waited_s = None, duration_s, waited_s
-            if isinstance(reward, Reward):
-                episode.reward, episode.reward_parts = float(reward), reward.parts
-                episode.logged, episode.logged_columns = reward.metrics, reward.columns
-                episode.ending = str(ending_in(reward) or episode.ending)
-            else:
-                episode.finished, episode.error = False, str(reward)
-                episode.ending, episode.fault_kind = Ending.NO_VERDICT.value, fault_kind_of(reward)
+    return [await result_of(*pair) for pair in zip(reports, rewards, strict=True)]
 
 
-class GroupRewards:
-    """Scores each prompt group once all its trajectories have ended, and emits the rewards."""
+async def _failure_of_call(reports: Sequence[Report], state: Mapping[str, Any]) -> Failure | None:
+    return _first_failure(await _call(reports, state))
 
-    overlong = OverlongConfig()
-    """The config that determines which episodes are masked in training."""
 
-    def __init__(
-        self,
-        store: EpisodeStore,
-        progress: Progress,
-        emit: Emit,
-        spawn: Callable[[Coroutine[Any, Any, None], str], object],
-        schedule: Schedule,
-    ) -> None:
-        self._schedule = schedule
-        self._store, self._progress, self._emit, self._spawn = store, progress, emit, spawn
-        self._scoring: set[GroupId] = set()
-
-    def look_at(self, group_id: GroupId) -> None:
-        """Start scoring the group if it awaits rewards and none of its trajectories is still running."""
-        members = self._store.group(group_id)
-        is_ready = all(each.finished or each.error for each in members)
-        if is_ready and group_id not in self._scoring and any(each.awaited for each in members):
-            self._scoring.add(group_id)
-            self._spawn(self._score(group_id), f"reward of group {group_id}")
-
-    async def _score(self, group_id: GroupId) -> None:
-        if members := [each for each in self._store.group(group_id) if each.awaited]:
-            await score_groups([members], self._schedule.state_at(self._progress.version))
-        self._scoring.discard(group_id)
-        for each in members:
-            if each.trajectory_id in self._store:
-                scored = each.trajectory_id, each.reward, each.error, each.waited_s
-                self._emit(ev.TrajectoryScored(*scored, has_masked_placeholder(self.overlong, each)))
-        self.look_at(group_id)  # The group may have been requeued and finished again meanwhile.
+def _first_failure(results: Sequence[Report | Failure]) -> Failure | None:
+    return next((each for each in results if isinstance(each, Failure)), None)

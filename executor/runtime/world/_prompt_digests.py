@@ -13,8 +13,8 @@ def prompts_by_group(episodes: Iterable[Episode]) -> dict[int, set[str]]:
     """Return the hashes of each group's distinct first prompts."""
     found: defaultdict[int, set[str]] = defaultdict(set)
     for episode in episodes:
-        if episode.turn_spans:
-            tokens = array("q", episode.sequences[0].tokens[: episode.turn_spans[0][0]])
+        if episode.turns:
+            tokens = array("q", episode.sequences[0].tokens[: episode.turns[0].start])
             found[episode.group_id].add(hashlib.blake2b(tokens, digest_size=8).hexdigest())
     return dict(found)
 

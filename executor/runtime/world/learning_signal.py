@@ -70,7 +70,9 @@ class EmptyBatches:
         cut_off = ""
         if at_limits := limits_warning(endings):
             advice = f"In the last step, {at_limits}"
-        elif (truncated := truncated_fraction(episodes)) > 0.5 and not any(e.num_overruns for e in episodes):
+        elif (truncated := truncated_fraction(episodes)) > 0.5 and not any(
+            turn.is_overrun for e in episodes for turn in e.turns
+        ):
             cut_off = (
                 f". {truncated:.0%} of the turns were cut off: raise executor.sampling.max_new_tokens, or switch "
                 "thinking off in executor.chat_template_kwargs"

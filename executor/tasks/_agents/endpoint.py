@@ -12,13 +12,18 @@ from typing import Any, Final
 from aiohttp import web
 
 from executor.tasks._agents.protocols.apis import Api
+from executor.tasks._agents.protocols.chat_completions import ChatCompletions
 from executor.tasks._agents.protocols.messages import Messages
 from executor.tasks._agents.protocols.protocol import MODEL, ApiError, read_body
 from executor.tasks._agents.protocols.responses import Responses
 from executor.tasks._agents.worker import reward_in
 
 CHAT_PATH: Final = "/v1/chat/completions"
-APIS: Final[dict[str, type[Api]]] = {CHAT_PATH: Api, "/v1/responses": Responses, "/v1/messages": Messages}
+APIS: Final[dict[str, type[Api]]] = {
+    CHAT_PATH: ChatCompletions,
+    "/v1/responses": Responses,
+    "/v1/messages": Messages,
+}
 COUNTS: Final = {"/v1/responses/input_tokens": "/v1/responses", "/v1/messages/count_tokens": "/v1/messages"}
 """The token counting routes, each mapped to the route of its API."""
 _BACKLOG: Final = 4096

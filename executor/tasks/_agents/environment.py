@@ -131,6 +131,8 @@ class Agent:
         """Warn, once per name, that a request parameter has no effect."""
         if name in SAMPLING:
             why = "is overridden: every call is sampled as executor.sampling says, because the loss assumes that"
+        elif name == "tools.web_search":
+            why = "is not offered to the model: Libra has no cache of the web to search"
         else:
             why = "has no effect: Libra does not know that key"
         self._warn_once(name, value, why)

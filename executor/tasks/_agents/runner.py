@@ -20,9 +20,9 @@ from executor.system.launchers.base import Launcher, Node, NodeLost
 from executor.system.launchers.local import ManagedProcess
 from executor.tasks._agents import nodes, worker
 from executor.tasks._agents.endpoint import Endpoint, Handler
-from executor.tasks.environments._faults import INFRASTRUCTURE
+from executor.tasks.environments._faults import STALLED
 from executor.tasks.tools.queueing import queued
-from executor.tasks.tools.result import EnvironmentFailed
+from executor.tasks.tools.result import CallFailed
 from libra.config.tasks.agent import AgentConfig
 from libra.system._usercode.loading import is_file
 
@@ -32,15 +32,13 @@ _NO_KEY: Final = "set-for-each-trajectory"
 _STOP_S: Final = worker.GRACE_S + 3
 
 
-class AgentFailed(EnvironmentFailed):
+class AgentFailed(CallFailed):
     """An error raised if an agent fails to produce a reward.
 
     Attributes:
-        fault_kind: The failure category, as from `_faults.kind_in_agent`.
         unparsed: The text that the agent failed to parse as JSON.
     """
 
-    fault_kind = INFRASTRUCTURE
     unparsed = ""
 
 
@@ -152,20 +150,18 @@ class AgentRunner:
         with endpoint.grant(handler) as grant:
             report = await server.ask({"row": base64.b64encode(pickle.dumps(row)).decode(), "key": grant.key})
         if report["error"]:
-            failure = self.failure(report["error"], report.get("kind", INFRASTRUCTURE), server.log_path)
+            failure = self.failure(report["error"], report.get("kind", STALLED), server.log_path)
             failure.unparsed = report.get("unparsed", "")
             raise failure
         return report.get("reward", grant.reward)
 
-    def failure(self, why: str, kind: str = INFRASTRUCTURE, log_path: Path | None = None) -> AgentFailed:
+    def failure(self, why: str, kind: str = STALLED, log_path: Path | None = None) -> AgentFailed:
         """Build an `AgentFailed` error that names the agent and points to its log."""
         log = f"; see {log_path or self._log_path_for('*' * self._config.all_nodes)}" if self.log_path else ""
         process = self._servers[None].process if None in self._servers else None
         if not log and isinstance(process, ManagedProcess) and (line := process.log_tail(1)[:200].strip()):
             log = "" if line[:40] in why else f"; its output ends with {line!r}"
-        error = AgentFailed(f"agent {self._config.name}: {why}{log}")
-        error.fault_kind = kind
-        return error
+        return AgentFailed(f"agent {self._config.name}: {why}{log}").of_kind(kind)
 
     def note_late_failure(self, error: BaseException) -> None:
         """Warn that an agent failed after posting its reward, on the 1st, 2nd, 4th, ... occurrence."""

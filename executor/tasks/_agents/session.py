@@ -1,6 +1,7 @@
 """The queue of model calls from one running agent."""
 
 import asyncio
+import secrets
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -12,13 +13,13 @@ from executor.tasks._agents.endpoint import APIS, COUNTS, Handler, json_response
 from executor.tasks._agents.protocols import protocol
 from executor.tasks._agents.protocols.apis import Api, Json
 from executor.tasks._agents.protocols.protocol import ApiError, ChatRequest
-from executor.tasks._agents.runner import AgentFailed, AgentRunner
-from executor.tasks.environments._faults import INFRASTRUCTURE, UNKNOWN
+from executor.tasks._agents.runner import AgentRunner
+from executor.tasks.environments._faults import STALLED, UNKNOWN
 from executor.tasks.environments.base import Observation
 from libra.config.tasks.agent import AgentConfig
 from libra.core._endings import Ending
 
-_KEEP_ALIVE_S: Final = 10.0
+_KEEP_ALIVE_S: Final = 5.0
 _RETRY_HEADER: Final = "X-Stainless-Retry-Count"
 """The header in which the OpenAI and Anthropic clients send their retry count."""
 _MAX_UNCONFIRMED: Final = 64
@@ -38,6 +39,7 @@ class Call:
         answer: A future for the chat completion or error.
         body, response: The request and response in the format of `api`.
         attempt: The retry count that the client last sent.
+        key: The random part of the response's id, which a waiting stream sends early.
     """
 
     data: bytes
@@ -51,6 +53,7 @@ class Call:
     body: Json = field(default_factory=dict)
     response: Json | None = None
     attempt: int = 0
+    key: str = field(default_factory=lambda: secrets.token_hex(12))
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +85,7 @@ class Session:
         last_limit: The limit (`context` or `calls`) that caused the last rejection, if any.
         open_limit: Like `last_limit`, but cleared when a call is accepted.
         ending: `time` if the agent timed out, or `no_verdict` if it exited without a reward.
-        answers: The chat completions that the agent has received, in order.
+        delivered: The calls whose response the agent has received, in order.
     """
 
     def __init__(
@@ -100,7 +103,6 @@ class Session:
         self._apis = {path: api() for path, api in APIS.items()}
         self._withdrawn: Counter[int] = Counter()
         self._unconfirmed: dict[asyncio.BaseTransport, Call] = {}
-        self.last_delivered: Call | None = None
         self.last_limit = self.open_limit = self.ending = ""
         self._changed = asyncio.Event()
         self._num_calls = 0
@@ -108,7 +110,7 @@ class Session:
         self.undelivered: list[Call] = []
         self.last_refusal: ApiError | None = None
         self.num_retries = 0
-        self.answers: list[Json] = []
+        self.delivered: list[Call] = []
         self._posted: float | None = None
         self._agent = asyncio.create_task(
             runner.run(row, _Handler(self._handle, self._record_rejection, self._note_reward)), name="agent"
@@ -121,7 +123,7 @@ class Session:
             self._agent.result()
             why = "use its base_url, or set anthropic_variables: true if it reads ANTHROPIC_BASE_URL"
             why = f"its last call was refused: {self.last_refusal}" if self.last_refusal else why
-            raise self._runner.failure(f"it ended without a call to the model; {why}")
+            raise self._runner.failure(f"it ended without a call to the model; {why}", UNKNOWN)
         return call
 
     async def next_call(self) -> Call | None:
@@ -140,28 +142,20 @@ class Session:
                     await self._changed.wait()
         except TimeoutError:
             self.ending = Ending.TIME
-            if self.answers and self._posted is not None:
+            if self.delivered and self._posted is not None:
                 return None
             why = f"it took more than timeout_s, {self._config.timeout_s:g} s"
             # A hang before the agent has received any response cannot be the model's fault.
-            raise self._runner.failure(why, Ending.TIME.value if self.answers else INFRASTRUCTURE) from None
+            raise self._runner.failure(why, Ending.TIME.value if self.delivered else STALLED) from None
         self._left_s -= self._loop.time() - began_s
         if self._agent.cancelled():
             raise self._runner.failure("it was stopped")
         return self._queue.popleft() if self._queue else None
 
     @property
-    def fault_kind(self) -> str:
-        """The category of the error that ended the agent, or "" if there is none or it posted a reward."""
-        if not self._agent.done() or self._agent.cancelled() or self._posted is not None:
-            return ""
-        error = self._agent.exception()
-        return getattr(error, "fault_kind", INFRASTRUCTURE) if error else ""
-
-    def blame_model(self) -> None:
-        """Mark the agent's failure as caused by the model."""
-        if isinstance(error := self._agent.exception(), AgentFailed):
-            error.fault_kind = Ending.BROKE_GRADER.value
+    def last_delivered(self) -> Call | None:
+        """The last call whose response the agent has received."""
+        return self.delivered[-1] if self.delivered else None
 
     def returned(self) -> float | None:
         """Return the reward that a finished agent returned or posted, or None.
@@ -283,14 +277,16 @@ class Session:
             self._note_delivery(http, call)
             return json_response(_response_to(call, answer))
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        num_sent = 0
         try:
             await response.prepare(http)
             while not (await asyncio.wait([call.answer], timeout=_KEEP_ALIVE_S))[0]:
-                await response.write(b": waiting\n\n")
+                await response.write(call.api.waiting_event(call.body, call.key, num_sent))
+                num_sent += 1
             if isinstance(answer := call.answer.result(), ApiError):
                 await response.write(call.api.error_event(answer))
             else:
-                await response.write(call.api.stream(call.body, _response_to(call, answer)))
+                await response.write(call.api.stream(call.body, _response_to(call, answer), num_sent))
                 self._note_delivery(http, call)
         except ConnectionError:
             pass
@@ -303,10 +299,9 @@ class Session:
         if len(self._unconfirmed) > _MAX_UNCONFIRMED:
             del self._unconfirmed[next(iter(self._unconfirmed))]
         if not call.is_delivered:
-            call.is_delivered, self.last_delivered = True, call
+            call.is_delivered = True
             self.undelivered.remove(call)
-            if not isinstance(answer := call.answer.result(), ApiError):
-                self.answers.append(answer)
+            self.delivered.append(call)
 
 
 def _parse_for_counting(chat: Json) -> ChatRequest:
@@ -322,7 +317,9 @@ def _parse_for_counting(chat: Json) -> ChatRequest:
 
 def _response_to(call: Call, completion: Json) -> Json:
     """Translate a completion to the call's API format, caching it so that a retry gets the same ids."""
-    call.response = call.response or call.api.from_chat(call.body, call.request.body, completion)
+    if call.response is None:
+        named = completion | {"id": f"chatcmpl-{call.key}"}
+        call.response = call.api.from_chat(call.body, call.request.body, named)
     return call.response
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from executor.tasks._prompts.tags import masked
-from executor.tasks._prompts.tool_calls import THOUGHT, call_patterns, is_closed
+from executor.tasks._prompts.written_calls import THOUGHT, call_patterns, is_closed
 
 ANSWER: Final = re.compile(r"<answer>((?:(?!<answer>).)*?)</answer>", re.DOTALL)
 _PUNCTUATION: Final = re.compile(r"[^\w<]{0,4}")

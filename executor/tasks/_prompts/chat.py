@@ -27,7 +27,8 @@ from typing import Any, Final
 from executor.system.importing import lasting_imports, without_torch
 from executor.tasks._prompts.dialects import Dialect, dialect_of
 from executor.tasks._prompts.tags import masked
-from executor.tasks._prompts.tool_calls import INVALID, without_thoughts
+from executor.tasks._prompts.tool_calls import INVALID
+from executor.tasks._prompts.written_calls import without_thoughts
 from executor.tasks.environments.base import Message, Observation
 from libra.core._error_parts import Key
 from libra.core.errors import UserError

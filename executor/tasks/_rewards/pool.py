@@ -24,6 +24,7 @@ from typing import Any, Final, Self, TypeAlias
 
 from executor.tasks._rewards import worker as _reward_worker
 from executor.tasks._rewards.worker import HEADER_BYTES, framed
+from executor.tasks.environments._faults import UNKNOWN
 from executor.tasks.tools.queueing import waiting_for_slot
 from executor.tasks.tools.result import EnvironmentFailed
 from libra.system._usercode.loading import is_file, module_name
@@ -45,15 +46,20 @@ class FailedCall(str):
     Attributes:
         raised: The exception's class name, if any.
         has_place: Whether the message includes a source location.
+        kind: The failure's category, from `executor.tasks.environments._faults`.
     """
 
     raised: str
     has_place: bool
+    kind: str
+    traceback: str
 
-    def __new__(cls, text: str, raised: str = "", has_place: bool = False) -> Self:
+    def __new__(
+        cls, text: str, raised: str = "", has_place: bool = False, kind: str = UNKNOWN, traceback: str = ""
+    ) -> Self:
         """Create the message string and set its attributes."""
         self = super().__new__(cls, text)
-        self.raised, self.has_place = raised, has_place
+        self.raised, self.has_place, self.kind, self.traceback = raised, has_place, kind, traceback
         return self
 
 

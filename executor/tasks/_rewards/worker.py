@@ -13,6 +13,7 @@ import json
 import math
 import os
 import pickle
+import runpy
 import socket
 import sys
 import traceback
@@ -196,6 +197,7 @@ def _serve(connection: socket.socket) -> None:
     from libra.system._usercode.reads import watching_reads
     from libra.system._usercode.snapshot import identity
 
+    kind_of = runpy.run_path(os.path.normpath(f"{__file__}/../../environments/_faults.py"))["kind_of"]
     incoming = connection.makefile("rb")
 
     def receive() -> bytes:
@@ -222,7 +224,8 @@ def _serve(connection: socket.socket) -> None:
                     value = loop.run_until_complete(value)
                 answer = group.answer(value) if group else scores_in(value, arguments)
             except BaseException as error:
-                answer = _describe_error(error), type(error).__name__, bool(_error_location(error))
+                how = kind_of(error), "".join(traceback.format_exception(error))
+                answer = _describe_error(error), type(error).__name__, bool(_error_location(error)), *how
         connection.sendall(framed((answer, reads.files(), reads.written)))
 
 

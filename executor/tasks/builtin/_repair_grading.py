@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
-from executor.tasks.environments._blame import is_caused_by_actions
 from executor.tasks.environments._endings import graded
 from executor.tasks.repos._nodes.link import ServerEnded
 from executor.tasks.repos._startup_check import have_started, last_words, wait_for_the_repair
 from executor.tasks.repos.outcomes import credit, read_outcomes
 from executor.tasks.repos.places import Place
 from executor.tasks.repos.tasks import RepairTask
+from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
 from libra.core._endings import Ending
 from libra.core.ids import ToolStatus
@@ -120,11 +120,11 @@ class Grader:
             raise
 
     async def _is_agents_fault(self) -> bool:
+        """Return whether a new workspace works without the agent's commands, and breaks again with them."""
         only_tests = [self._test] if self._test in self._steps else []
         try:
-            return await is_caused_by_actions(
-                fails_without=partial(self._breaks, only_tests), fails_with=partial(self._breaks, self._steps)
-            )
+            with queued():
+                return not await self._breaks(only_tests) and await self._breaks(self._steps)
         except EnvironmentFailed:  # The machine cannot even run the replay.
             return False
 

@@ -9,7 +9,8 @@ from typing import Any, Final
 import numpy as np
 
 from executor.tasks._prompts.actions import ANSWER, ActionReader, action_end
-from executor.tasks._prompts.tool_calls import HALF_CALL, TAGGED, failed_call, without_thoughts
+from executor.tasks._prompts.tool_calls import HALF_CALL, failed_call
+from executor.tasks._prompts.written_calls import TAGGED, without_thoughts
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.tools.calculator import CalculatorError, evaluate
 from executor.tasks.tools.python_tool import calculate

@@ -18,12 +18,11 @@ from executor.tasks._prompts.tool_calls import (
     Tool,
     closing_tags,
     in_order,
-    is_closed,
     read_calls,
     tool_messages,
     unfinished_thought,
-    without_thoughts,
 )
+from executor.tasks._prompts.written_calls import is_closed, without_thoughts
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import Row
 from executor.tasks.environments._endings import graded

@@ -14,7 +14,7 @@ from typing import Final
 
 import numpy as np
 
-from executor.tasks._prompts.tool_calls import without_thoughts
+from executor.tasks._prompts.written_calls import without_thoughts
 from executor.tasks.environments.base import Task, TurnRules
 from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
 from libra.config.tasks.generated import CompareConfig

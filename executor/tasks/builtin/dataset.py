@@ -81,6 +81,8 @@ class Dataset:
                     ("scoring an empty response: ", error),
                     fix=("fix it, or set ", Key("workload.environment.reward_on_error")),
                 ) from error
+            if reward.error:
+                lines.append(f"warning: scoring an empty response: {reward.error}")
             name = " + ".join(rewards.of_responses) if rewards.of_groups else rewards.name
             lines.append(f"{name} gives {reward:g} for an empty response")
         return [*lines, await rewards.try_group(self.tasks[0])] if rewards.of_groups else lines

@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 from executor.system import _progress
 from executor.tasks.tools.queueing import WorkLimit
-from executor.tasks.tools.result import EnvironmentFailed
+from executor.tasks.tools.result import CallFailed
 
 _T = TypeVar("_T")
 _ALARM_INTERVAL_S: Final = 1.0
@@ -75,12 +75,12 @@ def call_in_time(what: str, limit_s: float, function: Callable[..., _T], *argume
     """Call a synchronous function, and interrupt it after `limit_s` seconds.
 
     Raises:
-        EnvironmentFailed: If the function is interrupted and does not catch the interrupt.
+        CallFailed: If the function is interrupted and does not catch the interrupt.
     """
     try:
         return _with_alarm(what, limit_s, function, *arguments)
     except _Interrupt:
-        raise EnvironmentFailed(
+        raise CallFailed(
             f"{what} blocked the run for {limit_s:g} s; move slow work into a ToolCall or End(score=...)"
         ) from None
 

@@ -1,24 +1,26 @@
-"""Classification of exceptions by whether the model may have caused them.
+"""Classification of exceptions by what they suggest about their cause.
 
-docs/reference/rewards.md gives the rule. This module uses only the standard library, because the process that
-forks external agents loads it by file path. Exception classes are matched by name, so no API client or agent
-framework has to be installed.
+docs/reference/rewards.md gives the rule. This module uses only the standard library, because the processes of
+agents and reward functions load it by file path. Exception classes are matched by name, so no API client or
+agent framework has to be installed.
 """
 
-import builtins
+import errno
 import re
-import traceback
 from collections.abc import Iterator
 from typing import Any
 
 INFRASTRUCTURE = "infrastructure"
+"""The failure kind for a service that is unreachable or overloaded, or a machine that is out of resources."""
+DECLARED = "declared"
+"""The failure kind for `EnvironmentFailed`, with which an environment takes the blame."""
+STALLED = "stalled"
+"""The failure kind for a timeout, a killed process or a server's internal error."""
 REFUSED = "refused"
 """The failure kind for a request that a server rejected because of its content or size."""
 UNKNOWN = "unknown"
-FILES = "files"
-"""The failure kind for a missing or locked file in an agent. Only a replay shows whether the model caused it."""
 
-_FRAMEWORK_LIMITS = {
+FRAMEWORK_LIMITS = {
     "MaxTurnsExceeded": "turns",  # OpenAI Agents SDK
     "GraphRecursionError": "turns",  # LangGraph
     "UsageLimitExceeded": "turns",  # Pydantic AI
@@ -29,10 +31,16 @@ _FRAMEWORK_LIMITS = {
     "UnexpectedModelBehavior": "tool_call",  # Pydantic AI
     "LengthFinishReasonError": "tokens",  # openai
 }
-_INFRASTRUCTURE_NAMES = re.compile(
-    r"Timeout|Connect|HTTP|RateLimit|InternalServer|Infra|^(OSError|MemoryError|ImportError|UserError)$"
-    r"|^EnvironmentFailed$"
-)
+_NAMES = {
+    INFRASTRUCTURE: re.compile(r"Connect|Disconnect|RateLimit|Unavailable|Infra|^gaierror$"),
+    STALLED: re.compile(r"Timeout|InternalServer"),
+    DECLARED: re.compile(r"^(UserError|EnvironmentFailed)$"),
+}
+_MACHINE_FAULTS = frozenset(
+    (errno.EAGAIN, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC,
+     errno.EHOSTUNREACH, errno.ENETUNREACH)
+)  # fmt: skip
+_STATUSES: dict[int, str] = dict.fromkeys((400, 413), REFUSED) | dict.fromkeys((429, 502, 503, 504), INFRASTRUCTURE)
 _MAX_CHAIN = 32
 
 
@@ -42,8 +50,7 @@ def kind_of(error: BaseException) -> str:
     In an exception chain or group, the outermost recognized exception decides.
 
     Returns:
-        INFRASTRUCTURE, REFUSED (a server rejected the request's content or size), UNKNOWN, or the limit that
-            an agent framework reported, such as "turns".
+        One of this module's kinds, or the limit that an agent framework reported, such as "turns".
     """
     return next((kind for each in _chain(error) if (kind := _own_kind(each)) != UNKNOWN), UNKNOWN)
 
@@ -58,9 +65,14 @@ def fault_kind_of(error: BaseException) -> str:
 
 def _own_kind(error: BaseException) -> str:
     if status := _http_status(error):
-        return REFUSED if status in (400, 413) else INFRASTRUCTURE
-    kinds = (kind_of_name(parent.__name__) for parent in type(error).__mro__)
-    return next((kind for kind in kinds if kind != UNKNOWN), UNKNOWN)
+        return _STATUSES.get(status, STALLED if status >= 500 else UNKNOWN)
+    if isinstance(error, OSError) and error.errno in _MACHINE_FAULTS:
+        return INFRASTRUCTURE
+    for name in (parent.__name__ for parent in type(error).__mro__):
+        named = (kind for kind, names in _NAMES.items() if names.search(name))
+        if kind := FRAMEWORK_LIMITS.get(name) or next(named, ""):
+            return kind
+    return UNKNOWN
 
 
 def kind_in_agent(error: BaseException) -> str:
@@ -69,37 +81,17 @@ def kind_in_agent(error: BaseException) -> str:
     Such an agent runs the model's commands itself, so the model may cause timeouts and file errors.
 
     Returns:
-        "time" for a command that timed out, FILES for a missing or locked file, INFRASTRUCTURE for a program
-            that cannot be executed, and otherwise the result of `kind_of`.
+        "time" for a command that timed out, "broke_grader" for a missing or locked file, and otherwise the
+            result of `kind_of`.
     """
     for each in _chain(error):
         if type(each).__name__ == "TimeoutExpired":
             return "time"
         if isinstance(each, FileNotFoundError | PermissionError | NotADirectoryError | IsADirectoryError):
-            return INFRASTRUCTURE if _is_exec_failure(each) else FILES
+            return "broke_grader"
         if _own_kind(each) != UNKNOWN:
             break
     return kind_of(error)
-
-
-def _is_exec_failure(error: OSError) -> bool:
-    """Return whether `subprocess` failed to execute its program, rather than to enter its working directory."""
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    is_start = bool(frames) and frames[-1].f_globals.get("__name__") == "subprocess"
-    return is_start and error.filename != frames[-1].f_locals.get("cwd")
-
-
-def kind_of_name(name: str) -> str:
-    """Return an exception's failure category, given only the name of its class.
-
-    The result is INFRASTRUCTURE, UNKNOWN, or the limit that an agent framework reported, such as "turns".
-    """
-    known = getattr(builtins, name, None)
-    if _INFRASTRUCTURE_NAMES.search(name) or (
-        isinstance(known, type) and issubclass(known, OSError | ImportError)
-    ):
-        return INFRASTRUCTURE
-    return _FRAMEWORK_LIMITS.get(name, UNKNOWN)
 
 
 def unparsed_text(error: BaseException) -> str:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 
 from executor.tasks._prompts.actions import ANSWER
-from executor.tasks._prompts.tool_calls import without_thoughts
+from executor.tasks._prompts.written_calls import without_thoughts
 from executor.tasks.environments._endings import graded
 from executor.tasks.tools.math_grader import MathGrader
 from libra.core._endings import Ending

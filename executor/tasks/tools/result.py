@@ -1,13 +1,31 @@
 """The result of a tool call. Failures and timeouts are ordinary results, not exceptions."""
 
 from dataclasses import dataclass, field
+from typing import Self
 
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 
 
 class EnvironmentFailed(UserError):
-    """An environment failure not caused by the model, such as an outage. The episode is dropped unscored."""
+    """An environment failure not caused by the model. If a retry does not help, the episode is dropped unscored."""
+
+
+class CallFailed(EnvironmentFailed):
+    """Libra's report of a failed call of an environment, a reward function or an agent, whatever its cause.
+
+    Attributes:
+        fault_kind: Its category, from `executor.tasks.environments._faults`.
+        traceback: That of the original exception, which may come from another process.
+    """
+
+    fault_kind = "unknown"
+    traceback = ""
+
+    def of_kind(self, fault_kind: str) -> Self:
+        """Set the category, and return the error."""
+        self.fault_kind = fault_kind
+        return self
 
 
 @dataclass(frozen=True, slots=True)

@@ -191,7 +191,7 @@ class ExecutorConfig:
     tool_timeout_s: float = 600.0
     """Time limit of any tool call, in addition to the environment's own limit. Time queued for a slot is excluded."""
     score_timeout_s: float = 3600.0
-    """Time limit for computing an episode's reward, after which the episode is dropped. Time queued for a
+    """Time limit for computing an episode's reward, after which the reward has failed. Time queued for a
     slot is excluded.
     """
     metrics_period_s: float = 2.0
@@ -216,10 +216,12 @@ class ExecutorConfig:
     chat_template_kwargs: dict[str, Any] = field(default_factory=dict[str, Any], hash=False)
     """Variables for the model's chat template, such as `{enable_thinking: false}`."""
     overlong: OverlongConfig = field(default_factory=OverlongConfig)
-    limit_reward: float = 0.0
-    """The fallback reward for an episode in which the model hit a limit and the environment or agent gave no
-    reward. Evaluation scores a failed episode as at most this value. Set it to the task's lowest reward.
+    limit_reward: float | None = None
+    """The reward of an episode that the model ran into a limit, if the environment or agent gave it none. Null
+    means the lowest of 0, of its group's rewards, and of those that its data source has earned so far.
     """
+    outage_limit_s: float = 180.0
+    """How long episodes wait for a sandbox, tool or judge that is down, before the run saves and stops."""
 
     def __post_init__(self) -> None:
         if self.metrics_period_s <= 0 or self.tool_timeout_s <= 0:
@@ -227,7 +229,7 @@ class ExecutorConfig:
                 "metrics_period_s and tool_timeout_s must be positive, got "
                 f"metrics_period_s={self.metrics_period_s}, tool_timeout_s={self.tool_timeout_s}"
             )
-        if not abs(self.limit_reward) <= 1e15:
+        if not abs(self.limit_reward or 0) <= 1e15:
             raise ValueError(f"limit_reward must be finite and within 1e15 of 0, got {self.limit_reward}")
         if self.heartbeat_timeout_s <= 0:
             raise ValueError(f"heartbeat_timeout_s must be positive, got {self.heartbeat_timeout_s}")
@@ -235,7 +237,7 @@ class ExecutorConfig:
             if (value := getattr(self, name)) <= 0:
                 raise ValueError(f"{name} must be positive, got {value}")
         # The driver sends a heartbeat every 2 s, and idle ranks contact each other every 60 s.
-        for name, least in (("hang_timeout_s", 5), ("collective_timeout_s", 120)):
+        for name, least in (("outage_limit_s", 0), ("hang_timeout_s", 5), ("collective_timeout_s", 120)):
             if (value := getattr(self, name)) < least:
                 raise ValueError(f"{name} must be at least {least}, got {value}")
         if self.max_trainer_restarts < 0:

@@ -7,10 +7,9 @@ unmodified task reward.
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import repeat
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
-from libra.core._endings import Ending
+from libra.core._endings import SAMPLED_AGAIN, Ending
 
 _SIDE_CALL_TOKENS: Final = 64
 
@@ -22,19 +21,32 @@ class Tokens(Protocol):
     out_of_context: bool
 
 
-class Episode(Tokens, Protocol):
-    """The fields of `executor.tasks.episodes.Episode` that overlong masking and penalties need."""
-
-    ending: str
-    finished: bool
-    removed_tokens: dict[int, int]
-    finish_reasons: list[str]
-    turn_spans: list[tuple[int, int]]
-    turn_limits: list[int]
+class Turn(Protocol):
+    """The part of `executor.tasks.episodes.Turn` that overlong masking and penalties need."""
 
     @property
-    def turn_sequences(self) -> Sequence[Tokens]: ...
+    def sequence(self) -> Tokens: ...
+    @property
+    def start(self) -> int: ...
+    @property
+    def end(self) -> int: ...
+    @property
+    def removed_tokens(self) -> int: ...
+    @property
+    def max_tokens(self) -> int: ...
+    @property
+    def finish_reason(self) -> str: ...
 
+
+class Episode(Protocol):
+    """The part of `executor.tasks.episodes.Episode` that overlong masking and penalties need."""
+
+    @property
+    def ending(self) -> str: ...
+    @property
+    def finished(self) -> bool: ...
+    @property
+    def turns(self) -> Sequence[Turn]: ...
     @property
     def sequences(self) -> Sequence[Tokens]: ...
 
@@ -55,11 +67,11 @@ class OverlongConfig:
     """The final fraction of a turn's token limit, over which the penalty grows linearly from 0."""
     mask_endings: tuple[str, ...] = ()
     """Exclude episodes from the loss if they ended for one of these reasons, such as `[turns, context]`.
-    Their rewards still count toward their groups' means, except for a `reward_on_error`.
+    Their rewards still count toward their groups' means, except with `no_verdict`.
     """
 
     def __post_init__(self) -> None:
-        trained = [each.value for each in Ending if each not in (Ending.FAILED, Ending.NODE_LOST)]
+        trained = [each.value for each in Ending if each not in SAMPLED_AGAIN]
         for ending in self.mask_endings:
             if ending not in trained:
                 raise ValueError(f"mask_endings has {ending!r}; choose among {', '.join(trained)}")
@@ -92,51 +104,35 @@ class OverlongConfig:
         """
         used = max(
             (
-                (turn.end - turn.start)
+                (turn.end + turn.removed_tokens - turn.start)
                 / max(1, min(max_new_tokens, turn.max_tokens or max_new_tokens, max_model_len - turn.start))
                 for turn in _counted_turns(episode)
             ),
             default=0.0,
         )
-        unused = 0.0 if episode.out_of_context else max(0.0, 1 - used)
+        unused = 0.0 if any(each.out_of_context for each in episode.sequences) else max(0.0, 1 - used)
         return self.penalty * max(0.0, 1 - unused / self.buffer_fraction)
 
 
 def has_masked_placeholder(config: OverlongConfig, episode: Episode) -> bool:
     """Return whether an episode is masked out of the loss and has only a placeholder reward.
 
-    The placeholder is `reward_on_error`, given if scoring fails. It must not affect the group's advantages.
+    The placeholder is given if scoring fails. It must not affect the group's advantages.
     """
     return episode.finished and episode.ending == Ending.NO_VERDICT and config.masks(episode)
 
 
-class _Turn(NamedTuple):
-    """A turn's token span as generated, including any text later cut off after its tool call or answer."""
-
-    sequence: object
-    start: int
-    end: int
-    max_tokens: int
-    finish_reason: str
-
-
-def _counted_turns(episode: Episode) -> list[_Turn]:
+def _counted_turns(episode: Episode) -> list[Turn]:
     """Return the turns that count for overlong masking and penalties.
 
     This excludes an agent's short auxiliary calls, and responses that the agent never received.
     """
-    removed = episode.removed_tokens
-    whole = [(start, end + removed.get(turn, 0)) for turn, (start, end) in enumerate(episode.turn_spans)]
-    spans = zip(whole, episode.finish_reasons or repeat("stop"), strict=False)
-    if not episode.turn_sequences:
-        return [_Turn(episode, *span, 0, reason) for span, reason in spans]
-    limits = episode.turn_limits
+    limits = [turn.max_tokens for turn in episode.turns]
     return [
-        _Turn(sequence, start, end, limit, reason)
-        for ((start, end), reason), sequence, limit in zip(
-            spans, episode.turn_sequences, limits, strict=False
-        )
-        if any(sequence.generated[start : start + 1]) and not is_side_call(limit, limits)
+        turn
+        for turn in episode.turns
+        if any(turn.sequence.generated[turn.start : turn.start + 1])
+        and not is_side_call(turn.max_tokens, limits)
     ]
 
 

@@ -36,7 +36,7 @@ class AgentConfig:
     """The agent's working directory, relative to the experiment file."""
     timeout_s: float = 1800.0
     """The agent's time limit per trajectory, excluding waits for the model. An agent that times out keeps any
-    reward that it has posted, and otherwise gets `executor.limit_reward`.
+    reward that it has posted, and otherwise gets the reward of a limit.
     """
     max_calls: int = 256
     """The maximum number of model calls per trajectory. Further calls are rejected. A call for `n` choices

@@ -1,6 +1,7 @@
 """Translation of agents' APIs to and from Chat Completions, so that every API yields the same tokens."""
 
 import json
+import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -11,7 +12,7 @@ Json = dict[str, Any]
 
 
 class Api:
-    """The adapter for Chat Completions, and the base class for other APIs. Each trajectory has its own."""
+    """The base class for the adapters of APIs, which passes Chat Completions through. Each trajectory has its own."""
 
     def to_chat(self, body: Json) -> Json:
         """Translate a request body to Chat Completions format, or raise `ApiError`."""
@@ -30,8 +31,19 @@ class Api:
         """Return the response body for a token counting request."""
         return {"input_tokens": num_tokens}
 
-    def stream(self, body: Json, response: Json) -> bytes:
-        """Encode a complete response as server-sent events."""
+    def waiting_event(self, body: Json, key: str, num_sent: int) -> bytes:
+        """Encode a server-sent event without content. Clients' idle timers ignore mere comments.
+
+        Args:
+            key: The random part of the coming response's id.
+            num_sent: The number of such events before this one.
+        """
+        choice = {"index": 0, "delta": {}, "finish_reason": None}
+        head = {"id": f"chatcmpl-{key}", "object": "chat.completion.chunk", "created": int(time.time())}
+        return protocol.event(head | {"model": body.get("model") or protocol.MODEL, "choices": [choice]})
+
+    def stream(self, body: Json, response: Json, num_sent: int = 0) -> bytes:
+        """Encode a complete response as the server-sent events that follow `num_sent` waiting events."""
         return protocol.as_stream(response, protocol.wants_usage(body))
 
     @staticmethod
@@ -111,29 +123,6 @@ def text_of(content: Any, place: str) -> str:
             raise unsupported(f"{at}.type", kind, "only text can be trained on")
         texts.append(field(part, "text", str, at))
     return "".join(texts)
-
-
-def function_tools(body: Json, kinds: tuple[str | None, ...], schema_key: str) -> list[Json]:
-    """Convert a request's tools to Chat Completions format.
-
-    Raises:
-        ApiError: If a tool is invalid, or is not a function that the agent runs itself.
-    """
-    tools: list[Json] = []
-    for index, tool in enumerate(field(body, "tools", list, default=[])):
-        place = f"tools[{index}]"
-        if (kind := as_object(tool, place).get("type")) not in kinds:
-            raise unsupported(
-                f"{place}.type", kind, "only functions that the agent runs itself can be called"
-            )
-        function = {
-            "name": field(tool, "name", str, place),
-            "description": tool.get("description"),
-            "parameters": tool.get(schema_key),
-            "strict": tool.get("strict") or None,
-        }
-        tools.append({"type": "function", "function": {k: v for k, v in function.items() if v is not None}})
-    return tools
 
 
 def tool_call(call_id: str, name: str, arguments: str) -> Json:

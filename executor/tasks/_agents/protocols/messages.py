@@ -11,7 +11,6 @@ from executor.tasks._agents.protocols.apis import (
     Translation,
     as_object,
     field,
-    function_tools,
     named_events,
     text_of,
     tool_call,
@@ -28,6 +27,7 @@ from executor.tasks._agents.protocols.protocol import (
     without_attribution,
 )
 from executor.tasks._agents.protocols.system_messages import SEPARATOR
+from executor.tasks._agents.protocols.tools import anthropic_tool
 
 _UNSUPPORTED_FIELDS: Final = {
     "thread": WHOLE_HISTORY,
@@ -81,7 +81,10 @@ class Messages(Api):
         variables = {"enable_thinking": _thinking_enabled(body)} if thinking else {}
         return {name: value for name, value in body.items() if name not in _TRANSLATED} | {
             "messages": messages,
-            "tools": function_tools(body, (None, "custom"), "input_schema"),
+            "tools": [
+                anthropic_tool(each, f"tools[{i}]")
+                for i, each in enumerate(field(body, "tools", list, default=[]))
+            ],
             "tool_choice": choice.get("type"),
             "parallel_tool_calls": not choice.get("disable_parallel_tool_use"),
             "stop": check_stop("stop_sequences", body.get("stop_sequences")),
@@ -128,7 +131,11 @@ class Messages(Api):
             },
         }
 
-    def stream(self, body: Json, response: Json) -> bytes:
+    def waiting_event(self, body: Json, key: str, num_sent: int) -> bytes:
+        """Encode a ping."""
+        return named_events([{"type": "ping"}])
+
+    def stream(self, body: Json, response: Json, num_sent: int = 0) -> bytes:
         """Encode a complete response as Messages API server-sent events."""
         ending = {key: response[key] for key in ("stop_reason", "stop_sequence")}
         begun = (

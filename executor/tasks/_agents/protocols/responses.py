@@ -1,7 +1,9 @@
 """Support for agents that use OpenAI's Responses API."""
 
+import json
 import secrets
-from collections.abc import Iterator
+import time
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from executor.tasks._agents.protocols.apis import (
@@ -10,12 +12,26 @@ from executor.tasks._agents.protocols.apis import (
     Translation,
     as_object,
     field,
-    function_tools,
     named_events,
     text_of,
     tool_call,
 )
-from executor.tasks._agents.protocols.protocol import ApiError, invalid, split_thought, unsupported
+from executor.tasks._agents.protocols.protocol import (
+    MODEL,
+    ApiError,
+    decoded,
+    invalid,
+    split_thought,
+    unsupported,
+)
+from executor.tasks._agents.protocols.tools import (
+    OPENAIS,
+    Offered,
+    custom_arguments,
+    custom_input,
+    joined,
+    openai_tools,
+)
 
 _UNSUPPORTED_FIELDS: Final = {
     "background": "wait for the response, or stream it",
@@ -31,6 +47,11 @@ _ECHOED: Final[Json] = {
     **dict.fromkeys(("instructions", "previous_response_id", "max_output_tokens", "metadata")),
     **{"tools": [], "tool_choice": "auto", "parallel_tool_calls": True},
 }
+_CALLS: Final = {"function_call": "function", "custom_tool_call": "custom"} | {
+    f"{kind}_call": kind for kind in OPENAIS
+}
+"""The kind of tool for each type of item that calls one."""
+_OUTPUTS: Final = ("tool_search_output", *(f"{each}_output" for each in _CALLS))
 _ROLES: Final = ("user", "assistant", "system", "developer")
 
 
@@ -44,6 +65,8 @@ class Responses(Api):
         self._translation = Translation("input", self._add)
         self._histories: dict[str, list[Json]] = {}
         self._items: dict[str, Json] = {}
+        self._found: dict[str, Offered] = {}
+        """The tools that the agent's tool searches have returned, by their function's name."""
 
     def to_chat(self, body: Json) -> Json:
         """Translate a Responses API request into a Chat Completions request."""
@@ -70,7 +93,10 @@ class Responses(Api):
         is_open = last.get("role") == "assistant" and last.get("status") in ("in_progress", "incomplete")
         return {name: value for name, value in body.items() if name not in _TRANSLATED} | {
             "messages": messages,
-            "tools": function_tools(body, ("function",), "parameters"),
+            "tools": [each.function for each in self._tools(body).values()],
+            "tools.web_search": next(
+                filter(_is_offline_search, field(body, "tools", list, default=[])), None
+            ),
             "max_tokens": limit,
             "reasoning_effort": reasoning.get("effort"),
             "response_format": text.get("format"),
@@ -79,9 +105,22 @@ class Responses(Api):
             "continue_final_message": is_open,
         }
 
+    def _tools(self, body: Json) -> dict[str, Offered]:
+        """Return the tools that the model may call, by their function's name."""
+        given = enumerate(field(body, "tools", list, default=[]))
+        offered = _by_name(
+            each
+            for i, tool in given
+            if not _is_offline_search(tool)
+            for each in openai_tools(tool, f"tools[{i}]")
+        )
+        return offered | self._found if "tool_search" in offered else offered
+
     def _add(self, messages: list[Json], item: Any, place: str) -> None:
         """Append an input item to `messages`, merging a turn's reasoning, text and calls into one message."""
         kind = as_object(item, place).get("type") or ("message" if "role" in item else "item_reference")
+        if not isinstance(kind, str):
+            raise invalid(f"{place}.type", kind, "a string")
         if kind == "message":
             if (role := item.get("role")) not in _ROLES:
                 raise invalid(f"{place}.role", role, f"one of {', '.join(_ROLES)}")
@@ -91,16 +130,13 @@ class Responses(Api):
                 last["content"] += text
             else:
                 messages.append({"role": role, "content": text})
-        elif kind == "function_call":
+        elif kind in _CALLS:
             if not messages or messages[-1]["role"] != "assistant":
                 messages.append({"role": "assistant", "content": ""})
-            call = tool_call(*(field(item, key, str, place) for key in ("call_id", "name", "arguments")))
-            messages[-1].setdefault("tool_calls", []).append(call)
-        elif kind == "function_call_output":
-            text = text_of(item.get("output"), f"{place}.output")
-            messages.append(
-                {"role": "tool", "tool_call_id": field(item, "call_id", str, place), "content": text}
-            )
+            messages[-1].setdefault("tool_calls", []).append(_function_call(item, _CALLS[kind], place))
+        elif kind in _OUTPUTS:
+            call_id = field(item, "call_id", str, place, item.get("id") if kind.startswith("local") else None)
+            messages.append({"role": "tool", "tool_call_id": call_id, "content": self._result(item, place)})
         elif kind == "reasoning":
             messages.append(
                 {"role": "assistant", "content": f"<think>{_reasoning_text(item, place)}</think>"}
@@ -110,22 +146,28 @@ class Responses(Api):
         else:
             raise unsupported(f"{place}.type", kind, "only text and function calls can be trained on")
 
+    def _result(self, item: Json, place: str) -> str:
+        """Return the text of a tool's result. The tools that a search has found become callable."""
+        if item["type"] == "tool_search_output":
+            tools = enumerate(field(item, "tools", list, place))
+            found = _by_name(each for i, tool in tools for each in openai_tools(tool, f"{place}.tools[{i}]"))
+            self._found |= found
+            return json.dumps(list(found))
+        if item["type"] == "shell_call_output":
+            return json.dumps(field(item, "output", list, place), ensure_ascii=False)
+        if item["type"] == "apply_patch_call_output":
+            return field(item, "output", str, place, "") or field(item, "status", str, place)
+        return text_of(item.get("output"), f"{place}.output")
+
     def from_chat(self, body: Json, chat: Json, completion: Json) -> Json:
         """Translate a chat completion into a Responses API response, and store it unless `store` is false."""
         (choice,), usage = completion["choices"], completion["usage"]
         is_cut_off = choice["finish_reason"] == "length"
         status = "incomplete" if is_cut_off else "completed"
-        response = {
-            name: default if body.get(name) is None else body[name] for name, default in _ECHOED.items()
-        } | {
-            "id": _new_id("resp"),
-            "object": "response",
-            "created_at": completion["created"],
-            "model": completion["model"],
+        response = _begun(body, completion["id"].partition("-")[2]) | {
             "status": status,
-            "error": None,
             "incomplete_details": {"reason": "max_output_tokens"} if is_cut_off else None,
-            "output": list(_output_of(choice, status)),
+            "output": list(_output_of(choice, status, self._tools(body))),
             "usage": {
                 "input_tokens": usage["prompt_tokens"],
                 "input_tokens_details": usage["prompt_tokens_details"] | {"cache_write_tokens": 0},
@@ -146,17 +188,21 @@ class Responses(Api):
         """Build the response of the token-counting endpoint."""
         return {"object": "response.input_tokens", "input_tokens": num_tokens}
 
-    def stream(self, body: Json, response: Json) -> bytes:
+    def waiting_event(self, body: Json, key: str, num_sent: int) -> bytes:
+        """Encode the event that begins the response, or one that says that it is in progress."""
+        return _numbered(
+            [{"type": "in_progress" if num_sent else "created", "response": _begun(body, key)}], num_sent
+        )
+
+    def stream(self, body: Json, response: Json, num_sent: int = 0) -> bytes:
         """Encode a finished response as server-sent events."""
-        begun = response | {"status": "in_progress", "output": [], "usage": None, "incomplete_details": None}
-        events: list[Json] = [{"type": name, "response": begun} for name in ("created", "in_progress")]
+        begun = _begun(body, response["id"].removeprefix("resp_"))
+        events: list[Json] = [
+            {"type": name, "response": begun} for name in ("created", "in_progress")[num_sent:]
+        ]
         for index, item in enumerate(response["output"]):
             events += [each | {"output_index": index} for each in _events_of(item)]
-        events.append({"type": response["status"], "response": response})
-        return named_events(
-            each | {"type": f"response.{each['type']}", "sequence_number": number}
-            for number, each in enumerate(events)
-        )
+        return _numbered([*events, {"type": response["status"], "response": response}], num_sent)
 
     @staticmethod
     def error_body(error: ApiError) -> Json:
@@ -166,6 +212,42 @@ class Responses(Api):
     def error_event(self, error: ApiError) -> bytes:
         """Encode an error as a server-sent event."""
         return named_events([self.error_body(error)["error"] | {"type": "error", "sequence_number": 0}])
+
+
+def _is_offline_search(tool: Any) -> bool:
+    """Return whether a tool searches only the server's own cache of the web, as the Codex CLI's does by default.
+
+    Libra has no such cache, so the model is not offered that tool.
+    """
+    return (
+        isinstance(tool, dict)
+        and tool.get("type") == "web_search"
+        and tool.get("external_web_access") is False
+    )
+
+
+def _by_name(tools: Iterable[Offered]) -> dict[str, Offered]:
+    return {each.function["function"]["name"]: each for each in tools}
+
+
+def _begun(body: Json, key: str) -> Json:
+    """Return a response that has no output yet."""
+    return {name: default if body.get(name) is None else body[name] for name, default in _ECHOED.items()} | {
+        "id": f"resp_{key}",
+        "object": "response",
+        "created_at": int(time.time()),
+        "model": body.get("model") or MODEL,
+        "status": "in_progress",
+        "output": [],
+        **dict.fromkeys(("error", "incomplete_details", "usage")),
+    }
+
+
+def _numbered(events: Iterable[Json], first: int) -> bytes:
+    return named_events(
+        each | {"type": f"response.{each['type']}", "sequence_number": number}
+        for number, each in enumerate(events, first)
+    )
 
 
 def _new_id(prefix: str) -> str:
@@ -190,7 +272,7 @@ def _reasoning_text(item: Json, place: str) -> str:
     return "".join(texts)
 
 
-def _output_of(choice: Json, status: str) -> Iterator[Json]:
+def _output_of(choice: Json, status: str, tools: dict[str, Offered]) -> Iterator[Json]:
     thought, text = split_thought(choice["message"]["content"] or "")
     calls = choice["message"].get("tool_calls", ())
     if thought is not None:
@@ -207,8 +289,39 @@ def _output_of(choice: Json, status: str) -> Iterator[Json]:
             "content": content,
         }
     for call in calls:
-        head = {"id": _new_id("fc"), "type": "function_call", "status": "completed", "call_id": call["id"]}
-        yield head | call["function"]
+        head = {"id": _new_id("fc"), "status": "completed", "call_id": call["id"]}
+        yield head | _call_item(call["function"], tools.get(call["function"]["name"]))
+
+
+def _call_item(function: Json, tool: Offered | None) -> Json:
+    """Return a call in the form of its tool. That of an unknown tool is a function call."""
+    name, arguments = function["name"], function["arguments"]
+    kind, namespace = (tool.kind, tool.namespace) if tool else ("function", "")
+    if kind in OPENAIS and isinstance(given := decoded(arguments), dict):
+        execution = {"execution": "client"} if kind == "tool_search" else {}
+        return {"type": f"{kind}_call", OPENAIS[kind].key: given, **execution}
+    named = {
+        "name": name.removeprefix(joined(namespace, "")),
+        **({"namespace": namespace} if namespace else {}),
+    }
+    if kind == "custom":
+        return named | {"type": "custom_tool_call", "input": custom_input(arguments)}
+    return named | {"type": "function_call", "arguments": arguments}
+
+
+def _function_call(item: Json, kind: str, place: str) -> Json:
+    """Translate an earlier call back into the call of its tool's function."""
+    call_id = field(item, "call_id", str, place)
+    if kind in OPENAIS:
+        given = field(item, OPENAIS[kind].key, dict, place)
+        # Clients send the fields that the model left out as null.
+        return tool_call(
+            call_id, kind, json.dumps({key: each for key, each in given.items() if each is not None})
+        )
+    name = joined(field(item, "namespace", str, place, ""), field(item, "name", str, place))
+    if kind == "custom":
+        return tool_call(call_id, name, custom_arguments(field(item, "input", str, place)))
+    return tool_call(call_id, name, field(item, "arguments", str, place))
 
 
 def _events_of(item: Json) -> Iterator[Json]:
@@ -221,6 +334,12 @@ def _events_of(item: Json) -> Iterator[Json]:
             "name": item["name"],
             "arguments": item["arguments"],
         }
+    elif item["type"] == "custom_tool_call":
+        yield {"type": "output_item.added", "item": item | {"input": "", "status": "in_progress"}}
+        yield at | {"type": "custom_tool_call_input.delta", "delta": item["input"]}
+        yield at | {"type": "custom_tool_call_input.done", "input": item["input"]}
+    elif item["type"] in _CALLS:
+        yield {"type": "output_item.added", "item": item | {"status": "in_progress"}}
     else:
         (part,) = item["content"]
         at |= {"content_index": 0}

@@ -21,7 +21,6 @@ _OPERATOR: Final = re.compile(r"(?<!\S)[!:<?]+")
 """SearXNG's word prefixes that select engines, a language or a timeout, or redirect to another site."""
 _MAX_QUERY_CHARACTERS: Final = 500
 _PROBE: Final = "test"
-_PROBE_PERIOD_S: Final = 10.0
 _NUM_CHECKS: Final = 5
 """The number of test queries needed to detect SearXNG's limiter, which allows four JSON requests per hour."""
 _NO_JSON: Final = "add json to search.formats in its settings.yml"
@@ -39,6 +38,12 @@ class _NoEngine(_Passing):
     """An empty search result while some of the server's engines were unresponsive."""
 
 
+class _ServerUnavailable(EnvironmentFailed):
+    """The error for a server that answers no query. Episodes wait for it for up to `outage_limit_s`."""
+
+    outage_limit_s: float
+
+
 class SearxngSearch:
     """A search backend that queries a SearXNG server, with one rate limit across all episodes.
 
@@ -46,7 +51,7 @@ class SearxngSearch:
     JSON) are not. Error messages say what to change on the server.
 
     If all attempts fail, a probe query shows whether the query or the server is at fault. If the probe fails
-    too, searches wait for the server, and their episodes are dropped after `outage_limit_s`.
+    too, the search reports an outage.
     """
 
     def __init__(self, config: SearxngConfig) -> None:
@@ -56,28 +61,29 @@ class SearxngSearch:
         self._address = config.url.rstrip("/").removesuffix("/search") + "/search"
         self._session: aiohttp.ClientSession | None = None
         self._next_s = 0.0
-        self._watch: asyncio.Task[str] | None = None
 
     async def search(self, query: str, num_hits: int) -> list[Hit]:
-        """Return up to `num_hits` results, retrying transient failures and waiting out short outages."""
+        """Return up to `num_hits` results, retrying transient failures."""
         query = _OPERATOR.sub("", query.encode("utf-8", "replace").decode())[:_MAX_QUERY_CHARACTERS]
         if not query.strip():
             raise SearchError("the query has no word")
         with contextlib.suppress(_Passing, SearchTimeout):
             return (await self._request_with_retries(query))[:num_hits]
-        if self._watch is None or self._watch.done():
-            self._watch = asyncio.create_task(self._wait_for_server())
-        if problem := await asyncio.shield(self._watch):
-            raise EnvironmentFailed(
-                f"{self.config.url}: {problem}, for longer than searxng.outage_limit_s "
-                f"({self.config.outage_limit_s:g} s)"
-            )
+        try:
+            await self._request(_PROBE)
+        except SearchError as error:
+            raise self._outage(error) from error
         try:
             return (await self._request_with_retries(query))[:num_hits]
         except _NoEngine:  # The other engines work, and found nothing.
             return []
         except _Unreachable as error:
-            raise EnvironmentFailed(str(error), place=self.config.url) from error
+            raise self._outage(error) from error
+
+    def _outage(self, error: SearchError) -> EnvironmentFailed:
+        failure = _ServerUnavailable(str(error), place=self.config.url)
+        failure.outage_limit_s = self.config.outage_limit_s
+        return failure
 
     async def _request_with_retries(self, query: str) -> list[Hit]:
         wait_s = self.config.retry_wait_s
@@ -87,20 +93,6 @@ class SearxngSearch:
             await asyncio.sleep(wait_s)
             wait_s *= 2
         return await self._request(query)
-
-    async def _wait_for_server(self) -> str:
-        """Probe the server until it answers and return "", or return the error after `outage_limit_s`."""
-        clock = asyncio.get_running_loop().time
-        end_s = clock() + self.config.outage_limit_s
-        while True:
-            try:
-                await self._request(_PROBE)
-            except (SearchError, EnvironmentFailed) as error:
-                if clock() >= end_s:
-                    return str(error)
-                await asyncio.sleep(min(_PROBE_PERIOD_S, end_s - clock()))
-            else:
-                return ""
 
     async def check(self) -> str:
         """Verify that the server answers test queries with JSON, even without hits, or raise UserError."""
@@ -115,12 +107,9 @@ class SearxngSearch:
         return f"{self.config.url}: SearXNG answers"
 
     async def close(self) -> None:
-        """Stop probing the server and close the HTTP session."""
+        """Close the HTTP session."""
         session, self._session = self._session, None
-        watch, self._watch = self._watch, None
         self._next_s = 0.0  # The next event loop has its own clock.
-        if watch is not None and watch.cancel():
-            await asyncio.wait([watch])
         if session is not None:
             await session.close()
 

@@ -6,7 +6,8 @@ from hypothesis import strategies as st
 
 from executor.tasks._prompts.actions import action_end, tokens_up_to
 from executor.tasks._prompts.dialects import _DIALECTS, dialect_of
-from executor.tasks._prompts.tool_calls import BadCall, Call, Parameter, Tool, read_calls, without_thoughts
+from executor.tasks._prompts.tool_calls import BadCall, Call, Parameter, Tool, read_calls
+from executor.tasks._prompts.written_calls import without_thoughts
 
 TOOLS = [Tool("calc", "", {"text": Parameter(""), "exact": Parameter("", "boolean", required=False)})]
 TEXT = 'a<b, {c: "é"}'

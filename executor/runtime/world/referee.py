@@ -1,0 +1,127 @@
+"""Settles the outcomes of episodes, at once or when their group is complete.
+
+A trajectory that awaits its group has finished, so it occupies no admission slot, environment or KV cache.
+"""
+
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world._group_rewards import score_group
+from executor.runtime.world.outages import Outages
+from executor.runtime.world.trials import Trials
+from executor.tasks._rewards.groups import Schedule
+from executor.tasks.environments._data_source import data_source_of
+from executor.tasks.episodes import Episode, EpisodeStore
+from executor.tasks.outcomes import Penalized, Report, Rewarded, decide
+from libra.config._executor.overlong import OverlongConfig, has_masked_placeholder
+from libra.core import events as ev
+from libra.core.ids import GroupId
+from libra.core.ports import Emit
+
+
+class Referee:
+    """Settles the outcomes of one environment's episodes.
+
+    Args:
+        lowest_rewards: The lowest reward that each data source has earned, if below 0. It is kept up to date.
+        on_penalty: Called for each episode that the model made fail.
+
+    Attributes:
+        trials: Examines the failures of single episodes.
+    """
+
+    def __init__(
+        self,
+        outages: Outages,
+        limit_reward: float | None,
+        lowest_rewards: dict[str, float],
+        on_penalty: Callable[[Penalized], None] = lambda outcome: None,
+    ) -> None:
+        self.trials, self._group_trials = Trials(outages), Trials(outages)
+        self._limit_reward, self._lowest_rewards, self._on_penalty = limit_reward, lowest_rewards, on_penalty
+
+    def settle(self, episode: Episode, report: Report, lowest_reward: float | None = None) -> None:
+        """Give an episode its report, and its outcome if that needs no other episode or `lowest_reward` is set."""
+        episode.settle(report, self._limit_reward, lowest_reward)
+        source = data_source_of(episode.task)
+        if isinstance(episode.outcome, Penalized):
+            self._on_penalty(episode.outcome)
+        elif isinstance(episode.outcome, Rewarded) and episode.reward < self._lowest_rewards.get(source, 0.0):
+            self._lowest_rewards[source] = episode.reward
+
+    async def final_reports(self, group: Sequence[Episode], state: Mapping[str, Any]) -> list[Report]:
+        """Complete the reports of a group's unsettled episodes. This changes no episode's outcome.
+
+        Args:
+            state: TRL's `trainer_state`, for the reward functions.
+        """
+        reports = [
+            await each.retry() if each.retry else each for episode in group if (each := episode.report)
+        ]
+        if not (judged := [each for each in reports if each.group_input]):
+            return [replace(each, waited_s=0.0) for each in reports]
+        scored = iter(await score_group(judged, state, self._group_trials))
+        return [next(scored) if each.group_input else replace(each, waited_s=0.0) for each in reports]
+
+    def settle_group(
+        self, episodes: Sequence[Episode], reports: Sequence[Report], lowest_reward: float
+    ) -> None:
+        """Settle the remaining episodes of a complete group.
+
+        Args:
+            lowest_reward: The lowest reward of the group's other episodes, and at most 0.
+        """
+        known = (decide(each, self._limit_reward, None) for each in reports)
+        lowest = min(
+            [lowest_reward, *(each.reward for each in known if isinstance(each, Rewarded | Penalized))]
+        )
+        for episode, report in zip(episodes, reports, strict=True):
+            self.settle(
+                episode, report, min(lowest, self._lowest_rewards.get(data_source_of(episode.task), 0.0))
+            )
+
+
+def lowest_reward_of(episodes: Sequence[Episode]) -> float:
+    """Return the lowest of 0 and of the rewards that these episodes have."""
+    return min([0.0, *(each.reward for each in episodes if each.finished)])
+
+
+class CompleteGroups:
+    """Settles each training group once all its trajectories have ended, and emits the late rewards."""
+
+    def __init__(
+        self,
+        referee: Referee,
+        store: EpisodeStore,
+        progress: Progress,
+        emit: Emit,
+        spawn: Callable[[Coroutine[Any, Any, None], str], object],
+        schedule: Schedule,
+        overlong: OverlongConfig,
+    ) -> None:
+        self._referee, self._schedule, self._overlong = referee, schedule, overlong
+        self._store, self._progress, self._emit, self._spawn = store, progress, emit, spawn
+        self._scoring: set[GroupId] = set()
+
+    def look_at(self, group_id: GroupId) -> None:
+        """Start settling the group if it awaits rewards and none of its trajectories is still running."""
+        members = self._store.group(group_id)
+        is_ready = all(each.report for each in members) and not all(each.outcome for each in members)
+        if is_ready and group_id not in self._scoring:
+            self._scoring.add(group_id)
+            self._spawn(self._settle(group_id, members), f"reward of group {group_id}")
+
+    async def _settle(self, group_id: GroupId, members: Sequence[Episode]) -> None:
+        waiting = [each for each in members if not each.outcome and each.trajectory_id in self._store]
+        reports = await self._referee.final_reports(waiting, self._schedule.state_at(self._progress.version))
+        self._referee.settle_group(waiting, reports, lowest_reward_of(members))
+        self._scoring.discard(group_id)
+        for each, report in zip(waiting, reports, strict=True):
+            if each.trajectory_id in self._store:
+                outcome, is_placeholder = each.outcome, has_masked_placeholder(self._overlong, each)
+                fault = outcome.message if isinstance(outcome, Penalized) and outcome.is_fault else ""
+                scored = each.trajectory_id, each.reward, each.error, report.waited_s
+                self._emit(ev.TrajectoryScored(*scored, is_placeholder, fault))
+        self.look_at(group_id)  # The group may have been requeued and finished again meanwhile.

@@ -1,0 +1,165 @@
+"""Finds out whether a failure was a passing fault, an outage, or the doing of the episode's own answer.
+
+Two trials decide, and neither uses an engine. First, episodes that worked earlier are replayed. If one of them
+fails now, a service is down, and the episode waits. Then the failed episode is replayed. If it works, it goes
+on. If it fails again, the failure is its own.
+"""
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
+from typing import Final, NamedTuple, TypeAlias, TypeVar
+
+from executor.runtime.world.outages import Outages, now_s
+from executor.tasks.environments._faults import DECLARED, INFRASTRUCTURE, STALLED
+from executor.tasks.outcomes import START, TURN, Cause, Failure
+from libra.core._endings import Ending
+
+_T = TypeVar("_T")
+Replay: TypeAlias = Callable[[], Awaitable[object]]
+"""Plays an episode again without a model. It returns a `Failure` if that fails."""
+
+_DOUBT_FRACTION: Final = 0.4
+"""The part of the outage limit for which a failure that looks like an outage is retried without proof of one.
+The episodes that still work may simply not need the service that is down.
+"""
+_FIRST_ANSWER_S: Final = 5.0
+"""How long any other failure is retried while no episode has worked yet."""
+_MAX_MOVES: Final = 2
+_MAX_TRACEBACKS: Final = 8
+
+
+class _Example(NamedTuple):
+    reward: float
+    replay: Replay
+
+
+class _Controls:
+    """The latest episodes with the lowest and the highest reward among those that got through one stage.
+
+    There are two, because a reward function may ask its judge only about right or only about wrong answers.
+    """
+
+    def __init__(self, first: _Example) -> None:
+        self._lowest = self._highest = first
+        self._lock = asyncio.Lock()
+        self._num_begun = self._num_ended = 0
+        self._failure: Failure | None = None
+
+    def add(self, example: _Example) -> None:
+        if example.reward <= self._lowest.reward:
+            self._lowest = example
+        if example.reward >= self._highest.reward:
+            self._highest = example
+
+    async def failure_now(self) -> Failure | None:
+        """Return how these episodes fail in a replay that begins after this call. Callers share replays."""
+        num_earlier = self._num_begun
+        async with self._lock:
+            if self._num_ended <= num_earlier:
+                self._num_begun, found = self._num_begun + 1, None
+                for example in dict.fromkeys((self._highest, self._lowest)):
+                    if (
+                        isinstance(result := await example.replay(), Failure)
+                        and result.cause is Cause.UNKNOWN
+                    ):
+                        found = result
+                        break
+                self._num_ended, self._failure = self._num_begun, found
+            return self._failure
+
+
+class Trials:
+    """Examines the failures of one environment's episodes."""
+
+    def __init__(self, outages: Outages) -> None:
+        self.outages = outages
+        self._controls: dict[tuple[str, str], _Controls] = {}
+        self._first_failed_s: dict[tuple[str, str], float] = {}
+        self._shown: set[str] = set()
+
+    def note_success(self, source: str, stages: Iterable[str], reward: float, replay: Replay) -> None:
+        """Remember an episode of a data source that got through these stages."""
+        example = _Example(reward, replay)
+        for stage in stages:
+            if (source, stage) in self._controls:
+                self._controls[source, stage].add(example)
+            else:
+                self._controls[source, stage] = _Controls(example)
+
+    async def examine(
+        self, failure: Failure, source: str, retry: Callable[[], Awaitable[_T | Failure]]
+    ) -> _T | Failure:
+        """Retry a failed episode, waiting out any outage. Return its result, or its failure with the cause.
+
+        The cause stays unknown if no episode of its data source has worked yet.
+
+        Raises:
+            OutageError: If a service stays down.
+        """
+        outages, num_moves = self.outages, 0
+        with outages.waiting(failure) as wait:
+            while failure.cause is Cause.UNKNOWN:
+                self._show_traceback(failure)
+                controls = self._controls_for(source, failure.stage)
+                if controls and (down := await controls.failure_now()):
+                    outages.note_down(wait, down)
+                    await outages.pause(wait, down)
+                    continue
+                if controls and wait.down_s is not None:
+                    outages.note_up(wait)
+                    wait.began_s = now_s()
+                if not isinstance(result := await retry(), Failure):
+                    return result
+                has_moved, failure = result.stage != failure.stage and num_moves < _MAX_MOVES, result
+                num_moves += has_moved
+                if (
+                    has_moved
+                    or failure.cause is not Cause.UNKNOWN
+                    or self._controls_for(source, failure.stage) is not controls
+                ):
+                    continue
+                if controls:
+                    if failure.kind != INFRASTRUCTURE or now_s() - wait.began_s >= self._doubt_s:
+                        return _with_cause(failure, Cause.MODEL)
+                elif failure.kind == INFRASTRUCTURE:
+                    outages.note_down(wait, failure)
+                elif self._has_waited_for_first(source, failure):
+                    return _with_cause(failure, Cause.UNKNOWN)
+                await outages.pause(wait, failure)
+        return failure
+
+    def has_controls(self, source: str, stage: str) -> bool:
+        """Return whether an episode has worked with which a failure at this stage can be compared."""
+        return self._controls_for(source, stage) is not None
+
+    @property
+    def _doubt_s(self) -> float:
+        return _DOUBT_FRACTION * self.outages.limit_s
+
+    def _controls_for(self, source: str, stage: str) -> _Controls | None:
+        """Return the episodes that got through a stage, or else any that were played to their end."""
+        return self._controls.get((source, stage)) or self._controls.get((source, TURN))
+
+    def _has_waited_for_first(self, source: str, failure: Failure) -> bool:
+        """Return whether a stage at which no episode has worked yet has failed for long enough to give up."""
+        waited_s = now_s() - self._first_failed_s.setdefault((source, failure.stage), now_s())
+        may_be_outage = failure.kind in (DECLARED, STALLED, Ending.TIME)
+        return waited_s >= min(self._doubt_s, math.inf if may_be_outage else _FIRST_ANSWER_S)
+
+    def _show_traceback(self, failure: Failure) -> None:
+        """Print the first traceback of each place that raises."""
+        frames = "".join(line for line in failure.traceback.splitlines() if line.startswith("  File "))
+        if frames and frames not in self._shown and len(self._shown) < _MAX_TRACEBACKS:
+            self._shown.add(frames)
+            self.outages.say(
+                f"warning: an episode failed, and is tried again: {failure.message}\n{failure.traceback}"
+            )
+
+
+def _with_cause(failure: Failure, cause: Cause) -> Failure:
+    """Set a recurring failure's cause, unless the model had not acted yet or the environment takes the blame."""
+    return replace(
+        failure, cause=Cause.MACHINE if failure.stage == START or failure.kind == DECLARED else cause
+    )

@@ -1,0 +1,171 @@
+"""Describes each kind of tool that an agent runs itself as a function, which is what chat templates know."""
+
+import json
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from executor.tasks._agents.protocols.apis import Json, as_object, field
+from executor.tasks._agents.protocols.protocol import ApiError, decoded, unsupported
+
+SEPARATOR: Final = "__"
+"""What joins a namespace and a function's name, as in vLLM."""
+_TEXT: Final = {"type": "string"}
+_NUMBER: Final = {"type": "integer"}
+
+
+def _object(*required: str, **properties: Json) -> Json:
+    return {"type": "object", "properties": properties, "required": list(required)}
+
+
+def _list(items: Json) -> Json:
+    return {"type": "array", "items": items}
+
+
+def _choice(*values: str) -> Json:
+    return {"type": "string", "enum": list(values)}
+
+
+_EDITS: Final = {
+    "path": _TEXT,
+    "view_range": _list(_NUMBER),
+    "file_text": _TEXT,
+    "old_str": _TEXT,
+    "new_str": _TEXT,
+    "insert_line": _NUMBER,
+    "insert_text": _TEXT,
+}
+_EDIT_COMMANDS: Final = ("view", "create", "str_replace", "insert")
+_ANTHROPICS: Final = {
+    "bash": (
+        "Run a command in a bash session, or restart it.",
+        _object(command=_TEXT, restart={"type": "boolean"}),
+    ),
+    "text_editor": (
+        "View, create or edit a text file.",
+        _object("command", "path", command=_choice(*_EDIT_COMMANDS), **_EDITS),
+    ),
+    "memory": (
+        "View, create, edit, delete or rename your notes, which are files in /memories.",
+        _object(
+            "command",
+            command=_choice(*_EDIT_COMMANDS, "delete", "rename"),
+            old_path=_TEXT,
+            new_path=_TEXT,
+            **_EDITS,
+        ),
+    ),
+}
+"""The description and schema of each tool that Anthropic's API defines, by its type without the date."""
+
+
+class _OpenAiTool(NamedTuple):
+    """A tool that OpenAI's Responses API defines. `key` is the field of its call that has the arguments."""
+
+    key: str
+    description: str = ""
+    parameters: Json | None = None
+
+
+OPENAIS: Final = {
+    "shell": _OpenAiTool(
+        "action", "Run shell commands.", _object("commands", commands=_list(_TEXT), timeout_ms=_NUMBER)
+    ),
+    "local_shell": _OpenAiTool(
+        "action",
+        "Run a program with its arguments.",
+        _object("type", "command", "env", type=_choice("exec"), command=_list(_TEXT), env={"type": "object"}),
+    ),
+    "apply_patch": _OpenAiTool(
+        "operation",
+        "Create, update or delete a file. In the diff, a line starts with +, - or a space, and a hunk with @@.",
+        _object(
+            "type", "path", type=_choice("create_file", "update_file", "delete_file"), path=_TEXT, diff=_TEXT
+        ),
+    ),
+    "tool_search": _OpenAiTool("arguments"),
+}
+
+
+class Offered(NamedTuple):
+    """A tool of a request, with the function that stands for it in the prompt.
+
+    Attributes:
+        kind: `function`, `custom`, or a key of `OPENAIS`.
+    """
+
+    function: Json
+    kind: str = "function"
+    namespace: str = ""
+
+
+def anthropic_tool(tool: Any, place: str) -> Json:
+    """Describe a tool of Anthropic's Messages API as a function, or raise `ApiError`."""
+    if (kind := as_object(tool, place).get("type")) in (None, "custom"):
+        return _function(tool, place, tool.get("description"), tool.get("input_schema"))
+    if (known := _ANTHROPICS.get(str(kind).rpartition("_")[0])) is None:
+        raise _runs_elsewhere(place, kind)
+    return _function(tool, place, *known)
+
+
+def openai_tools(tool: Any, place: str, namespace: str = "") -> Iterator[Offered]:
+    """Yield the tools in one entry of a Responses API request's `tools`, or raise `ApiError`."""
+    kind = as_object(tool, place).get("type")
+    if kind == "namespace" and not namespace:
+        for index, each in enumerate(field(tool, "tools", list, place)):
+            yield from openai_tools(each, f"{place}.tools[{index}]", field(tool, "name", str, place))
+    elif kind in ("function", "custom"):
+        named = tool | {"name": joined(namespace, field(tool, "name", str, place))}
+        plain = _function(named, place, tool.get("description"), tool.get("parameters"))
+        yield Offered(custom_function(named, place) if kind == "custom" else plain, kind, namespace)
+    elif isinstance(kind, str) and kind in OPENAIS and _runs_in_agent(tool):
+        _, description, parameters = OPENAIS[kind]
+        own = tool.get("description", description), tool.get("parameters", parameters)
+        yield Offered(_function({"name": kind}, place, *own), kind)
+    else:
+        raise _runs_elsewhere(place, kind)
+
+
+def custom_function(tool: Json, place: str) -> Json:
+    """Describe one of OpenAI's custom tools, whose input is free text, as a function of one string."""
+    form = field(tool, "format", dict, place, {})
+    grammar = field(form, "grammar", dict, f"{place}.format", form)
+    text = _TEXT
+    if definition := grammar.get("definition"):
+        text = _TEXT | {"description": f"It must follow this {grammar.get('syntax')} grammar:\n{definition}"}
+    return _function(tool, place, tool.get("description"), _object("input", input=text))
+
+
+def custom_arguments(text: str) -> str:
+    """Return a custom tool's input as the arguments of its function."""
+    return json.dumps({"input": text}, ensure_ascii=False)
+
+
+def custom_input(arguments: str) -> str:
+    """Return the input in the arguments of a custom tool's function, or their whole text if they have none."""
+    found = decoded(arguments)
+    return found["input"] if isinstance(found, dict) and isinstance(found.get("input"), str) else arguments
+
+
+def joined(namespace: str, name: str) -> str:
+    """Return the name under which the model calls a tool of a namespace, which may be empty."""
+    return f"{namespace}{SEPARATOR}{name}" if namespace else name
+
+
+def _runs_in_agent(tool: Json) -> bool:
+    if tool["type"] == "tool_search":
+        return tool.get("execution") == "client"
+    return field(tool, "environment", dict, default={}).get("type", "local") == "local"
+
+
+def _function(tool: Json, place: str, description: Any, parameters: Any) -> Json:
+    function = {
+        "name": field(tool, "name", str, place),
+        "description": description,
+        "parameters": parameters,
+        "strict": tool.get("strict") or None,
+    }
+    return {"type": "function", "function": {key: each for key, each in function.items() if each is not None}}
+
+
+def _runs_elsewhere(place: str, kind: Any) -> ApiError:
+    return unsupported(f"{place}.type", kind, "only tools that the agent runs itself, on text, can be called")

@@ -1,0 +1,173 @@
+"""Finds the tool calls and the reasoning in model output, for built-in tasks and for outside agents.
+
+Calls that the inference engine's parser has found are taken as they are. Otherwise these formats are read:
+
+- JSON in `<tool_call>` tags, with `name` and `arguments` or `parameters` (Qwen 2.5 and 3, Hermes).
+- `<function=name><parameter=key>value</parameter></function>`, with or without `<tool_call>` tags
+  (Qwen3-Coder, R2E-Gym).
+- The same JSON object as the entire response (Llama 3).
+- `<name>value</name>` for a tool's first parameter, for models without a chat template (Search-R1).
+
+Calls inside `<think>` blocks are ignored, and tags inside an argument are part of its value.
+"""
+
+import contextlib
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+from executor.tasks._prompts.arguments import typed_argument
+from executor.tasks._prompts.tags import masked
+from executor.tasks.environments.base import ParsedCall
+
+THOUGHT = re.compile(r"<think>.*?(?:</think>|\Z)", re.DOTALL)
+TAGGED = re.compile(r"<tool_call>(.*?)(?:</tool_call>|\Z)", re.DOTALL)
+FUNCTION = re.compile(r"<function=([^>\n]*)>(.*?)(?:</function>|\Z)", re.DOTALL)
+PARAMETER = re.compile(r"<parameter=([^>\n]*)>(.*?)</parameter>", re.DOTALL)
+UNFINISHED: Final = "the turn ended before the call did; write it again, more briefly"
+
+
+class WrittenCall(NamedTuple):
+    """A tool call as the model wrote it, which need not fit any tool.
+
+    Attributes:
+        start: Its position in the turn's text.
+        arguments: The decoded arguments, or their text if that is no JSON.
+        problem: Why it cannot be read at all, or "".
+    """
+
+    start: int
+    name: str = ""
+    arguments: Any = None
+    problem: str = ""
+
+
+def written_calls(
+    turn_text: str,
+    schemas: Mapping[str, Any],
+    parsed: ParsedCall | None = None,
+    *,
+    is_cut_off: bool = False,
+    reads_plain: bool = False,
+) -> Iterator[WrittenCall]:
+    """Yield a turn's tool calls that are written in the same format as its first call.
+
+    Other formats are ignored, so that tags in arguments or later prose are not mistaken for calls.
+
+    Args:
+        schemas: The JSON Schema of each tool's parameters, by the tool's name.
+        parsed: The calls that the inference engine already parsed, if any.
+        is_cut_off: Whether a length limit truncated the turn. Only an untruncated turn may omit its last
+            `</tool_call>`.
+        reads_plain: Whether `<name>value</name>` is a call.
+    """
+    names = list(schemas) if reads_plain else []
+    hidden = _blank_reasoning(turn_text, names)
+    firsts = [match for pattern in call_patterns(names) if (match := pattern.search(hidden))]
+    first = min(firsts, key=lambda match: match.start(), default=None)
+    start = first.start() if first else len(hidden) - len(hidden.lstrip())
+    if parsed is not None:
+        for each in (parsed, *parsed.following):
+            yield WrittenCall(start, each.name, _decoded(each.arguments or "{}"))
+    elif first is None:  # Text that is no JSON call of a known tool is ordinary output.
+        if (
+            hidden.startswith("{", start)
+            and (call := _read_json(start, without_thoughts(turn_text))).name in schemas
+        ):
+            yield call
+    else:
+        for number, match in enumerate(first.re.finditer(hidden)):
+            if is_closed(match) or (match.re is TAGGED and not is_cut_off):
+                yield _read_match(match, turn_text, schemas)
+            elif is_cut_off or match.re is FUNCTION or not number:
+                yield WrittenCall(match.start(), problem=UNFINISHED)
+
+
+def has_malformed_call(turn_text: str) -> bool:
+    """Return whether the text starts a tool call whose name and arguments cannot be parsed."""
+    return not all(isinstance(call.arguments, dict) for call in written_calls(turn_text, {}))
+
+
+def call_patterns(tool_names: Iterable[str]) -> tuple[re.Pattern[str], ...]:
+    """Return a regex for each tool call format. An unclosed call matches to the end of the text."""
+    names = "|".join(map(re.escape, tool_names)) or "(?!)"
+    return TAGGED, FUNCTION, re.compile(rf"<({names})>(.*?)(?:</\1>|\Z)", re.DOTALL)
+
+
+def is_closed(match: re.Match[str]) -> bool:
+    """Return whether a matched tool call includes its closing tag."""
+    return match.end(match.re.groups) < match.end()
+
+
+def without_thoughts(turn_text: str) -> str:
+    """Return a turn's text without its `<think>` blocks.
+
+    The first opening tag may be absent, because some chat templates put it in the prompt.
+    """
+    return "".join(turn_text[start:end] for start, end in _outside_reasoning(masked(turn_text)))
+
+
+def without_open_thought(turn_text: str) -> str:
+    """Return the text without a trailing unclosed `<think>` block."""
+    before, end, rest = masked(turn_text).rpartition("</think>")
+    return turn_text[: len(before + end + rest.partition("<think>")[0])]
+
+
+def _outside_reasoning(hidden: str) -> list[tuple[int, int]]:
+    """Return the spans of a masked text that are not reasoning."""
+    edges = [0, *(edge for match in THOUGHT.finditer(hidden) for edge in match.span()), len(hidden)]
+    spans = list(zip(edges[::2], edges[1::2], strict=True))
+    for number, (start, end) in enumerate(spans):
+        if (closing := hidden.find("</think>", start, end)) >= 0:
+            return [(closing + len("</think>"), end), *spans[number + 1 :]]
+    return spans
+
+
+def _blank_reasoning(turn_text: str, tool_names: Iterable[str]) -> str:
+    """Return the masked text with spaces in place of its reasoning, so that every position is kept."""
+    hidden, pieces, done = masked(turn_text, tool_names), list[str](), 0
+    for start, end in _outside_reasoning(hidden):
+        pieces += [" " * (start - done), hidden[start:end]]
+        done = end
+    return "".join(pieces)
+
+
+def _read_match(match: re.Match[str], said: str, schemas: Mapping[str, Any]) -> WrittenCall:
+    """Read the call at the position of `match`, which was found in a masked copy of the model output `said`."""
+    start = match.start()
+    if match.re is TAGGED:
+        if (function := FUNCTION.search(match.string, *match.span(1))) is None:
+            return _read_json(start, said[slice(*match.span(1))])
+        if not is_closed(function) or (not is_closed(match) and match.string[function.end() :].strip()):
+            return WrittenCall(start, problem=UNFINISHED)
+        match = function
+    name = match[1].strip()
+    if match.re is FUNCTION:
+        # Values are written on their own lines, so strip the surrounding line breaks.
+        texts = {
+            each[1]: said[slice(*each.span(2))].removeprefix("\n").removesuffix("\n")
+            for each in PARAMETER.finditer(match.string, *match.span(2))
+        }
+    else:
+        texts = {next(iter(schemas[name]["properties"]), ""): said[slice(*match.span(2))].strip()}
+    return WrittenCall(
+        start, name, {key: typed_argument(text, schemas.get(name), key) for key, text in texts.items()}
+    )
+
+
+def _read_json(start: int, text: str) -> WrittenCall:
+    try:
+        call = json.loads(text)
+    except (ValueError, RecursionError):
+        return WrittenCall(start, problem="what stands in <tool_call> is no JSON")
+    if not isinstance(call, dict) or not isinstance(call.get("name"), str):
+        return WrittenCall(start, problem="a call is a JSON object with name and arguments")
+    return WrittenCall(start, call["name"], _decoded(call.get("arguments", call.get("parameters", {}))))
+
+
+def _decoded(arguments: Any) -> Any:
+    if isinstance(arguments, str):  # OpenAI's API encodes arguments as a JSON string.
+        with contextlib.suppress(ValueError, RecursionError):
+            return json.loads(arguments)
+    return arguments
