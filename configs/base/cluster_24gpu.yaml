@@ -24,8 +24,6 @@ global_resource_planner:
   warmup_steps: 0 # a search after every step, so that short jobs record plans too
   plan_interval: 1
   min_history_size: 4
-policies:
-  recovery: {batch_collection_timeout_s: 1800}
 slurm: {time: "24:00:00"}
 executor:
   engines: {startup_timeout_s: 1800}

@@ -64,7 +64,7 @@ class Retries:
         view, most = self._view, config.batch_collection_max_retries
         aborted = sum(isinstance(each, AbortTurn) for each in step.actions)
         dropped = sum(
-            isinstance(each, DropTrajectory) and each.drop_reason is DropReason.COLLECTION_TIMEOUT
+            isinstance(each, DropTrajectory) and each.drop_reason is DropReason.REQUEUED
             for each in step.actions
         )
         if not (aborted or dropped) and (view.trainer.stepping or view.trainer.publishing):
@@ -72,7 +72,9 @@ class Retries:
         late = f"warning: no batch for step {view.trainer.version + 1} within {config.batch_collection_timeout_s:g} s"
         if self._num_retries >= most:
             self._num_retries = 0
-            self._warn(f"{late} and {most} retries; unfinished trajectories dropped: {aborted + dropped}")
+            self._warn(
+                f"{late} and {most} retries; trajectories of unfinished groups that are sampled again: {dropped}"
+            )
         else:
             self._num_retries += 1
             self._warn(

@@ -156,6 +156,7 @@ class RealWorld:
     status_out: TextIO | None = None
     _has_warned_of_prompts = _is_hopeless = _saves_at_end = is_saving = False
     _solved_note = ""
+    _bad_samples: UserError | None = None
 
     def __init__(
         self,
@@ -846,8 +847,7 @@ class RealWorld:
         is_last = version == self._plan.resolved.experiment.total_steps
         for line in self._constant_rewards.warnings(episodes, is_last=is_last):
             self.status.say(line)
-        for line in self._copied_samples.warnings(episodes):
-            self.status.say(line)
+        self._bad_samples = self._copied_samples.error(episodes) or self._gap.error
 
     def _record(self, step: Step) -> None:
         assert self._writer is not None
@@ -879,6 +879,9 @@ class RealWorld:
         """End the run if the policies abort, make no progress, or have state that cannot be saved."""
         if isinstance(step.event, ev.TrainStepFinished):
             self._checkpoints.heard.set()
+            if self._bad_samples:
+                self._give_up(self._bad_samples)
+                return
         if self._solved_note or self._ends_without_signal(step):
             return
         if hopeless := self.controller.view.failure or self._giving_up.on_step(step):

@@ -15,7 +15,7 @@ from libra.core.ids import DropReason
 from libra.core.step import Step
 
 _HANDLED_ELSEWHERE: Final = (DropReason.SKIPPED, DropReason.REQUEUED, DropReason.START_FAILED)
-_FAULTS: Final = (DropReason.TOO_MANY_FAILURES, DropReason.COLLECTION_TIMEOUT, DropReason.PROMPT_TOO_LONG)
+_FAULTS: Final = (DropReason.TOO_MANY_FAILURES, DropReason.PROMPT_TOO_LONG)
 _STEP_LIMIT_FACTOR: Final = 4
 """The number of drops allowed between train steps, as a multiple of the limit on consecutive drops. This
 second limit is needed because short trajectories may keep finishing while no whole group survives.

@@ -116,8 +116,8 @@ def next_token(context: Sequence[int], weights: int, vocab_size: int) -> int:
 
 
 def logprob_of(token: int) -> float:
-    """Return a fake log-prob that depends only on the token id."""
-    return -(token % 8 + 1) / 4.0
+    """Return a fake log-prob that depends only on the token id. It is near 0, since the mock is deterministic."""
+    return -(token % 8 + 1) / 1024
 
 
 class FakeEngine:

@@ -20,6 +20,7 @@ EARLIER_CONFIG: Final = "earlier_config"
 """The `run.json` key with the last attempt's config, which stands in for the `inputs` that it did not store."""
 _VERSION: Final = "schema_version"
 _EVALUATES_REPEATS: Final = "evaluates_repeats"
+_PRUNES_HELD_OUT: Final = "prunes_held_out"
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,19 +32,24 @@ class Sampling:
         separates_evaluation: Whether evaluation has random streams of its own.
         samples_held_out: Whether `max_tasks` takes a random sample, instead of the first tasks.
         evaluates_repeats: Whether each row of a repeated evaluation question is a task.
+        prunes_held_out: Whether evaluation leaves out training tasks, and repeated rows at temperature 0.
     """
 
     shares_problems: bool = True
     separates_evaluation: bool = True
     samples_held_out: bool = True
     evaluates_repeats: bool = True
+    prunes_held_out: bool = True
 
 
 def sampling_of(known: Mapping[str, Any]) -> Sampling:
     """Return the sampling of the run whose `run.json` has this content."""
     if (known.get(_VERSION) or 1) == 1:
-        return Sampling(False, False, False, False)
-    return Sampling(evaluates_repeats=bool(known.get(_EVALUATES_REPEATS)))
+        return Sampling(False, False, False, False, False)
+    return Sampling(
+        evaluates_repeats=bool(known.get(_EVALUATES_REPEATS)),
+        prunes_held_out=bool(known.get(_PRUNES_HELD_OUT)),
+    )
 
 
 def format_fields(known: Mapping[str, Any] | None, newest: int) -> dict[str, Any]:
@@ -54,10 +60,17 @@ def format_fields(known: Mapping[str, Any] | None, newest: int) -> dict[str, Any
         newest: The version of a new run's folder.
     """
     if known is None:
-        return {_VERSION: newest, _EVALUATES_REPEATS: True, CONFIG_VERSION_KEY: CONFIG_VERSION}
+        return {
+            _VERSION: newest,
+            _EVALUATES_REPEATS: True,
+            _PRUNES_HELD_OUT: True,
+            CONFIG_VERSION_KEY: CONFIG_VERSION,
+        }
     fields = {_VERSION: known.get(_VERSION) or 1, _EVALUATES_REPEATS: bool(known.get(_EVALUATES_REPEATS))}
     return fields | {
-        key: known[key] for key in (CONFIG_VERSION_KEY, KEPT_DEFAULTS, EARLIER_CONFIG) if key in known
+        key: known[key]
+        for key in (_PRUNES_HELD_OUT, CONFIG_VERSION_KEY, KEPT_DEFAULTS, EARLIER_CONFIG)
+        if key in known
     }
 
 

@@ -19,7 +19,7 @@ from libra.core.actions import (
     StartTrajectory,
     StopReplica,
 )
-from libra.core.ids import LIVE_PLACES, ActionId, DropReason, FailureKind, Place, ReplicaId, TrajectoryId
+from libra.core.ids import LIVE_PLACES, DropReason, FailureKind, Place, ReplicaId
 from libra.core.state import GONE
 from libra.core.views import ClusterView, ReplicaView
 from libra.policies.failure_rate import FailureRate
@@ -29,7 +29,7 @@ _ACTIVE: Final = frozenset(LIVE_PLACES) - {Place.BACKLOG, Place.FINISHED, Place.
 
 
 class CollectionWatch:
-    """A watchdog that retries, and eventually drops, trajectories when a batch takes too long to collect.
+    """A watchdog that retries turns, and eventually requeues their groups, when a batch takes too long.
 
     Args:
         timeout_s: The time allowed since the last train step ended or the run started, or 0 for no limit.
@@ -40,11 +40,9 @@ class CollectionWatch:
         self._max_retries = max_retries
         self._window = 0
         self._retries = 0
-        # (Trajectory, aborted turn) pairs to drop once the turn ends.
-        self._given_up: set[tuple[TrajectoryId, ActionId]] = set()
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Restart the batch timer after each train step, and retry or drop late trajectories when it fires."""
+        """Restart the batch timer after each train step, and retry or requeue late trajectories when it fires."""
         if self._timeout_s <= 0:
             return ()
         match event:
@@ -53,9 +51,6 @@ class CollectionWatch:
                 return (self._arm_timer(now),)
             case ev.TimerFired() if event.key == f"{_COLLECTION_KEY}{self._window}":
                 return self._on_timeout(now, view)
-            case ev.TurnFailed() if (event.trajectory_id, event.closes) in self._given_up:
-                self._given_up.discard((event.trajectory_id, event.closes))
-                return (_drop(event.trajectory_id),) if event.trajectory_id in view.trajectories else ()
             case _:
                 return ()
 
@@ -74,17 +69,14 @@ class CollectionWatch:
         gives_up = self._retries >= self._max_retries
         self._retries = 0 if gives_up else self._retries + 1
         why = f"no batch for {self._timeout_s:g} s"
-        for trajectory in list(view.trajectories.values()):
-            if trajectory.place is Place.GENERATING:
-                if gives_up:
-                    self._given_up.add((trajectory.trajectory_id, trajectory.submit_id))
-                yield AbortTurn(trajectory.trajectory_id, trajectory.submit_id, why)
-            elif gives_up and trajectory.place in _ACTIVE:
-                yield _drop(trajectory.trajectory_id)
-
-
-def _drop(trajectory_id: TrajectoryId) -> DropTrajectory:
-    return DropTrajectory(trajectory_id, DropReason.COLLECTION_TIMEOUT, "late for its batch, again and again")
+        late = [each for each in view.trajectories.values() if each.place in _ACTIVE]
+        if gives_up:  # Dropping only the late episodes would train on the short ones of each group.
+            yield from (
+                RequeueGroup(group_id, why) for group_id in dict.fromkeys(each.group_id for each in late)
+            )
+        else:
+            generating = [each for each in late if each.place is Place.GENERATING]
+            yield from (AbortTurn(each.trajectory_id, each.submit_id, why) for each in generating)
 
 
 _RESTART_KEY = "restart-replica:"
@@ -105,7 +97,7 @@ class RecoveryConfig:
     batch_collection_timeout_s: float = 0.0
     """How long to wait for the next batch after a train step before retrying the turns in flight. 0 waits forever."""
     batch_collection_max_retries: int = 2
-    """The number of consecutive batch timeout retries after which unfinished trajectories are dropped."""
+    """The number of consecutive batch timeout retries after which unfinished groups are sampled again."""
     training: bool = True
     max_failure_rate: float = 0.25
     """Stop the run if the environment or reward failed in more than this fraction of the last
@@ -147,8 +139,8 @@ class Recovery:
     - A lost replica restarts in place, at most `max_restarts` times, unless a policy had stopped it. If it
       cannot restart, `StopReplica` retires it and frees its GPUs.
     - If no train step starts within `batch_collection_timeout_s`, turns in flight are aborted and rerouted
-      with their tokens. After `batch_collection_max_retries` such retries, unfinished trajectories are
-      dropped and finished ones are kept.
+      with their tokens. After `batch_collection_max_retries` such retries, unfinished groups are sampled
+      again and complete ones are kept.
     """
 
     ignores = frozenset({ev.TurnFinished, ev.ToolReturned, ev.TrajectoryStarted})

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from executor.tasks.episodes import Episode
+from libra.core.errors import UserError
 
 _PREFIX_TOKENS: Final = 32
 """The prefix length to compare. Samples from the same random stream later diverge through rounding."""
@@ -19,7 +20,7 @@ _MIN_COPIES: Final = 3
 
 
 class CopiedSamples:
-    """A detector of GRPO groups whose samples start identically more often than chance. It warns once.
+    """A detector of GRPO groups whose samples start identically more often than chance.
 
     Only the first turns of trained samples are compared.
     """
@@ -28,10 +29,10 @@ class CopiedSamples:
         self._is_watching = is_watching
         self._num_copies, self._expected = 0, 0.0
 
-    def warnings(self, episodes: Sequence[Episode]) -> list[str]:
-        """Count the duplicates in a train step's episodes, and return a warning if there are too many."""
+    def error(self, episodes: Sequence[Episode]) -> UserError | None:
+        """Count the duplicates in a train step's episodes, and return an error if there are too many."""
         if not self._is_watching:
-            return []
+            return None
         groups: dict[tuple[int, int], dict[tuple[int, ...], float]] = {}
         for episode in sorted(episodes, key=lambda each: each.sample_index):
             if not episode.turns:
@@ -44,13 +45,13 @@ class CopiedSamples:
             self._num_copies += output in earlier
             earlier.setdefault(output, math.exp(min(0.0, logprob)) if math.isfinite(logprob) else 1.0)
         if not self._is_too_many():
-            return []
-        self._is_watching = False
-        return [
-            f"warning: {self._num_copies} samples began as copies of others in their group, where their "
+            return None
+        return UserError(
+            f"{self._num_copies} samples began as copies of others in their group, where their "
             f"probabilities allow about {self._expected:.1f}; the engines may share a random stream, so set "
-            "executor.sampling.seeded: true, or start each external engine with another seed"
-        ]
+            "executor.sampling.seeded: true, or start each external engine with another seed; the same "
+            "command then resumes"
+        )
 
     def _is_too_many(self) -> bool:
         count, mean = self._num_copies, max(_SLACK * self._expected, 1e-300)

@@ -9,11 +9,14 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final
 
+from libra.core.errors import UserError
+
 _ROUNDING: Final = {"float32": (1e-3, 1e-3), "bfloat16": (0.01, 0.1), "fp8": (0.05, 0.3)}
 """The lower and upper bounds on the mean log-prob gap attributed to rounding, by dtype. Within these bounds,
 the threshold depends on the first step's gap. A gap below the lower bound is always attributed to rounding.
 """
 _MARGIN: Final = 3.0
+_MAX_WRONG_STEPS: Final = 3
 _CALIBRATION_STALENESS: Final = 3.0
 """The length of the calibration period. A run's first steps measure how much staleness adds to the log-prob
 gap, until their mean staleness values sum to this.
@@ -25,6 +28,10 @@ class GapWatch:
 
     After a first warning, it warns whenever the gap doubles. `dtype` is the less precise of the trainer's and
     engines' dtypes.
+
+    Attributes:
+        error: Why the run must end, once several on-policy steps in a row had more of a gap than rounding ever
+            causes. The engines then do not sample from the trainer's weights.
     """
 
     def __init__(self, dtype: str, *, lora: bool, experts: bool) -> None:
@@ -32,6 +39,8 @@ class GapWatch:
         self._first: tuple[float, float] | None = None  # The gap and the entropy of the first step.
         self._staleness = self._lag = self._added = 0.0  # Sums over the staleness calibration steps.
         self._highest_lr = self._warned = 0.0
+        self._num_wrong_steps = 0
+        self.error: UserError | None = None
 
     def warning(self, version: int, staleness: float, figures: Mapping[str, Any]) -> str:
         """Process a train step's metrics, and return a warning if its log-prob gap is too large, or ""."""
@@ -48,6 +57,15 @@ class GapWatch:
             self._staleness, self._lag = self._staleness + staleness, self._lag + lag
             self._added += max(0.0, gap - first_gap)
         explained = min(most, max(least, rounding)) + _MARGIN * self._added * lag / (self._lag or math.inf)
+        self._num_wrong_steps = (
+            self._num_wrong_steps + 1 if not staleness and gap > max(most, explained) else 0
+        )
+        if self._num_wrong_steps >= _MAX_WRONG_STEPS:
+            self.error = UserError(
+                f"in {_MAX_WRONG_STEPS} steps in a row without staleness, the engines' and the trainer's log-probs "
+                f"differed, last by {gap:.2g} on average, where {self._dtype} explains at most {most:g}. Likely "
+                f"causes: {'; '.join(self._causes(gap > first_gap, False))}. Fix that, then the same command resumes"
+            )
         if gap <= max(explained, 2 * self._warned):
             return ""
         self._warned = gap

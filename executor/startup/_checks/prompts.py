@@ -23,7 +23,7 @@ length.
 
 
 def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
-    """Warn about overlong prompts and tasks that fail to start. Raise UserError if no task is usable.
+    """Warn about overlong prompts. Raise UserError for a task that cannot be used, unless `skip_bad_rows` is set.
 
     Tokenizing a large dataset takes minutes, so prompts that are certain to fit are mostly skipped.
     """
@@ -35,6 +35,8 @@ def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
     room = plan.config.sampling.max_new_tokens if plan.trainer.grpo.convention == "trl" else 1
     survey = _PromptScan(trial, tokens, experiment.heterogeneous_rollout.max_model_len, room)
     trial.run(survey.look)
+    for problem, place in survey.problems.items():
+        raise UserError(f"{problem} (first in {place})")
     for warning, place in survey.warnings.items():
         _LOG.warning("warning: %s (first in %s)", warning, place)
     if survey.faults:
@@ -43,8 +45,18 @@ def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
         if len(survey.faults) == survey.num_opened:
             raise UserError(f"{kind}: {first}")
         counts = f"{len(survey.faults):,} of {survey.num_opened:,} tasks tried"
-        _LOG.warning("warning: %s: %s; a run drops such episodes (%s)", kind, first, counts)
+        _skip_or_refuse(plan, f"{kind}: {first} ({counts})")
     _report_lengths(survey, plan)
+
+
+def _skip_or_refuse(plan: RunPlan, problem: str) -> None:
+    may_skip = getattr(getattr(plan.environment, "config", None), "skip_bad_rows", None)
+    if not may_skip:
+        skipping = (
+            () if may_skip is None else (", or set ", Key("workload.environment.skip_bad_rows"), ": true")
+        )
+        raise UserError(problem, fix=("fix or remove such tasks", *skipping))
+    _LOG.warning("warning: %s; a run leaves such tasks out", problem)
 
 
 def _report_lengths(survey: "_PromptScan", plan: RunPlan) -> None:
@@ -56,9 +68,7 @@ def _report_lengths(survey: "_PromptScan", plan: RunPlan) -> None:
         )
         if len(huge) == len(tasks):
             raise UserError(f"{found}; shorten it", place=place)
-        _LOG.warning(
-            "warning: %s: %s; such tasks are skipped (%d of %d)", place, found, len(huge), len(tasks)
-        )
+        _skip_or_refuse(plan, f"{place}: {found} ({len(huge):,} of {len(tasks):,} tasks)")
     enough = max([*survey.cramped, *survey.too_long.values()], default=0) + survey.room
     if survey.cramped:
         _LOG.warning(
@@ -89,7 +99,7 @@ class _PromptScan:
     Attributes:
         too_long: Overlong prompts' token counts, by task index.
         faults: Why each failed task did not start.
-        warnings: Where in the data each warning first occurred.
+        problems, warnings: Where in the data each fault of the chat template, and each warning, first occurred.
         oversized: The tasks too large to tokenize.
         cramped: The lengths of prompts that leave fewer than `room` tokens for the response.
     """
@@ -100,6 +110,7 @@ class _PromptScan:
         self.cramped: list[int] = []
         self.too_long: dict[int, int] = {}
         self.faults: dict[int, str] = {}
+        self.problems: dict[str, str] = {}
         self.warnings: dict[str, str] = {}
         self.num_opened = 0
 
@@ -122,7 +133,10 @@ class _PromptScan:
             )
             if not (is_sample or is_new or may_be_long):
                 continue
+            self.num_opened += 1
             length = await self._measure(index, task, is_new)
+            if self.faults.pop(index, None):  # Only a task that fails twice counts.
+                length = await self._measure(index, task, is_new)
             if is_sample and length:
                 added_tokens = max(
                     added_tokens, length - len(self._tokens.encode(str(task.text), plain=True))
@@ -137,7 +151,6 @@ class _PromptScan:
 
         A bad prompt in a data file raises UserError, unless `skip_bad_rows` is set.
         """
-        self.num_opened += 1
         prompt: Observation | None = None
         try:
             async with self._trial.episode(index) as (_, prompt):
@@ -146,6 +159,8 @@ class _PromptScan:
                     return 0
                 if not (length := len(self._tokens.first_prompt(prompt))):
                     raise UserError("first_prompt is empty")
+                if is_new and (problem := self._tokens.prompt_problem(prompt)):
+                    self.problems.setdefault(problem, _place(task, index))
                 for warning in self._tokens.prompt_warnings(prompt) if is_new else ():
                     self.warnings.setdefault(warning, _place(task, index))
                 return length

@@ -413,19 +413,28 @@ class ChatTokens:
         except UserError:  # The template requires the calls, so it does not ignore them.
             return False
 
+    def prompt_problem(self, observation: Observation) -> str:
+        """Return why the model cannot learn to use tools from a first prompt, or ""."""
+        if self.ignores_tools(observation):
+            return (
+                "the model's chat template ignores tools, so the prompt describes none; use a model that knows tool "
+                "calls, or set chat: false in workload.environment"
+            )
+        if self._ignores_calls(observation):
+            return (
+                "the model's chat template leaves out the tool_calls of earlier turns; use a model that knows tool "
+                "calls"
+            )
+        return ""
+
     def prompt_warnings(self, observation: Observation) -> list[str]:
-        """Return warnings about ways in which a first prompt would not reach the model as intended."""
-        found = {
-            "the model's chat template ignores tools, so the prompt describes none; use a model that knows tool "
-            "calls, or set chat: false in workload.environment": self.ignores_tools(observation),
-            "the model's chat template leaves out the tool_calls of earlier turns; use a model that knows tool "
-            "calls": self._ignores_calls(observation),
+        """Return warnings about ways in which a first prompt may not reach the model as intended."""
+        if not self._has_special_tokens(observation.messages):
+            return []
+        return [
             "a message holds the text of a special token, which is spelt out; if the prompts are already in the "
-            "model's format, set chat: false in workload.environment": self._has_special_tokens(
-                observation.messages
-            ),
-        }
-        return [text for text, applies in found.items() if applies]
+            "model's format, set chat: false in workload.environment"
+        ]
 
     @lru_cache(maxsize=16)  # noqa: B019 - as below
     def _num_ending_tokens_covered(self, ending: str, stop_token: int) -> int:

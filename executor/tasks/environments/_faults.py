@@ -40,7 +40,9 @@ _MACHINE_FAULTS = frozenset(
     (errno.EAGAIN, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC,
      errno.EHOSTUNREACH, errno.ENETUNREACH)
 )  # fmt: skip
-_STATUSES: dict[int, str] = dict.fromkeys((400, 413), REFUSED) | dict.fromkeys((429, 502, 503, 504), INFRASTRUCTURE)
+_STATUSES: dict[int, str] = dict.fromkeys((400, 413), REFUSED) | dict.fromkeys(
+    (429, 502, 503, 504), INFRASTRUCTURE
+)
 _MAX_CHAIN = 32
 
 

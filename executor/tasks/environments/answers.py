@@ -7,7 +7,7 @@ writing many.
 import re
 import string
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 
 from executor.tasks._prompts.actions import ANSWER
 from executor.tasks._prompts.written_calls import without_thoughts
@@ -147,16 +147,26 @@ def tagged_answer(text: str) -> str | None:
 def exact_match(said: str, golden: Iterable[str]) -> float:
     """Return 1 if the answer `said` matches a golden answer, and otherwise 0.
 
-    As in SQuAD, case, punctuation, articles and extra whitespace are ignored. An answer that consists only of
-    those, such as "A", always scores 0.
+    As in SQuAD, case, punctuation, articles and extra whitespace are ignored. A golden answer that consists
+    only of those, such as "A", keeps its articles. An empty answer never matches.
     """
-    words = normalized(said)
-    return float(bool(words) and any(words == normalized(answer) for answer in golden))
+    return float(any(bool(wanted) and words == wanted for words, wanted in _word_pairs(said, golden)))
 
 
 def f1_score(said: str, golden: Iterable[str]) -> float:
     """Return the best word-level F1 score of the answer `said` against the golden answers, as in SQuAD."""
-    return max((_f1(normalized(said), normalized(answer)) for answer in golden), default=0.0)
+    return max((_f1(*pair) for pair in _word_pairs(said, golden)), default=0.0)
+
+
+def _word_pairs(said: str, golden: Iterable[str]) -> Iterator[tuple[list[str], list[str]]]:
+    """Yield the words of `said` and of each golden answer, normalized only as far as leaves the latter a word."""
+    for answer in golden:
+        words = next((each for each in (normalized, _without_punctuation) if each(answer)), str.split)
+        yield words(said), words(answer)
+
+
+def _without_punctuation(answer: str) -> list[str]:
+    return answer.lower().translate(_PUNCTUATION).split()
 
 
 def normalized(answer: str) -> list[str]:

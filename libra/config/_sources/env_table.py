@@ -210,7 +210,7 @@ _ENGINES: Final = (
     Variable("GRP_BATCH_COLLECTION_TIMEOUT_S", "policies.recovery.batch_collection_timeout_s", NUMBER,
         "Seconds without a batch until turns in flight are retried; 0 waits forever."),
     Variable("GRP_BATCH_COLLECTION_MAX_RETRIES", "policies.recovery.batch_collection_max_retries", WHOLE,
-        "Retries before the late trajectories are dropped."),
+        "Retries before unfinished groups are sampled again."),
 )
 
 _ROUTING: Final = (

@@ -41,7 +41,7 @@ def test_a_short_outage_under_an_engine_a_rank_or_the_driver_costs_no_restart(
     run.assert_finishes(from_steps=[0])
     assert len(run.programs()) == 4
     # The stand-in engines give the same tokens for every sample, of which the run rightly warns.
-    incidents = [line for line in run.state.incidents if "began as copies" not in line]
+    incidents = run.state.incidents
     assert (incidents, run.events(ev.ReplicaLost), run.job.num_requeues) == ([], [], 0)
 
 

@@ -12,12 +12,15 @@ import torch.distributed as dist
 
 import executor
 from executor.config import resolve_for_executor
-from executor.runtime.world._group_rewards import await_group, score_groups
+from executor.runtime.world._group_rewards import group_input_of, score_group
+from executor.runtime.world.outages import Outages
 from executor.runtime.world.trainer import _samples_of
+from executor.runtime.world.trials import Trials
 from executor.startup.plan import make_plan
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import Schedule
-from executor.tasks.episodes import Episode, TurnTokens
+from executor.tasks.episodes import Episode, Turn, TurnTokens
+from executor.tasks.outcomes import Report
 from executor.trainer._fsdp.loading import local
 from executor.trainer._plans import plan_of
 from executor.trainer.batch import Softmax, TrainBatch
@@ -52,16 +55,21 @@ async def played(plan, step):
     experiment, tasks = plan.resolved.experiment, plan.environment.tasks
     size, episodes = experiment.n_samples, []
     for number, token_ids in enumerate(JOB["completions"][step], step * experiment.batch_size):
-        episode = Episode(number, number // size, number % size, tasks[number // size], finished=True)
+        episode = Episode(number, number // size, number % size, tasks[number // size])
         state = plan.environment.reset(episode.task, None)
         episode.extend_prompt(TOKENS.first_prompt(state.first_prompt))
         episode.extend_generated(TurnTokens(token_ids, [np.nan] * len(token_ids), [step] * len(token_ids)))
-        episode.turn_spans.append((episode.turn_start, len(episode.tokens)))
-        episode.finish_reasons.append("stop" if token_ids[-1] in TOKENS.stop_token_ids else "length")
-        await await_group(episode, state.step(TOKENS.decode(token_ids), token_ids), TOKENS, 60)
+        reason = "stop" if token_ids[-1] in TOKENS.stop_token_ids else "length"
+        episode.turns.append(Turn(episode.sequence, episode.turn_start, len(episode.tokens), reason))
+        end = state.step(TOKENS.decode(token_ids), token_ids)
+        own = end.own and await end.own.final_reward()
+        episode.report = Report(group_input=group_input_of(episode, end, own, TOKENS))
         episodes.append(episode)
-    groups = [episodes[start : start + size] for start in range(0, len(episodes), size)]
-    await score_groups(groups, Schedule.of(experiment, len(tasks)).state_at(step))
+    state = Schedule.of(experiment, len(tasks)).state_at(step)
+    for group in (episodes[start : start + size] for start in range(0, len(episodes), size)):
+        reports = await score_group([each.report for each in group], state, Trials(Outages(0)))
+        for episode, report in zip(group, reports, strict=True):
+            episode.settle(report, None)
     return episodes
 
 
@@ -90,7 +98,7 @@ async def trained(plan, place):
     for step in range(plan.resolved.experiment.total_steps):
         episodes = await played(plan, step)
         masks = map(plan.config.overlong.masked_sequences, episodes)
-        samples = tuple(_samples_of(e, 0.0, mask)[0] for e, mask in zip(episodes, masks, strict=True))
+        samples = tuple(_samples_of(e, e.reward, mask)[0] for e, mask in zip(episodes, masks, strict=True))
         batch = TrainBatch(samples, Softmax(plan.config.sampling.temperature))
         planned_step = plan_of(batch, plan.trainer)
         ids = [each.trajectory_id - episodes[0].trajectory_id for each in planned_step.samples]

@@ -29,7 +29,8 @@ class EpisodeEntry:
         turns: The tokens of each turn. An empty turn means that the context was full.
         version: The oldest weights that it met. It is set when its reward has been computed.
         failure: The fault that made a tool call or the reward raise, or "".
-        is_disturbed: Whether it hung, or ran out of context.
+        is_disturbed: Whether it hung, met an outage, or ran out of context.
+        original: For a replay, the entry of the episode that it repeats. A replay has no faults of its own.
     """
 
     prompt: int
@@ -43,6 +44,7 @@ class EpisodeEntry:
     calls: list[Work] = field(default_factory=list)
     reward: Work | None = None
     is_disturbed: bool = False
+    original: "EpisodeEntry | None" = None
 
 
 @dataclass

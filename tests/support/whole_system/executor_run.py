@@ -75,7 +75,7 @@ class ExecutorRun:
                 raise StuckError from None
             if ending and ending.status is Exit.DONE:
                 return
-            if ending and self._has_nothing_to_train(ending):
+            if ending and (self._has_nothing_to_train(ending) or self._has_found_copies(ending)):
                 raise StuckError
             if not ending and "data_changes" in scene.happened and not scene.job.is_playback:
                 self._try_other_tasks()
@@ -90,6 +90,9 @@ class ExecutorRun:
         job = self._scene.job
         may_run_out = job.get("workload.max_prompts") and job.get("policies.training.dynamic_sampling")
         return may_run_out and "no train step was made" in ending.why and "equal_rewards" in ending.why
+
+    def _has_found_copies(self, ending):
+        return self._scene.job.samples_copies and "began as copies" in ending.why
 
     def _try_other_tasks(self):
         """A checkpoint knows its prompts by position, so a resume must reject other ones."""
@@ -233,6 +236,8 @@ class ExecutorRun:
                 self._cluster.preempted.set()
                 for engine in self._cluster.alive:
                     self._strike(engine, "dies")
+            case "outage":
+                scene.begin_outage(self._loop.time())
             case "report":
                 self._loop.call_soon(self._read_result)
             case "no_signal":

@@ -34,6 +34,7 @@ RUN_FAULTS = [
     "gap_jumps",  # In one step, the trainer's log-probs are far from the engines'.
     "no_signal",  # In two steps, no group has anything to learn from.
     "data_changes",  # The run is killed, and the user first tries to resume it with other tasks.
+    "outage",  # Sandboxes, tools, graders or all of them are down for up to a minute.
     "gain_lost",  # The final model keeps only half of what was learned.
     *["report"] * 2,  # Someone reads the run's result while it runs.
 ]

@@ -6,6 +6,7 @@ import traceback
 from collections import Counter
 from contextvars import ContextVar
 
+from executor.tasks.tools.result import EnvironmentFailed
 from tests.support.whole_system.books import Books
 from tests.support.whole_system.faults import EPISODE_FAULT_RATE
 
@@ -36,6 +37,7 @@ class Scene:
         self.on_tick = lambda: None
         self.open_episodes = set()
         self._armed = Counter()
+        self._outage = None
 
     @property
     def books(self):
@@ -71,6 +73,20 @@ class Scene:
         if is_armed and not self.is_killed:
             self.struck.add(fault)
         return is_armed
+
+    def begin_outage(self, now_s):
+        """Take one service or all of them down. An outage does not outlast its attempt, whose clock it uses."""
+        services = self.rng.choice([("start",), ("tool",), ("grader",), ("start", "tool", "grader")])
+        error = self.rng.choice([ConnectionRefusedError, EnvironmentFailed])
+        self._outage = self.books, now_s + self.rng.uniform(0, 60), services, error
+
+    def outage_of(self, service, now_s):
+        """Return the error with which a service fails now, or None if it is up."""
+        books, until_s, services, error = self._outage or (None, 0, (), None)
+        if books is not self.books or now_s >= until_s or service not in services:
+            return None
+        self.struck.add("outage")
+        return error(f"the {service} service is down")
 
     def strikes_episode(self, fault):
         """Return whether one of the job's episode faults strikes now."""

@@ -8,7 +8,7 @@ import pytest
 
 from executor.config import resolve_for_executor
 from executor.tasks.environments.base import End, Observation, Task, TurnRules
-from executor.tasks.episodes import Episode
+from executor.tasks.episodes import Episode, TokenSequence, Turn
 from libra.config._executor.overlong import OverlongConfig
 from libra.config.document import load_document
 from libra.core.ids import EndReason
@@ -156,7 +156,9 @@ def test_a_real_task_without_signal_stops_with_one_line(tmp_path):
 
 def episode_of(*spans: tuple[int, int], last: str = "stop", **more) -> Episode:
     reasons = ["length"] * (len(spans) - 1) + [last]
-    return Episode(0, 0, 0, None, turn_spans=list(spans), finish_reasons=reasons, **more)
+    sequence = TokenSequence(generated=[True] * spans[-1][1], **more)
+    turns = [Turn(sequence, *span, reason) for span, reason in zip(spans, reasons, strict=True)]
+    return Episode(0, 0, 0, None, turns=turns)
 
 
 @pytest.mark.parametrize(

@@ -135,7 +135,7 @@ class Filling:
         if without_fix:
             yield f"{without_fix:,} rows have no true fix in a column {' or '.join(COLUMNS)}"
         if unsolvable:
-            yield "workload.environment.skip_unsolvable: true leaves out those that do not"
+            yield "a run leaves out those that do not, unless workload.environment.skip_unsolvable is false"
 
     async def _fill_all(self) -> None:
         by_image: dict[str, list[DataRow]] = {}

@@ -64,8 +64,7 @@ def load_with_images(
     notes: list[str] = []
     if unsolvable := sum(map(bool, problems)):
         notes.append(
-            f"warning: the true fixes of {unsolvable:,} tasks do not earn 1 ({Path(images_path, FIXES_FILE)}); "
-            "skip_unsolvable: true leaves them out"
+            f"the true fixes of {unsolvable:,} tasks do not earn 1 ({Path(images_path, FIXES_FILE)})"
         )
     if untried := problems.count(None):
         notes.append(f"the true fixes of {untried:,} tasks were not tried; `{FILL_COMMAND}` does that")

@@ -24,13 +24,16 @@ _IN_SLURMS_CGROUP: Final = (
 )
 
 
-async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, needs_all: bool) -> list[str]:
+async def check_containers(
+    runtime: ContainerRuntime, images: Sequence[str], *, has_folder: bool, skips: bool
+) -> list[str]:
     """Check that containers start and are isolated from the host, and return notes and warnings.
 
     Only images that look damaged and the first few others are tried.
 
     Args:
-        needs_all: Treat any image that fails to start as an error.
+        has_folder: Whether the images come from `images_path`, where all must start.
+        skips: Whether any other image that fails to start only costs its episodes.
 
     Raises:
         UserError: If none of the first few images starts, or containers reach more than the job names.
@@ -49,15 +52,16 @@ async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, 
             break
     if exposure is None and problems[-1].endswith(NETWORK_FIX):
         raise UserError(problems[-1], key="workload.environment.sandbox.network")
-    if exposure is None or (problems and needs_all):
-        if not needs_all:
+    if exposure is None or (problems and (has_folder or not skips)):
+        if not has_folder:
             fix = f"check docker_image in the data, and that {runtime.backend} can start it on this machine"
+            fix += ", or set skip_bad_rows: true" if exposure else ""
         elif needs_unpacking(problems[0]):
             fix = f"SIF files cannot be mounted here, so run `{FILL_COMMAND} --unpacked`"
         else:
             fix = "if the image is damaged, delete it and fill the folder again"
-        others = f" (and {len(problems) - 1} more like it)" if needs_all and problems[1:] else ""
-        key = "images_path" if needs_all else "backend"
+        others = f" (and {len(problems) - 1} more like it)" if has_folder and problems[1:] else ""
+        key = "images_path" if has_folder else "backend"
         raise UserError(f"{problems[0]}{others}; {fix}", key=f"workload.environment.{key}")
     exposed = judge_exposure(exposure, runtime)
     if runtime.config.network and not exposure.has_network and NETWORK not in runtime.commands.start:

@@ -55,10 +55,7 @@ def _check_tokens(scene, sample, version):
     scene.require(
         all(oldest <= each < version for each in versions), "the staleness bound is broken", versions
     )
-    # A trajectory whose replica is lost or stopped continues on another, which may have newer weights.
-    may_mix = (
-        job.get("partial_rollout", True) or job.get("global_resource_planner") or scene.books.engine_faults
-    )
+    may_mix = job.get("partial_rollout", True)
     scene.require(may_mix or len(versions) <= 1, "versions mix without partial_rollout", versions)
     scene.require(
         len(sample.tokens) <= job.get("heterogeneous_rollout.max_model_len"), "a sample is too long"

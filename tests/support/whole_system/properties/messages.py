@@ -23,8 +23,9 @@ _CAUSES = {
     "the training data changed": set(),
     "showed different first prompts": set(),
     "cannot be continued exactly": set(),
-    "running into a limit can pay": set(),
-    "are also training tasks": set(),
+    "made its episode fail": set(),
+    "waiting for a service": {*_EPISODE_FAILURES, "outage"},
+    "evaluation tasks are also training tasks": set(),
     "cannot be shared in memory": {"worker_fails"},
     "did not end within": set(),
     "an episode failed and was dropped": _EPISODE_FAILURES,
@@ -127,7 +128,7 @@ def check_messages(scene, said):
         is_missing = fault in scene.struck and warning not in said and "kill" not in faults
         scene.require(not is_missing, f"a missing warning: {warning}")
     if any(_num_sure_copies(books) >= _ENOUGH_COPIES for books in scene.attempts if books.record):
-        scene.require(job.is_playback or "began as copies" in said, "a missing warning: began as copies")
+        scene.require(job.is_playback or "began as copies" in said, "copies do not stop the run")
     for books in scene.attempts:
         for at_s, text, engine in books.errors if books.record and books.steps else ():
             is_late = at_s > books.steps[-1].started_s - _RETRY_S

@@ -170,7 +170,7 @@ def test_a_broken_engine_fails_its_pipeline_and_frees_the_gpu(tmp_path, fault, s
         assert [run.prompts(name) for name in "ab"] == [list(range(12))] * 2
         incidents = RunState.read(run.root / "pipelines/a").incidents
         # The stand-in engines give the same tokens for every sample, of which the run rightly warns.
-        assert message in [line for line in incidents if "began as copies" not in line][-1]
+        assert message in incidents[-1]
 
 
 def test_a_shutdown_that_hangs_is_cut_off(tmp_path, monkeypatch):

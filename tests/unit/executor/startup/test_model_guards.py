@@ -71,6 +71,19 @@ def test_a_run_warns_of_its_gap_and_goes_on(tmp_path, capsys):
     assert re.findall(r"warning: step (\d+): the engines' and the trainer's log-probs", said) == ["2"]
 
 
+def test_a_gap_that_lasts_without_staleness_stops_the_run_after_a_checkpoint(tmp_path):
+    class Apart(FakeTrainer):
+        async def step(self, batch, version):
+            return replace(
+                await super().step(batch, version), logprob_diff_mean=0.3 * (version not in (1, 4))
+            )
+
+    sets = "max_head_offpolicyness=0", "total_steps=9", "executor.checkpoint.interval_steps=0"
+    run = run_fake(tmp_path, *sets, trainer=Apart())
+    assert str(run.outcome.error).startswith("in 3 steps in a row without staleness")
+    assert [path.name for path in run.root.glob("checkpoints/step-*")] == ["step-000007"]
+
+
 def test_a_step_without_tokens_says_nothing_about_the_gap():
     watch = GapWatch("bfloat16", lora=False, experts=False)
     assert not watch.warning(1, 0.0, {"logprob_diff_mean": 0.0, "num_tokens": 0, "lr": 1.0})

@@ -203,9 +203,8 @@ def test_a_batch_that_is_late_is_tried_again_and_what_has_finished_stays():
     assert (timer.at_s, abort.trajectory_id) == (600.0, running)
     assert board.ask(policy, board.fail_turn(running, ABORTED)) == []  # the router's, with its tokens
     board.submit(running)
-    assert late(board, policy)[1].trajectory_id == running
-    (drop,) = board.ask(policy, board.fail_turn(running, ABORTED))
-    assert (drop.trajectory_id, drop.drop_reason) == (running, DropReason.COLLECTION_TIMEOUT)
+    group_id = board.state.trajectories[running].group_id
+    assert late(board, policy)[1] == act.RequeueGroup(group_id, "no batch for 300 s")
     assert list(board.state.complete_groups) == [7]
 
 
@@ -217,7 +216,7 @@ def test_who_sits_in_a_tool_is_given_up_with_the_last_retry_and_a_step_starts_th
     board.complete(7)
     board.ask(policy, board.train(7))
     assert [type(a) for a in late(board, policy)] == [act.SetTimer]
-    assert [type(a) for a in late(board, policy)] == [act.SetTimer, act.DropTrajectory]
+    assert [type(a) for a in late(board, policy)] == [act.SetTimer, act.RequeueGroup]
 
 
 def test_no_limit_sets_no_timer():

@@ -97,7 +97,7 @@ def test_retries_and_drops_of_a_late_batch_are_incidents(tmp_path, monkeypatch):
     late = [line.partition("no batch for step 1 within 0.3 s")[2] for line in incidents]
     assert late[0].startswith("; retry 1 of 2")
     assert late[1].startswith("; retry 2 of 2")
-    assert late[2].startswith(" and 2 retries; unfinished trajectories dropped: ")
+    assert late[2].startswith(" and 2 retries; trajectories of unfinished groups that are sampled again: ")
 
 
 def test_a_dead_run_shows_its_last_wait_and_no_plan_under_way(tmp_path, capsys):

@@ -77,9 +77,9 @@ def test_a_shortened_turn_keeps_the_experts_of_its_tokens():
     episode.extend_prompt([1, 2])
     for rows in (np.arange(4), np.arange(4, 7)):  # Two attempts of three tokens each.
         episode.extend_generated(TurnTokens([7] * 3, [0.0] * 3, [0] * 3, rows))
-    episode.shorten_turn(2)
-    assert (episode.tokens, episode.versions) == ([1, 2, 7, 7], [-1, -1, 0, 0])
-    assert np.concatenate(episode.routed_experts).tolist() == [0, 1, 2]
+    episode.sequence.truncate(4)
+    assert (episode.tokens, episode.sequence.versions) == ([1, 2, 7, 7], [-1, -1, 0, 0])
+    assert np.concatenate(episode.sequence.routed_experts).tolist() == [0, 1, 2]
 
 
 RAMBLE = " and so on" * 100

@@ -12,7 +12,7 @@ import pytest
 from executor.system.launchers.base import NodeLost
 from executor.system.launchers.local import LocalLauncher
 from executor.tasks.builtin.r2e_gym import R2EGym
-from executor.tasks.environments._endings import ending_after
+from executor.tasks.environments._failures import failure_of
 from executor.tasks.environments.base import call_tool
 from executor.tasks.environments.registry import find_environment
 from executor.tasks.tools._slots import slots_by_cores
@@ -112,7 +112,7 @@ def test_a_lost_node_costs_only_its_groups_and_a_dead_server_is_replaced(cluster
         cluster.lose(lost)
         with pytest.raises(EnvironmentFailed) as failure:
             await running
-        assert ending_after(failure.value) == "node_lost"
+        assert failure_of(failure.value, "turn").ending == "node_lost"
         with pytest.raises(NodeLost):
             await episodes[1].step("done", ()).final_reward()
         assert (await shell(episodes[2], "cat note")).payload == "kept\n"
@@ -123,7 +123,7 @@ def test_a_lost_node_costs_only_its_groups_and_a_dead_server_is_replaced(cluster
         alive.server.kill()
         with pytest.raises(EnvironmentFailed, match="the server of its repositories ended") as failure:
             await shell(episodes[2])
-        assert ending_after(failure.value) == ""
+        assert failure_of(failure.value, "turn").ending == ""
         alive.server.wait()
         assert (await shell(episode_of(environment, 2))).status is ToolStatus.SUCCESS
 
@@ -213,7 +213,7 @@ def test_a_run_samples_the_groups_of_a_lost_node_again(cluster, tmp_path, monkey
                               "executor.trainer.max_seq_length_tokens=512")  # fmt: skip
 
     async def lose_a_busy_node(run):
-        while not any(len(each.turn_spans) == 1 and each.turn for each in run.world.store._episodes.values()):
+        while not any(len(each.turns) == 1 and each.turn for each in run.world.store._episodes.values()):
             await asyncio.sleep(0)
         link = next(link for link in plan.environment._pool._links.values() if link.groups)
         cluster.lose(link.node)
