@@ -210,10 +210,20 @@ soak-verl: .venv-verl/.installed  ## verl's own trainer through Libra on CPU eng
 	  .venv-verl/bin/python -m pytest -p no:nbmake -rsfEP $(ARGS) tests/in_verl
 	$(PY) -m benchmarks.frameworks.verl_calls --gate
 
+CODEX_VERSION = 0.177.4
+.venv-codex/.installed:
+	npm install --no-audit --no-fund --prefix $(@D) @openai/codex@$(CODEX_VERSION)
+	@touch $@
+
+# Codex may call its makers, so it gets a network namespace with only loopback.
+soak-codex: .venv-codex/.installed  ## the Codex CLI as an agent, from npm into .venv-codex; needs unshare and ip
+	LIBRA_SOAK=1 unshare --map-root-user --net sh -ec 'ip link set lo up; exec "$$@"' sh \
+	  $(PY) -m pytest -p no:nbmake -rsfE $(ARGS) tests/real/test_codex.py
+
 soak-tests: .venv-agents/.installed .venv-frameworks/.installed .venv-trl/.installed  ## all tests with their repeats, and property tests with their full number of random examples
 	+@LIBRA_SOAK=1 tools/stages.sh "make soak-tests:600" uncompiled test-fast test-real notebooks test-compiled uncompiled
 
-soak: $(STAMPS)/dev soak-tests soak-newest soak-verl test-emulated test-emulated-oldest bench-timed  ## the long runs: seeds, scale, every experiment with its replay
+soak: $(STAMPS)/dev soak-tests soak-newest soak-verl soak-codex test-emulated test-emulated-oldest bench-timed  ## the long runs: seeds, scale, every experiment with its replay
 	$(PY) -m benchmarks.speed.engine_script 0 20000
 	$(PY) -m benchmarks.speed.scale --case steps100,gpus1008 --reps 1
 	$(PY) -m benchmarks.speed.sweep --cells 40
@@ -236,4 +246,4 @@ soak: $(STAMPS)/dev soak-tests soak-newest soak-verl test-emulated test-emulated
 	else echo "no $(DATA): the trace experiments are left out"; fi
 
 clean:
-	rm -rf $(VENV) $(GPU_VENV) .venv-gpu-oldest .venv-agents .venv-frameworks .venv-trl .venv-newest .venv-verl runs build .compiled *.egg-info .pytest_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(GPU_VENV) .venv-gpu-oldest .venv-agents .venv-frameworks .venv-trl .venv-newest .venv-verl .venv-codex runs build .compiled *.egg-info .pytest_cache .ruff_cache .hypothesis

@@ -336,6 +336,7 @@ class TrajectoryScored:
         waited_s: The time that the group's scoring was queued for a concurrency slot.
         is_placeholder: Whether `reward` is only a placeholder, as in `TrajectoryFinished`.
         fault: The error that the model's answer caused, if `reward` is the penalty for that.
+        ending: Why the episode ended, which scoring may have changed, or empty if unknown.
     """
 
     trajectory_id: TrajectoryId
@@ -344,6 +345,7 @@ class TrajectoryScored:
     waited_s: float = 0.0
     is_placeholder: bool = False
     fault: str = ""
+    ending: str = ""
 
 
 @value

@@ -46,7 +46,9 @@ def test_every_key_that_changes_scheduling_is_drawn_or_has_a_reason():
 
 def test_a_failing_seed_prints_its_job_and_the_command_that_repeats_it(tmp_path, monkeypatch):
     right = trainer._samples_of
-    monkeypatch.setattr(trainer, "_samples_of", lambda episode, penalty, masked: right(episode, 1, masked))
+    monkeypatch.setattr(
+        trainer, "_samples_of", lambda episode, reward, masked: right(episode, reward + 1, masked)
+    )
     seed = next(seed for seed in range(100) if not draw(seed).is_playback)
     report = str(play(draw(seed), tmp_path))
     assert f"seed {seed}: a sample has another reward than it earned" in report

@@ -85,7 +85,7 @@ def test_each_delivered_token_is_trained_once_under_its_prompt_and_evaluation_co
     for each in samples:
         tokens, positions = each.tokens.tolist(), each.loss_mask.nonzero()[0]
         trained[each.trajectory_id].update(hash(tuple(tokens[: i + 1])) for i in positions)
-        assert each.rollout_logprobs[positions].tolist() == [-(tokens[i] % 8 + 1) / 4 for i in positions]
+        assert each.rollout_logprobs[positions].tolist() == [-(tokens[i] % 8 + 1) / 1024 for i in positions]
     assert trained == wanted
     assert len(log) > len(received)  # Some answers were never received.
     assert any(tokenizer.encode(tokenizer.decode(turn.output)) != turn.output for turn in log)

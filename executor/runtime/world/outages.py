@@ -70,8 +70,8 @@ class Outages:
             self._waits.remove(wait)
             self.note_up(wait)
             if not self._waits and self._shown_s is not None:
-                self.say(f"no episode waits for a service any more, after {now_s() - self._shown_s:.0f} s")
-                self._shown_s = None
+                waited_s, self._shown_s = now_s() - self._shown_s, None
+                self.say(f"no episode waits for a service any more, after {waited_s:.0f} s")
 
     def note_down(self, wait: Wait, failure: Failure) -> None:
         """Record that the service of a wait is down, or raise `OutageError` if that has lasted too long."""

@@ -123,5 +123,5 @@ class CompleteGroups:
                 outcome, is_placeholder = each.outcome, has_masked_placeholder(self._overlong, each)
                 fault = outcome.message if isinstance(outcome, Penalized) and outcome.is_fault else ""
                 scored = each.trajectory_id, each.reward, each.error, report.waited_s
-                self._emit(ev.TrajectoryScored(*scored, is_placeholder, fault))
+                self._emit(ev.TrajectoryScored(*scored, is_placeholder, fault, each.ending))
         self.look_at(group_id)  # The group may have been requeued and finished again meanwhile.

@@ -62,8 +62,10 @@ class R2EGymConfig:
     """A folder with a SIF file or an unpacked image for each image in the dataset, so that Apptainer needs no
     registry. `python -m executor images` populates it.
     """
-    skip_unsolvable: bool = False
-    """Skip rows whose reference fix did not earn a reward of 1 when `images_path` was populated."""
+    skip_unsolvable: bool | None = None
+    """Skip rows whose reference fix did not earn a reward of 1 when `images_path` was populated. Null
+    means true if there is an `images_path`.
+    """
     all_nodes: bool = False
     """Spread the episodes' commands over all nodes of the job."""
     slots_per_node: int = 0

@@ -29,7 +29,9 @@ class DatasetConfig:
     reward_concurrency: int = 8
     """Maximum concurrent calls of the reward function, each in its own process."""
     reward_on_error: float | None = None
-    """The reward given to each completion if its reward call fails; null drops those completions instead."""
+    """The reward given to each completion if its reward call fails; null gives the lowest reward to
+    the completion that causes the failure.
+    """
     system_prompt: str = ""
     """System message for rows that have none."""
     chat: bool | None = True
@@ -132,7 +134,7 @@ class SearxngConfig:
     engines: str = ""
     """Comma-separated search engines; empty uses the server's defaults."""
     outage_limit_s: float = 240.0
-    """How long searches wait for a server that is down before their episodes are dropped."""
+    """How long episodes wait for this server while it is down, in place of `executor.outage_limit_s`."""
 
     def __post_init__(self) -> None:
         if self.url and not self.url.startswith(("http://", "https://")):

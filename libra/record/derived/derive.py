@@ -286,7 +286,9 @@ class Deriver:
 
     def _scored(self, event: ev.TrajectoryScored) -> None:
         life = self._lives[event.trajectory_id]
-        if event.error and life.ending:
+        if event.ending:
+            life.ending = event.ending
+        elif event.error and life.ending:
             life.ending = Ending.NO_VERDICT.value
         life.reward = event.reward
         life.rewarded(self.now_s, self.now_s - life.finished_s, event.waited_s)

@@ -95,7 +95,9 @@ def test_what_is_trained_on_is_what_the_engines_said(tmp_path, mode):
         assert sample.loss_mask.sum() == sum(turn.output_tokens for turn in own)
         assert len(sample.tokens) == own[-1].prompt_tokens + own[-1].output_tokens
         said = sample.tokens[sample.loss_mask]
-        assert sample.rollout_logprobs[sample.loss_mask].tolist() == [-(t % 8 + 1) / 4 for t in said.tolist()]
+        assert sample.rollout_logprobs[sample.loss_mask].tolist() == [
+            -(t % 8 + 1) / 1024 for t in said.tolist()
+        ]
         assert not sample.rollout_logprobs[~sample.loss_mask].any()
     assert {e.version for e in of(events, ev.WeightsLoaded)} == {1, 2}
     assert_replays(run)

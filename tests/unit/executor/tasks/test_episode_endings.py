@@ -91,14 +91,14 @@ def test_an_unknown_ending_is_refused(tmp_path):
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({"where": "score"}, {"answer": 23, "no_verdict": 1}),
-        ({"where": "nan"}, {"answer": 23, "no_verdict": 1}),
-        ({"where": "tool"}, {"answer": 23, "failed": 1}),
+        ({"where": "score"}, {"answer": 24}),
+        ({"where": "nan", "episodes": [], "tasks": [1]}, {"answer": 16, "no_verdict": 8}),
+        ({"where": "step", "episodes": [], "tasks": [1]}, {"answer": 16, "failed": 8}),
         ({"where": "", "max_tokens": 0}, {"tokens": 24}),
     ],
 )
 def test_an_environment_that_gives_no_reason_has_one(tmp_path, settings, expected):
-    run = run_fake(tmp_path, flaky(**settings), "workload.max_prompts=6")
+    run = run_fake(tmp_path, flaky(**settings), "workload.max_prompts=6", "workload.shuffle=false")
     assert pd.DataFrame([row["endings"] for row in run.steps]).sum().to_dict() == expected
 
 
@@ -115,5 +115,7 @@ def test_an_environment_that_gives_no_reason_has_one(tmp_path, settings, expecte
     ],
 )
 def test_an_outside_agent_has_one(tmp_path, row, settings, ending):
-    plan = test_agents.plan_for(tmp_path, [row], "workload.max_prompts=1", **settings)
+    plan = test_agents.plan_for(
+        tmp_path, [row], "workload.max_prompts=1", "executor.outage_limit_s=0", **settings
+    )
     assert recorded(test_agents.play(tmp_path, plan)) == {ending}

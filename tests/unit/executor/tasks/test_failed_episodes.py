@@ -1,4 +1,4 @@
-"""A fault of the environment costs one trajectory; prompts that do not fit are skipped; changed data is noticed."""
+"""A fault of the environment is retried; prompts that do not fit are skipped; changed data is noticed."""
 
 import json
 
@@ -12,38 +12,45 @@ from libra.policies.failure_rate import FailureRate
 from libra.record.reader import Run
 from sim.validation.replay import replay
 from tests.support.fake_run import run_fake
+from tests.support.virtual_time import use_virtual_time
 from tests.unit.executor.tasks.flaky_environment import flaky
 
 
 @pytest.mark.parametrize(
     "where", ["reset", "step", "tool", "connection", "disk", "observe", "score", "nan", "none"]
 )
-def test_one_fault_costs_one_trajectory(tmp_path, capsys, where):
-    run = run_fake(tmp_path, flaky(where=where), "policies.training.dynamic_sampling=true")
+def test_a_passing_fault_costs_nothing(tmp_path, where):
+    run = run_fake(tmp_path, flaky(where=where))
     assert (run.outcome.reason, run.outcome.error) == (EndReason.STEPS_DONE, None)
-    trained = {sample.trajectory_id for batch in run.trainer.batches.values() for sample in batch.samples}
-    assert trained & {0, 1, 2, 3} == {0, 2, 3}
-    reason = "start_failed" if where == "reset" else "environment_failed"
-    assert [step["dropped"] for step in run.steps if step["dropped"]] == [{reason: 1}]
-    assert "warning: an episode failed and was dropped (1 so far): " in capsys.readouterr().err
+    samples = [sample for batch in run.trainer.batches.values() for sample in batch.samples]
+    assert {sample.trajectory_id for sample in samples} >= {0, 1, 2, 3}
+    assert not any(step["dropped"] or step["limits"] for step in run.steps)
     assert replay(run.outcome.attempt).difference == ""
 
 
 @pytest.mark.parametrize(
-    ("where", "is_scored"), [("step", True), ("none", True), ("score", False), ("tool", False)]
+    ("where", "dropped"),
+    [("step", ""), ("none", ""), ("tool", "environment_failed"), ("reset", "start_failed")],
 )
-def test_a_fault_after_a_cut_off_turn_is_scored_unless_it_is_the_infrastructures(tmp_path, where, is_scored):
-    run = run_fake(tmp_path, flaky(where=where, max_tokens=0), "executor.limit_reward=-2")
-    rewards = {
-        each.trajectory_id: each.reward for batch in run.trainer.batches.values() for each in batch.samples
-    }
-    assert rewards.get(1) == (-2 if is_scored else None)
-    assert [step["limits"] for step in run.steps if step["limits"]] == [{"tokens": 1}] * is_scored
-    assert any(step["dropped"] for step in run.steps) != is_scored
+def test_a_lasting_fault_after_a_cut_off_turn_is_scored_unless_it_is_the_environments(
+    tmp_path, monkeypatch, capsys, where, dropped
+):
+    use_virtual_time(monkeypatch)
+    sets = "executor.limit_reward=-2", "workload.shuffle=false", "workload.max_prompts=4"
+    run = run_fake(tmp_path, flaky(where=where, max_tokens=0, episodes=[], tasks=[1]), *sets, limit_s=300)
+    rewards = [
+        each.reward for batch in run.trainer.batches.values() for each in batch.samples if each.group_id == 1
+    ]
+    assert rewards == ([] if dropped else [-2] * 4)
+    assert [reason for step in run.steps for reason in step["dropped"]] == [dropped] * bool(dropped)
+    assert ("warning: an episode failed and was dropped (1 so far): " in capsys.readouterr().err) == bool(
+        dropped
+    )
 
 
-@pytest.mark.parametrize("where", ["reset", "score"])
-def test_the_run_stops_past_the_rate(tmp_path, where):
+@pytest.mark.parametrize("where", ["reset", "step"])
+def test_the_run_stops_past_the_rate(tmp_path, monkeypatch, where):
+    use_virtual_time(monkeypatch)
     run = run_fake(tmp_path, flaky(where=where, episodes=[]), "policies.recovery.failure_window=20")
     assert str(run.outcome.error).startswith("6 of the last 6 episodes failed, the last with: ")
     assert not run.trainer.batches
@@ -64,18 +71,22 @@ def evaluation(**settings) -> str:
     return f"executor.evaluation={json.dumps({'environment': settings})}"
 
 
-@pytest.mark.parametrize(("episodes", "num_failed"), [([3], 0), ([2, 6, 7], 1)])
-def test_evaluation_repeats_a_failed_episode_and_then_counts_it(tmp_path, episodes, num_failed):
-    sets = evaluation(episodes=episodes, where="reset"), "max_concurrent_rollouts=2"
+@pytest.mark.parametrize(
+    ("failing", "num_failed"), [({"episodes": [3]}, 0), ({"episodes": [], "tasks": [1]}, 1)]
+)
+def test_evaluation_repeats_a_failed_episode_and_then_counts_it(tmp_path, failing, num_failed):
+    sets = evaluation(**failing, where="reset"), "max_concurrent_rollouts=2"
     run = run_fake(tmp_path, flaky(where=""), *sets)
     first = json.loads((run.root / "eval.jsonl").read_text().splitlines()[0])
     assert (first["num_failed"], first["num_tasks"], first["num_too_long"]) == (num_failed, 4, 0)
 
 
 def test_an_evaluation_in_which_the_machine_fails_every_episode_has_no_result(tmp_path, capsys):
-    run = run_fake(tmp_path, flaky(where=""), evaluation(episodes=[], where="score"))
+    run = run_fake(
+        tmp_path, flaky(where=""), evaluation(episodes=[], where="tool"), "executor.outage_limit_s=0"
+    )
     assert "step 3 was saved but not evaluated" in str(run.outcome.error)
-    assert "4 of 4 episodes failed, the first with: ConnectionResetError" in capsys.readouterr().err
+    assert "4 of 4 episodes failed, the first with: tool: the service is down" in capsys.readouterr().err
 
 
 def test_prompts_that_do_not_fit_are_skipped_and_counted(tmp_path):
