@@ -24,7 +24,7 @@ DEVICE ?= $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),gpu,cpu)
 
 .PHONY: quickstart install install-real install-engines install-gpu install-system lock compiled uncompiled train train-cpu train-gpu
 .PHONY: test test-all test-rest test-fast test-essential test-real test-engines test-slurm test-newest test-emulated test-compiled
-.PHONY: test-emulated-oldest test-costs test-faults check lint types unit notebooks bench bench-timed docs soak soak-tests soak-newest soak-verl clean
+.PHONY: test-emulated-oldest test-costs test-faults check lint types unit notebooks bench bench-timed docs soak soak-tests soak-newest soak-verl soak-codex clean
 
 quickstart: $(STAMPS)/base  ## install, and search for the fastest setup of SkyRL's R2E-Gym recipe
 	$(PY) -m sim search skyrl_r2e_gym --keep concurrency --no-choices --candidates 8 --seeds 3 --fresh

@@ -10,8 +10,12 @@ def run(row, base_url, api_key, codex="codex", model="policy", sandbox="workspac
     """Run Codex on the row's task in an empty folder, and return 1 if it writes the answer."""
     provider = f'{{name="libra", base_url="{base_url}", env_key="OPENAI_API_KEY"}}'
     settings = ["model_provider=libra", f"model_providers.libra={provider}", "approval_policy=never"]
+    settings.append("web_search=disabled")  # That tool runs on OpenAI's servers.
     options = [word for each in settings for word in ("--config", each)]
-    with tempfile.TemporaryDirectory() as home, tempfile.TemporaryDirectory() as folder:
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as home,
+        tempfile.TemporaryDirectory() as folder,
+    ):
         subprocess.run(
             [
                 codex,

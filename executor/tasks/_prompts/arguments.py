@@ -10,6 +10,7 @@ from typing import Any, Final
 
 _MAX_NODES: Final = 1000
 """The most alternatives that are read of one parameter's schema, which may refer to itself."""
+_COMBINATIONS: Final = ("anyOf", "oneOf", "allOf")
 _ALIASES: Final = {
     **{"str": "string", "text": "string", "int": "integer", "float": "number", "double": "number"},
     **{"bool": "boolean", "dict": "object", "list": "array"},
@@ -46,7 +47,7 @@ def _alternatives(schemas: list[Any], root: Any) -> Iterator[Mapping[str, Any]]:
             return
         if isinstance(schema := waiting.pop(0), Mapping):
             yield schema
-            waiting += [each for key in ("anyOf", "oneOf", "allOf") for each in _listed(schema.get(key))]
+            waiting += [each for key in _COMBINATIONS for each in _listed(schema.get(key))]
             if isinstance(reference := schema.get("$ref"), str) and reference.startswith("#"):
                 target = root
                 for key in reference.split("/")[1:]:
@@ -55,6 +56,8 @@ def _alternatives(schemas: list[Any], root: Any) -> Iterator[Mapping[str, Any]]:
 
 
 def _types_of(schema: Mapping[str, Any]) -> Iterator[str]:
+    if schema.keys().isdisjoint(("type", "enum", "const", "$ref", *_COMBINATIONS)):
+        yield "string"
     for name in _listed(schema.get("type")):
         yield _ALIASES.get(kind := str(name).strip().lower(), kind)
     for value in [*_listed(schema.get("enum")), *([schema["const"]] if "const" in schema else [])]:

@@ -38,7 +38,11 @@ def test_the_run_finishes_with_all_prompts_and_the_same_evaluations(tmp_path, se
             read_curve(tmp_path / name / "run" / each) for each in ("steps.jsonl", "eval.jsonl")
         )
         trained = [(sorted(row["prompts"]), row["reward_mean"], row["dropped"]) for row in steps]
-        return trained, [row | {"duration_s": 0, "source": ""} for row in evaluations], "service is down" in played.said
+        return (
+            trained,
+            [row | {"duration_s": 0, "source": ""} for row in evaluations],
+            "service is down" in played.said,
+        )
 
     trained, evaluations, _ = result("sound", [])
     assert result("down", [(job_of(seed)[1].randint(1, 200), "outage")]) == (trained, evaluations, True)

@@ -98,7 +98,9 @@ def test_an_outage_changes_no_evaluation(tmp_path, monkeypatch, down):
     assert disturbed == [sound[0] | {"duration_s": True}, sound[1]]
 
 
-@pytest.mark.parametrize(("down", "error"), [("start_sandbox", "EnvironmentFailed"), ("score", "RuntimeError")])
+@pytest.mark.parametrize(
+    ("down", "error"), [("start_sandbox", "EnvironmentFailed"), ("score", "RuntimeError")]
+)
 def test_a_service_that_stays_down_stops_the_run_after_a_checkpoint(tmp_path, monkeypatch, down, error):
     use_virtual_time(monkeypatch)
     task, sets = (
