@@ -12,6 +12,7 @@ from libra.system import atomic
 from libra.system._usercode.snapshot import SUFFIX
 from libra.system.attempts import ATTEMPTS, LOCK_FILE
 from libra.system.locks import take_lock
+from libra.system.outputs import is_unedited, keep_numbered, remember
 
 _BACKUP_FOLDER: Final = ".earlier"
 
@@ -40,6 +41,7 @@ class JobFolder:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None and not self._has_begun():
             self.undo()
+        self._keep_edits()
         shutil.rmtree(self.draft, ignore_errors=True)
         for folder in self._created:
             with contextlib.suppress(OSError):
@@ -47,6 +49,12 @@ class JobFolder:
         if isinstance(error, OSError):
             why = error.strerror or error
             raise UserError(f"out: {self.path} cannot be written ({why}); name another folder") from error
+
+    def _keep_edits(self) -> None:
+        """Keep a replaced config file under a number if the user may have edited it."""
+        for earlier in list((self.draft / _BACKUP_FOLDER).glob("*.yaml")):
+            if not is_unedited(earlier) and earlier.read_bytes() != (self.path / earlier.name).read_bytes():
+                keep_numbered(earlier, self.path)
 
     def _has_begun(self) -> bool:
         """Return whether the run has started since this object was created.
@@ -71,6 +79,8 @@ class JobFolder:
                 (self.path / name).rename(self.draft / _BACKUP_FOLDER / name)
             (self.draft / name).rename(self.path / name)
             self._installed.append(name)
+            if name.endswith(".yaml"):
+                remember(self.path / name)
 
     def keep_if_new(self) -> None:
         """Move the staged files into place without rollback, unless the job or run folder already existed."""

@@ -18,6 +18,7 @@ import numpy as np
 
 from executor.trainer._models.shape import shape_from
 from libra.core.errors import UserError
+from libra.system.text import decoded_text
 
 _SPECIAL = ("<|endoftext|>", "<|im_start|>", "<|im_end|>")
 _WORDS = ("<tool_call>", "</tool_call>", "<think>", "</think>")
@@ -253,7 +254,7 @@ def _main() -> None:
     )
     args = vars(parser.parse_args())
     try:
-        lines = args["words"].read_text(encoding="utf-8-sig").splitlines() if args["words"] else []
+        lines = decoded_text(args["words"].read_bytes()).splitlines() if args["words"] else []
         args["words"] = list(filter(None, lines))
         print(make_tiny_model(args.pop("folder"), **args))
     except (UserError, OSError, UnicodeError) as error:

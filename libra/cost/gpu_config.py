@@ -59,11 +59,10 @@ def read_gpu_file(path: Path) -> dict[str, Any]:
         if file.stat().st_size > _MAX_FILE_BYTES:
             raise UserError(f"{path}: is too large to describe a GPU; give a YAML or JSON file of a few keys")
         data = file.read_bytes()
-        text = data.decode(json.detect_encoding(data))  # UTF-8 or UTF-16, with or without a BOM.
-        content: Any = bounded_yaml.load(text.replace("\t", " "))  # JSON may be indented with tabs.
+        content: Any = json.loads(data) if path.suffix.lower() == ".json" else bounded_yaml.load(data)
     except OSError as error:
         raise UserError(f"{path}: cannot be read ({error.strerror}); give a YAML or JSON file") from error
-    except (yaml.YAMLError, ValueError) as error:
+    except (yaml.YAMLError, ValueError, RecursionError) as error:
         reason = getattr(error, "problem", None) or str(error).splitlines()[0]
         raise UserError(f"{path}: is not YAML or JSON ({reason}); correct it") from error
     if not isinstance(content, dict):

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from math import isnan, nan
+from math import inf, isnan, nan
 from pathlib import Path
 from typing import Any, Final
 
@@ -66,3 +66,12 @@ def unindexed_report(directory: Path) -> list[str]:
     if not page.is_file() or _REPORT_MARK not in page.read_bytes():
         return []
     return [page.name, "timeline.json", *(f"figures/{name}.png" for name in _FIRST_FIGURES)]
+
+
+def unmodified_files(files: Collection[Path], index: Path) -> list[Path]:
+    """Return the files of a report that did not change after its index, which had no hashes up to release 0.7.
+
+    Without an index, that is all of them.
+    """
+    written_ns = index.stat().st_mtime_ns if index.is_file() else inf
+    return [path for path in files if path.stat().st_mtime_ns <= written_ns]

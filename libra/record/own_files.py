@@ -7,13 +7,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from libra.migrations.record import unindexed_report
+from libra.migrations.record import unindexed_report, unmodified_files
+from libra.record.manifest import file_sha256
+from libra.system.outputs import keep_numbered
 
 POLICIES_FILE: Final = "policies.pickle"
 """The file that stores a run's policy classes if they were defined in a notebook or script."""
 
 REPORT_INDEX: Final = ".libra-report.json"
-"""The index file that lists a report's files."""
+"""The index file that lists a report's files, and the hashes that they have unless they were edited."""
 
 _SIDECAR_FILES: Final = (POLICIES_FILE, "host.json", "summary.json")
 _HISTORY_FORMAT: Final = b'"libra evidence '
@@ -40,6 +42,22 @@ def report_files(directory: Path) -> list[Path]:
     return [directory / path for path in inside if (directory / path).is_file()]
 
 
+def report_hashes(directory: Path) -> set[str]:
+    """Return the SHA-256 of each file of the report in `directory`, as it was written."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        return set(json.loads((directory / REPORT_INDEX).read_bytes())["sha256"])
+    return set(map(file_sha256, unmodified_files(report_files(directory), directory / REPORT_INDEX)))
+
+
+def keep_edited_reports(files: Iterable[Path]) -> None:
+    """Keep the edited files of each report whose index is among `files`, under a number."""
+    for index in [path for path in files if path.name == REPORT_INDEX]:
+        hashes = report_hashes(index.parent)
+        for path in report_files(index.parent):
+            if path != index and file_sha256(path) not in hashes:
+                keep_numbered(path)
+
+
 def _is_history(path: Path) -> bool:
     with suppress(OSError), path.open("rb") as file:
         return _HISTORY_FORMAT in file.read(100)
@@ -47,7 +65,11 @@ def _is_history(path: Path) -> bool:
 
 
 def remove(files: Iterable[Path], root: Path) -> None:
-    """Delete the files, and any directories below `root` that become empty as a result."""
+    """Delete the files, and any directories below `root` that become empty as a result.
+
+    A report's edited files are kept under a number.
+    """
+    keep_edited_reports(files := list(files))
     folders: set[Path] = set()
     for path in files:
         path.unlink(missing_ok=True)

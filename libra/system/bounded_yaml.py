@@ -4,10 +4,14 @@ from typing import Any, Final, cast
 
 import yaml
 
-MAX_CHARACTERS: Final = 2_000_000
+MAX_BYTES: Final = 2_000_000
 MAX_DEPTH: Final = 64
+MAX_VALUES: Final = 20_000
+"""The maximum number of keys and values that a file spells out."""
 MAX_ALIASED_VALUES: Final = 100_000
 """The maximum total number of values that a file's YAML aliases may expand to."""
+_CHARACTERS_PER_VALUE: Final = 100
+"""A long text counts as several values when an alias repeats it."""
 
 
 class LimitError(yaml.MarkedYAMLError):
@@ -17,26 +21,32 @@ class LimitError(yaml.MarkedYAMLError):
 class _Loader(yaml.SafeLoader):
     """A safe YAML loader that limits the size and depth of the document with its aliases expanded."""
 
-    def __init__(self, text: str) -> None:
-        if len(text) > MAX_CHARACTERS:
+    def __init__(self, text: str | bytes) -> None:
+        if len(text) > MAX_BYTES:
             raise LimitError(
-                problem=f"has more than {MAX_CHARACTERS:,} characters, the limit for a config file; "
+                problem=f"has more than {MAX_BYTES:,} bytes, the limit for a config file; "
                 "keep data in files of their own"
             )
         super().__init__(text)
-        self._depth = self._num_aliased = 0
+        self._depth = self._num_aliased = self._num_values = 0
         self._measures: dict[yaml.Node, tuple[int, int]] = {}  # (number of values, height)
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
         event: Any = cast(Any, self).peek_event()
         self._check_depth(1, event)
+        self._num_values += 1
+        if self._num_values > MAX_VALUES:
+            raise _limit_error(
+                f"has more than {MAX_VALUES:,} keys and values; keep data in files of their own", event
+            )
         self._depth += 1
         node = super().compose_node(parent, index)
         self._depth -= 1
         assert node is not None
         if not isinstance(event, yaml.AliasEvent):
             parts = [self._measures[child] for child in _children(node)]
-            self._measures[node] = 1 + sum(n for n, _ in parts), 1 + max((h for _, h in parts), default=0)
+            own = 1 + len(node.value) // _CHARACTERS_PER_VALUE if isinstance(node, yaml.ScalarNode) else 1
+            self._measures[node] = own + sum(n for n, _ in parts), 1 + max((h for _, h in parts), default=0)
             return node
         if node not in self._measures:
             raise _limit_error("an alias refers to itself; write the value out", event)
@@ -64,7 +74,7 @@ def _children(node: yaml.Node) -> list[yaml.Node]:
     return node.value if isinstance(node, yaml.SequenceNode) else []
 
 
-def compose(text: str) -> yaml.Node | None:
+def compose(text: str | bytes) -> yaml.Node | None:
     """Parse YAML into a node tree, or return None for empty text.
 
     Raises:
@@ -73,7 +83,7 @@ def compose(text: str) -> yaml.Node | None:
     return _Loader(text).get_single_node()
 
 
-def load(text: str) -> Any:
+def load(text: str | bytes) -> Any:
     """Parse YAML like `yaml.safe_load`, but raise `LimitError` if it is too large or too deep.
 
     Invalid text raises `yaml.YAMLError`.

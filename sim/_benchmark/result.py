@@ -20,6 +20,7 @@ from libra.record.reader import Run
 from libra.record.results._arguments import refuse
 from libra.record.results._plots.steps import plot_steps
 from libra.record.results._plots.style import house_style
+from libra.system.tables.writing import frame_csv_bytes
 from sim._benchmark import text
 from sim._benchmark.plot import plot_ratios
 from sim._benchmark.ratios import THROUGHPUT, Ratio, are_same_runs, paired_ratio
@@ -30,7 +31,6 @@ from sim.results._report_folder import report_folder
 from sim.results._verdicts import benchmark_distortion, discarded_share
 from sim.results.report import page
 from sim.results.report._parts import explanation, render, write_page
-from sim.results.report.files import csv_bytes
 from sim.results.report.pictures import Picture
 from sim.results.text import markup, paragraphs
 
@@ -477,7 +477,7 @@ class BenchmarkResult:
         The report compares your method, or else the fastest one, with the `sync` baseline in each scenario.
         """
         folder = report_folder(out, self.directory, "benchmark")
-        files = {"tables/benchmark.csv": csv_bytes(self.frame)}
+        files = {"tables/benchmark.csv": frame_csv_bytes(self.frame)}
         caption = "Each method's throughput over that of the best synchronous setup."
         sections = [render(Picture("benchmark", caption, self.plot()), files), self._details_html()]
         for scenario in self._scenarios:

@@ -12,11 +12,12 @@ from typing import Final
 
 from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
-from libra.record.own_files import REPORT_INDEX
+from libra.record.own_files import report_files
+from libra.system.outputs import refuse_inputs
 from sim.advice._wording import diagnosis_table, gains_text, legend_of, summary_of
 from sim.advice.result import Advice, Option
 from sim.results.report import page
-from sim.results.report.files import PAGE, write_files
+from sim.results.report.files import PAGE, TIMELINE, write_files
 from sim.results.text import markup
 
 _COLOURS: Final = ("#0072B2", "#E69F00", "#009E73", "#CC79A7")
@@ -47,12 +48,9 @@ def check_folder(folder: Path, inputs: Collection[Path]) -> None:
     """Raise UserError if writing advice to `folder` would replace an input file or a run's report."""
     if folder.exists() and not folder.is_dir():
         raise UserError("is not a folder", place=folder, fix=ANOTHER_OUT)
-    index = folder / REPORT_INDEX
-    listed = index.read_text(encoding="utf-8", errors="replace") if index.is_file() else ""
-    for path in inputs:
-        if path.resolve().parent == folder.resolve() and f'"{path.resolve().name}"' in listed:
-            raise UserError("the advice would replace its own input", place=path, fix=ANOTHER_OUT)
-    if '.png"' in listed or '"timeline.json"' in listed:
+    earlier = report_files(folder)
+    refuse_inputs(earlier, inputs)
+    if any(path.suffix == ".png" or path.name == TIMELINE for path in earlier):
         raise UserError("holds the report of a run or sweep", place=folder, fix=ANOTHER_OUT)
 
 

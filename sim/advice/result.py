@@ -1,6 +1,7 @@
 """The result of `sim.advise`, and its text and JSON output."""
 
 import json
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -234,7 +235,8 @@ class Advice:
             lines += _labelled("Gains", gains_text(each))
         lines += _labelled("Left out", self.reweighting)
         if (last := self.options[-1]).framework != self.job["framework"]:
-            lines += _labelled("With Libra", f"libra executor run {(self.folder or Path()) / last.file}")
+            job = shlex.quote(str((self.folder or Path()) / last.file)).replace(" ", "\0")
+            lines += _labelled("With Libra", f"libra executor run {job}")
         if self.folder is not None:
             lines += _labelled(
                 "Report", f"{self.folder / 'report.html'} has every setup's changes, and other cluster sizes."

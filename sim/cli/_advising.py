@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from libra.core.errors import UserError
-from sim.advice._request import Inputs, Request, read_inputs
-from sim.results._writing import check_writable, write_whole
+from libra.system.outputs import Output
+from sim.advice._request import Request, read_inputs
 
 
 def add_arguments(verbs: Any) -> None:
@@ -85,8 +85,7 @@ def advise_verb(args: argparse.Namespace) -> int:
     sets = dict(assignment.split("=", 1) for assignment in args.sets)
     inputs = read_inputs(Request(**{name: getattr(args, name) for name in names}, sets=sets))
     folder = args.out or Path("runs") / f"{args.file.stem if args.file else 'job'}-advice"
-    if args.json is not None:
-        _check_json_output(args.json, inputs)
+    answer = args.json and Output(args.json, b'"job": {', inputs.files)
     if args.owns_process:
         # This command multiplies no large matrices, and idle OpenBLAS threads busy-wait at startup.
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -99,24 +98,10 @@ def advise_verb(args: argparse.Namespace) -> int:
         gc.freeze()  # Exclude the objects created by imports from garbage collection.
     advice = advice_for(inputs, progress=True)
     advice.write(folder)
-    if args.json is not None:
-        _check_json_output(args.json, inputs)
-        write_whole(args.json, advice.to_json())
+    if answer:
+        answer.write(advice.to_json())
     print(advice)
     if args.owns_process:
         # Garbage collection at exit would scan all of the search's objects, for a tenth of the search's time.
         gc.freeze()
     return 0
-
-
-def _check_json_output(path: Path, inputs: Inputs) -> None:
-    """Raise UserError if `--json` would overwrite anything but an empty file or earlier advice."""
-    check_writable(path)
-    if not path.exists():
-        return
-    if not path.is_file() or any(path.samefile(each) for each in inputs.files):
-        raise UserError(f"--json {path}: is one of the inputs, or no regular file; name another file")
-    with path.open("rb") as file:
-        start = file.read(200)
-    if start and b'"job": {' not in start:
-        raise UserError(f"--json {path}: exists and was not written by `advise`; name another file")

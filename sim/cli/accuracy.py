@@ -14,9 +14,9 @@ from typing import Any
 from libra.core.errors import UserError
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system._progress_bar import Bar
+from libra.system.outputs import Output
 from libra.workloads.preset import preset_names
 from libra.workloads.synthetic import PresetWorkload
-from sim.results._writing import write_whole
 from sim.results.text import columns_of_text
 from sim.validation.route_accuracy.asked import Asked, make_preset, read_trace
 from sim.validation.route_accuracy.measure import Curve, Table, curve_point, table_of
@@ -78,6 +78,7 @@ def route_accuracy(args: argparse.Namespace) -> int:
         raise UserError("give one TRACE, or one preset by --preset NAME")
     if preset is None and args.trace in preset_names() and not Path(args.trace).exists():
         preset = args.trace
+    out = args.json and Output(args.json, b'"edges":', [args.trace and Path(args.trace)])
     if preset is not None:
         _reject_options(args, ("prompt_from",), "a preset knows its prompts")
         content = _curve(args, preset, edges, (limits[0], limits[1]))
@@ -85,9 +86,8 @@ def route_accuracy(args: argparse.Namespace) -> int:
         _reject_options(args, _PRESET_ONLY, "it belongs to a preset")
         asked = read_trace(Path(args.trace), args.prompt_from)
         content = _table(args.trace, asked, edges, (limits[0], limits[1]))
-    if args.json is not None:
-        text = json.dumps({VERSION_KEY: OUTPUT_VERSION, **content}, indent=2, allow_nan=False) + "\n"
-        write_whole(args.json, text)
+    if out:
+        out.write(json.dumps({VERSION_KEY: OUTPUT_VERSION, **content}, indent=2, allow_nan=False) + "\n")
         print(f"json: {args.json}", file=sys.stderr)
     return 0
 

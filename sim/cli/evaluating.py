@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from libra.core.errors import UserError
+from libra.system.text import decoded_text
 from sim.runner.evaluation.requests import answer_to
 
 
@@ -29,7 +30,7 @@ def evaluate(args: argparse.Namespace) -> int:
     """Read a JSON request from a file or stdin, and print the simulated step time of each plan in it."""
     path: Path | None = args.request
     try:
-        text = sys.stdin.read() if path is None else path.read_text(encoding="utf-8")
+        text = sys.stdin.read() if path is None else decoded_text(path.read_bytes())
     except UnicodeDecodeError:
         raise UserError(f"{path or 'stdin'}: not UTF-8 text; give a request in JSON") from None
     except OSError as error:

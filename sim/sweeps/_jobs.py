@@ -1,11 +1,12 @@
 """Exports each simulation in a training job's sweep as a config file that the executor can run."""
 
 import os
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from libra.config._completion.planned_file import dumped, may_replace, standing_alone
+from libra.config._completion.planned_file import dumped, standing_alone
 from libra.config._reading.moved import with_origin
 from libra.config._sources.cell_files import HEADER, JOBS, cell_file
 from libra.config.job.trainer_spec import is_real_job
@@ -13,6 +14,7 @@ from libra.config.policies._snapshots import move_to_files, spare_copies
 from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.system import atomic
+from libra.system.outputs import has_mark, is_unedited, keep_numbered, write_own_file
 from sim.sweeps.execute import is_finished
 from sim.sweeps.grid import Cell
 
@@ -34,8 +36,12 @@ def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
                 saved = move_to_files(document, file.parent, by_hash=True)
                 copies, spares = spare_copies(document)
                 for name, content in (spares | saved).items():
-                    _write(file.parent / name, content)
-            _write(file, with_origin(f"{HEADER}: {cell.name}\n{dumped(document)}", file.parent, copies))
+                    atomic.write_file(
+                        file.parent / name, content, partial=file.with_name(f".{os.getpid()}.part")
+                    )
+            write_own_file(
+                file, with_origin(f"{HEADER}: {cell.name}\n{dumped(document)}", file.parent, copies)
+            )
     except OSError as error:
         raise UserError(
             f"cannot be written ({error.strerror})", place=directory / JOBS, fix=ANOTHER_OUT
@@ -47,8 +53,12 @@ def job_files(directory: Path) -> list[Path]:
 
     Saved policy files are excluded, because training runs need them to resume.
     """
-    return [file for file in (directory / JOBS).glob("*seed=*.yaml") if may_replace(file, HEADER)]
+    files = (directory / JOBS).glob("*seed=*.yaml")
+    return [file for file in files if re.search(r"seed=\d+$", file.stem) and has_mark(file, HEADER.encode())]
 
 
-def _write(file: Path, content: str | bytes) -> None:
-    atomic.write_file(file, content, partial=file.with_name(f".{os.getpid()}.part"))
+def keep_edited_jobs(files: Iterable[Path]) -> None:
+    """Keep the exported configs among `files` under a number if the user may have edited them."""
+    for file in files:
+        if file.parent.name == JOBS and file.is_file() and not is_unedited(file):
+            keep_numbered(file)

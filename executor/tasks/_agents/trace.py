@@ -1,7 +1,5 @@
 """The per-turn workload table that `libra record` writes, with token counts and times but no text."""
 
-import csv
-import io
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -10,6 +8,7 @@ from typing import Any, Final
 
 from executor.tasks._agents.history import History, Node, tool_outcome
 from executor.tasks._agents.protocols.protocol import ChatMessage, ChatRequest
+from libra.system.tables.writing import csv_bytes
 from libra.workloads.formats.tokens import CHARS_PER_TOKEN
 
 _COLUMNS: Final = (
@@ -150,15 +149,13 @@ class Trace:
         """The trajectories to include in the output table."""
         return [*self.trajectories, *self._sessions.values()]
 
-    def as_csv(self) -> str:
-        """Return the trace as CSV text, with one row per model call."""
-        out = io.StringIO()
-        writer = csv.DictWriter(out, _COLUMNS, lineterminator="\n")
-        writer.writeheader()
+    def as_csv(self) -> bytes:
+        """Return the trace as a CSV file, with one row per model call."""
+        rows: list[dict[str, Any]] = []
         for number, trajectory in enumerate(self.kept):
             left = {id(row) for row in trajectory.ends.values() if row is not trajectory.rows[-1]}
             head = {"trajectory_id": number, "task": trajectory.task, "reward": trajectory.reward}
             for turn, row in enumerate(trajectory.rows):
                 forked = row["prompt_tokens"] + row["output_tokens"] if id(row) in left else 0
-                writer.writerow(head | row | {"turn": turn, "forked_tokens": forked})
-        return out.getvalue().encode(errors="replace").decode()
+                rows.append(head | row | {"turn": turn, "forked_tokens": forked})
+        return csv_bytes(_COLUMNS, (map(row.get, _COLUMNS) for row in rows))

@@ -1,6 +1,7 @@
 """Write small sample datasets in the public layouts, or build a search index for a large corpus."""
 
 import argparse
+import io
 import json
 import sys
 from collections.abc import Callable, Iterator
@@ -12,6 +13,7 @@ from executor.tasks.datasets import samples
 from executor.tasks.datasets.corpus import read_corpus
 from executor.tasks.tools.search.fts5 import build_index
 from libra.core.errors import UserError
+from libra.system.outputs import refuse_foreign, write_own_file
 
 Rows = Callable[[int, int], Iterator[dict[str, Any]]]
 FILES: Final[dict[str, dict[str, Rows]]] = {
@@ -25,18 +27,21 @@ FILES: Final[dict[str, dict[str, Rows]]] = {
 def write_samples(kind: str, folder: Path, count: int, seed: int) -> list[Path]:
     """Write `count` synthetic tasks in the file format of the public dataset `kind`."""
     folder.mkdir(parents=True, exist_ok=True)
-    written: list[Path] = []
+    files: dict[Path, bytes] = {}
     for name, rows in FILES[kind].items():
         path = folder / name
         if path.suffix == ".parquet":
             import pyarrow as pa
             import pyarrow.parquet as pq
 
-            pq.write_table(pa.Table.from_pylist(list(rows(count, seed))), path)
+            pq.write_table(pa.Table.from_pylist(list(rows(count, seed))), content := io.BytesIO())
+            files[path] = content.getvalue()
         else:
-            path.write_text("".join(json.dumps(row) + "\n" for row in rows(count, seed)), encoding="utf-8")
-        written.append(path)
-    return written
+            files[path] = "".join(json.dumps(row) + "\n" for row in rows(count, seed)).encode()
+    refuse_foreign(files)
+    for path, data in files.items():
+        write_own_file(path, data)
+    return list(files)
 
 
 def write_index(corpus: Path, path: Path) -> Path:

@@ -107,6 +107,9 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--seed", type=int, default=0, help="random seed (default: 0)")
     args = parser.parse_args(argv)
+    for name in ("tasks.jsonl", *map(str, range(args.number))):
+        if (args.folder / name).exists():
+            parser.exit(2, f"{args.folder / name}: exists already; remove it, or name another folder\n")
     try:
         file = write_data_set(args.folder, tiny_tasks(args.kind, args.number, args.seed))
     except OSError as error:

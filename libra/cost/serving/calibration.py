@@ -274,8 +274,8 @@ class _Experts:
 def load_calibration(path: Path) -> Calibration:
     """Read and validate a calibration file, raising `UserError` with the file and key if it is invalid."""
     try:
-        content = bounded_yaml.load(settings_file(path).read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError) as error:
+        content = bounded_yaml.load(settings_file(path).read_bytes())
+    except OSError as error:
         raise UserError(f"{path}: cannot be read ({error}); give a calibration file") from None
     except bounded_yaml.LimitError as error:
         raise UserError(bounded_yaml.explain(error, path)) from None

@@ -1,9 +1,10 @@
 """Decodes the cells of a CSV file."""
 
-import json
 import re
 from contextlib import suppress
 from typing import Any, Final
+
+from libra.system.tables.limits import bounded_json
 
 _NESTED_JSON: Final = re.compile(r'(\[\s*)?\{\s*"|\[\s*"')
 
@@ -15,5 +16,5 @@ def csv_value(text: str) -> Any:
     """
     if _NESTED_JSON.match(text):
         with suppress(ValueError, RecursionError):
-            return json.loads(text)
+            return bounded_json(text)
     return text or None

@@ -9,19 +9,20 @@ rows many times faster through Arrow, and raises `Irregular` if the results migh
 
 import csv
 import io
-from collections.abc import Collection, Generator, Iterable, Iterator
+from collections.abc import Collection, Generator, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, TextIO
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.csv
 
 from libra.core.errors import UserError
+from libra.system.tables import limits
 from libra.system.tables._arrow import compute, to_numbers
 from libra.system.tables.names import folded
-from libra.system.tables.streams import CONTAINERS, Stream, Unreadable, not_utf8
+from libra.system.tables.streams import CONTAINERS, SAMPLE_BYTES, Stream, Unreadable, not_utf8
 
 SEPARATORS: Final = ",\t;|"
 _SAMPLE_ROWS: Final = 40
@@ -60,13 +61,13 @@ class Delimited:
         width = len(self.header)
         named = max(i for i, name in enumerate(self.header) if name) + 1
         with self.stream.text() as file:
-            lines = _Lines(islice(file, self.header_line, None))
+            lines = _Lines(file, self)
             reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=self.padded)
             line = self.header_line
             for row in reader:
                 if lines.exhausted:
                     raise UserError(f"{self.stream.path}, line {line + 1}: a quote is never closed; close it")
-                line = self.header_line + reader.line_num
+                line = lines.row_ended_at = self.header_line + reader.line_num
                 text = "".join(row)
                 if not text or text.isspace():
                     continue
@@ -84,7 +85,9 @@ class Delimited:
         Raises:
             Irregular: If Arrow might parse the file differently from `rows`.
         """
-        if self.padded or self.stream.encoding != "utf-8-sig":
+        with self.stream.text() as file:
+            is_utf8 = file.encoding.startswith("utf-8")
+        if self.padded or not is_utf8:
             raise Irregular
         names = [str(i) for i in range(len(self.header))]
         compression = "gzip" if self.stream.gzipped else None
@@ -108,14 +111,33 @@ class Delimited:
 
 
 class _Lines:
-    """A line iterator that records reaching EOF. A CSV row returned after EOF has an unclosed quote."""
+    """The lines below a CSV file's header, which raise `UserError` if a row exceeds a limit.
 
-    def __init__(self, lines: Iterable[str]) -> None:
-        self._lines = lines
+    Attributes:
+        row_ended_at: The last line of the latest row, which the reader sets.
+        exhausted: Whether the file has ended. A row that is returned after that has an unclosed quote.
+    """
+
+    def __init__(self, file: TextIO, layout: Delimited) -> None:
+        self._file, self._layout = file, layout
+        self.row_ended_at = layout.header_line
         self.exhausted = False
 
     def __iter__(self) -> Iterator[str]:
-        yield from self._lines
+        path, bounds = self._layout.stream.path, (limits.MAX_ROW_BYTES, self._layout.separator)
+        lines = enumerate(limits.bounded_lines(self._file, path, *bounds), 1)
+        size = limits.Size(*bounds)
+        for number, line in islice(lines, self._layout.header_line, None):
+            if further := number - self.row_ended_at - 1:  # A quoted cell goes on.
+                size = limits.Size(*bounds) if further == 1 else size
+                size.add(line)
+                if size.excess or further >= limits.MAX_ROW_LINES:
+                    excess = size.excess or f"has more than {limits.MAX_ROW_LINES:,} lines"
+                    raise UserError(
+                        f"{path}, line {self.row_ended_at + 1}: the row {excess}, which is the limit",
+                        fix="close its quote, or shorten it",
+                    )
+            yield line
         self.exhausted = True
 
 
@@ -144,6 +166,10 @@ def find_layout(stream: Stream, known: Collection[str]) -> Delimited:
     place = f"{path}, line {layout.header_line}"
     if not any(layout.header):
         raise UserError(f"{place}: no header; the first line must name the columns")
+    if len(layout.header) > limits.MAX_COLUMNS:
+        raise limits.beyond_limit(place, f"has more than {limits.MAX_COLUMNS:,} columns")
+    if not stream.is_whole and len(io.StringIO(stream.sample, newline="").readlines()) <= layout.header_line:
+        raise limits.beyond_limit(place, f"the header takes more than {SAMPLE_BYTES // 1024} KiB")
     if any("\ufffd" in name or "\0" in name for name in layout.header):
         raise UserError(f"{place}: not UTF-8 text; save the file in UTF-8 as {CONTAINERS}")
     seen: set[str] = set()

@@ -7,29 +7,36 @@ from itertools import islice
 from typing import Any, Final, TextIO
 
 from libra.core.errors import UserError
+from libra.system.tables import limits
 from libra.system.tables.names import items_of, value_at
 from libra.system.tables.streams import Stream, Unreadable, not_utf8
 
 _BLOCK_CHARS: Final = 1 << 16
+_GROWTH: Final = 7
+"""How fast the buffer grows. An incomplete value is parsed again each time."""
 _DECODER: Final = json.JSONDecoder()
 
 
 def line_values(stream: Stream) -> Generator[tuple[int, Any]]:
     """Yield (line number, value) from a JSON Lines file, with `Unreadable` for an invalid line."""
     with stream.text() as file:
-        for number, line in enumerate(file, 1):
+        for number, line in enumerate(limits.bounded_lines(file, stream.path), 1):
             if not line.isspace():
-                yield number, _parsed(line.removeprefix("\ufeff"))
+                try:
+                    value = _parsed(line.removeprefix("\ufeff"))
+                except RecursionError:
+                    raise limits.beyond_limit(f"{stream.path}, line {number}", limits.TOO_DEEP) from None
+                yield number, value
 
 
 def _parsed(line: str) -> Any:
     if problem := not_utf8(line):
         return Unreadable(f"is not UTF-8 ({problem})", "save the file as UTF-8")
     try:
-        return json.loads(line)
+        return limits.bounded_json(line)
     except json.JSONDecodeError as error:
         return Unreadable(f"is not JSON ({error.msg} at character {error.pos + 1})")
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         return Unreadable(f"is not JSON ({error})")
 
 
@@ -105,12 +112,15 @@ class _Buffer:
         while True:
             try:
                 value, end = _DECODER.raw_decode(self._text, self._at)
+                limits.check_depth(value)
             except json.JSONDecodeError as error:
                 cut_off = error.msg.startswith("Unterminated") or error.pos > len(self._text) - 16
                 if not (cut_off and self._extend()):
                     self._at = error.pos
                     raise self.error(error.msg) from None
-            except (ValueError, RecursionError) as error:
+            except RecursionError:
+                raise limits.beyond_limit(self._place(), limits.TOO_DEEP) from None
+            except ValueError as error:
                 raise self.error(str(error)) from None
             else:
                 if end < len(self._text) or not self._extend():
@@ -120,12 +130,24 @@ class _Buffer:
 
     def error(self, what: str) -> UserError:
         """Return an invalid-JSON error that points to the current line."""
+        return UserError(f"{self._place()}: is not JSON ({what}); correct it")
+
+    def _place(self) -> str:
         line = self._lines_before + self._text.count("\n", 0, self._at) + 1
-        return UserError(f"{self._path}, line {line}: is not JSON ({what}); correct it")
+        return f"{self._path}, line {line}"
 
     def _extend(self) -> bool:
-        more = self._file.read(max(_BLOCK_CHARS, len(self._text) - self._at))
-        if more:
+        """Read more of an incomplete value, up to its limits, and return whether the file had more."""
+        pieces, size = [self._text[self._at :]], limits.Size()
+        size.add(pieces[0])
+        if size.excess:
+            raise limits.beyond_limit(self._place(), size.excess)
+        for _ in range(1 + _GROWTH * len(pieces[0]) // _BLOCK_CHARS):
+            if size.excess or not (piece := self._file.read(_BLOCK_CHARS)):
+                break
+            pieces.append(piece)
+            size.add(piece)
+        if pieces[1:]:
             self._lines_before += self._text.count("\n", 0, self._at)
-            self._text, self._at = self._text[self._at :] + more, 0
-        return bool(more)
+            self._text, self._at = "".join(pieces), 0
+        return bool(pieces[1:])

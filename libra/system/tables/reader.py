@@ -18,6 +18,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from libra.core.errors import UserError
+from libra.system.tables import limits
 from libra.system.tables._cells import csv_value as _cell
 from libra.system.tables.delimited import Irregular, find_layout
 from libra.system.tables.json_values import document_values, line_values, with_tables_unpacked
@@ -225,7 +226,9 @@ class TableFile:
         source: Any = self.path
         if self._stream.gzipped:
             with binary(self.path, gzipped=True) as file:
-                source = pa.BufferReader(file.read())
+                source = pa.BufferReader(content := file.read(limits.MAX_RECORD_BYTES + 1))
+            if len(content) > limits.MAX_RECORD_BYTES:
+                raise UserError(f"{self.path}: is a gzipped Parquet file of more than 100 MB; unpack it")
         try:
             return pq.ParquetFile(source)
         except (OSError, UnicodeDecodeError, pa.ArrowException) as error:
@@ -234,12 +237,22 @@ class TableFile:
     def _parquet_batches(self, columns: list[str] | None) -> Iterator[Any]:
         num_rows = 0
         with self._parquet() as file:
+            self._check_row_sizes(file.metadata)
             try:
                 for batch in file.iter_batches(batch_size=_BATCH_ROWS, columns=columns):
                     yield batch
                     num_rows += batch.num_rows
             except (OSError, pa.ArrowException) as error:
                 raise self._not_parquet(num_rows, error) from error
+
+    def _check_row_sizes(self, metadata: Any) -> None:
+        """Refuse a row group whose mean row exceeds the limit. Parquet does not record the size of single rows."""
+        first = 1
+        for group in map(metadata.row_group, range(metadata.num_row_groups)):
+            if group.total_byte_size > limits.MAX_ROW_BYTES * max(1, group.num_rows):
+                place = f"{self.path}, rows {first} to {first + group.num_rows - 1}"
+                raise limits.beyond_limit(place, f"a row has more than {limits.MAX_ROW_BYTES // 10**6} MB")
+            first += group.num_rows
 
     def _not_parquet(self, num_rows: int, error: Exception) -> UserError:
         reason = str(error).strip().split("\n")[0]

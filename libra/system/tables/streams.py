@@ -1,8 +1,6 @@
-"""Opens a data file and detects its format, compression and encoding from its first bytes."""
+"""Opens a data file and detects its format and compression from its first bytes."""
 
-import codecs
 import gzip
-import io
 import json
 import re
 import tarfile
@@ -14,6 +12,7 @@ from pathlib import Path
 from typing import IO, Final, Literal, TextIO, cast
 
 from libra.core.errors import MissingFile, UserError
+from libra.system.text import decoded_text, text_stream
 
 Container = Literal["delimited", "json", "jsonl", "parquet"]
 
@@ -21,7 +20,7 @@ CONTAINERS: Final = "CSV, TSV, JSON, JSON Lines or Parquet"
 SUFFIXES: Final = (".jsonl", ".parquet", ".ndjson", ".json", ".csv", ".tsv")
 """The suffixes that identify data files in a folder. Each may be followed by `.gz`."""
 
-_SAMPLE_BYTES: Final = 1 << 18
+SAMPLE_BYTES: Final = 1 << 18
 _TAR_MAGIC: Final = (b"ustar\x0000", b"ustar  \x00")
 _TAR_MAGIC_OFFSET: Final = 257
 _MAX_NAMES_SHOWN: Final = 10
@@ -57,18 +56,19 @@ class Unreadable:
 
 @dataclass(frozen=True)
 class Stream:
-    """A data file with its detected format, compression and encoding.
+    """A data file with its detected format and compression.
 
     Attributes:
         sample: The start of the file's text.
+        is_whole: Whether `sample` is all of it.
         member: The entry to read if the file is a tar archive.
     """
 
     path: Path
     container: Container
     gzipped: bool
-    encoding: str
     sample: str
+    is_whole: bool
     member: tarfile.TarInfo | None = None
 
     @contextmanager
@@ -76,7 +76,7 @@ class Stream:
         """Open the file as text, keeping line endings, and keeping invalid bytes as surrogate escapes."""
         with (
             _content(self.path, self.gzipped, self.member) as file,
-            io.TextIOWrapper(file, self.encoding, errors="surrogateescape", newline="") as text,
+            text_stream(file, "surrogateescape", newline="") as text,
         ):
             yield text
 
@@ -149,23 +149,24 @@ def open_stream(path: Path) -> Stream:
     with binary(path, gzipped=False) as file:
         gzipped = file.read(2) == b"\x1f\x8b"
     with binary(path, gzipped) as file:
-        head = file.read(_SAMPLE_BYTES)
+        head = file.read(SAMPLE_BYTES)
     member = _only_member(path, gzipped) if head.startswith(_TAR_MAGIC, _TAR_MAGIC_OFFSET) else None
     if member is not None:
         with _content(path, gzipped, member) as file:
-            head = file.read(_SAMPLE_BYTES)
+            head = file.read(SAMPLE_BYTES)
     for magic, what in _UNSUPPORTED.items():
         if head.startswith(magic):
             raise UserError(f"{path}: is {what}; save it as {CONTAINERS}, plain or gzipped")
     if head.startswith(b"version https://git-lfs"):
         raise UserError(f"{path}: is a Git LFS pointer, not the data; run `git lfs pull` in its repository")
-    encoding = "utf-16" if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-    sample = head.decode(encoding, errors="replace")
+    sample = decoded_text(head, "replace")
     if member is not None and not _JSON_START.match(sample):
         raise UserError(
             f"{path}: is a tar archive of {member.name!r}, which is not JSON; unpack it, and name that"
         )
-    return Stream(path, _container(head, sample, data_suffix(path)), gzipped, encoding, sample, member)
+    return Stream(
+        path, _container(head, sample, data_suffix(path)), gzipped, sample, len(head) < SAMPLE_BYTES, member
+    )
 
 
 def _container(head: bytes, sample: str, suffix: str) -> Container:
@@ -183,7 +184,7 @@ def _container(head: bytes, sample: str, suffix: str) -> Container:
 
 
 def _has_a_value_per_line(sample: str) -> bool:
-    first, *rest = re.split(r"\s*[\r\n]", sample.strip(), maxsplit=2)
+    first, *rest = re.split(r"[\r\n](?:\s*[\r\n])?", sample.strip(), maxsplit=2)
     if first.startswith("{"):
         return not rest or rest[0].startswith("{") or _is_json(first)
     return bool(rest) and _is_json(first)

@@ -3,7 +3,9 @@
 A regex that begins with an optional part is tried at every character, which is a hundred times slower.
 """
 
+import heapq
 import re
+from collections.abc import Iterator
 
 
 class Marks:
@@ -24,3 +26,8 @@ class Marks:
             if candidate >= 0 and (found := pattern.search(text, candidate)):
                 first = min(first, found.start())
         return first
+
+    def all_in(self, text: str) -> Iterator[re.Match[str]]:
+        """Return every marker in the text, in order, in one pass for each initial."""
+        found = [pattern.finditer(text) for initial, pattern in self._patterns.items() if initial in text]
+        return heapq.merge(*found, key=re.Match[str].start)

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import cache
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
@@ -50,12 +51,14 @@ _RESULT_TAGS: Final = (
     "interpreter",
     "tool_result",
 )
-_RESULT_MARKS: Final = Marks(
-    *(f"<{tag}>" for tag in _RESULT_TAGS), "```output\n", "My previous action is invalid"
-)
-"""Substrings that locate candidate matches of `_RESULTS`. In a match, only whitespace and the word `user` can
-precede the substring.
+_CLOSINGS: Final = {f"<{tag}>": f"</{tag}>" for tag in _RESULT_TAGS} | {
+    "```output\n": "```",
+    "My previous action is invalid.": "Let me try again.",
+}
+"""The openings of `_RESULTS`, with their closings. In a match, only whitespace and the word `user` can precede the
+opening.
 """
+_RESULT_MARKS: Final = Marks(*_CLOSINGS)
 
 
 class BadMessage(ValueError):
@@ -114,20 +117,19 @@ def parse_messages(values: Sequence[Any]) -> list[Message]:
 
 def parse_rollout(prompt: str, response: str) -> list[Message]:
     """Convert a prompt and response to messages, splitting at tool results such as `<tool_response>`."""
-    messages, done = [Message("user", prompt)], 0
+    messages, done, searched = [Message("user", prompt)], 0, 0
     for result in _results_in(response):
-        text = response[done : result.start()]
+        text = response[max(done, searched) : result.start()]
         tool = (
             called_in(text)
             or plain_call(text, result[0] if result.end() < len(response) else "")
             or ("python" if "```output" in result[0] else "")
         )
-        if (
-            result[1] and not tool and (text or not done)
-        ):  # No tool call precedes these tags, so the model generated them.
+        if result[1] and not tool and (text or not done):
+            searched = result.start()  # No tool call precedes these tags, so the model generated them.
             continue
         if text or not done:
-            messages.append(Message("assistant", text, tool))
+            messages.append(Message("assistant", response[done : result.start()], tool))
         failed = any(map(failure_in, result[0].split("</tool_response>")))
         messages.append(Message("tool", result[0], failed=failed))
         done = result.end()
@@ -137,14 +139,26 @@ def parse_rollout(prompt: str, response: str) -> list[Message]:
 
 
 def _results_in(response: str) -> Iterator[re.Match[str]]:
+    """Yield the matches of `_RESULTS` in linear time, by trying it only at openings that are closed later."""
+    last = cache(response.rfind)
     done = 0
-    while (mark := _RESULT_MARKS.first_in(response, done)) < len(response):
-        before = response[done:mark].rstrip().removesuffix("user")
-        result = _RESULTS.search(response, done + len(before))
-        if result is None:
-            return
-        yield result
-        done = result.end()
+    for mark in _RESULT_MARKS.all_in(response):
+        if mark.start() < done:
+            continue
+        if last(_CLOSINGS[mark[0]]) >= mark.end():
+            before = response[done : mark.start()].rstrip()
+            starts = (
+                done + len(before.removesuffix("user")),
+                done + len(before),
+                mark.start() - 1,
+                mark.start(),
+            )
+            tries = (_RESULTS.match(response, start) for start in starts if start >= done)
+            if result := next(filter(None, tries), None):
+                yield result
+                done = result.end()
+                continue
+        done = mark.start()
 
 
 def text_of(content: Any) -> str:

@@ -13,12 +13,13 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any, Final, TextIO
+from typing import IO, TYPE_CHECKING, Any, Final, TextIO, cast
 
-from libra._frameworks.files import encoding_of, require_file
+from libra._frameworks.files import require_file
 from libra._frameworks.settings import holding, leaves, to_number
 from libra.core.errors import UserError
 from libra.system.tables.streams import BadRecord
+from libra.system.text import text_stream
 from sim.advice._readers.dumps import Dump, DumpFinder
 from sim.advice._readers.frameworks import FRAMEWORKS, TITLES
 
@@ -237,9 +238,7 @@ def _read_console(path: Path, finder: DumpFinder, steps: _Steps) -> list[str]:
         with path.open("rb") as file:
             opener = gzip.open if file.read(2) == b"\x1f\x8b" else open
         with opener(path, "rb") as file:
-            encoding = encoding_of(file.read(2))
-        with opener(path, "rt", encoding=encoding, errors="replace") as file:
-            return _read_lines(file, finder, steps)
+            return _read_lines(text_stream(cast(IO[bytes], file), "replace"), finder, steps)
     except EOFError:
         return ["the compressed log is cut off, and is read up to there"]
     except (OSError, zlib.error) as error:

@@ -1,27 +1,26 @@
 """Writes a report's files into a directory that may also contain user files.
 
-A hidden index lists the files that reports wrote. Only those are ever replaced or deleted.
+A hidden index lists the files that reports wrote. Only those are ever replaced or deleted, and an edited one
+is kept under a number.
 """
 
-import csv
-import io
 import json
 import os
 from collections.abc import Collection, Mapping
+from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from libra.core.errors import UserError
 from libra.migrations.record import unindexed_report
+from libra.record.manifest import file_sha256
 from libra.record.own_files import REPORT_INDEX as INDEX
+from libra.record.own_files import report_hashes
 from libra.system import atomic
-
-if TYPE_CHECKING:  # pandas is slow to load, and `sim.advice` writes its files without it.
-    from libra.record.frames import Frame
+from libra.system.outputs import keep_numbered, write_own_file
 
 PAGE: Final = "report.html"
 TIMELINE: Final = "timeline.json"
-_FORMULA_STARTS: Final = ("=", "+", "-", "@", "\t", "\r")
 
 
 def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
@@ -39,12 +38,22 @@ def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
             f"{folder / foreign[0]}: was not written by Libra, and the report has a file of that name; move it, "
             "or give another --out"
         )
-    _write_index(folder, {*own, *files})
+    earlier = report_hashes(folder) if own else set[str]()
+    hashes = {sha256(content).hexdigest() for content in files.values()}
+
+    def is_unedited(path: Path) -> bool:
+        return file_sha256(path) in earlier or file_sha256(path) in report_hashes(folder)
+
+    folder.mkdir(parents=True, exist_ok=True)
+    _write_index(folder, {*own, *files}, earlier | hashes)
     for name, content in files.items():
-        _write(folder / name, content)
-    for name in own.difference(files):
-        (folder / name).unlink(missing_ok=True)
-    _write_index(folder, files)
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        write_own_file(folder / name, content, is_unedited)
+    for path in (folder / name for name in own.difference(files)):
+        if path.is_file() and not is_unedited(path):
+            keep_numbered(path)
+        path.unlink(missing_ok=True)
+    _write_index(folder, files, hashes)
 
 
 def _own_files(folder: Path, wanted: Collection[str]) -> set[str]:
@@ -58,27 +67,7 @@ def _own_files(folder: Path, wanted: Collection[str]) -> set[str]:
         return {name for name in wanted if name in (PAGE, TIMELINE) or name.endswith(".png")}
 
 
-def _write_index(folder: Path, names: Collection[str]) -> None:
-    _write(folder / INDEX, json.dumps({"schema_version": 1, "files": sorted(names)}, indent=1).encode())
-
-
-def _write(path: Path, content: bytes) -> None:
-    """Write a file atomically via a per-process temporary file, as sweep shards may write concurrently."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    atomic.write_file(path, content, partial=path.with_name(f".{path.name}.{os.getpid()}.partial"))
-
-
-def csv_bytes(frame: "Frame") -> bytes:
-    """Encode a DataFrame as CSV for spreadsheets: UTF-8 with a BOM, and formula-like text escaped."""
-    out = io.StringIO()
-    writer = csv.writer(out)
-    for row in (frame.columns, *frame.itertuples(index=False, name=None)):
-        writer.writerow(map(_csv_cell, row))
-    return out.getvalue().encode("utf-8-sig")
-
-
-def _csv_cell(value: Any) -> Any:
-    if not isinstance(value, str):
-        return value if value == value else ""
-    is_number = value[1:].replace(".", "", 1).isdecimal() and value[0] in "+-"
-    return f"'{value}" if value.lstrip(" ").startswith(_FORMULA_STARTS) and not is_number else value
+def _write_index(folder: Path, names: Collection[str], hashes: Collection[str]) -> None:
+    content = json.dumps({"schema_version": 1, "files": sorted(names), "sha256": sorted(hashes)}, indent=1)
+    # Each process has its own temporary file, because a sweep's shards may write at once.
+    atomic.write_file(folder / INDEX, content, partial=folder / f".{INDEX}.{os.getpid()}.partial")

@@ -319,7 +319,7 @@ def test_a_search_repairs_a_trial_and_follows_its_data(simulated, monkeypatch):
     assert simulated == [damaged.parent.name]
     trace = Path("turns.csv").read_text()
     Path("turns.csv").write_text(trace.replace("900,120", "900,700"))
-    before = stored_contents() - {files_below(Path("out"))[".written.json"]}
+    before = stored_contents()
     assert searched() == searched("new") != first
     assert before <= stored_contents()
     Path("turns.csv").write_text(trace)

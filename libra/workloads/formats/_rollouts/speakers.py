@@ -53,9 +53,13 @@ def replies_in(prompt: str, response: str) -> list[Reply]:
         _replies_by_role_names(response, header[1] if header else "assistant", is_template=header is not None)
     ):
         return bare
-    if "\nAssistant:" not in response and "\nAI:" not in response:
-        return []
-    return [Reply(*found.span(), found[1].lower(), False) for found in _TRANSCRIPT_REPLY.finditer(response)]
+    # Searching beyond the last closing would take quadratic time.
+    last = max(response.rfind("\nAssistant:"), response.rfind("\nAI:"))
+    end = response.find(":", last) + 2 if last >= 0 else 0
+    return [
+        Reply(*found.span(), found[1].lower(), False)
+        for found in _TRANSCRIPT_REPLY.finditer(response, 0, end)
+    ]
 
 
 def _replies_by_special_tokens(response: str) -> Iterator[Reply]:
@@ -79,9 +83,10 @@ def _replies_by_role_names(response: str, speaker: str, *, is_template: bool) ->
     """
     if speaker not in response and "user\n" not in response:  # This test is far cheaper than the patterns.
         return
-    done = 0
+    done = searched = 0
     for closing in _BARE_CLOSING[speaker].finditer(response):
-        openings = list(_BARE_OPENING.finditer(response, done, closing.start() + 1))
+        openings = list(_BARE_OPENING.finditer(response, searched, closing.start() + 1))
+        searched = closing.end()
         marked = [each for each in openings if _is_role_marker(response, each)]
         if not openings:
             continue

@@ -32,6 +32,8 @@ _WRAPPER: Final = re.compile(r"(?s)env|exec|nohup|setsid|time|\w+=.*")
 _ENVIRONMENTS: Final = re.compile(r"set_env|activate|conda|mamba|pyenv|bashrc|profile")
 _WHOLE_NUMBERS: Final = re.compile(r"[\d\s()+*/%<>-]+")
 _SCRIPT: Final = re.compile(r"(?!\w+=).*\.sh")
+_PLAIN_PATTERN: Final = re.compile(r"[\w^$|()\[\].-]{0,100}(?:(?<!\))[+*])?\$?")
+"""A regex that is evaluated after `=~`. It repeats no group, which could take exponential time."""
 _EXPRESSIONS: Final = ("binary_expression", "unary_expression", "parenthesized_expression")
 
 
@@ -596,7 +598,9 @@ def _compare(words: list[str | None], has_patterns: bool) -> bool | None:
             return not value
         case [str() as left, "=" | "==" | "!=" as op, str() as right]:
             return (fnmatchcase(left, right) if has_patterns else left == right) == (op != "!=")
-        case [str() as left, "=~", str() as right] if re.fullmatch(r"[\w^$|()\[\].-]*[+*]?\$?", right):
+        case [str() as left, "=~", str() as right] if (
+            _PLAIN_PATTERN.fullmatch(right) and right.count("(") <= 3
+        ):
             with suppress(re.error):
                 return bool(re.search(right, left[:200]))
         case [str() as left, str() as op, str() as right] if op in _COMPARISONS:

@@ -15,6 +15,7 @@ from sim.advice._readers.logs import read_log
 from sim.advice._readers.source import open_source, rewritten, shown
 from sim.advice._request import Request, read_inputs
 from sim.advice._steps import resolved_of
+from tests.support.advice import assert_only_changes
 
 FIXTURES = Path(__file__).parents[3] / "fixtures" / "advice"
 FILES = ["verl.sh", "verl.yaml", "slime.sh", "nemo.yaml"]
@@ -188,6 +189,8 @@ def assert_round_trip(path, wanted, folder):
     )
     folder.mkdir()
     (changed := folder / path.name).write_text(rewritten(source, changes, folder))
+    if changed.suffix == ".sh":
+        assert_only_changes(path, changed, shown(source, changes))
     again = job_of(changed)
     assert again.deployment == wanted
     kept = (
@@ -233,6 +236,35 @@ def test_flags_inside_a_string_are_changed_too(tmp_path):
     wanted = replace(job_of(path).deployment, mode=Mode(False, 1), rollout_gpus=16)
     _, changes = assert_round_trip(path, wanted, tmp_path / "out")
     assert changes == ["run train_async.py", "--rollout-num-gpus 16", "remove --colocate"]
+
+
+@pytest.mark.parametrize(
+    ("where", "private"),
+    [
+        ("$WHERE", 'WHERE="--colocate --wandb-key made-up-key-123"'),
+        ("--colocate $MORE", ""),
+        ('$A; echo "--colocate"; echo', 'A="--colocate --seed 1"'),
+    ],
+)
+def test_a_script_that_cannot_be_edited_in_place_is_not_written(tmp_path, where, private):
+    (tmp_path / "private.sh").write_text(private)
+    pairs = (
+        "--colocate",
+        "",
+        "${TRAINER[@]}",
+        f"${{TRAINER[@]}} {where}",
+        "TRAINER=(",
+        ". ./private.sh\nTRAINER=(",
+    )
+    source = open_source(edited(tmp_path, "slime.sh", *pairs), {})
+    assert rewritten(source, {"--colocate": None}, tmp_path) is None
+    assert "made-up" not in rewritten(source, {"--rollout-num-gpus": "4"}, tmp_path)
+
+
+def test_a_value_of_a_sourced_file_is_not_copied_to_another_key(tmp_path):
+    (tmp_path / "private.sh").write_text("model=/secret/Qwen2.5-7B")
+    source = open_source(edited(tmp_path, "verl.sh", "prompts=16", "prompts=16\n. ./private.sh"), {})
+    assert rewritten(source, {"critic.model.path": "/secret/Qwen2.5-7B"}, tmp_path) is None
 
 
 def test_verls_fully_async_trainer_keeps_its_batch_when_it_is_left(tmp_path):

@@ -10,8 +10,9 @@ import pandas as pd
 import pytest
 
 from libra.core.errors import UserError
+from libra.system.tables.writing import frame_csv_bytes
 from sim.results import SweepResult, open_result
-from sim.results.report.files import csv_bytes, write_files
+from sim.results.report.files import write_files
 from tests.system.tiny import files_below
 
 
@@ -124,7 +125,7 @@ def test_a_report_of_the_first_release_is_replaced(tmp_path):
 
 def test_csv_keeps_text_as_text_and_numbers_as_numbers():
     labels = ["=1+1", "@sum", "-x", "-0.5", 'a,"b"\nc', "长尾"]
-    data = csv_bytes(pd.DataFrame({"=axis": labels, "value": [-1.5, 2, 3, 4, 5, float("nan")]}))
+    data = frame_csv_bytes(pd.DataFrame({"=axis": labels, "value": [-1.5, 2, 3, 4, 5, float("nan")]}))
     head, *rows = csv.reader(io.StringIO(data.decode("utf-8-sig"), newline=""))
     assert head == ["'=axis", "value"]
     assert [row[0] for row in rows] == ["'=1+1", "'@sum", "'-x", "-0.5", 'a,"b"\nc', "长尾"]
