@@ -15,7 +15,7 @@ import numpy as np
 from executor.tasks.environments.base import Environment, Task
 from executor.tasks.environments.playback import Playback
 from executor.tasks.environments.registry import BUILT_IN
-from executor.trainer._models.shape import SMALL_FILE_SUFFIXES, TOKENIZER_PREFIXES
+from executor.trainer._models.shape import TOKENIZER_PREFIXES, small_files
 from libra.system._usercode.sources import source_digests as code_of
 
 Digests = dict[str, str | None]
@@ -57,9 +57,9 @@ def model_files(folder: Path) -> Digests:
     Only files that checkpoints also store are included.
     """
     found: Digests = {}
-    for path in sorted((*folder.glob("*"), *folder.glob("additional_chat_templates/*"))):
-        name = str(path.relative_to(folder))
-        if name.startswith(TOKENIZER_PREFIXES) and path.suffix in SMALL_FILE_SUFFIXES:
+    for name in small_files(folder):
+        path = folder / name
+        if name.startswith(TOKENIZER_PREFIXES):
             found[name] = _digest([path.read_bytes()])
         elif name == "config.json":
             found[name] = _digest(

@@ -14,7 +14,7 @@ from typing import TypeVar
 from executor.runtime.store.run_folder import HUB_CACHE
 from executor.startup._checks.mounts import mount_of
 from executor.startup.plan import RunPlan
-from executor.trainer._models.shape import SMALL_FILE_SUFFIXES, shard_names
+from executor.trainer._models.shape import shard_names, small_files
 from libra.config._models.hub_config import cached_snapshot, looking_first_in
 from libra.config.unchecked import value_at
 from libra.cost.model_config import is_hub_id
@@ -62,10 +62,10 @@ def _copy(snapshot: Path, name: str, root: Path, weights: list[str]) -> Path:
     repository = root.resolve() / HUB_CACHE / snapshot.parents[1].name
     copy = repository / "snapshots" / snapshot.name
     copy.mkdir(parents=True, exist_ok=True)
-    small = [path.name for path in snapshot.iterdir() if path.name.endswith(SMALL_FILE_SUFFIXES)]
     # Copy config.json last. Snapshots are found by that file, so an interrupted copy is never used.
-    for file in sorted([*weights, *small], key=lambda file: file == "config.json"):
+    for file in sorted([*weights, *small_files(snapshot)], key=lambda file: file == "config.json"):
         if not (copy / file).exists():
+            (copy / file).parent.mkdir(exist_ok=True)
             _link_or_copy((snapshot / file).resolve(), copy / file)
     reference = repository / "refs" / (name.partition("@")[2] or "main")
     reference.parent.mkdir(parents=True, exist_ok=True)

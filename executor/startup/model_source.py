@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from executor.trainer._models.shape import (
-    SMALL_FILE_SUFFIXES,
     ModelShape,
+    is_small_file,
     read_shape,
     shape_from,
     shard_names,
@@ -110,7 +110,7 @@ def find_source(name: str, base: Path, commit: str = "") -> ModelSource:
         snapshot = _download(repo_id, "config.json", revision).parent.resolve()
         # Fetch tokenizer files last, because they mark the snapshot as complete.
         for file in sorted(files, key=lambda file: file in TOKENIZER_FILES):
-            if "/" not in file and file.endswith(SMALL_FILE_SUFFIXES):
+            if is_small_file(file):
                 _download(repo_id, file, snapshot.name)
     if missing := [shard for shard in shard_names(snapshot) if shard not in files]:
         raise UserError(

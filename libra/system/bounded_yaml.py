@@ -36,9 +36,7 @@ class _Loader(yaml.SafeLoader):
         self._check_depth(1, event)
         self._num_values += 1
         if self._num_values > MAX_VALUES:
-            raise _limit_error(
-                f"has more than {MAX_VALUES:,} keys and values; keep data in files of their own", event
-            )
+            raise _limit_error(f"has more than {MAX_VALUES:,} keys and values; move data to files", event)
         self._depth += 1
         node = super().compose_node(parent, index)
         self._depth -= 1

@@ -1,6 +1,7 @@
 """Conversion of a trace's times to seconds, with notes on any assumed unit."""
 
 import re
+from collections.abc import Collection
 from typing import Final
 
 import numpy as np
@@ -18,7 +19,11 @@ _SPELLINGS: Final = {
     "us": r"[uµμ]s|usecs?|micro(s|secs?|seconds?)?",
     "ns": r"ns|nsecs?|nano(s|secs?|seconds?)?",
     "s": r"s|secs?|seconds",
+    "min": r"mins|minutes",
+    "h": r"hrs|hours",
 }
+DURATION_UNITS: Final = _PER_SECOND | {"min": 1 / 60, "h": 1 / 3600}
+"""How many of each unit make a second."""
 _DURATIONS: Final = ("tool_latency_s", "tool_timeout_s", "start_latency_s")
 LATEST_UNIX_S: Final = 1e11
 """The largest plausible Unix time in seconds (year 5138). Larger values must be in a smaller unit."""
@@ -69,7 +74,7 @@ def read_arrivals(
     if table.has_dates(column):
         return seconds_of(table, column, given), []
     name, unit = table.labels.get(column, column), given or assumed
-    named = _unit_in_name(name)
+    named = unit_in_name(name)
     if given is None and named not in (None, unit):
         raise UserError(
             f"{table.header_place}: column {name} would be read as {_UNIT_NAMES[unit]}, but its name says otherwise",
@@ -90,11 +95,15 @@ def read_arrivals(
     ]
 
 
-def _unit_in_name(name: str) -> str | None:
-    """Return the time unit in a column name such as `arrival_ms`, `time (ms)` or `timeUnixNano`."""
-    words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
+def words_of(name: str) -> list[str]:
+    """Split a column name into lowercase words."""
+    return re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
+
+
+def unit_in_name(name: str, units: Collection[str] = _PER_SECOND) -> str | None:
+    """Return which of `units` a column name states, as in `arrival_ms`, `time (ms)` or `timeUnixNano`."""
     found = (
-        unit for word in reversed(words) for unit, spelt in _SPELLINGS.items() if re.fullmatch(spelt, word)
+        unit for word in reversed(words_of(name)) for unit in units if re.fullmatch(_SPELLINGS[unit], word)
     )
     return next(found, None)
 
@@ -121,10 +130,10 @@ def with_durations_in_seconds(table: Table) -> tuple[Table, list[str]]:
     notes: list[str] = []
     for column in _DURATIONS:
         name = table.labels.get(column, column)
-        if column in table.columns and (unit := _unit_in_name(name) or "s") != "s":
-            seconds = table.floats(column, required=False) / _PER_SECOND[unit]
+        if column in table.columns and (unit := unit_in_name(name, DURATION_UNITS) or "s") != "s":
+            seconds = table.floats(column, required=False) / DURATION_UNITS[unit]
             table = table.with_columns(**{column: np.where(np.isnan(seconds), "", seconds.astype(str))})
-            notes.append(f"column {name} is read as {_UNIT_NAMES[unit]}, as its name says")
+            notes.append(f"column {name} is read as {_UNIT_NAMES.get(unit, unit)}, as its name says")
     return table, notes
 
 

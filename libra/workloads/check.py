@@ -197,7 +197,7 @@ def _open(path: Path, options: ReadOptions) -> tuple[OpenedTrace, str]:
             )
     trace = read_trace(path, None, options)
     if trace.kind == "turns":
-        table = TurnTableWorkload(path=str(path), repeat=1)
+        table = TurnTableWorkload(path=str(path), repeat=1, columns=dict(options.columns))
         turns = TurnTableSource(table, seed=0, n_samples=1, base_dir=Path(), trace=trace)
         return OpenedTrace(trace.kind, turns, [*turns.warnings, *turns.notes]), trace.format
     source = RequestTraceSource(RequestTraceWorkload(path=str(path)), base_dir=Path(), trace=trace)

@@ -22,7 +22,7 @@ from libra.workloads._shaping.limits import (
     truncation_notes,
     turns_within,
 )
-from libra.workloads._shaping.steps import share_notes
+from libra.workloads._shaping.steps import chosen_order, share_notes
 from libra.workloads.environment import EnvironmentWorkload, keys_under_simulated, under_simulated
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
@@ -73,7 +73,7 @@ def open_workload(
             return _limited(RequestTraceSource(config, base_dir=base_dir), config, episode)
         case TurnTableWorkload() | RunWorkload():
             trace = _open_trace(config, seed, n_samples, base_dir, trained_groups)
-            # Padding groups with copies would change the load of a trace with arrival times.
+            # Filling groups would change the load of a trace with arrival times.
             if trained_groups and config.regroup and trace.supply is Supply.PULL:
                 trace = _regrouped(trace, n_samples)
             return _limited(trace, config, episode)
@@ -127,7 +127,8 @@ def _open_trace(
         run.pace(has_trainer=bool(trained_groups))
         steps = run.group_steps() if trained_groups and run.supply is Supply.PULL else {}
         run.notes += share_notes(np.array([*steps.values()]), trained_groups, config.order) if steps else []
-    if config.order == "sample" and run.supply is Supply.PULL:
+    num_groups = len(steps) or (len(group_sizes(run)) if trained_groups else 0)
+    if chosen_order(config.order, num_groups, trained_groups) == "sample" and run.supply is Supply.PULL:
         return SampledSource(run, stream(seed, "workload.order"), workload_notes(run), steps, trained_groups)
     return run
 

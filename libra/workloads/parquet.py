@@ -68,13 +68,13 @@ class RunWorkload:
     num_epochs: int = 1
     """Number of passes over the trace, each in the same order."""
     regroup: bool = True
-    """Whether a run with a trainer resizes recorded groups to `n_samples`, by splitting them or padding them
-    with copies; false lets the batch size vary. Groups that replay arrival times are never resized.
+    """Whether a run with a trainer resizes recorded groups to `n_samples`, by splitting them or filling them
+    with drawn trajectories; false lets the batch size vary. Groups that replay arrival times are never resized.
     """
-    order: Literal["file", "sample"] = "file"
+    order: Literal["auto", "file", "sample"] = "auto"
     """The order of groups: `file` keeps the recorded order, and `sample`
-    [samples](workloads.md#seeds-and-epochs) them with the run's seed. Sweeps and searches default to
-    `sample`. A run with arrival times always keeps its order.
+    [samples](workloads.md#seeds-and-epochs) them with the run's seed. `auto` samples if the run trains on only a
+    part of the record. Sweeps and searches default to `sample`. A run with arrival times always keeps its order.
     """
     slots: EpisodeSlots | None = None
     """The [concurrency limits](waits.md) for tool calls and rewards; null means no limit. A training job must

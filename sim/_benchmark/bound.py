@@ -13,6 +13,7 @@ from libra.planner.problem import Problem
 from libra.planner.train_options import train_layouts
 from sim.model.bounds.any_setup import SetupBounds, setup_bounds
 from sim.model.cluster import build_world
+from sim.model.tool_timeout import sim_config
 from sim.model.world.plan import ReplicaPlan
 
 
@@ -33,7 +34,7 @@ def bounds_of(resolved: Resolved, problem: Problem) -> SetupBounds:
     ]
     if not trainers:
         raise ValueError("no trainer that the planner knows fits")
-    timeout_s = resolved.private["sim"].tool_timeout_s
+    timeout_s = sim_config(resolved).call_limit_s
     return setup_bounds(world.workload, replicas, trainers, resolved.experiment, tool_timeout_s=timeout_s)
 
 

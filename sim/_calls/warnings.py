@@ -51,8 +51,9 @@ def warn_if_resumed(name: str, result: RecordedRun) -> None:
 
 def _warn(runs: Sequence[RunResult], problems: Iterable[str], of_result: Iterable[str]) -> None:
     for note in dict.fromkeys(note for each in runs for note in each.record.manifest.get("notes", [])):
-        if note.startswith("workload: "):  # Unless logging is configured, this goes to stderr.
-            logging.getLogger("libra").warning("note: %s", note)
+        if note.startswith("workload: "):
+            # A fix follows a semicolon. Unless logging is configured, only such a note goes to stderr.
+            logging.getLogger("libra").log(logging.WARNING if ";" in note else logging.INFO, "note: %s", note)
     for line in (*_unapplied_splits(runs), *problems):
         warnings.warn(line, stacklevel=5)
     for line in of_result:

@@ -8,6 +8,7 @@ from pathlib import Path
 from textwrap import wrap
 from typing import Any, Final
 
+from libra._frameworks.settings import Routine
 from libra.core._layouts import AttentionDp, counted_layouts
 from libra.record.results._arguments import folder_of
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
@@ -161,10 +162,13 @@ class Advice:
             rows.append(row + [number(each.cost)] * has_cost + [change_text(each, rival) if i else ""])
         return rows
 
-    def understood(self) -> dict[str, str]:
+    def understood(self, *, details: bool = True) -> dict[str, str]:
         """Return the text that explains how the job was interpreted, as {heading: paragraph}.
 
         It covers the job, unmodelled features, assumptions and calibration.
+
+        Args:
+            details: Whether to include routine readings, which need no attention.
         """
         job, placement = self.job, "colocated" if self.job["colocate"] else "split"
         limit = f" (limit {job['max_new_tokens']:,})" if job["max_new_tokens"] else ""
@@ -175,7 +179,9 @@ class Advice:
             f"{job['mean_response_tokens']:,.0f} tokens{limit}.{self._algorithm_text()}",
             "Not modelled": "; ".join(self.not_modelled),
             "Unknown keys": ", ".join(self.not_understood),
-            "Assumed": "; ".join(self.assumptions),
+            "Assumed": "; ".join(
+                each for each in self.assumptions if details or not isinstance(each, Routine)
+            ),
             "Calibrated": self._calibration_text(),
             "Error bar": f"The ranges are from {job['error_basis']}." if "error_basis" in job else "",
         }
@@ -221,7 +227,9 @@ class Advice:
         if self.calibration:
             lines += [*columns_of_text(diagnosis_table(self.calibration), left=1), ""]
             lines += [line for text in self.calibration["findings"] for line in _labelled("Finding", text)]
-        lines += [line for name, text in self.understood().items() for line in _labelled(name, text)]
+        lines += [
+            line for name, text in self.understood(details=False).items() for line in _labelled(name, text)
+        ]
         lines += [line for text in self.warnings for line in _labelled("Warning", text)]
         lines += ["", *columns_of_text(self.table(), left=5), legend_of(self), ""]
         for heading, each in self.choices():

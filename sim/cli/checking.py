@@ -4,7 +4,6 @@ It keeps imports to a minimum, because it is run on large files.
 """
 
 import argparse
-import re
 from pathlib import Path
 from typing import Any, cast, get_args
 
@@ -75,22 +74,13 @@ def check(args: argparse.Namespace) -> int:
     )
     verdict = "readable" if summary.warnings else "good"
     print(f"{summary.path}: a {verdict} trace of kind {summary.kind} (format: {summary.format})")
-    print(*summary.overview, *(f"warning: {_with_column_flag(line)}" for line in summary.warnings), sep="\n")
+    print(*summary.overview, *(f"warning: {line}" for line in summary.warnings), sep="\n")
     for name, figure in summary.figures.items():
         print(f"  {name:32s} {_format_metric(figure)}")
     for problem in summary.problems:
         if problem not in summary.warnings:
             print(f"  note: {problem}")
     return 0
-
-
-def _with_column_flag(warning: str) -> str:
-    """Add the `--column` option to a warning that suggests a column mapping, since no job file is being read."""
-    return re.sub(
-        r"set workload\.columns to \{(\w+): (\S+)\}",
-        r"pass --column \1=\2, and in a job add `columns: {\1: \2}` beside the table's path",
-        warning,
-    )
 
 
 def _is_experiment(given: Path) -> bool:

@@ -28,9 +28,9 @@ from sim.fleet._ranks import TurnRanks
 from sim.fleet.faults import Breakage, Fault
 from sim.fleet.tenant import work_times
 from sim.model.clock import Clock, to_seconds, to_ticks
-from sim.model.config import SimConfig
 from sim.model.driver import World
 from sim.model.event_loop import EventLoop, SimClockPort
+from sim.model.tool_timeout import sim_config
 from sim.model.world._prompts import GroupPrompts
 from sim.model.world._step_time import StepPrice, whole_step_s
 from sim.model.world.engines import SimEngines
@@ -125,7 +125,7 @@ class PooledPipeline:
         self.steps: dict[int, StepTimes] = {}
         self.is_live, self.has_left = True, False
         self._plan, self._clock, self._tell_pool = plan, clock, tell
-        self._config: SimConfig = plan.resolved.private["sim"]
+        self._config = sim_config(plan.resolved)
         self._experiment = experiment = plan.resolved.experiment
         self.sizes = SizeWatch(experiment) if experiment.cost.fitted_sizes else None
         self._times = work_times(experiment, plan.spec.rollout.tp)
@@ -140,7 +140,7 @@ class PooledPipeline:
         self._is_polling = self._is_silent = self._is_over = False
         episodes: dict[int, Episode] = {}
         given = {
-            "foresight": EpisodeForesight(episodes, self._config.tool_timeout_s),
+            "foresight": EpisodeForesight(episodes, self._config.call_limit_s),
             "evidence": warm_evidence(plan.resolved),
         }
         self._controller = plan.resolved.build_controller(given, debug=self._config.debug)
@@ -179,7 +179,7 @@ class PooledPipeline:
 
     def _build_ports(self, episodes: dict[int, Episode]) -> None:
         clock, config, world, emit = self._clock, self._config, self._plan.world, self._events.emit
-        environment = SimEnvironment(clock, episodes, config.tool_timeout_s, emit, world.slot_queues(clock))
+        environment = SimEnvironment(clock, episodes, config.call_limit_s, emit, world.slot_queues(clock))
         self._ranks = TurnRanks(clock, self.spec.costs, self._times.load_s)
         self._engines = self._ranks.engines = SimEngines(
             clock,

@@ -1,6 +1,7 @@
 """The `sim:` section of an experiment's config, with settings that only the simulator uses."""
 
 from dataclasses import dataclass, field
+from math import inf
 from typing import Literal
 
 
@@ -84,8 +85,10 @@ class SimConfig:
     """
     metrics_period_s: float = 5.0
     """The interval between polls of the replicas' metrics. A value of 0 disables polling."""
-    tool_timeout_s: float = 600.0
-    """The time limit of a tool call."""
+    tool_timeout_s: float | None = None
+    """The time limit of a tool call. Null means `executor.tool_timeout_s` for a training job or if tool calls may
+    hang, and otherwise no limit.
+    """
     max_sim_s: float = 1_000_000.0
     """The simulated time after which the run is stopped."""
     solve_s: float = 1.0
@@ -125,10 +128,15 @@ class SimConfig:
             raise ValueError(
                 "merged_turns hides the single calls that faults.slow_tool needs; remove one of them"
             )
-        if self.tool_timeout_s <= 0:
+        if self.call_limit_s <= 0:
             raise ValueError(f"tool_timeout_s must be positive, got {self.tool_timeout_s}")
         if self.max_sim_s <= 0:
             raise ValueError(f"max_sim_s must be positive, got {self.max_sim_s}")
+
+    @property
+    def call_limit_s(self) -> float:
+        """`tool_timeout_s`, or infinity if there is no limit."""
+        return inf if self.tool_timeout_s is None else self.tool_timeout_s
 
 
 def _fraction(config: object, *names: str) -> None:

@@ -108,7 +108,7 @@ def _evaluator(clock: Clock, world: World, config: SimConfig) -> SimEvaluator | 
     queues = world.slot_queues(clock)
 
     def environment(episodes: dict[int, Episode], emit: Emit) -> SimEnvironment:
-        return SimEnvironment(clock, episodes, config.tool_timeout_s, emit, queues)
+        return SimEnvironment(clock, episodes, config.call_limit_s, emit, queues)
 
     judge = partial(score_group, clock, queues, to_ticks(config.group_reward_s))
     return SimEvaluator(clock, world.evaluation, environment, judge if config.group_reward_s > 0 else None)
@@ -169,9 +169,9 @@ class SimDriver:
         self._events = EventLoop(clock, controller, judge.on_step if is_judged else record, self._check_end)
         self.emit = judge.send = emit = self._events.emit
         episodes = {} if episodes is None else episodes
-        merge = partial(merged, max_turns=config.merged_turns, timeout_s=config.tool_timeout_s)
+        merge = partial(merged, max_turns=config.merged_turns, timeout_s=config.call_limit_s)
         # Merging turns already applies the timeout to each original call.
-        timeout_s = inf if config.merged_turns else config.tool_timeout_s
+        timeout_s = inf if config.merged_turns else config.call_limit_s
         self._environment = SimEnvironment(
             clock, episodes, timeout_s, judge.emit if is_judged else emit, queues
         )

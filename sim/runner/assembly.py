@@ -12,8 +12,8 @@ from libra.config.resolve import Resolved
 from libra.core.step import Step
 from libra.policies.causal.history import CompletedTrajectory
 from libra.record.evidence import RunEvidence, Say
-from sim.model.config import SimConfig
 from sim.model.driver import SimDriver, World
+from sim.model.tool_timeout import sim_config
 from sim.model.world.episodes import Episode
 from sim.model.world.foresight import EpisodeForesight
 from sim.runner._verl_limits import check_host
@@ -73,10 +73,10 @@ def make_driver(
     Args:
         learnt: The trajectory history that the policies start with, which also records new trajectories.
     """
-    config: SimConfig = resolved.private["sim"]
+    config = sim_config(resolved)
     check_host(resolved)
     episodes: dict[int, Episode] = {}
-    given: dict[str, object] = {"foresight": EpisodeForesight(episodes, config.tool_timeout_s)}
+    given: dict[str, object] = {"foresight": EpisodeForesight(episodes, config.call_limit_s)}
     if learnt is not None:
         given["evidence"] = learnt.given
     controller = resolved.build_controller(given, debug=config.debug)

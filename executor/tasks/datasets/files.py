@@ -7,17 +7,15 @@ that later rows are still read.
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.tools._private import DATA, hide
 from libra.core.errors import MissingFile, UserError
 from libra.system.tables import streams
 
-SUFFIXES: Final = (".jsonl", ".parquet")
-"""The preferred data file suffixes. If a folder has such files, the others are skipped as likely metadata or
-copies.
-"""
+if TYPE_CHECKING:
+    from libra.system.tables.reader import TableFile
 
 _METADATA: Final = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
 _USUAL_COLUMNS: Final = ("prompt", "messages", "question", "problem", "answer", "ground_truth", "solution")
@@ -30,11 +28,9 @@ def read_rows(path: str | Path) -> Iterator[tuple[str, Row | BadRow]]:
     Raises:
         UserError: If the file is missing or entirely unreadable.
     """
-    from libra.system.tables.reader import TableFile  # Arrow is slow to import.
-
     for file in data_files(Path(path)):
         hide(DATA, [file])
-        table = TableFile(file, _USUAL_COLUMNS)
+        table = open_table(file)
         prefix = f"{file}:" if table.unit == "line" else f"{file} {table.unit} "
         for number, value in table.records(decode=False):
             place = f"{prefix}{number}"
@@ -46,15 +42,22 @@ def read_rows(path: str | Path) -> Iterator[tuple[str, Row | BadRow]]:
                 yield place, BadRow("is not a JSON object")
 
 
+def open_table(file: Path) -> "TableFile":
+    """Open one data file, or raise `UserError`."""
+    from libra.system.tables.reader import TableFile  # Arrow is slow to import.
+
+    return TableFile(file, _USUAL_COLUMNS)
+
+
 def data_files(path: Path) -> list[Path]:
     """Resolve a file, folder or `*` pattern to a sorted list of data files, or raise `UserError`."""
     if path.is_dir():
-        found = _shards(path.iterdir())
+        found = tables_among(path.iterdir())
         if not found:
             raise UserError(f"{path}: this folder has no {streams.CONTAINERS} file; check the path")
         return found
     if "*" in path.name and not path.exists() and path.parent.is_dir():
-        found = _shards(file for file in path.parent.iterdir() if fnmatchcase(file.name, path.name))
+        found = tables_among(file for file in path.parent.iterdir() if fnmatchcase(file.name, path.name))
         if found:
             return found
     if not path.is_file():
@@ -62,7 +65,6 @@ def data_files(path: Path) -> list[Path]:
     return [path]
 
 
-def _shards(entries: Iterable[Path]) -> list[Path]:
-    files = sorted(file for file in entries if file.is_file() and file.name not in _METADATA)
-    preferred = [file for file in files if file.suffix.lower() in SUFFIXES]
-    return preferred or [file for file in files if streams.data_suffix(file) in streams.SUFFIXES]
+def tables_among(entries: Iterable[Path]) -> list[Path]:
+    """Return the entries that are tables, sorted, including those in formats that will be refused."""
+    return sorted(file for file in entries if streams.is_table(file) and file.name not in _METADATA)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
+from executor.tasks.datasets.copies import refuse_copies
 from executor.tasks.datasets.files import data_files, read_rows
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
 from executor.tasks.datasets.splits import task_files
@@ -70,7 +71,8 @@ def load(
         UserError: If the data is unreadable, or `collect` rejects it.
     """
     hide(DATA, [path, *data_files(Path(path))])
-    rows = (row for file in task_files(Path(path)) for row in read_rows(file))
+    refuse_copies(files := task_files(Path(path)))
+    rows = (row for file in files for row in read_rows(file))
     return collect(str(path), rows, make, key=key, skip_bad_rows=skip_bad_rows)
 
 

@@ -7,12 +7,28 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from executor.tasks.datasets.files import data_files
+from executor.tasks.datasets.files import data_files, tables_among
 from libra.core._error_parts import Key
 from libra.core.errors import UserError
 
-_HELD_OUT: Final = ("validation", "valid", "val", "dev", "eval", "evaluation", "test", "testset", "testing")
+_HELD_OUT: Final = (
+    *(
+        "validation",
+        "valid",
+        "val",
+        "valset",
+        "validate",
+        "dev",
+        "devset",
+        "eval",
+        "evals",
+        "evalset",
+        "evaluation",
+    ),
+    *("holdout", "heldout", "test", "testset", "testing"),
+)
 """The names of held-out splits, in order of preference for evaluation during training."""
+_DATA_PATH: Final = Key("workload.environment.data_path")
 _MAX_NAMES_SHOWN: Final = 6
 
 
@@ -21,15 +37,16 @@ def held_out_split(file: Path) -> str:
 
     If the name mentions several splits, the last one counts.
     """
-    words = re.findall("[a-z]+", file.stem.lower())
+    name = re.sub("(?<=[a-z])(?=[A-Z])", " ", file.stem).lower()
+    words = re.findall("[a-z]+", re.sub(r"(h[eo]ld)[\W_]out", r"\1out", name))
     splits = [word for word in words if word in (*_HELD_OUT, "train", "training")]
     return splits[-1] if splits and splits[-1] in _HELD_OUT else ""
 
 
 def task_files(path: Path) -> list[Path]:
-    """Return the files to read tasks from. A folder's held-out files are skipped unless it has no others."""
+    """Return the files to read tasks from. Held-out files of a folder or pattern are skipped if it has others."""
     files = data_files(path)
-    return ([file for file in files if not held_out_split(file)] or files) if path.is_dir() else files
+    return [file for file in files if not held_out_split(file)] or files
 
 
 def held_out_path(path: Path) -> Path | None:
@@ -61,14 +78,29 @@ def _common_prefix(names: list[str]) -> str:
 
 
 def split_notes(path: Path) -> list[str]:
-    """Return log lines that list the training files, with a warning if any is named like a held-out split."""
+    """Return a log line that lists the training files.
+
+    Raises:
+        UserError: If the run would train on held-out files that `path` does not name, or miss a subfolder's tables.
+    """
     used = task_files(path)
+    if held_out_split(used[0]) and not held_out_split(path):
+        raise UserError(
+            f"has only held-out files ({file_names(used)})",
+            place=path,
+            fix=("add a training file, or name the file to train on in ", _DATA_PATH),
+        )
+    for folder in sorted(path.glob("[!._]*/")):
+        if not held_out_split(folder) and (below := tables_among(folder.glob("*"))):
+            raise UserError(
+                f"has tables in a subfolder, which is not read ({folder.name}/{below[0].name})",
+                place=path,
+                fix=(f"move them up, or leave them out by {path / '*'} in ", _DATA_PATH),
+            )
     skipped = [file for file in data_files(path) if file not in used]
     notes = [f"training on {path}" + ("" if used == [path] else f" ({file_names(used)})")]
     if skipped:
         notes[0] += f"; held out: {file_names(skipped)}"
-    if suspect := [file for file in used if held_out_split(file)]:
-        notes.append(f"warning: training on what is named like a held-out split: {file_names(suspect)}")
     return notes
 
 

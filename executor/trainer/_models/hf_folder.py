@@ -14,7 +14,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from executor.tasks.environments._serving import write_own_stop_tokens
-from executor.trainer._models.shape import SMALL_FILE_SUFFIXES
+from executor.trainer._models.shape import small_files
 from executor.trainer.buckets import buckets
 from libra.config.job._adapter import ADAPTER_CONFIG
 from libra.system import atomic
@@ -79,11 +79,10 @@ def stream_hf(
 
 def copy_small_files(source: Path, target: Path, prefixes: tuple[str, ...] = ("",)) -> None:
     """Copy a model's config, tokenizer and chat template files, optionally filtered by path prefix."""
-    for path in (*source.iterdir(), *source.glob("additional_chat_templates/*")):
-        wanted = path.suffix in SMALL_FILE_SUFFIXES and not path.name.endswith(
+    for name in small_files(source):
+        if name.startswith(prefixes) and not name.endswith(
             (".index.json", ADAPTER_CONFIG, *_TRAINING_LOG_SUFFIXES)
-        )
-        if wanted and path.is_file() and str(path.relative_to(source)).startswith(prefixes):
-            copy = target / path.relative_to(source)
+        ):
+            copy = target / name
             copy.parent.mkdir(exist_ok=True)
-            shutil.copyfile(path, copy)
+            shutil.copyfile(source / name, copy)

@@ -95,11 +95,12 @@ def read_rope(config: ModelConfig) -> tuple[float, RopeScaling | None]:
     )
 
 
-SMALL_FILE_SUFFIXES: Final = (".json", ".jinja", ".txt", ".model")
+_SMALL_FILE_SUFFIXES: Final = (".json", ".jinja", ".txt", ".model")
 """The suffixes of a model's config, tokenizer and chat template files."""
+_TEMPLATES_FOLDER: Final = "additional_chat_templates"
 TOKENIZER_PREFIXES: Final = (
     *("tokenizer", "special_tokens_map", "added_tokens", "vocab", "merges"),
-    *("chat_template", "additional_chat_templates"),
+    *("chat_template", _TEMPLATES_FOLDER),
 )
 """The filename prefixes of tokenizer files and chat templates."""
 _SINGLE, _INDEX = "model.safetensors", "model.safetensors.index.json"
@@ -298,6 +299,17 @@ def weight_files(folder: str | Path) -> dict[str, Path]:
     if not (path / _SINGLE).exists():
         raise UserError(f"model {path}: no {_SINGLE} in it, nor {_INDEX}; save the model in that format")
     return dict.fromkeys(read_header(path / _SINGLE), path / _SINGLE)
+
+
+def is_small_file(name: str) -> bool:
+    """Return whether a path inside a model is one of its config, tokenizer or chat template files."""
+    return "/" not in name.removeprefix(f"{_TEMPLATES_FOLDER}/") and name.endswith(_SMALL_FILE_SUFFIXES)
+
+
+def small_files(folder: Path) -> list[str]:
+    """Return the sorted relative paths of a model's config, tokenizer and chat template files."""
+    paths = filter(Path.is_file, (*folder.glob("*"), *folder.glob(f"{_TEMPLATES_FOLDER}/*")))
+    return [name for path in sorted(paths) if is_small_file(name := path.relative_to(folder).as_posix())]
 
 
 def shard_names(folder: Path) -> list[str]:

@@ -8,7 +8,7 @@ from libra._frameworks import job as jobs
 from libra._frameworks.algorithm import is_true
 from libra._frameworks.fitted import verl_costs, verl_host
 from libra._frameworks.job import Deployment, Job, MicroBatch, Scorer, Trainer, Turns
-from libra._frameworks.settings import ENTRY, Settings, holding
+from libra._frameworks.settings import ENTRY, Routine, Settings, holding
 from libra._frameworks.verl import keys
 from libra._frameworks.verl.deployment import (
     fixed_settings,
@@ -58,7 +58,7 @@ def read(settings: Settings) -> Job:
         updates = settings.count("async_training.trigger_parameter_sync_step", 4)
         prompts = mini * settings.count("async_training.require_batches", 1) * updates
         steps = settings.count("rollout.total_rollout_steps", 100, 10 * jobs.MAX_STEPS - 1) // prompts
-        notes.append("a step is the time between two weight syncs")
+        notes.append(Routine("a step is the time between two weight syncs"))
     else:
         prompts = settings.count("data.train_batch_size", 1024)
         if not filters and (minor < NEWEST or program == "recipe"):

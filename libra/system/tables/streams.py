@@ -19,6 +19,11 @@ Container = Literal["delimited", "json", "jsonl", "parquet"]
 CONTAINERS: Final = "CSV, TSV, JSON, JSON Lines or Parquet"
 SUFFIXES: Final = (".jsonl", ".parquet", ".ndjson", ".json", ".csv", ".tsv")
 """The suffixes that identify data files in a folder. Each may be followed by `.gz`."""
+_OTHER_SUFFIXES: Final = (
+    *(".xlsx", ".xls", ".ods", ".arrow", ".feather", ".orc", ".avro", ".pkl", ".pickle", ".pq", ".jsonlines"),
+    *(".zst", ".zstd", ".xz", ".bz2", ".lz4", ".zip", ".7z", ".tar", ".tgz"),
+)
+"""The suffixes of other tables and archives, which a folder's reader must read or refuse."""
 
 SAMPLE_BYTES: Final = 1 << 18
 _TAR_MAGIC: Final = (b"ustar\x0000", b"ustar  \x00")
@@ -30,7 +35,10 @@ _UNSUPPORTED: Final = {
     b"\xd0\xcf\x11\xe0": "an Excel workbook",
     b"\x28\xb5\x2f\xfd": "compressed with zstd",
     b"\xfd7zXZ": "compressed with xz",
-    b"BZh91AY": "compressed with bzip2",
+    **{b"BZh%d1AY" % level: "compressed with bzip2" for level in range(1, 10)},
+    b"\x04\x22\x4d\x18": "compressed with lz4",
+    b"7z\xbc\xaf": "a 7-Zip archive",
+    b"Obj\x01": "an Avro file",
     b"\x80\x02": "a pickle",
     b"\x80\x04": "a pickle",
     b"\x80\x05": "a pickle",
@@ -84,6 +92,12 @@ class Stream:
 def data_suffix(path: Path) -> str:
     """Return the file's lowercase suffix, ignoring a trailing `.gz`."""
     return Path(path.name.lower().removesuffix(".gz")).suffix
+
+
+def is_table(path: Path) -> bool:
+    """Return whether a folder's entry is a visible file that is named like a table, in whatever format."""
+    is_hidden = path.name.startswith((".", "~$"))
+    return not is_hidden and data_suffix(path) in (*SUFFIXES, *_OTHER_SUFFIXES) and not path.is_dir()
 
 
 @contextmanager

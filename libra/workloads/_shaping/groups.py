@@ -9,7 +9,9 @@ from typing import Any
 import numpy as np
 
 from libra.core.errors import UserError
+from libra.core.streams import stream
 from libra.system.tables.table import Table
+from libra.workloads._shaping.filling import Filler, filling_notes
 from libra.workloads._shaping.limits import chunks_of
 from libra.workloads._shaping.steps import num_played, sampled_turns
 from libra.workloads.table import Chunk, Ints, WorkloadSource
@@ -80,12 +82,6 @@ def consecutive_groups(steps: Ints, size: int) -> Ints:
     return numbers
 
 
-def filled_groups(members: list[int], size: int) -> list[list[int]]:
-    """Split a prompt's samples into groups of `size`, padding the last group with copies."""
-    padded = members + [members[i % len(members)] for i in range(-len(members) % size)]
-    return [padded[start : start + size] for start in range(0, len(padded), size)]
-
-
 def sampled_groups(
     recorded: list[list[int]],
     prompt_id: Ints,
@@ -133,7 +129,7 @@ def size_range(sizes: Ints) -> str:
 class RegroupedSource:
     """A workload source that resizes a trace's groups to `n_samples`, assigning new ids.
 
-    Large groups are split, and small ones are padded with copies.
+    Large groups are split, and small ones are filled with trajectories of the groups around them.
 
     Args:
         sizes: The original group sizes.
@@ -143,9 +139,8 @@ class RegroupedSource:
         self.supply, self.trace = trace.supply, trace
         self.notes = [
             *notes,
-            f"groups of {size_range(sizes)} become groups of n_samples={n_samples}, for which "
-            f"{int((-sizes % n_samples).sum())} copies are added to {int(sizes.sum())} trajectories; "
-            "workload.regroup=false keeps them, and changes the batch size instead",
+            f"groups of {size_range(sizes)} become groups of n_samples={n_samples}",
+            *filling_notes(int((-sizes % n_samples).sum()), int(sizes.sum()), n_samples),
         ]
         self._chunks = _regrouped(trace, n_samples)
         self._next = 0
@@ -161,15 +156,18 @@ class RegroupedSource:
 def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
     chunks: list[Chunk] = []
     chains: dict[int, int] = {}  # Old to new ids, because shared prefixes refer to groups and trajectories.
-    first_id = 0
+    first_id, rng = 0, stream(0, "workload.fill")
     for chunk in chunks_of(trace):
         members: dict[int, list[int]] = {}
         for row, group_id in enumerate(chunk.group_id.tolist()):
             members.setdefault(group_id, []).append(row)
-        rows = [row for each in members.values() for group in filled_groups(each, size) for row in group]
+        filler = Filler(chunk.data_source or [""] * chunk.num_trajectories, size, rng)
+        groups = [group for each in members.values() for group in filler.groups(each)]
+        rows = [row for group in groups for row in group]
         if not rows:
             continue
-        taken, ids = _select_trajectories(chunk, np.array(rows)), first_id + np.arange(len(rows))
+        taken = _joined(chunk, np.array(rows), np.repeat([group[0] for group in groups], size))
+        ids = first_id + np.arange(len(rows))
         for new, old, group_id in zip(
             ids.tolist(), taken.trajectory_id.tolist(), taken.group_id.tolist(), strict=True
         ):
@@ -188,6 +186,23 @@ def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
         )
         first_id += len(rows)
     return chunks
+
+
+def _joined(chunk: Chunk, rows: Ints, leaders: Ints) -> Chunk:
+    """Select the trajectories at `rows`. One that was drawn into its leader's group gets that group's prompt."""
+    taken = _select_trajectories(chunk, rows)
+    group_id, prefix, prefix_tokens = chunk.group_id[leaders], list(taken.prefix), taken.prefix_tokens.copy()
+    for at in np.flatnonzero(group_id != taken.group_id).tolist():
+        first_turn = taken.first_turn[at]
+        shared = min(taken.prompt_tokens[first_turn], chunk.prefix_tokens[chunk.first_turn[leaders[at]]])
+        prefix[at], prefix_tokens[first_turn] = ((-1 - int(group_id[at]), int(shared)),), shared
+    return replace(
+        taken,
+        group_id=group_id,
+        prompt_id=chunk.prompt_id[leaders],
+        prefix=tuple(prefix),
+        prefix_tokens=prefix_tokens,
+    )
 
 
 class SampledSource:

@@ -5,6 +5,13 @@ import numpy as np
 from libra.workloads.table import Ints
 
 
+def chosen_order(order: str, num_groups: int, trained_groups: int | None) -> str:
+    """Resolve `workload.order: auto`, which draws a part of a trace from all of it."""
+    if order != "auto":
+        return order
+    return "sample" if 0 < (trained_groups or 0) < num_groups else "file"
+
+
 def num_played(steps: Ints, trained_groups: int | None) -> int | None:
     """Return how many recorded train steps supply `trained_groups` groups, or None if all are needed.
 
@@ -41,6 +48,5 @@ def share_notes(steps: Ints, trained_groups: int | None, order: str) -> list[str
         return []
     share = f"the run plays {trained_groups / len(steps):.0%} of the recorded rollouts"
     of_all = f"{count:,} of {len(np.unique(steps)):,} steps"
-    if order == "file":
-        return [f"{share}, the first {of_all}; workload.order=sample draws steps from the whole job"]
-    return [f"{share}: {of_all}, drawn from the whole job" if order == "sample" else f"{share}, shuffled"]
+    how = {"file": f", the first {of_all}", "shuffle": ", shuffled"}
+    return [share + how.get(order, f": {of_all}, drawn from the whole job")]

@@ -46,7 +46,7 @@ def filled_step_sizes(steps: Ints, groups: Ints) -> Ints:
 
 
 def odd_steps(sizes: Ints) -> list[str]:
-    """Return a warning if any train step's rollout count differs from the most common count."""
+    """Return a note if any train step's rollout count differs from the most common count."""
     usual = usual_size(sizes)
     odd = sizes[sizes != usual]
     if not len(odd):
@@ -54,6 +54,6 @@ def odd_steps(sizes: Ints) -> list[str]:
     low, high = int(odd.min()), int(odd.max())
     span = f"{low:,}" if low == high else f"{low:,} to {high:,}"
     return [
-        f"{len(odd):,} of the {len(sizes):,} recorded steps have {span} rollouts, and the usual one {usual:,}; "
+        f"{len(odd):,} of the {len(sizes):,} recorded steps have {span} rollouts, and the usual one {usual:,}, so "
         "batches of one size are formed from them in their order"
     ]

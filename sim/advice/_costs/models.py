@@ -11,6 +11,7 @@ from typing import Any, Final
 from libra._frameworks.files import is_file
 from libra._frameworks.job import Job, Scorer
 from libra._frameworks.options import MODEL, setting
+from libra._frameworks.settings import Routine
 from libra.config._models.hub_config import locate_model
 from libra.core.errors import UserError
 from libra.cost.hardware import Model, catalogue, catalogue_name_of_hub_id, find_model, model_names
@@ -84,7 +85,7 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
             return PricedModel(_validated_config(keys), f"{keys['name']} has the shape that the log gives")
     if known and _has_shape(find_model(known), job.shape):
         is_exact = known == catalogue_name_of_hub_id(path.rstrip("/"))
-        note = f"{_last_part(path) or 'the model'} has the shape of {known}"
+        note = Routine(f"{_last_part(path) or 'the model'} has the shape of {known}")
         return PricedModel(known, "" if is_exact else note)
     if job.shape:
         return _by_shape(job.shape, _last_part(path))
@@ -108,9 +109,6 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
         )
     if known := _by_name([source.path.stem]):
         return PricedModel(known, f"the model is {known}, as the file's name says (--model)")
-    if substitute := _by_size(source.path.stem, job):
-        note = f"the model is not known, and {substitute} stands in for the size in the file's name; give --model"
-        return PricedModel(substitute, note, is_guess=True)
     raise source.settings.error(
         key, (f"{path[:80]!r} names no known model; give its name or config.json with ", MODEL)
     )

@@ -16,7 +16,7 @@ from statistics import median
 from typing import IO, TYPE_CHECKING, Any, Final, TextIO, cast
 
 from libra._frameworks.files import require_file
-from libra._frameworks.settings import holding, leaves, to_number
+from libra._frameworks.settings import Routine, holding, leaves, to_number
 from libra.core.errors import UserError
 from libra.system.tables.streams import BadRecord
 from libra.system.text import text_stream
@@ -147,8 +147,8 @@ class _Steps:
         figures = {number: found for number, step in self._steps.items() if (found := _figures(step))}
         steady = [step for number, step in figures.items() if number not in self._warm_ups]
         facts = {
-            "the log repeats steps after a restart, and the later ones count": self._restarts,
-            f"one in {self._stride} steps of the log is used": self._stride > 1,
+            Routine("the log repeats steps after a restart, and the later ones count"): self._restarts,
+            Routine(f"one in {self._stride} steps of the log is used"): self._stride > 1,
             "the log has one step, which includes warm-up": figures and not steady,
         }
         return steady or list(figures.values()), list(holding(facts))
@@ -172,7 +172,7 @@ def read_log(path: Path) -> Log:
         )
     for figure, name in (("validation_s", "validation"), ("saving_s", "checkpoints")):
         if any(figure in each for each in steps):
-            notes.append(f"the time of {name} is left out of the logged steps")
+            notes.append(Routine(f"the time of {name} is left out of the logged steps"))
     if sizes := finder.dump and sorted(finder.changed & set(finder.dump.framework.DIALECT.sizes)):
         raise UserError(f"{path}: holds runs with different {sizes[0]}; give the log of one run")
     log = summary(path, steps, (*notes, *more), finder.dump, finder.model)

@@ -59,9 +59,7 @@ CALLS = {
     "run": lambda **out: sim.run("tiny.yaml", **out).report(),
     "search": lambda **out: sim.search("tiny.yaml", candidates=1, seeds=2, jobs=1, choices=False, **out),
     "sweep": lambda **out: sim.sweep("tiny.yaml", seeds=1, jobs=1, **out).report(),
-    "sweep_staleness": lambda **out: sim.sweep_staleness(
-        "tiny.yaml", ahead=[0, 1], ages=[1], steps=2, seeds=1, **out
-    ),
+    "sweep_staleness": lambda **out: sim.sweep_staleness("tiny.yaml", ahead=[0], steps=2, seeds=1, **out),
 }
 SLOW = ("benchmark", "search", "sweep")
 
@@ -155,9 +153,8 @@ def test_no_output_loses_a_file(name, flag, inputs, tmp_path, monkeypatch):
 def test_the_executor_has_no_output_but_its_guarded_folders_and_the_recorded_trace(tmp_path):
     commands = commands_of(executor_cli._parser())
     flags = {f"{name} {flag}" for name, parser in commands.items() for flag in path_flags(parser)}
-    assert flags - {"images --archives", "run --as-submitted"} == {
-        f"{name} --out" for name in ("run", "submit", "check", "selftest", "export")
-    }
+    flags -= {"images --archives", "run --as-submitted"}
+    assert flags == {f"{name} --out" for name in ("run", "submit", "check", "selftest", "export")}
     assert path_flags(_recording._parser()) == ["--out"]
     (mine := tmp_path / "mine.csv").write_text("mine")
     assert _recording.main(["--upstream", "http://127.0.0.1:1/v1", "--out", str(mine)]) == 2

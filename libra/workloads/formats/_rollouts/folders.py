@@ -6,7 +6,7 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.system.tables.names import listed
-from libra.system.tables.streams import SUFFIXES, data_suffix
+from libra.system.tables.streams import SUFFIXES, data_suffix, is_table
 
 FROM_NAMES: Final = "steps are taken from the names of the files"
 _PRIME_STEP: Final = r"step_\d+/"
@@ -41,9 +41,14 @@ def data_files(folder: Path) -> list[Path]:
     Raises:
         UserError: If the folder contains several runs.
     """
-    own = [path for path in folder.iterdir() if data_suffix(path) in SUFFIXES]
+    tables = list(filter(is_table, folder.iterdir()))
+    own = [path for path in tables if data_suffix(path) in SUFFIXES]
+    others = [
+        path for path in tables if data_suffix(path) not in SUFFIXES
+    ]  # Their readers refuse them by name.
     if own and all(step_of(path) and ".table." not in path.name for path in own):
-        return list(_without_validation({path: path.name for path in own}))
+        steps = [*own, *filter(step_of, others)]
+        return _each_once(list(_without_validation({path: path.name for path in steps})))
     paths = {path.relative_to(folder).as_posix().removesuffix(".gz"): path for path in folder.rglob("*")}
     for layout in map(re.compile, _LAYOUTS):
         found = {path: match["run"] for name, path in paths.items() if (match := layout.fullmatch(name))}
@@ -55,8 +60,22 @@ def data_files(folder: Path) -> list[Path]:
                 fix="name a folder that has only one",
             )
         if found:
-            return list(found)
-    return [*own, *folder.glob("*/subagents/*.jsonl")]
+            return _each_once(list(found))
+    return _each_once([*own, *others, *folder.glob("*/subagents/*.jsonl")])
+
+
+def _each_once(files: list[Path]) -> list[Path]:
+    """Return `files`, or raise `UserError` if two of them differ only in their format."""
+    first: dict[Path, Path] = {}
+    for file in sorted(files):
+        other = first.setdefault(file.with_name(Path(file.name.removesuffix(".gz")).stem), file)
+        if other != file:
+            raise UserError(
+                f"is named like {other.name}, so its rollouts may be played twice",
+                place=file,
+                fix="remove or rename one of the two, or name one file",
+            )
+    return files
 
 
 def _without_validation(names: dict[Path, str]) -> dict[Path, str]:
