@@ -219,6 +219,7 @@ soak: $(STAMPS)/dev soak-tests soak-newest soak-verl test-emulated test-emulated
 	$(PY) -m benchmarks.speed.sweep --cells 40
 	$(PY) -m benchmarks.speed.traces --gate
 	$(PY) -m benchmarks.speed.dumps --gate
+	$(PY) -m benchmarks.speed.readers --gate
 	$(PY) -m benchmarks.execution.concurrency --gate
 	$(PY) -m benchmarks.agents --gate
 	$(PY) -m benchmarks.frameworks.advice

@@ -11,6 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from executor.system.launchers.base import import_path
+from executor.testing import tiny_model
 from executor.trainer.checkpoint_facts import write_facts
 from tests.support.fake_run import EXPERIMENT, write_model
 
@@ -39,7 +40,9 @@ class Handler(BaseHTTPRequestHandler):
         elif not folder.is_dir():
             self.answer(404, b"", {"X-Error-Code": "RepoNotFound"})
         elif verb == "revision":
-            files = [{"rfilename": path.name} for path in folder.iterdir()]
+            files = [
+                {"rfilename": str(path.relative_to(folder))} for path in folder.rglob("*") if path.is_file()
+            ]
             self.answer(200, json.dumps({"id": model, "sha": commit, "siblings": files}).encode(), {})
         else:
             body = folder.joinpath(*name).read_bytes()
@@ -71,7 +74,7 @@ class Hub(ThreadingHTTPServer):
         self.shutdown()
         self.server_close()
 
-    def check(self, name="me/model", out="new", **variables):
+    def check(self, name="me/model", out="new", command=None, **variables):
         env = {
             "PATH": os.environ["PATH"],
             "PYTHONPATH": import_path(),
@@ -80,6 +83,7 @@ class Hub(ThreadingHTTPServer):
             "HF_HUB_DISABLE_TELEMETRY": "1",
         }
         argv = [sys.executable, "-c", CHECK, "check", "fake.yaml", "--launcher=local", "--out", out]
+        argv = argv if command is None else [sys.executable, "-m", "executor", *command]
         argv += [f"--set=executor.model_path={name}", "--set=executor.engines.ports=18460-18479"]
         return subprocess.run(argv, cwd=self.root, env=env | variables, capture_output=True, text=True)
 
@@ -161,3 +165,38 @@ def test_an_unreachable_hub(hub):
     hub.close()
     assert "the hub cannot be reached" in hub.refusal()
     assert "not fully cached while HF_HUB_OFFLINE is set" in hub.refusal(HF_HUB_OFFLINE="1")
+
+
+JOB = """
+hardware_config: CPU
+cluster: {num_nodes: 1, gpus_per_node: 2}
+total_steps: 1
+batch_size: 2
+n_samples: 2
+workload: {kind: environment, environment: {kind: agent, data_path: rows.jsonl, function: "agent.py:run"}}
+"""
+AGENT = """
+import json, urllib.request
+def run(row, base_url, api_key):
+    tool = {"type": "function", "function": {"name": "weigh_parcel", "parameters": {"type": "object"}}}
+    body = json.dumps({"messages": [{"role": "user", "content": row["q"]}], "tools": [tool]}).encode()
+    request = urllib.request.Request(base_url + "/chat/completions", body, {"Authorization": "Bearer " + api_key})
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).read()
+    return 1.0
+"""
+
+
+def test_an_id_and_its_folder_give_the_same_prompt_and_job(hub, tmp_path):
+    folder = tmp_path / "served" / "model" / FIRST
+    assert tiny_model.main([str(folder)]) == 0
+    (folder / "additional_chat_templates").mkdir()
+    with_tools = "TOOLBOX {{ tools | tojson }}" + (folder / "chat_template.jinja").read_text()
+    (folder / "additional_chat_templates/tool_use.jinja").write_text(with_tools)
+    for name, text in (("job.yaml", JOB), ("agent.py", AGENT), ("rows.jsonl", '{"q": "How heavy?"}')):
+        (tmp_path / name).write_text(text)
+    names = ("me/model", str(folder))
+    jobs = [hub.check(name, command=["check", "job.yaml", "--show-config"]).stdout for name in names]
+    assert "max_model_len = 4096" in jobs[0]
+    differences = {*jobs[0].splitlines()} ^ {*jobs[1].splitlines()}
+    assert all(line.startswith(("executor.model_path", "model_arch_config")) for line in differences)
+    assert "TOOLBOX" in hub.check(command=["preview", "job.yaml"]).stdout

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import UserError
+from libra.system.tables.limits import MAX_RECORD_BYTES, beyond_limit
 from libra.system.tables.names import items_of, value_at
 from libra.workloads.formats._calls import decoded
 from libra.workloads.formats._rollouts.spans import Span, count_of, divided, spans_of_mask, turns_of_spans
@@ -71,9 +72,14 @@ def saved_samples(path: Path) -> list[Any]:
     try:
         with zipfile.ZipFile(path) as archive:
             name = next(each for each in archive.namelist() if each.endswith("/data.pkl"))
+            entry = archive.getinfo(name)
+            if entry.file_size > max(entry.compress_size, MAX_RECORD_BYTES):  # torch.save does not compress.
+                raise beyond_limit(str(path), f"unpacks to more than {MAX_RECORD_BYTES // 10**6} MB")
             with archive.open(name) as file:
                 saved = _PlainUnpickler(file).load()
         return [{"step": saved.get("rollout_id"), **sample} for sample in saved["samples"]]
+    except UserError:
+        raise
     except Exception as error:  # A corrupt pickle can raise almost any exception.
         raise UserError(
             f"{path}: is a PyTorch .pt file, but no dump of slime's samples ({type(error).__name__})",

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from libra.core.errors import UserError
 from libra.workloads.check import drain
 from libra.workloads.opening import open_workload, workload_notes, workload_warnings
 from libra.workloads.parquet import RunSource, RunWorkload, write_chunks
@@ -37,7 +38,7 @@ def groups_of(source):
 @pytest.mark.parametrize("column", ["data_source", "source", "env_name"])
 @pytest.mark.parametrize("has_ids", [True, False])
 def test_a_prompt_is_known_by_its_source_and_id(tmp_path, column, has_ids):
-    source = opened(write_sources(tmp_path / "rollouts.csv", column, has_ids=has_ids))
+    source = opened(write_sources(tmp_path / "rollouts.csv", column, has_ids=has_ids), order="file")
     assert groups_of(source) == [
         {(name, base + i)} for i in range(3) for name, base in (("math", 120), ("code", 900))
     ]
@@ -193,11 +194,29 @@ def with_column(tmp_path, name, **options):
 
 
 @pytest.mark.parametrize(
-    "name", ["tool_latency_ms", "tool_time", "toolDurationSec", "env_time_s", "Tool wait (ms)", "latency_ms"]
+    ("name", "seconds"),
+    [
+        *[(name, 300) for name in ("tool_time_s", "toolDurationSec", "env_time_s")],
+        *[(name, 0.3) for name in ("tool_latency_ms", "Tool wait (ms)", "tool_millis")],
+        ("tool_call_us", 0.0003),
+        ("exec_minutes", 18_000),
+    ],
 )
-def test_an_unread_column_of_tool_times_gets_a_warning_whose_fix_works(tmp_path, name):
-    (warning,) = workload_warnings(with_column(tmp_path, name))
-    assert f"{{tool_latency_s: {name}}}" in warning
+def test_a_column_of_tool_times_that_states_its_unit_is_read(tmp_path, name, seconds):
+    assert drain(with_column(tmp_path, name))[0].tool_latency_s[0] == pytest.approx(seconds)
+
+
+def test_start_times_are_read_in_their_unit(tmp_path):
+    assert drain(with_column(tmp_path, "startLatencyMs"))[0].start_latency_s[0] == 0.3
+
+
+@pytest.mark.parametrize("name", ["tool_time", "latency_ms", "total_tool_time_s", "env_setup_s"])
+def test_an_unclear_column_of_tool_times_is_refused_with_mappings_that_work(tmp_path, name):
+    with pytest.raises(
+        UserError, match=f"turns.csv, line 1: .*{{tool_latency_s: {name}}}.*{{tool_latency_s: none}}"
+    ):
+        with_column(tmp_path, name)
+    assert not drain(with_column(tmp_path, name, columns={"tool_latency_s": "none"}))[0].tool_latency_s.any()
     mapped = with_column(tmp_path, name, columns={"tool_latency_s": name})
     assert not workload_warnings(mapped)
     assert drain(mapped)[0].tool_latency_s[0] == (0.3 if "ms" in name else 300)
@@ -210,9 +229,9 @@ def test_other_unread_columns_get_no_warning(tmp_path, name):
     assert not workload_warnings(with_column(tmp_path, name))
 
 
-def test_a_table_of_rollouts_warns_of_unread_tool_times_unless_it_has_its_own(tmp_path):
-    for header, is_warned in (("tool_time_s,other", True), ("tool_time_s,tool_latency_s", False)):
+def test_a_table_of_rollouts_has_tool_times_under_another_name_unless_it_has_its_own(tmp_path):
+    for header, seconds in (("tool_time_s,other", 3), ("tool_time_s,tool_latency_s", 4)):
         (path := tmp_path / "rollouts.csv").write_text(
-            f"prompt_id,prompt_tokens,output_tokens,{header}\n0,9,5,3,3\n"
+            f"prompt_id,prompt_tokens,output_tokens,{header}\n0,9,5,3,4\n"
         )
-        assert bool(workload_warnings(opened(path, 1))) == is_warned
+        assert drain(opened(path, 1))[0].tool_latency_s[0] == seconds

@@ -301,13 +301,13 @@ def test_a_misspelt_nested_path_is_refused(play, ours):
 
 
 def test_a_near_miss_is_named_and_can_be_mapped(play):
-    chunk, notes = play(f"{TURNS},tool_latency,Reward\na,0,100,20,30,1\na,1,150,20,,1\n")
+    chunk, notes = play(f"{TURNS},payload_token,Reward\na,0,100,20,7,1\na,1,150,20,,1\n")
     assert (
-        "columns ignored: tool_latency; if one is meant, set workload.columns to {tool_latency_s: " in notes
+        "columns ignored: payload_token; if one is meant, set workload.columns to {payload_tokens: " in notes
     )
     assert chunk.reward.tolist() == [1]
-    chunk, notes = play(None, TurnTableWorkload, columns={"tool_latency_s": "tool_latency"})
-    assert chunk.tool_latency_s.tolist() == [30, 0]
+    chunk, notes = play(None, TurnTableWorkload, columns={"payload_tokens": "payload_token"})
+    assert chunk.payload_tokens.tolist() == [7, 0]
     assert "ignored" not in notes
 
 

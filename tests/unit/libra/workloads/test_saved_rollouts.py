@@ -269,7 +269,7 @@ def test_groups_without_prompt_ids_repeat_only_for_a_run_that_needs_more(tmp_pat
         assert any("so they repeat" in each for each in source.warnings) == (num_played > 2)
 
 
-def test_without_prompt_ids_groups_are_of_distinct_rows_and_the_result_warns():
+def test_without_prompt_ids_groups_are_of_distinct_rows():
     table = lengths().assign(step=np.arange(64) // 32)
     job = PLACED | {"n_samples": 4}
     with_ids, without = (
@@ -277,9 +277,8 @@ def test_without_prompt_ids_groups_are_of_distinct_rows_and_the_result_warns():
     )
     assert sorted(without.trajectories["output_tokens"]) == table["output_tokens"].tolist()
     assert without.end_s == with_ids.end_s
-    assert set(without.manifest["warnings"]) - set(with_ids.manifest["warnings"]) == {
-        "the trace has no prompt ids, so every 4 consecutive rollouts form a group; add the column prompt_id"
-    }
+    assert without.manifest["warnings"] == with_ids.manifest["warnings"]
+    assert any("every 4 consecutive rollouts form a group" in note for note in without.manifest["notes"])
 
 
 @pytest.mark.parametrize("save", [forms.verl, forms.trl, forms.messages])

@@ -109,13 +109,11 @@ def members(src):
 def test_groups_by_task(tmp_path):
     assert members(source(tmp_path, TASKS, repeat=1)) == [["x0", "x1", "x2"], ["y0", "y1", "y2"]]
     assert members(source(tmp_path, TASKS, repeat=2))[0] == ["x0", "x0", "x1", "x1", "x2", "x2"]
-    assert members(source(tmp_path, TASKS, n_samples=2)) == [
-        ["x0", "x1"],
-        ["x2", "x0"],
-        ["y0", "y1"],
-        ["y2", "y0"],
-    ]
-    assert members(source(tmp_path, TASKS, n_samples=5))[1] == ["y0", "y1", "y2", "y0", "y1"]
+    pairs = members(source(tmp_path, TASKS, n_samples=2))
+    assert [pairs[0], pairs[1][0], pairs[2], pairs[3][0]] == [["x0", "x1"], "x2", ["y0", "y1"], "y2"]
+    filled = members(source(tmp_path, TASKS, n_samples=5))[1]
+    assert [name[0] for name in filled] == list("yyyxx")
+    assert len(set(filled)) == 5
     assert members(source(tmp_path, TASKS, limit=3, repeat=1)) == [["x0", "x1"], ["y0"]]
     (c,) = drain(source(tmp_path, TASKS, n_samples=2))
     assert c.prompt_id.tolist() == [0, 0, 0, 0, 1, 1, 1, 1]

@@ -77,7 +77,7 @@ def test_an_odd_step_neither_sets_the_batch_nor_goes_unnamed(tmp_path):
     write_lines(tmp_path / "log.jsonl", [dict(zip(COLUMNS, row, strict=True)) for row in rows])
     run = run_of("log.jsonl")
     assert set(run.train_steps["num_trajectories"]) == {16}
-    assert "1 of the 5 recorded steps have 32 rollouts, and the usual one 16" in repairs_of(run)[0]
+    assert "1 of the 5 recorded steps have 32 rollouts, and the usual one 16" in str(run.manifest["notes"])
 
 
 def test_a_line_that_holds_a_step_is_that_many_rollouts(tmp_path):
