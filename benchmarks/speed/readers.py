@@ -20,7 +20,7 @@ MAX_GROWTH: Final = 12.0
 MAX_REFUSAL_S: Final = 2.0
 MAX_REFUSAL_MB: Final = 500
 REPEATED_TAGS: Final = (
-    *("<tool_response>", "<information>", "<result>x</result> ", "```output", "<think>", "<function="),
+    *("<tool_response>", "<information>", "<result>x</result>, >", "```output", "<think>", "<function="),
     *("<tool_call>{", "\nUser:", "\nassistant\n", "\nMy previous action is invalid."),
 )
 _ROW: Final = b'{"prompt_id": 0, "prompt_tokens": 10, "output_tokens": 20, "note": '

@@ -11,7 +11,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from executor.system.launchers.base import import_path
-from executor.testing import tiny_model
 from executor.trainer.checkpoint_facts import write_facts
 from tests.support.fake_run import EXPERIMENT, write_model
 
@@ -188,7 +187,7 @@ def run(row, base_url, api_key):
 
 def test_an_id_and_its_folder_give_the_same_prompt_and_job(hub, tmp_path):
     folder = tmp_path / "served" / "model" / FIRST
-    assert tiny_model.main([str(folder)]) == 0
+    subprocess.run([sys.executable, "-m", "executor.testing.tiny_model", folder], check=True)
     (folder / "additional_chat_templates").mkdir()
     with_tools = "TOOLBOX {{ tools | tojson }}" + (folder / "chat_template.jinja").read_text()
     (folder / "additional_chat_templates/tool_use.jinja").write_text(with_tools)

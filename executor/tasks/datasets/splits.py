@@ -84,7 +84,7 @@ def split_notes(path: Path) -> list[str]:
         UserError: If the run would train on held-out files that `path` does not name, or miss a subfolder's tables.
     """
     used = task_files(path)
-    if held_out_split(used[0]) and not held_out_split(path):
+    if held_out_split(used[0]) and (path.is_dir() or not held_out_split(path)):
         raise UserError(
             f"has only held-out files ({file_names(used)})",
             place=path,

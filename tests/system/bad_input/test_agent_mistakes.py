@@ -84,24 +84,24 @@ def write_job(folder, *, whole_context):
 
 @pytest.mark.parametrize("words", ["check turns.csv", "check job.yaml", "run job.yaml --no-hint"])
 @pytest.mark.parametrize("whole_context", [True, False])
-def test_prompts_that_count_only_new_tokens_get_a_warning(
-    tmp_path, monkeypatch, capsys, words, whole_context
-):
+def test_prompts_that_count_only_new_tokens_are_refused(tmp_path, monkeypatch, capsys, words, whole_context):
     monkeypatch.chdir(tmp_path)
     write_job(tmp_path, whole_context=whole_context)
-    assert main(words.split()) == 0
-    assert "".join(capsys.readouterr()).count("warning: prompt_tokens shrinks in") == (not whole_context)
+    assert main(words.split()) == (0 if whole_context else 2)
+    assert "".join(capsys.readouterr()).count("column prompt_tokens: the prompt shrinks") == (
+        not whole_context
+    )
 
 
 @pytest.mark.parametrize(("scale", "is_suspect"), [(100, False), (100_000, True)])
-def test_tool_times_in_milliseconds_get_a_warning(tmp_path, monkeypatch, capsys, scale, is_suspect):
+def test_tool_times_in_milliseconds_are_refused(tmp_path, monkeypatch, capsys, scale, is_suspect):
     monkeypatch.chdir(tmp_path)
     write_job(tmp_path, whole_context=True)
     pd.read_csv("turns.csv").eval(f"tool_latency_s = tool_latency_s * {scale}").to_csv(
         "turns.csv", index=False
     )
-    assert main(["check", "job.yaml"]) == 0
-    assert ("if the column is in milliseconds" in "".join(capsys.readouterr())) == is_suspect
+    assert main(["check", "job.yaml"]) == 2 * is_suspect
+    assert ("for milliseconds, rename it" in "".join(capsys.readouterr())) == is_suspect
 
 
 @pytest.mark.parametrize(("max_turns", "is_suspect"), [(1, True), (8, False)])
@@ -148,17 +148,20 @@ def test_the_fix_for_an_unread_column_works_where_it_is_given(tmp_path, monkeypa
     pd.read_csv("turns.csv").rename(columns={"tool_latency_s": "tool_time"}).to_csv("turns.csv", index=False)
     workload = "workload={kind: environment, environment: {kind: r2e_gym}, simulated: {kind: turns, path: turns.csv}}"
     for words, fix, fixed in [
-        (["turns.csv"], "--column tool_latency_s=tool_time", ["--column", "tool_latency_s=tool_time"]),
+        (
+            ["turns.csv"],
+            "--column of `check`) to {tool_latency_s: tool_time}",
+            ["--column", "tool_latency_s=tool_time"],
+        ),
         (
             ["job.yaml", "--set", workload],
-            "workload.simulated.columns to {tool_latency_s: tool_time}",
+            "workload.simulated.columns (or --column of `check`) to {tool_latency_s: tool_time}",
             ["--set", "workload.simulated.columns={tool_latency_s: tool_time}"],
         ),
     ]:
-        assert main(["check", *words]) == 0
+        assert main(["check", *words]) == 2
         assert fix in " ".join("".join(capsys.readouterr()).split())
         assert main(["check", *words, *fixed]) == 0
-        assert "looks like tool times" not in "".join(capsys.readouterr())
 
 
 @pytest.mark.parametrize("command", ["run", "sweep", "plan", "search"])

@@ -75,8 +75,8 @@ def test_a_folder_with_a_colon_is_still_the_trace_s_folder(tmp_path):
 
 @pytest.mark.parametrize("verb", ["run", "sweep"])
 def test_not_an_experiment_file(refused, tmp_path, verb):
-    (tmp_path / "binary.yaml").write_bytes(b"\xff\xfe\x00")
-    assert refused(verb, "binary.yaml") == "binary.yaml: not UTF-8 text (byte 0)"
+    (tmp_path / "binary.yaml").write_bytes(b"a: \xe9\n")
+    assert refused(verb, "binary.yaml") == "binary.yaml: not UTF-8 text (byte 3); save it as UTF-8"
     assert refused(verb, ".") == ".: this is a folder; name an experiment file (*.yaml)"
     assert refused(verb, "none.yaml") == "none.yaml: there is no such file"
 

@@ -196,7 +196,7 @@ def test_a_long_run_is_compared_with_its_hint_on_its_first_steps(tmp_path):
 
 def test_a_run_prints_its_conclusion_first_and_all_metrics_on_request(libra):
     short, whole = libra("run", OWN_TRACE), libra("run", OWN_TRACE, "--metrics")
-    opening = r"4 trajectories take 600.\d s and 1.33 GPU-hours\nsetup: .*\njob: .*\nsimulated only: .*\nbottleneck: "
+    opening = r"4 trajectories take 1,801 s and 4.00 GPU-hours\nsetup: .*\njob: .*\nsimulated only: .*\nbottleneck: "
     assert re.match(opening, short)
     assert ("\nmakespan_s " in short, "\nnum_turns " in short, "\nnum_turns " in whole) == (True, False, True)
 
@@ -218,13 +218,14 @@ def test_a_misspelt_key_is_refused(libra, verb, setting, expected):
     assert expected in line
 
 
-def test_cut_tool_calls_and_copies_are_counted(libra):
+def test_cut_tool_calls_and_drawn_trajectories_are_counted(libra):
     trains = ("train_gpus=4", "batch_size=4", "n_samples=4", f"{ROLLOUT}.instances=[{{tp: 4}}]")
-    for said in (libra("run", OWN_TRACE), libra("plan", OWN_TRACE, *trains)):
-        assert "3 copies are added to the 1 recorded trajectories" in said
+    cut = ("sim.tool_timeout_s=600", "--details")
+    for said in (libra("run", OWN_TRACE, *cut), libra("plan", OWN_TRACE, *trains, *cut)):
+        assert "3 trajectories are drawn from the 1 recorded ones" in said
         assert "1 tool calls, of up to 1800 s, are cut at sim.tool_timeout_s=600" in said
-    said = libra("run", OWN_TRACE, "sim.tool_timeout_s=1800", "workload.repeat=1")
-    assert ("copies" in said, "are cut" in said, metric("makespan_s") > 1800) == (False, False, True)
+    said = libra("run", OWN_TRACE, "workload.repeat=1", "--details")
+    assert ("are drawn" in said, "are cut" in said, metric("makespan_s") > 1800) == (False, False, True)
 
 
 def test_a_trace_is_truncated_and_cycled(libra):

@@ -96,7 +96,8 @@ def test_a_command_gives_what_it_gives_for_a_table_that_was_cut_by_hand(outcome,
 
 def test_a_first_prompt_that_fills_the_context_is_dropped_as_in_a_real_run_and_the_advice_works():
     write_table(LENGTHS * 2, prompt_tokens=[5000] * 4 + [100] * 124)
-    (warning,) = [each for each in sim.run(JOB).warnings if "too long" in each]
+    in_order = sim.run(JOB, set={"workload.simulated.order": "file"})
+    (warning,) = [each for each in in_order.warnings if "too long" in each]
     assert "; raise heterogeneous_rollout.max_model_len" in warning
     longer = sim.run(JOB, set={"heterogeneous_rollout.max_model_len": 8192})
     assert not [each for each in longer.warnings if "too long" in each]

@@ -54,7 +54,7 @@ def notes_of(run):
 
 def test_a_dataframe_is_played_like_its_file(table):
     workloads = ("rollouts.csv", table, {"path": table}, {"kind": "turns", "path": table})
-    for run in (sim.run(JOB | {"workload": each}) for each in workloads):
+    for run in (sim.run(JOB | {"workload": each}, set={"workload.order": "file"}) for each in workloads):
         played = run.trajectories.sort_values("trajectory_id").output_tokens
         assert played[:32].tolist() == table.output_tokens[:32].tolist()
         assert "groups: 16 of 4 rollouts, 64 in all" in notes_of(run)

@@ -66,9 +66,9 @@ def test_a_late_trace_plays_like_one_that_starts_at_zero(command, start):
 
 
 def test_a_run_names_an_ignored_column_and_a_mapping_plays_it(command):
-    trace = f"{TURNS},tool_name,tool_latency\na,0,100,20,bash,30\na,1,150,20,,\n"
-    assert "note: workload: columns ignored: tool_latency" in command("run", trace, kind="turns")[1]
-    folder, _ = command("run", trace, kind="turns", columns={"tool_latency_s": "tool_latency"})
+    trace = f"{TURNS},tool_name,took\na,0,100,20,bash,30\na,1,150,20,,\n"
+    assert "note: workload: columns ignored: took" in command("run", trace, kind="turns")[1]
+    folder, _ = command("run", trace, kind="turns", columns={"tool_latency_s": "took"})
     assert makespan_s(folder) == pytest.approx(30.2, abs=0.05)
 
 
@@ -76,6 +76,9 @@ def test_sweeps_and_the_python_api_give_each_note_once(command, tmp_path, caplog
     note = "note: workload: columns ignored: extra"
     more = ("--set", "sweep.seeds=2", "--jobs", "1", "--details")
     assert command("sweep", f"{TURNS},extra\na,0,100,20,x\n", *more, kind="turns")[1].count(note) == 1
+    sim.run(tmp_path / "e.yaml")
+    assert note not in caplog.messages
+    caplog.set_level("INFO", "libra")
     sim.run(tmp_path / "e.yaml")
     assert caplog.messages.count(note) == 1
     sim.sweep(tmp_path / "e.yaml", seeds=2)

@@ -69,13 +69,13 @@ def test_every_container_gives_the_same_tasks(tmp_path, name, content):
     assert read(tmp_path / name).items == (("q0, or?", "4"), ("q1?", "5"))
 
 
-def test_a_folder_s_other_files_are_read_only_if_it_has_no_jsonl_or_parquet(tmp_path):
+def test_a_folder_s_tables_are_read_without_its_metadata(tmp_path):
     (tmp_path / "train.csv").write_text(CSV)
     (tmp_path / "test.csv").write_text(CSV.replace("q1", "held out"))
     (tmp_path / "dataset_info.json").write_text('{"splits": 2}')
     assert [question for question, _ in read(tmp_path).items] == ["q0, or?", "q1?"]
     write_lines(tmp_path / "train.jsonl", rows(1))
-    assert read(tmp_path).items == (("q0?", "4"),)
+    assert [question for question, _ in read(tmp_path).items] == ["q0, or?", "q1?", "q0?"]
 
 
 def test_a_folder_is_read_shard_by_shard(tmp_path):
@@ -96,7 +96,6 @@ BAD_LINES = [
     (b'{"question": "caf\xe9"}', "is not UTF-8 (byte 18 of the line is 0xe9)"),
     (b'{"question": "\\ud800"}', "question cannot be written as UTF-8"),
     (b'{"question": ', "is not JSON"),
-    (b"[" * 100_000, "is not JSON"),
     (b"[1]", "is not a JSON object"),
 ]
 

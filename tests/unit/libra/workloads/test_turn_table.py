@@ -119,8 +119,9 @@ def test_groups_by_task(tmp_path):
     assert c.prompt_id.tolist() == [0, 0, 0, 0, 1, 1, 1, 1]
     assert c.group_size.tolist() == [2] * 8
     assert c.sample_index.tolist() == [0, 1] * 4
-    assert c.prefix[:4] == (((-1, 100),),) * 2 + (((-2, 100),),) * 2
-    assert c.prefix_tokens.tolist() == [100] * 8
+    shortest = c.prompt_tokens.reshape(4, 2).min(axis=1).repeat(2).tolist()
+    assert c.prefix == tuple(((-1 - row // 2, tokens),) for row, tokens in enumerate(shortest))
+    assert c.prefix_tokens.tolist() == shortest
 
 
 def test_shuffle_is_seeded_and_loses_nothing(tmp_path):
