@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Generator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,16 @@ def cached_snapshot(repo_id: str, revision: str | None) -> Path | None:
         if isinstance(path, str):
             return Path(path).parent
     return None
+
+
+def model_folder(name: str, base: Path) -> Path:
+    """Return a model's folder, or the cached snapshot if `name` is a hub id that the catalogue lacks."""
+    repo_id, _, revision = name.partition("@")
+    if is_hub_id(name, base) and not catalogue_name_of_hub_id(name):
+        with suppress(ValueError):  # The hub's client rejects some names.
+            if snapshot := cached_snapshot(repo_id, revision or None):
+                return snapshot
+    return (base / name).resolve()
 
 
 def locate_model(given: str | Mapping[str, Any], folder: Path) -> str | dict[str, Any]:

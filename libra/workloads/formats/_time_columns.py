@@ -22,7 +22,7 @@ _IMPLAUSIBLE_LATENCY_S: Final = 1000.0
 _MAX_IMPLAUSIBLE_FRACTION: Final = 0.1
 _MIN_IMPLAUSIBLE_VALUES: Final = 10
 """Fewer distinct values are more likely a few slow calls, or calls that ran into a time limit."""
-_ABSURD_LATENCY_S: Final = 20_000.0
+_ABSURD_LATENCY_S: Final = 7200.0
 
 
 def time_columns(table: Table, mapping: Mapping[str, str]) -> dict[str, str]:
@@ -87,10 +87,8 @@ def check_latency_unit(table: Table, mapping: Mapping[str, str]) -> None:
     times = table.floats(_LATENCY, required=False)
     is_slow = times > _IMPLAUSIBLE_LATENCY_S
     fraction = is_slow.sum() / max(1, (times > 0).sum())
-    slow_s = np.unique(times[is_slow])
-    if fraction > _MAX_IMPLAUSIBLE_FRACTION and (
-        len(slow_s) >= _MIN_IMPLAUSIBLE_VALUES or slow_s[-1] > _ABSURD_LATENCY_S
-    ):
+    is_varied = len(np.unique(times[is_slow])) >= _MIN_IMPLAUSIBLE_VALUES
+    if fraction > _MAX_IMPLAUSIBLE_FRACTION and (is_varied or (times > _ABSURD_LATENCY_S).any()):
         confirm = f"{{{_LATENCY}: {name if _unit(name) else _LATENCY}}}"
         rename = "" if _unit(name) else f"rename it to {_LATENCY} and "
         raise table.error(
