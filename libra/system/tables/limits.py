@@ -69,7 +69,7 @@ def check_depth(value: Any) -> None:
     """Raise `RecursionError`, as the JSON parser does further down, if a value is nested beyond `MAX_DEPTH`."""
     level: list[Any] = [[value]]
     for _ in range(MAX_DEPTH + 1):
-        parts: Any = (each.values() if type(each) is dict else each for each in level)
+        parts = (each.values() if hasattr(each, "values") else each for each in level)
         if not (level := [item for part in parts for item in part if type(item) in (dict, list)]):
             return
     raise RecursionError(TOO_DEEP)
