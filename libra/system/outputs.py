@@ -135,8 +135,8 @@ def write_own_file(path: Path, content: str | bytes, is_known: Callable[[Path], 
         remember(path)
 
 
-def keep_numbered(path: Path, folder: Path | None = None) -> None:
+def keep_numbered(path: Path, folder: Path | None = None, why: str = "may have been edited") -> None:
     """Rename a file to an unused name such as `plan.1.yaml`, in `folder` or its own, and tell the user."""
     names = ((folder or path.parent) / f"{path.stem}.{number}{path.suffix}" for number in count(1))
     kept = path.rename(next(name for name in names if not os.path.lexists(name)))
-    sys.stderr.write(f"note: the earlier {path.name} may have been edited, and is kept as {kept}\n")
+    sys.stderr.write(f"note: the earlier {path.name} {why}, and is kept as {kept}\n")
