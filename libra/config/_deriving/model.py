@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._models.hub_config import locate_model
+from libra.config._models.hub_config import locate_model, model_folder
 from libra.config._spec.spec import Spec
 from libra.config.choices import KEPT_DEFAULT
 from libra.config.schema import ExperimentConfig
@@ -22,9 +22,9 @@ _TRAINED: Final = "executor.model_path"
 
 
 def trained_folder(spec: Spec) -> Path | None:
-    """Return the folder that `executor.model_path` names, or None if it is unset or a hub id."""
+    """Return the folder that `executor.model_path` names, or None if it is unset or not at hand."""
     name, base = spec.executor.model_path, spec.document.folder_of(("executor", "model_path"))
-    return None if not name or is_hub_id(name, base) else (base / name).resolve()
+    return model_folder(name, base) if name else None
 
 
 def derive_model(spec: Spec) -> None:
@@ -48,7 +48,7 @@ def derive_model(spec: Spec) -> None:
 def _located_trained_model(spec: Spec) -> str | dict[str, Any]:
     """Return the value of `model_arch_config` for the trained model, approximating an unknown family."""
     name, base = spec.executor.model_path or "", spec.document.folder_of(("executor", "model_path"))
-    reference = str(trained_folder(spec) or name)
+    reference = name if is_hub_id(name, base) else str(trained_folder(spec))
     try:
         located = locate_model(reference, base)
         return (

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Generator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -36,7 +36,17 @@ def cached_snapshot(repo_id: str, revision: str | None) -> Path | None:
     return None
 
 
-def locate_model(given: str | Mapping[str, Any], folder: Path) -> str | dict[str, Any]:
+def model_folder(name: str, base: Path) -> Path | None:
+    """Return a model's folder. For a hub id, that is its cached snapshot, unless the catalogue has the model."""
+    if not is_hub_id(name, base):
+        return (base / name).resolve()
+    repo_id, _, revision = name.partition("@")
+    with suppress(ValueError):  # The hub's client rejects some names.
+        return None if catalogue_name_of_hub_id(name) else cached_snapshot(repo_id, revision or None)
+    return None
+
+
+def locate_modeldef locate_model(given: str | Mapping[str, Any], folder: Path) -> str | dict[str, Any]:
     """Resolve a model reference to a catalogue name, an absolute path or its `config.json` contents.
 
     A stored run can use any of these without network access.

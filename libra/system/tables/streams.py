@@ -1,8 +1,6 @@
-"""Opens a data file and detects its format, compression and encoding from its first bytes."""
+"""Opens a data file and detects its format and compression from its first bytes."""
 
-import codecs
 import gzip
-import io
 import json
 import re
 import tarfile
@@ -14,14 +12,20 @@ from pathlib import Path
 from typing import IO, Final, Literal, TextIO, cast
 
 from libra.core.errors import MissingFile, UserError
+from libra.system.text import decoded_text, text_stream
 
 Container = Literal["delimited", "json", "jsonl", "parquet"]
 
 CONTAINERS: Final = "CSV, TSV, JSON, JSON Lines or Parquet"
 SUFFIXES: Final = (".jsonl", ".parquet", ".ndjson", ".json", ".csv", ".tsv")
 """The suffixes that identify data files in a folder. Each may be followed by `.gz`."""
+_OTHER_SUFFIXES: Final = (
+    *(".xlsx", ".xls", ".ods", ".arrow", ".feather", ".orc", ".avro", ".pkl", ".pickle", ".pq", ".jsonlines"),
+    *(".zst", ".zstd", ".xz", ".bz2", ".lz4", ".zip", ".7z", ".tar", ".tgz"),
+)
+"""The suffixes of other tables and archives, which a folder's reader must read or refuse."""
 
-_SAMPLE_BYTES: Final = 1 << 18
+SAMPLE_BYTES: Final = 1 << 18
 _TAR_MAGIC: Final = (b"ustar\x0000", b"ustar  \x00")
 _TAR_MAGIC_OFFSET: Final = 257
 _MAX_NAMES_SHOWN: Final = 10
@@ -31,7 +35,10 @@ _UNSUPPORTED: Final = {
     b"\xd0\xcf\x11\xe0": "an Excel workbook",
     b"\x28\xb5\x2f\xfd": "compressed with zstd",
     b"\xfd7zXZ": "compressed with xz",
-    b"BZh91AY": "compressed with bzip2",
+    **{b"BZh%d1AY" % level: "compressed with bzip2" for level in range(1, 10)},
+    b"\x04\x22\x4d\x18": "compressed with lz4",
+    b"7z\xbc\xaf": "a 7-Zip archive",
+    b"Obj\x01": "an Avro file",
     b"\x80\x02": "a pickle",
     b"\x80\x04": "a pickle",
     b"\x80\x05": "a pickle",
@@ -57,18 +64,19 @@ class Unreadable:
 
 @dataclass(frozen=True)
 class Stream:
-    """A data file with its detected format, compression and encoding.
+    """A data file with its detected format and compression.
 
     Attributes:
         sample: The start of the file's text.
+        is_whole: Whether `sample` is all of it.
         member: The entry to read if the file is a tar archive.
     """
 
     path: Path
     container: Container
     gzipped: bool
-    encoding: str
     sample: str
+    is_whole: bool
     member: tarfile.TarInfo | None = None
 
     @contextmanager
@@ -76,7 +84,7 @@ class Stream:
         """Open the file as text, keeping line endings, and keeping invalid bytes as surrogate escapes."""
         with (
             _content(self.path, self.gzipped, self.member) as file,
-            io.TextIOWrapper(file, self.encoding, errors="surrogateescape", newline="") as text,
+            text_stream(file, "surrogateescape", newline="") as text,
         ):
             yield text
 
@@ -84,6 +92,12 @@ class Stream:
 def data_suffix(path: Path) -> str:
     """Return the file's lowercase suffix, ignoring a trailing `.gz`."""
     return Path(path.name.lower().removesuffix(".gz")).suffix
+
+
+def is_table(path: Path) -> bool:
+    """Return whether a folder's entry is a visible file that is named like a table, in whatever format."""
+    is_hidden = path.name.startswith((".", "~$"))
+    return not is_hidden and data_suffix(path) in (*SUFFIXES, *_OTHER_SUFFIXES) and not path.is_dir()
 
 
 @contextmanager
@@ -149,23 +163,24 @@ def open_stream(path: Path) -> Stream:
     with binary(path, gzipped=False) as file:
         gzipped = file.read(2) == b"\x1f\x8b"
     with binary(path, gzipped) as file:
-        head = file.read(_SAMPLE_BYTES)
+        head = file.read(SAMPLE_BYTES)
     member = _only_member(path, gzipped) if head.startswith(_TAR_MAGIC, _TAR_MAGIC_OFFSET) else None
     if member is not None:
         with _content(path, gzipped, member) as file:
-            head = file.read(_SAMPLE_BYTES)
+            head = file.read(SAMPLE_BYTES)
     for magic, what in _UNSUPPORTED.items():
         if head.startswith(magic):
             raise UserError(f"{path}: is {what}; save it as {CONTAINERS}, plain or gzipped")
     if head.startswith(b"version https://git-lfs"):
         raise UserError(f"{path}: is a Git LFS pointer, not the data; run `git lfs pull` in its repository")
-    encoding = "utf-16" if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-    sample = head.decode(encoding, errors="replace")
+    sample = decoded_text(head, "replace")
     if member is not None and not _JSON_START.match(sample):
         raise UserError(
             f"{path}: is a tar archive of {member.name!r}, which is not JSON; unpack it, and name that"
         )
-    return Stream(path, _container(head, sample, data_suffix(path)), gzipped, encoding, sample, member)
+    return Stream(
+        path, _container(head, sample, data_suffix(path)), gzipped, sample, len(head) < SAMPLE_BYTES, member
+    )
 
 
 def _container(head: bytes, sample: str, suffix: str) -> Container:
@@ -183,7 +198,7 @@ def _container(head: bytes, sample: str, suffix: str) -> Container:
 
 
 def _has_a_value_per_line(sample: str) -> bool:
-    first, *rest = re.split(r"\s*[\r\n]", sample.strip(), maxsplit=2)
+    first, *rest = re.split(r"[\r\n](?:\s*[\r\n])?", sample.strip(), maxsplit=2)
     if first.startswith("{"):
         return not rest or rest[0].startswith("{") or _is_json(first)
     return bool(rest) and _is_json(first)

@@ -13,12 +13,13 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any, Final, TextIO
+from typing import IO, TYPE_CHECKING, Any, Final, TextIO, cast
 
-from libra._frameworks.files import encoding_of, require_file
-from libra._frameworks.settings import holding, leaves, to_number
+from libra._frameworks.files import require_file
+from libra._frameworks.settings import Routine, holding, leaves, to_number
 from libra.core.errors import UserError
 from libra.system.tables.streams import BadRecord
+from libra.system.text import text_stream
 from sim.advice._readers.dumps import Dump, DumpFinder
 from sim.advice._readers.frameworks import FRAMEWORKS, TITLES
 
@@ -146,8 +147,8 @@ class _Steps:
         figures = {number: found for number, step in self._steps.items() if (found := _figures(step))}
         steady = [step for number, step in figures.items() if number not in self._warm_ups]
         facts = {
-            "the log repeats steps after a restart, and the later ones count": self._restarts,
-            f"one in {self._stride} steps of the log is used": self._stride > 1,
+            Routine("the log repeats steps after a restart, and the later ones count"): self._restarts,
+            Routine(f"one in {self._stride} steps of the log is used"): self._stride > 1,
             "the log has one step, which includes warm-up": figures and not steady,
         }
         return steady or list(figures.values()), list(holding(facts))
@@ -171,7 +172,7 @@ def read_log(path: Path) -> Log:
         )
     for figure, name in (("validation_s", "validation"), ("saving_s", "checkpoints")):
         if any(figure in each for each in steps):
-            notes.append(f"the time of {name} is left out of the logged steps")
+            notes.append(Routine(f"the time of {name} is left out of the logged steps"))
     if sizes := finder.dump and sorted(finder.changed & set(finder.dump.framework.DIALECT.sizes)):
         raise UserError(f"{path}: holds runs with different {sizes[0]}; give the log of one run")
     log = summary(path, steps, (*notes, *more), finder.dump, finder.model)
@@ -237,9 +238,7 @@ def _read_console(path: Path, finder: DumpFinder, steps: _Steps) -> list[str]:
         with path.open("rb") as file:
             opener = gzip.open if file.read(2) == b"\x1f\x8b" else open
         with opener(path, "rb") as file:
-            encoding = encoding_of(file.read(2))
-        with opener(path, "rt", encoding=encoding, errors="replace") as file:
-            return _read_lines(file, finder, steps)
+            return _read_lines(text_stream(cast(IO[bytes], file), "replace"), finder, steps)
     except EOFError:
         return ["the compressed log is cut off, and is read up to there"]
     except (OSError, zlib.error) as error:
