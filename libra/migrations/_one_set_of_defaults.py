@@ -12,6 +12,9 @@ _CONSTANTS: Final[Tree] = {
     "heterogeneous_rollout.scheduling.max_queue_length": 100,
     "heterogeneous_rollout.max_model_len": 40_960,
     "executor.sampling.max_new_tokens": 1024,
+    "executor.limit_reward": 0.0,
+    "workload.order": "file",
+    "workload.simulated.order": "file",
     "hardware_config": "A800",
     "model_arch_config": "Qwen3-14B",
     "cluster": {"num_nodes": 1, "gpus_per_node": 8},
@@ -36,9 +39,14 @@ def _kept(defaults: Tree, key: str = "", *values: Any) -> list[OldDefault]:
     return [kept(name, was) for name, was in defaults.items()]
 
 
-def _repairs_in_four_turns(config: Tree) -> bool:
-    task: Tree = value_of(config, "workload.environment") or {}
-    return task.get("kind") == "r2e_gym" and "max_turns" not in task
+def _kept_in_repairs(name: str, was: Any) -> OldDefault:
+    """Return a default of `r2e_gym`. A stored task has only the keys that its job set."""
+
+    def applies(config: Tree) -> bool:
+        task: Tree = value_of(config, "workload.environment") or {}
+        return task.get("kind") == "r2e_gym" and name not in task
+
+    return OldDefault(f"workload.environment.{name}", was, "kept", applies)
 
 
 def _has_planner(config: Tree) -> bool:
@@ -51,9 +59,8 @@ def _has_default_admission(config: Tree) -> bool:
 
 def _convert(config: Tree) -> None:
     planner: Tree = config.get("global_resource_planner") or {}
-    if (
-        planner and planner.get("runtime_reconfigure_training") is None
-    ):  # Null allowed it only in simulations.
+    # Null allowed it only in simulations.
+    if planner and planner.get("runtime_reconfigure_training") is None:
         planner["runtime_reconfigure_training"] = "executor" not in config
 
 
@@ -62,7 +69,8 @@ ONE_SET_OF_DEFAULTS: Final = Step(
         *_kept(_CONSTANTS),
         *_kept(_BESIDE_A_TABLE, "workload.simulated.kind", "turns", "run"),
         *_kept(_ON_CPUS, "hardware_config", "CPU"),
-        OldDefault("workload.environment.max_turns", 4, "kept", _repairs_in_four_turns),
+        _kept_in_repairs("max_turns", 4),
+        _kept_in_repairs("skip_unsolvable", False),
         OldDefault(FIRST_SPLIT, "grp", "kept", _has_planner),
         OldDefault("policies.admission.beyond_last_step", True, "replayed", _has_default_admission),
     ),

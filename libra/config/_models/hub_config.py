@@ -46,7 +46,7 @@ def model_folder(name: str, base: Path) -> Path | None:
     return None
 
 
-def locate_modeldef locate_model(given: str | Mapping[str, Any], folder: Path) -> str | dict[str, Any]:
+def locate_model(given: str | Mapping[str, Any], folder: Path) -> str | dict[str, Any]:
     """Resolve a model reference to a catalogue name, an absolute path or its `config.json` contents.
 
     A stored run can use any of these without network access.
