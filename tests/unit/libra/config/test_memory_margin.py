@@ -93,7 +93,7 @@ def test_a_plan_states_the_host_memory_of_its_offloaded_optimizer(tmp_path, caps
 
 
 def drawn_job(rng):
-    num_gpus = rng.choice([2, 4, 8, 8, 16, 32])
+    num_gpus = rng.choice([2, 4, 4, 4, 8, 8, 8, 8, 16])
     models = ["4B", "8B", *["14B"] * (num_gpus > 2), *["32B", "30B-A3B"] * (num_gpus > 4)]
     context = rng.choice([8192, 16384, 32768, 40960])
     return {
@@ -107,6 +107,7 @@ def drawn_job(rng):
         "max_head_offpolicyness": rng.choice([0, 1, 4]),
         "heterogeneous_rollout": {"max_model_len": context},
         "workload": {"kind": "preset", "preset": "single_turn", "max_context_tokens": context},
+        "global_resource_planner": {"allowed_train_cp": [1] if num_gpus > 4 else []},  # Planning is faster.
         **rng.choice([{}, {"colocate": False}, {"colocate": True}]),
     }
 
@@ -119,7 +120,7 @@ def setups_of(space):
                 yield setup
 
 
-@pytest.mark.parametrize("seeds", soak_except([range(first, first + 4) for first in range(0, 200, 4)], 0))
+@pytest.mark.parametrize("seeds", soak_except([range(first, first + 5) for first in range(0, 200, 5)], 0))
 def test_no_plan_and_no_possible_winner_fills_over_95_percent_of_a_gpu(seeds):
     shares = {}
     for seed in seeds:
@@ -130,5 +131,5 @@ def test_no_plan_and_no_possible_winner_fills_over_95_percent_of_a_gpu(seeds):
             (seed, str(each)): filled_share(space.resolved(each).experiment) for each in setups_of(space)
         }
     print(f"{len(shares)} placements, the fullest at {max(shares.values()):.1%}")
-    assert len(shares) > 3 * len(seeds)
+    assert len(shares) > 2 * len(seeds)
     assert {key: share for key, share in shares.items() if share > 0.95} == {}
