@@ -167,7 +167,8 @@ def has_room_for(spec: Spec, context_tokens: int) -> bool:
             experiment, _ = configs_of(placed(spec, settings))
             experiment.require_trainer_fits()
             _check_engines(experiment)
-            return True
+            if experiment.keeps_memory_margin():
+                return True
     return False
 
 

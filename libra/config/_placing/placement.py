@@ -52,12 +52,14 @@ def derive_placement(spec: Spec) -> None:
 
 def _best_placement(spec: Spec) -> Settings:
     first = first_fitting(spec)
+    has_margin = fitting(spec, first).experiment.keeps_memory_margin()
     planned = _planned_replicas(spec, first) if spec.cluster.num_gpus > 1 else ()
     for replicas in (*planned, first[INSTANCES]):
         for trainer in trainers_beside(spec, sum(gpus_of(each) * each["count"] for each in replicas)):
             with suppress(UserError):  # The planner's memory model is coarser, so its plan may not fit.
-                fitting(spec, settings := trainer | {INSTANCES: replicas})
-                return settings
+                job = fitting(spec, settings := trainer | {INSTANCES: replicas})
+                if job.experiment.keeps_memory_margin() or not has_margin:
+                    return settings
     return first
 
 
