@@ -191,6 +191,7 @@ def _task(settings: Mapping[str, Any], spec: Spec) -> TaskConfig | None:
     if isinstance(kind, str) and ":" not in kind and kind not in preset_names():
         known = [*TASK_CONFIGS, "file.py:Class"]
         raise spec.error(
-            ".".join((*map(str, PLACE), "kind")), f"no environment {kind!r}{nearest_hint(kind, known)}"
+            ".".join((*map(str, PLACE), "kind")),
+            f"no environment {kind!r}{nearest_hint(kind, known, 'known')}",
         )
     return None
