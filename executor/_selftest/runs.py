@@ -193,10 +193,9 @@ async def loan(site: Site, folder: Path) -> Verdict:
 
     settings = _disaggregated(site, [1, 1]) | {
         "global_resource_planner": FORCED_LOAN,
+        JOIN_TIMEOUT: site.join_timeout_s(),
         "total_steps": _ENDLESS,
     }
-    planner = site.plan().resolved.experiment.global_resource_planner
-    settings[JOIN_TIMEOUT] = planner.elastic_hybrid_join_timeout_s  # Use the user's timeout, or its default.
     return await _train(site, folder, settings, "an engine's GPU joined the trainer", has_trained_since)
 
 
@@ -263,7 +262,7 @@ async def _train(
         is_over: A callback that stops the run early by returning True.
     """
     file, root, log = folder / "experiment.yaml", folder / _RUN, folder / "driver.log"
-    atomic.write_file(file, yaml.safe_dump(site.with_settings(settings).document.tree), private=True)
+    atomic.write_file(file, yaml.safe_dump(site.job(settings).tree), private=True)
     argv = [*module_command(sys.executable, "executor"), "run", str(file), "--out", str(root)]
     process = await ManagedProcess.start("the run", argv, {}, log)
     expected = Exit.DONE
