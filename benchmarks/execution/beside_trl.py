@@ -19,8 +19,8 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, Final
 
-from executor.tasks.builtin.lookup import _COLORS, Lookup
-from libra.config.tasks.generated import LookupConfig
+from executor.tasks.builtin.lookup import Lookup
+from libra.config.tasks.generated import COLORS, LookupConfig
 from libra.record.derived.curves import read_curve
 
 _SIDES: Final = Path(__file__).with_name("_beside_trl_sides.py")
@@ -95,7 +95,7 @@ def main() -> None:
     parser.add_argument("--trl-micro-batch-size", type=int, default=8, choices=(4, 8, 16, 32))
     args = parser.parse_args()
     task = LookupConfig()
-    job = {"train": _rows(task), "test": _rows(replace(task, split="test")), "colors": _COLORS}
+    job = {"train": _rows(task), "test": _rows(replace(task, split="test")), "colors": COLORS}
     job |= {"model": "HuggingFaceTB/SmolLM2-135M-Instruct", "eval_steps": args.eval_steps}
     size = args.trl_micro_batch_size
     settings = _SETTINGS | {"per_device_train_batch_size": size, "gradient_accumulation_steps": 32 // size}

@@ -82,7 +82,8 @@ job_lora() {
 job_moe() {
   limited 60 model-moe "$PY" -m executor.testing.tiny_model "$OUT/model-moe" --num-experts 8 --initializer-range 0.1
   limited 240 moe "$PY" -m executor run experiments/executor_cipher_cpu.yaml --out "$OUT/moe" "${SMALL[@]}" \
-    --set "executor.model_path=$OUT/model-moe" --set hardware_config=H200 --set cluster.gpus_per_node=1 \
+    --set "executor.model_path=$OUT/model-moe" --set "model_arch_config=$OUT/model-moe" \
+    --set hardware_config=H200 --set cluster.gpus_per_node=1 \
     --set train_gpus=1 --set colocate=true --set max_head_offpolicyness=0 --set "$ROLLOUT.instances=[{tp: 1}]" \
     --set executor.engines.dtype=bfloat16 --set executor.trainer.dtype=bfloat16 \
     --set executor.weight_sync.mode=direct --set total_steps=12

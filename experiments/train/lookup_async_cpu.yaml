@@ -7,3 +7,5 @@ colocate: false
 max_concurrent_rollouts: 64
 max_batches_ahead: 1
 max_head_offpolicyness: null
+executor:
+  weight_sync: {mode: disk}

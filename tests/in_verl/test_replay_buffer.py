@@ -93,6 +93,7 @@ def batches_of_libra(lives_s, ahead, threshold, strategy):
     }
     job = {
         "model_arch_config": "Qwen3-0.6B",
+        "hardware_config": "A800",
         "cluster": {"num_nodes": 1, "gpus_per_node": 2},
         "train_gpus": 1,
         "trainer": {"logits_chunk_tokens": 4096},

@@ -74,7 +74,10 @@ EVERY_CASE = [pytest.param(name, *CASES[name], id=name) for name in REFERENCES]
 def test_a_reference_trains_and_replays(name, sets, query, model, tmp_path):
     (file := tmp_path / "job.yaml").write_text(yaml.safe_dump(JOB), encoding="utf-8")
     entry = ("-m", "executor", "run", "--cell", f"method={name}")
-    command = Command(str(file), model, tmp_path / "run", *sets, entry=entry)
+    sync = "direct" if "colocate=true" in sets else "disk"
+    command = Command(
+        str(file), model, tmp_path / "run", *sets, f"executor.weight_sync.mode={sync}", entry=entry
+    )
     assert command.end() == 0, command.text()
     command.assert_gone()
     assert [row["version"] for row in steps_of(command.out)] == [1, 2, 3]

@@ -12,6 +12,7 @@ STEPS, BATCH = 12, 8
 SECRET = "hf_not_for_anybody"
 SETS = (
     "hardware_config=A800",
+    "executor.weight_sync.mode=disk",
     "executor.engines.endpoints=[]",
     "cluster={num_nodes: 3, gpus_per_node: 2}",  # a replica on node2, one on node3, trainer and driver on node1
     "heterogeneous_rollout.instances=[{tp: 2, count: 2}]",

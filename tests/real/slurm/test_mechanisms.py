@@ -124,6 +124,7 @@ def test_the_main_job_learns_from_a_hub_name_and_loses_a_host_on_the_way(hosts, 
     shutil.copytree(repository, cache / repository.name, symlinks=True)
     run = SlurmRun(hosts, tmp_path / "run")
     sets = (TWO_HOSTS, "colocate=false", "slurm.nodes=3", "executor.engines.startup_timeout_s=900")
+    sets += ("executor.weight_sync.mode=disk",)
     run.submit(ROOT / "experiments/train/lookup_cpu.yaml", *sets, "executor.checkpoint.interval_steps=4")
     run.until(lambda: (run.out / "checkpoints/step-000004").exists() and len(run.steps()) > 4, 3600.0)
     assert (run.node_of("replica-0"), run.node_of("rank-0")) == ("node2", "node3")

@@ -55,6 +55,7 @@ def job(hosts, model):
         "executor.sampling": {"max_new_tokens": 8, "seeded": True},
         "executor.engines": {"dtype": "float32", "kv_cache_memory_bytes": 2**25, "startup_timeout_s": 900},
         "executor.checkpoint.interval_steps": 0,
+        "executor.weight_sync.mode": "disk",
         "executor.trainer.dtype": "float32",
         "executor.trainer.optimizer.lr": 0.003,
         "executor.trainer.grpo": {"recompute_logprobs": True, "importance_cap": None},

@@ -43,8 +43,7 @@ def planned(name, case):
             out=ROOT / f"{name}-{BACKEND}",
             set=own,
         )
-    complete(document := load_document(run.job))
-    return make_plan(resolve_for_executor(document))
+    return make_plan(resolve_for_executor(load_document(run.job)))
 
 
 async def played(plan, step):
