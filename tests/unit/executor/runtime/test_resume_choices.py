@@ -31,7 +31,7 @@ JOB = {
     "cluster": {"num_nodes": 1, "gpus_per_node": 8},
     "batch_size": 64,
     "n_samples": 8,
-    "workload": {"kind": "environment", "environment": {"kind": "dapo_math"}},
+    "workload": {"kind": "environment", "environment": {"kind": "dapo_math", "num_tasks": 64}},
     "executor": {"model_path": "Qwen/Qwen3-32B", "launcher": "slurm"},
 }
 SMALL = {"executor": {"model_path": "Qwen/Qwen3-4B", "launcher": "slurm"}}

@@ -79,6 +79,7 @@ def test_measured_links_go_into_a_simulation(tmp_path):
         "name": "a",
         "hardware_config": "H100",
         "model_arch_config": "Qwen3-4B",
+        "cluster": {"num_nodes": 1, "gpus_per_node": 8},
     }
     job |= {
         "workload": {"kind": "preset", "preset": "dapo_math"},

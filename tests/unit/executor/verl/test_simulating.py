@@ -66,8 +66,9 @@ def test_the_benchmark_ranks_a_router_on_it(killed, tmp_path):
 
 
 def test_an_experiment_keeps_what_it_gives(killed):
-    placed = completed_document("quickstart", {"workload": killed}).tree
-    assert placed == completed_document("quickstart").tree | {
+    context = {"heterogeneous_rollout.max_model_len": 32_768}
+    placed = completed_document("quickstart", {"workload": killed, **context}).tree
+    assert placed == completed_document("quickstart", context).tree | {
         "workload": {"kind": "run", "path": str(killed)}
     }
     other = completed_document({"workload": killed, "cluster": {"num_nodes": 2}, "batch_size": 64}).tree
