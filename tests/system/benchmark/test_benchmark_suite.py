@@ -114,7 +114,7 @@ def test_results_are_reused_until_their_code_changes(tiny, monkeypatch):
     Path("entrant.py").write_text(POLICIES.replace("return super().on_event(now, event, view)", "1 / 0", 1))
     assert "Mine failed in fresh" in str(run())  # not the cells from before the edit
     assert written("references") == references
-    monkeypatch.setattr(running, "provenance", lambda warn: Provenance(code_hash="other"))
+    monkeypatch.setattr(running, "provenance", lambda: Provenance(code_hash="other"))
     run()
     now = written("references")
     assert not now.items() & references.items()

@@ -6,8 +6,7 @@ from dataclasses import replace
 import pytest
 
 import sim
-from libra.core.errors import UserError
-from libra.core.errors import ResultWarning
+from libra.core.errors import ResultWarning, UserError
 from sim.cli.main import main
 from sim.results import SweepResult
 from sim.results.wins import duels

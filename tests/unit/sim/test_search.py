@@ -20,11 +20,12 @@ from sim.sweeps.execute import Output
 from tests.system.tiny import write_experiment
 
 RESULTS = Path(__file__).resolve().parents[3] / "experiments/results.yaml"
+REAL_JOB = "executor.model_path=Qwen/Qwen3-14B"
 
 
 def space_of(*sets, **options):
     document = load_document(RESULTS)
-    del document.tree["cost"]  # a study, unless `sets` make it a real job
+    document.tree["cost"] = {} if REAL_JOB in sets else {"profile": "generic"}
     apply_sets(document, ["sweep=null", "workload.num_prompts=60", *sets])
     return Space(document, **options)
 
@@ -166,9 +167,6 @@ def test_a_short_trial_sees_the_whole_drift(tmp_path):
     assert (experiment.total_steps, experiment.seed, experiment.workload.num_prompts) == (6, 3, 12)
 
 
-REAL_JOB = "executor.model_path=Qwen/Qwen3-14B"
-
-
 @pytest.mark.parametrize(
     ("sets", "keep", "modes"),
     [
@@ -178,7 +176,8 @@ REAL_JOB = "executor.model_path=Qwen/Qwen3-14B"
         ([REAL_JOB], [], ("direct", "disk")),
         ([REAL_JOB, "executor.weight_sync.mode=disk"], [], ("direct", "disk")),
         ([REAL_JOB, "executor.weight_sync.mode=disk", "cost.sync.mode=disk"], [], ("direct", "disk")),
-        ([REAL_JOB], ["sync"], ("disk",)),
+        ([REAL_JOB], ["sync"], ("direct",)),
+        ([REAL_JOB, "executor.weight_sync.mode=disk"], ["sync"], ("disk",)),
     ],
 )
 def test_each_setup_names_the_sync_mode_that_it_runs_with(sets, keep, modes):

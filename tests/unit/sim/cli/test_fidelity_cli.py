@@ -363,6 +363,7 @@ def run(tmp_path_factory):
     experiment = folder / "one.yaml"
     experiment.write_text(
         "name: one\nhardware_config: H200\nmodel_arch_config: Qwen3-4B\ntrain_gpus: 0\n"
+        "cluster: {num_nodes: 1}\ncost: {profile: generic}\n"
         "workload: {kind: preset, preset: tau_dialogue, num_prompts: 4}\n"
         "heterogeneous_rollout: {instances: [{tp: 1}]}\n",
         encoding="utf-8",

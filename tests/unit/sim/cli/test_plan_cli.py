@@ -124,7 +124,9 @@ def test_what_cannot_be_planned_is_one_line(plan, argv, changes, said):
 
 
 def test_a_setting_that_does_not_count_is_said_so(plan):
-    _, _, err = plan("--set", "global_resource_planner.fixed_train_gpus=4")
+    _, _, err = plan(
+        "--set", "global_resource_planner={initial_allocation_strategy: grp, fixed_train_gpus: 4}"
+    )
     assert "note: global_resource_planner.fixed_train_gpus (4) does not count where" in err
 
 

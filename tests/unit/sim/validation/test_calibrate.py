@@ -15,7 +15,15 @@ from sim.validation.traces.fitting import MIN_REQUESTS, REQUEST_COEFFICIENTS
 from tests.support import measured
 from tests.support.measured import known_cost
 
-TARGET = Target(gpu="H200", model="Qwen3-4B", tp=1, engine="vllm", engine_version="0.26.0", date="2026-11-30")
+TARGET = Target(
+    gpu="H200",
+    model="Qwen3-4B",
+    tp=1,
+    engine="vllm",
+    engine_version="0.26.0",
+    date="2026-11-30",
+    max_num_seqs=measured.SETTINGS.max_num_seqs,
+)
 CONCURRENCY = 24
 
 
