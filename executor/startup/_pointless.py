@@ -16,7 +16,7 @@ _VISIBLE_LR: Final = 1e-3
 
 def check_new_run(resolved: Resolved, trainer: TrainerConfig, engine_dtype: str, *, on_gpus: bool) -> None:
     """Raise UserError if a setting has no effect, or engines on GPUs would round away the trainer's updates."""
-    resolved.experiment.global_resource_planner.check_effects()
+    resolved.check_effects()
     if withheld := [name for name in resolved.private["slurm"].keep_env if is_withheld(name)]:
         raise UserError(
             f"{withheld[0]} describes one step or rank, and is never passed on",

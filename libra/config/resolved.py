@@ -24,6 +24,7 @@ from libra.config.policies.sections import SECTIONS, kind_key
 from libra.config.problem import planning_problem
 from libra.config.router_files import EvidencePaths, evidence_paths
 from libra.config.schema import ExperimentConfig, InstanceConfig
+from libra.config.unchecked import origin_at
 from libra.controller import Controller
 from libra.core.controller_config import ControllerConfig
 from libra.core.errors import PolicyError, UserError
@@ -204,6 +205,13 @@ class Resolved:
                 raise UserError(
                     f"policy {chosen.entry.kind} cannot run here: it asks for {what}; choose another policy"
                 )
+
+    def check_effects(self) -> None:
+        """Raise UserError, with the key's place, if another setting leaves one of the planner's without effect."""
+        try:
+            self.experiment.global_resource_planner.check_effects()
+        except UserError as error:
+            raise UserError(error, place=origin_at(self.document, error.key)) from None
 
     def asks_for(self, name: str) -> bool:
         """Return whether any policy's constructor requests the argument `name` (`libra.policies.base.GIVEN`)."""

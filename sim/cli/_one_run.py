@@ -26,7 +26,7 @@ def run(args: argparse.Namespace) -> int:
     if args.allow_mixed:
         notes.add([f"note: step times by source: {priced_by(resolved)}"])
     experiment = resolved.experiment
-    experiment.global_resource_planner.check_effects()
+    resolved.check_effects()
     if ignored := experiment.global_resource_planner.ignored:
         notes.add([f"note: {ignored}"])
     directory = args.out or Path("runs") / f"{resolved.experiment.name}-run"

@@ -17,6 +17,7 @@ from libra.config.tasks.registry import (
     TaskConfig,
     asks_for_generated_tasks,
     lacks_data,
+    merged,
     task_config,
 )
 from libra.config.unchecked import origin_at
@@ -187,7 +188,12 @@ def _task(settings: Mapping[str, Any], spec: Spec) -> TaskConfig | None:
     """Validate a built-in task's settings. Only the executor can load and check a user's own task."""
     kind = settings.get("kind")
     if isinstance(kind, str) and kind in TASK_CONFIGS:
-        return task_config(settings, spec.document)
+        task = task_config(settings, spec.document)
+        overrides = spec.executor.evaluation.environment if spec.executor.evaluation else {}
+        # The executor checks them with its held-out data, which only it can find.
+        if overrides and overrides.get("kind", kind) == kind and not spec.runs:
+            task_config(merged(settings, overrides), spec.document, ("executor", "evaluation", "environment"))
+        return task
     if isinstance(kind, str) and ":" not in kind and kind not in preset_names():
         known = [*TASK_CONFIGS, "file.py:Class"]
         raise spec.error(

@@ -45,7 +45,7 @@ PLACE: Final[KeyPath] = ("workload", "environment")
 """The key path of the task's section in a job."""
 
 
-def task_config(settings: Mapping[str, Any], document: Document) -> TaskConfig:
+def task_config(settings: Mapping[str, Any], document: Document, place: KeyPath = PLACE) -> TaskConfig:
     """Validate the settings of the built-in task that `settings["kind"]` names.
 
     A nested section such as `sandbox` takes its omitted keys from the task's defaults, not from its class's.
@@ -60,7 +60,16 @@ def task_config(settings: Mapping[str, Any], document: Document) -> TaskConfig:
             section = field.default_factory()
             if dataclasses.is_dataclass(section) and not isinstance(section, type):
                 own[field.name] = dataclasses.asdict(section) | own[field.name]
-    return validate(config, own, document, PLACE)
+    return validate(config, own, document, place)
+
+
+def merged(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a task's settings with those of its evaluation in their place, at any depth."""
+    found = dict(base)
+    for key, value in overrides.items():
+        is_nested = isinstance(value, dict) and isinstance(base.get(key), dict)
+        found[key] = merged(base[key], value) if is_nested else value
+    return found
 
 
 def stored_task(config: Mapping[str, Any]) -> TaskConfig | None:
