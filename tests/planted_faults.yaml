@@ -95,8 +95,8 @@ accepted_drafts:
   new: 'np.minimum(positions - offset, last)'
 zero_time_limit:
   file: sim/model/config.py
-  old: 'if self.max_sim_s <= 0:'
-  new: 'if self.max_sim_s < 0:'
+  old: 'and self.max_sim_s <= 0:'
+  new: 'and self.max_sim_s < 0:'
   tests: [tests/unit/sim/model/test_sim_limits.py]
 failure_slope:
   file: sim/validation/route_accuracy/bayes.py

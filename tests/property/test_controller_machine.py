@@ -50,8 +50,8 @@ def cmlfq(**settings) -> Cmlfq:
 
 
 ROUTERS = {
-    "least": lambda: LoadBalance(LoadBalanceConfig(), rng()),
-    "least_turns": lambda: LoadBalance(LoadBalanceConfig(sticky=False), rng()),
+    "least": lambda: LoadBalance(LoadBalanceConfig(max_queue_length=100), rng()),
+    "least_turns": lambda: LoadBalance(LoadBalanceConfig(sticky=False, max_queue_length=100), rng()),
     "round_robin": lambda: LoadBalance(
         LoadBalanceConfig(load_balance_strategy="round_robin", max_queue_length=2), rng()
     ),

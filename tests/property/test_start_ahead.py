@@ -24,6 +24,7 @@ BASE = {
     "cluster": {"num_nodes": 1, "gpus_per_node": 4},
     "train_gpus": 2,
     "trainer": {"logits_chunk_tokens": 4096},
+    "cost": {"profile": "generic"},
     "batch_size": 8,
     "n_samples": 2,
     "total_steps": 4,

@@ -30,6 +30,7 @@ def run_of(rollouts: str, router: str, seed: int, staleness: int) -> FleetRun:
     changes |= {
         f"fleet.pipelines.{name}.set.max_head_offpolicyness": staleness for name in ("dialogue", "search")
     }
+    changes |= {f"fleet.pipelines.{name}.set.cost.profile": "generic" for name in ("dialogue", "search")}
     apply_overrides(document, changes, "the test")
     run = simulate_fleet(resolve_fleet(document, {"sim": SimConfig}, {"sim": FleetSimConfig}))
     assert not run.problem

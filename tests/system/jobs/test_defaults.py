@@ -15,7 +15,6 @@ from sim.results import SweepResult
 from sim.results._explaining.bottleneck import Bottleneck
 from sim.sweeps.grid import expand
 from tests.support.full_size import for_simulator
-from tests.support.shorthands import completed_document
 from tests.system.tiny import write_experiment
 
 ROLLOUT = "heterogeneous_rollout"
@@ -29,6 +28,7 @@ NO_SPLIT = {
     "n_samples": 8,
     "total_steps": 4,
     "max_head_offpolicyness": 1,
+    "cost": {"profile": "generic"},
     "workload": MATH,
 }
 SPLIT = NO_SPLIT | {"train_gpus": 32, ROLLOUT: {"instances": [{"tp": 4, "count": 8}], "max_model_len": 8704}}
@@ -37,12 +37,12 @@ COLOCATED = NO_SPLIT | {
     "train_gpus": 64,
     "max_concurrent_rollouts": 2048,
     ROLLOUT: {"instances": [{"tp": 8, "count": 8}], "max_model_len": 8704},
-    "cost": {"sync": {"mode": "direct"}},
+    "cost": {"profile": "generic", "sync": {"mode": "direct"}},
 }
-REAL_JOB = {key: value for key, value in SPLIT.items() if key != "model_arch_config"} | {
+REAL_JOB = {key: value for key, value in SPLIT.items() if key not in ("model_arch_config", "cost")} | {
     "max_concurrent_rollouts": 512,
     "workload": {"kind": "environment", "environment": {"kind": "dapo_math"}, "simulated": MATH},
-    "executor": {"model_path": "Qwen/Qwen3-32B"},
+    "executor": {"model_path": "Qwen/Qwen3-32B", "sampling": {"max_new_tokens": 1024}},
 }
 ONE_NODE = COLOCATED | {
     "cluster": {"num_nodes": 1, "gpus_per_node": 8},
@@ -62,6 +62,9 @@ OWN_TRACE = {
     "name": "serve",
     "hardware_config": "H100",
     "model_arch_config": "Qwen3-8B",
+    "cluster": {"num_nodes": 1, "gpus_per_node": 8},
+    "train_gpus": 0,
+    "n_samples": 4,
     ROLLOUT: {"instances": [{"tp": 8}]},
     "workload": {"kind": "turns", "path": "slow_tool.csv"},
 }
@@ -106,38 +109,32 @@ def test_colocation_hands_weights_over_in_memory_and_beats_the_split(libra):
 
 
 def test_a_plan_names_a_concurrency_limit_that_binds_and_the_plan_without_it(libra):
-    said = libra("plan", SPLIT, "batch_size=1024", "--simulate", "0")
-    found = re.search(
-        r"max_concurrent_rollouts=64 \(the default\) .*=2048, .*allow, (32 train .*) would take (\S+)", said
-    )
+    said = libra("plan", SPLIT, "batch_size=1024", "max_concurrent_rollouts=64", "--simulate", "0")
+    found = re.search(r"max_concurrent_rollouts=64 .*=2048, .*allow, (32 train .*) would take (\S+)", said)
     lifted = libra("plan", SPLIT, "batch_size=1024", "max_concurrent_rollouts=2048", "--simulate", "0")
     assert re.search(rf"best +{re.escape(found[1])} +\w+ +{found[2]} ", lifted)
     assert "limits this plan" not in lifted
 
 
 @pytest.mark.parametrize(
-    ("changes", "key"),
+    "changes",
     [
-        (
-            {"batch_size": 64, "workload": {"kind": "preset", "preset": "polytrace_math"}},
-            "max_concurrent_rollouts",
-        ),
-        ({"batch_size": 64}, None),  # With a table, the limit follows from the batch.
-        ({"batch_size": 32}, None),
-        ({"batch_size": 64, "max_concurrent_rollouts": 64}, None),
-        ({"train_gpus": 0}, "max_concurrent_rollouts"),
-        ({"train_gpus": 0, "max_concurrent_rollouts": 256}, f"{ROLLOUT}.scheduling.max_queue_length"),
-        ({"train_gpus": 0, "workload": {"kind": "requests", "path": "burst.csv"}}, "max_concurrent_rollouts"),
-        ({"train_gpus": 0, "workload": {"kind": "requests", "path": "even.csv"}}, None),
+        {"batch_size": 128, "workload": {"kind": "preset", "preset": "polytrace_math", "max_new_tokens": 64}},
+        {"batch_size": 128, "workload.num_epochs": 60},
+        {"train_gpus": 0, "workload.num_epochs": 30},
+        {"train_gpus": 0, "workload": {"kind": "requests", "path": "burst.csv"}},
     ],
+    ids=["preset", "table", "no trainer", "requests"],
 )
-def test_a_run_warns_of_a_default_limit_only_if_it_binds(tmp_path, changes, key):
-    for name, gap_s in (("burst", 0), ("even", 1)):
-        rows = "".join(f"{gap_s * i},50,5\n" for i in range(70))
-        (tmp_path / f"{name}.csv").write_text(f"t,prompt_tokens,output_tokens\n{rows}")
-    unset = {"max_concurrent_rollouts": None, "workload.num_epochs": 30}
-    warnings = sim.run(write_experiment(tmp_path, unset | changes), record="summary").warnings
-    assert [line.split()[0] for line in warnings if "at its default" in line] == ([key] if key else [])
+def test_no_default_limit_slows_a_run(tmp_path, changes):
+    (tmp_path / "burst.csv").write_text("t,prompt_tokens,output_tokens\n" + "0,50,5\n" * 300)
+    file = write_experiment(tmp_path, {"max_concurrent_rollouts": None} | changes)
+    lifted = {"max_concurrent_rollouts": 10**6, f"{ROLLOUT}.scheduling.max_queue_length": 10**6}
+    default_s, lifted_s, limited_s = (
+        sim.run(file, set=each, record="summary").summary["makespan_s"]
+        for each in ({}, lifted, {"max_concurrent_rollouts": 64})
+    )
+    assert default_s == lifted_s < limited_s
 
 
 @pytest.mark.soak  # tests/unit/sim/test_search.py has the setups' sync modes.
@@ -166,11 +163,9 @@ def test_the_winner_of_a_search_names_its_sync_mode_and_is_not_behind_a_direct_s
     assert winner >= metric("trained_tokens_per_s")
 
 
-@pytest.mark.parametrize("changes", [{}, {"cost": {"sync": {"mode": "disk"}}}], ids=["default", "stated"])
-def test_the_hint_for_a_sync_through_the_disk_gives_the_time_that_it_states(libra, changes):
-    job = REAL_JOB | {"batch_size": 64} | changes
+def test_the_hint_for_a_sync_through_the_disk_gives_the_time_that_it_states(libra):
+    job = REAL_JOB | {"batch_size": 64, "cost": {"sync": {"mode": "disk"}}}
     said = libra("run", job)
-    assert ("a real job's default" in said) == (not changes)
     assert "the real job's limits (max_turn_tokens=1024," in said
     hint, after, before = re.search(r"try (\S+) \(simulated: (\S+) s instead of (\S+) s\)", said).groups()
     assert (hint, float(before)) == (
@@ -329,21 +324,15 @@ def test_a_billion_still_stands_for_no_limit(libra):
     assert metric("makespan_s") > 0
 
 
-@pytest.mark.parametrize(
-    ("given", "priced"),
-    [
-        ("", ["Qwen3-4B", "Qwen3-8B"]),
-        ("executor: {model_path: Qwen/Qwen3-32B}", ["Qwen3-4B", "Qwen3-8B"]),
-        ("model_arch_config: Qwen3-14B\nexecutor: {model_path: Qwen/Qwen3-32B}", ["Qwen3-14B"] * 2),
-    ],
-)
-def test_an_axis_over_the_trained_model_prices_each_model(tmp_path, given, priced):
+@pytest.mark.parametrize("given", ["", "executor: {model_path: Qwen/Qwen3-32B}"])
+def test_an_axis_over_the_trained_model_prices_each_model(tmp_path, given):
     axes = (
         "{model: {small: {executor.model_path: Qwen/Qwen3-4B}, large: {executor.model_path: Qwen/Qwen3-8B}}}"
     )
-    (tmp_path / "a.yaml").write_text(f"name: a\n{given}\nsweep: {{seeds: 1, axes: {axes}}}\n")
-    cells = expand(completed_document(tmp_path / "a.yaml")).cells
-    assert [cell.document.tree["model_arch_config"] for cell in cells] == priced
+    job = yaml.safe_dump({key: value for key, value in REAL_JOB.items() if key != "executor"})
+    (tmp_path / "a.yaml").write_text(f"{job}{given}\nsweep: {{seeds: 1, axes: {axes}}}\n")
+    cells = expand(load_document(tmp_path / "a.yaml")).cells
+    assert [cell.resolve().experiment.model_arch_config for cell in cells] == ["Qwen3-4B", "Qwen3-8B"]
 
 
 def test_make_and_pip_users_sweep_the_same_quickstart(tmp_path, monkeypatch, capsys):

@@ -1,7 +1,5 @@
 """What limits a real job's episodes also limits its simulation, its plan, its search and its benchmark."""
 
-import operator
-
 import numpy as np
 import pandas as pd
 import pytest
@@ -11,7 +9,7 @@ from hypothesis import strategies as st
 
 import sim
 from executor.tasks.environments import registry
-from libra.config._deriving.episodes import BUILT_IN
+from libra.config._deriving.episodes import task_limits
 from libra.config.document import mapping_document
 from libra.config.resolve import resolve
 from libra.core.errors import UserError
@@ -96,7 +94,8 @@ def test_a_command_gives_what_it_gives_for_a_table_that_was_cut_by_hand(outcome,
 
 def test_a_first_prompt_that_fills_the_context_is_dropped_as_in_a_real_run_and_the_advice_works():
     write_table(LENGTHS * 2, prompt_tokens=[5000] * 4 + [100] * 124)
-    (warning,) = [each for each in sim.run(JOB).warnings if "too long" in each]
+    short = sim.run(JOB, set={"heterogeneous_rollout.max_model_len": 3072})
+    (warning,) = [each for each in short.warnings if "too long" in each]
     assert "; raise heterogeneous_rollout.max_model_len" in warning
     longer = sim.run(JOB, set={"heterogeneous_rollout.max_model_len": 8192})
     assert not [each for each in longer.warnings if "too long" in each]
@@ -118,6 +117,7 @@ def test_simulated_episodes_reach_the_limits_that_those_of_the_executor_reach(tm
 
 
 NEEDED = {
+    "dapo_math": {"tool": "checker", "dialogue": {"max_turns": 2}},
     "agent": {"command": "true", "data_path": "train.jsonl"},
     "dataset": JOB["workload"]["environment"],
 }
@@ -125,25 +125,28 @@ NEEDED = {
 
 @pytest.mark.parametrize("kind", registry.BUILT_IN)
 def test_the_simulator_knows_each_environments_limits(kind):
-    config = registry.find_environment(NEEDED.get(kind, {}) | {"kind": kind}).config
-    known = {each.key: each.default for each in BUILT_IN[kind] if each.key}
-    assert {key: operator.attrgetter(key)(config) for key in known} == known
-    blocks = {"": config} | ({"dialogue.": config.dialogue} if hasattr(config, "dialogue") else {})
-    names = ("max_turns", "max_calls", "max_turn_tokens", "max_prompt_tokens")
-    has = {place + name for place, block in blocks.items() for name in names if hasattr(block, name)}
-    unused = {"dialogue.max_turns"} if kind == "gsm8k" else set()  # It has no tool, so no second turn.
-    assert has - known.keys() == unused
+    def config_with(settings):
+        return registry.find_environment(NEEDED.get(kind, {}) | {"kind": kind} | settings).config
+
+    config = config_with({})
+    for name in ("max_turns", "max_calls", "max_turn_tokens", "max_prompt_tokens"):
+        in_dialogue = hasattr(getattr(config, "dialogue", None), name)
+        is_unused = (kind, name) == ("gsm8k", "max_turns")  # It has no tool, so no second turn.
+        if (in_dialogue or hasattr(config, name)) and not is_unused:
+            dialogue = NEEDED.get(kind, {}).get("dialogue", {}) | {name: 7}
+            limits = task_limits(config_with({"dialogue": dialogue} if in_dialogue else {name: 7}))
+            assert getattr(limits, name.replace("calls", "turns")) == 7, name
 
 
 def limits_of(**settings):
-    placed = {"train_gpus": 1, "heterogeneous_rollout.instances": [{"tp": 1}]}
+    placed = {"train_gpus": 1, "heterogeneous_rollout": {"instances": [{"tp": 1}], "max_model_len": 40960}}
     return resolve(mapping_document(JOB | placed | settings), {}).experiment.workload.limits
 
 
 def test_limits_follow_the_job_are_refused_beside_it_and_do_not_bind_a_playback():
     own = {"workload.environment": {"kind": "r2e_gym", "max_turn_tokens": 2000, "max_prompt_tokens": 900}}
     job = {key: value for key, value in JOB["workload"].items() if key != "environment"}
-    assert limits_of(workload=job, **own) == EpisodeLimits(1024, 4, 900, 40960)
+    assert limits_of(workload=job, **own) == EpisodeLimits(1024, 40, 900, 40960)
     assert limits_of(**{"executor.playback": True}) is None
     with pytest.raises(UserError, match=r"workload.limits: follows from executor.sampling.*; leave it out"):
         limits_of(**{"workload.limits": {"max_turns": 2}})

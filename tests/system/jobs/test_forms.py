@@ -1,4 +1,4 @@
-"""A job's workload follows from its task, and only the listed defaults depend on its form."""
+"""A job's workload follows from its task, and no default depends on whether it names its replicas."""
 
 import pytest
 
@@ -12,6 +12,7 @@ from tests.support.agent_table import agent_table
 CLUSTER = {"hardware_config": "H100", "cluster": {"num_nodes": 1, "gpus_per_node": 2}}
 SMALL = CLUSTER | {"model": "Qwen/Qwen3-0.6B", "total_steps": 2, "batch_size": 8}
 LAYOUT = {"colocate": True, "train_gpus": 2, "heterogeneous_rollout.instances": [{"tp": 1, "count": 2}]}
+SPLIT = {"train_gpus": 1, "heterogeneous_rollout.instances": [{"tp": 1}]}
 PRICED = CLUSTER | {"model_arch_config": "Qwen3-0.6B"}
 
 
@@ -43,12 +44,12 @@ def test_a_repository_agent_is_simulated_as_an_agent_with_or_without_its_replica
     ("job", "preset"),
     [
         (task("search_r1"), "search_r1"),
-        (task("dapo_math", dialogue={"max_turns": 4}), "dapo_math"),
+        (task("dapo_math", tool="checker", dialogue={"max_turns": 4}), "dapo_math"),
         (task("r2e_gym"), "terminal_agent_prebuilt"),
         (task("code_agent"), "terminal_agent"),
         (task("agent", command="true"), "terminal_agent"),
         (task("mine.py:Task", max_turns=9), "terminal_agent"),
-        (task("mine.py:Task", max_turns=2) | {"executor.sampling.max_new_tokens": 16}, "terminal_agent"),
+        (task("mine.py:Task", max_turns=2) | {"executor.sampling.max_new_tokens": 16}, "polytrace_search"),
         (task("mine.py:Task"), "dapo_math"),
         (task("arithmetic"), "polytrace_search"),
         (task("gsm8k"), "dapo_math"),
@@ -58,51 +59,42 @@ def test_a_repository_agent_is_simulated_as_an_agent_with_or_without_its_replica
 )
 def test_the_preset_follows_from_the_task_and_a_note_names_it(job, preset):
     found = [resolve(mapping_document(SMALL | job | form), {"sim": SimConfig}) for form in ({}, LAYOUT)]
-    assert found[0].resolved.experiment.workload.simulated == found[1].resolved.experiment.workload.simulated
-    assert found[0].resolved.experiment.workload.simulated.preset == preset
+    assert found[0].experiment.workload.simulated == found[1].experiment.workload.simulated
+    assert found[0].experiment.workload.simulated.preset == preset
     assert all(f"the preset {preset}," in "".join(each.notes) for each in found)
 
 
 def test_a_preset_grows_with_a_long_context_and_is_cut_without_an_executor_block():
     long = SMALL | LAYOUT | task("r2e_gym") | {"heterogeneous_rollout.max_model_len": 131072}
     assert experiment_of(long).workload.simulated.max_context_tokens == 131072
-    assert experiment_of(PRICED | LAYOUT | task("code_agent")).workload.simulated.max_context_tokens == 40960
+    short = PRICED | LAYOUT | task("code_agent") | {"heterogeneous_rollout.max_model_len": 40960}
+    assert experiment_of(short).workload.limits.max_context_tokens == 40960
 
 
+@pytest.mark.parametrize("placement", [{}, {"colocate": False}, SPLIT], ids=["open", "split", "replicas"])
 @pytest.mark.parametrize(
     ("form", "staleness", "in_flight", "context"),
     [
         ("table", 0, 16, 3072),
-        ("table with replicas", 0, 16, 3072),
-        ("real", 0, 8, 3072),
-        ("real, synced every third step", 2, 24, 3072),
-        ("real, disaggregated", 4, 40, 3072),
-        ("real with replicas", 4, 64, 40960),
-        ("preset", 4, 64, 40960),
+        ("real", 0, 8, 2048 + 32768),
+        ("real, synced every third step", 2, 24, 2048 + 32768),
+        ("preset", 0, 32, 40960),
     ],
 )
-def test_each_form_has_the_defaults_that_the_manual_lists(table, form, staleness, in_flight, context):
+def test_a_job_has_the_same_defaults_in_every_placement(
+    table, placement, form, staleness, in_flight, context
+):
     real = SMALL | task("gsm8k")
     job = {
         "table": PRICED | {"workload": table},
-        "table with replicas": PRICED | LAYOUT | {"workload": table},
         "real": real,
         "real, synced every third step": real | {"sync_interval": 3},
-        "real, disaggregated": real | {"colocate": False},
-        "real with replicas": real | LAYOUT,
         "preset": PRICED | {"workload": {"kind": "preset", "preset": "polytrace_math"}},
     }[form]
-    found = experiment_of(job)
+    found = experiment_of(job | placement)
     assert found.max_head_offpolicyness == staleness
     assert found.max_concurrent_rollouts == in_flight
     assert found.heterogeneous_rollout.max_model_len == context
-
-
-def test_a_simulated_real_job_warns_of_a_default_bound_as_the_executor_does():
-    job, warning = SMALL | task("gsm8k"), "max_head_offpolicyness is 4 by default"
-    assert warning in "".join(sim.check(job | LAYOUT).warnings)
-    assert warning not in "".join(sim.check(job).warnings)
-    assert warning not in "".join(sim.check(job | LAYOUT | {"max_head_offpolicyness": 4}).warnings)
 
 
 def test_slots_beside_a_table_keep_the_job_on_policy_and_bind_as_those_of_a_task(table):

@@ -12,7 +12,7 @@ import yaml
 
 import sim
 from executor.cli.main import main as executor_main
-from libra.config._completion import placement
+from libra.config._placing import placement
 from libra.core.errors import ResultWarning, UserError
 from sim.cli.main import main
 from tests.support.examples import soak_except
@@ -76,7 +76,7 @@ def test_the_four_keys_run_all_of_the_table_on_the_planners_setup_and_say_so(cap
     (line,) = [each for each in said.out.splitlines() if each.startswith("job: ")]
     assert line.startswith("job: batch 24*, groups of 8*, staleness bound 0*, 24* in flight; ")
     assert line.endswith("* (* chosen by Libra)")
-    assert "simulated only: host sync, no model to train" in said.out
+    assert "simulated only: no model to train" in said.out
     for words in (["plan", "--simulate", "0", name], ["sweep", name, "--out", "sweep"], ["check", name]):
         assert main(words) == 0
         assert line in "".join(capsys.readouterr()), words
@@ -151,7 +151,7 @@ def test_python_simulates_the_manuals_jobs_and_a_cells_file_can_be_trained(job):
 
 
 def test_the_simulator_quotes_the_exported_limit_of_a_turn(monkeypatch, capsys):
-    for name, value in {"MODEL_ARCH_CONFIG": "Qwen3-14B", "MAX_NEW_TOKENS": "128"}.items():
+    for name, value in {"MODEL_PATH": "Qwen/Qwen3-14B", "MAX_NEW_TOKENS": "128"}.items():
         monkeypatch.setenv(name, value)
     small = ["--set", "total_steps=1", "--set", "batch_size=16", "--no-hint", "--record", "summary"]
     assert main(["run", str(ROOT / "configs/r2e_gym_cmlfq_qwen3_30b_a3b.yaml"), *small]) == 0
@@ -198,9 +198,8 @@ def test_a_search_offers_only_tp_sizes_that_vllm_can_start_and_a_given_one_is_ma
 
 
 def test_a_winner_with_host_sync_comes_with_a_setup_that_the_executor_accepts(capsys):
-    found = sim.search(
-        CLUSTER | {"workload": "rollouts.csv"}, out="search", candidates=2, seeds=1, choices=False, steps=2
-    )
+    job = CLUSTER | {"workload": "rollouts.csv", "cost.profile": "generic"}
+    found = sim.search(job, out="search", candidates=2, seeds=1, choices=False, steps=2)
     assert found.winner.endswith("host sync")
     assert "the best that the executor can train is trainable.yaml" in " ".join(str(found).split())
     real = ["--set", "executor.model_path=Qwen/Qwen3-0.6B", "--set", "executor.playback=true"]
@@ -271,7 +270,7 @@ def test_a_sweep_plans_its_setup_again_only_when_libra_has_changed(monkeypatch):
     job = CLUSTER | {"workload": "rollouts.csv", "total_steps": 1}
     first = sim.sweep(job, ["least_connections"], seeds=1, out="sweep", record="summary")
     other = {"train_gpus": 1, "heterogeneous_rollout.instances": [{"tp": 1, "count": 1}]}
-    monkeypatch.setattr(placement, "_best_plans", lambda document, first: [other])
+    monkeypatch.setattr(placement, "_best_placement", lambda spec: other)
     assert sim.check(job).job_summary != first.job_summary
     assert (
         sim.sweep(job, ["least_connections"], seeds=1, out="sweep", record="summary").job_summary

@@ -46,7 +46,7 @@ def test_plans_resize_a_simulated_trainer_only_if_the_executor_would(may_resize)
 
 
 def test_only_the_real_last_step_drains_a_run():
-    job = given_job(JOB | {"total_steps": 50}, None, None, None, None, None, None, None).resolved
+    job = given_job(JOB | {"total_steps": 50}, None, None, None, None, None, None, None)
     assert num_started(sim.run(JOB)) == 4 * 16
     assert num_started(sim.run(JOB, set=first_steps(job, 4))) >= 5 * 16
     assert first_steps(job, 50) == {"total_steps": 50}

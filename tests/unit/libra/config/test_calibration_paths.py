@@ -11,6 +11,7 @@ COMMITTED = Path(__file__).parents[4] / "libra" / "cost" / "calibrations"
 EXPERIMENT = """\
 name: one
 hardware_config: H200
+cluster: {num_nodes: 1, gpus_per_node: 8}
 model_arch_config: Qwen3-14B
 workload: {kind: preset, preset: terminal_agent}
 heterogeneous_rollout: {instances: [{tp: 1}]}

@@ -37,7 +37,7 @@ TIGHT = {
 
 
 def job_of(job, settings=None):
-    return given_job(job, None, None, settings, None, None, None, None).resolved
+    return given_job(job, None, None, settings, None, None, None, None)
 
 
 def filled_share(experiment, **leaner):

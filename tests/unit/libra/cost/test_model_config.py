@@ -148,7 +148,7 @@ def test_a_relative_path_belongs_to_the_file_that_gives_it(tmp_path, monkeypatch
     experiment = tmp_path / "one.yaml"
     text = "name: one\nmodel_arch_config: models/config.json\n"
     rest = "workload: {kind: preset, preset: terminal_agent}\nheterogeneous_rollout: {instances: [{tp: 1}]}\n"
-    experiment.write_text(text + "hardware_config: H100\n" + rest)
+    experiment.write_text(text + "hardware_config: H100\ncluster: {num_nodes: 1}\ntrain_gpus: 0\n" + rest)
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
     monkeypatch.chdir(elsewhere)

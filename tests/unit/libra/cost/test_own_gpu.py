@@ -13,7 +13,6 @@ from libra.config.problem import planning_problem
 from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from libra.cost.hardware import catalogue, find_gpu, gpu_names
-from libra.cost.model_config import context_warnings
 from libra.cost.serving.calibration import load_calibration
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
 from sim.validation.calibrate import transfer
@@ -126,10 +125,18 @@ def test_costs_follow_a_models_shape_and_not_its_folder(tmp_path):
         rollout_costs("H200", namesake, [2], config=named)
 
 
-def test_a_context_beyond_the_models_own_is_pointed_out(tmp_path):
+def test_a_context_beyond_the_models_own_is_refused(tmp_path):
     short = checkpoint(tmp_path / "short", max_position_embeddings=4096)
     yarn = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 4096}
     scaled = checkpoint(tmp_path / "scaled", max_position_embeddings=4096, rope_scaling=yarn)
-    assert context_warnings(short, 4096) == context_warnings(scaled, 16384) == []
-    assert "is 6,637, but the model's config.json allows 4,096" in context_warnings(short, 6637)[0]
-    assert "allows 16,384" in context_warnings(scaled, 16385)[0]
+
+    def context_of(model, context):
+        changes = {"model_arch_config": str(model), "heterogeneous_rollout.max_model_len": context}
+        job = resolve(load_document(write_experiment(tmp_path, changes | {"train_gpus": 0})), {})
+        return job.experiment.heterogeneous_rollout.max_model_len
+
+    assert (context_of(short, 4096), context_of(scaled, 16384)) == (4096, 16384)
+    with pytest.raises(UserError, match=r"6,637, but the model's config\.json allows 4,096"):
+        context_of(short, 6637)
+    with pytest.raises(UserError, match="allows 16,384"):
+        context_of(scaled, 16385)
