@@ -3,6 +3,10 @@
 import tarfile
 from pathlib import Path
 
+from executor.runtime.store.run_folder import stored_config
+from libra.config.document import apply_sets, load_document
+from libra.config.resolve import REAL_RUN, Resolved, resolve
+
 FIXTURES = Path(__file__).resolve().parents[1] / "fixtures"
 FIRST_RELEASE = "8777ddf"
 
@@ -17,3 +21,10 @@ def unpack(version: str, archive: str, folder: Path) -> None:
     with tarfile.open(FIXTURES / version / f"{archive}.tar.xz") as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
         tar.extractall(folder)
+
+
+def resumed_job(file: str, folder: str, *sets: str) -> Resolved:
+    """Return the job with which the executor would resume the run in `folder`."""
+    document = load_document(Path(file))
+    apply_sets(document, sets)
+    return resolve(document, REAL_RUN, stored=stored_config(Path(folder)))

@@ -198,7 +198,7 @@ def test_a_search_offers_only_tp_sizes_that_vllm_can_start_and_a_given_one_is_ma
 
 
 def test_a_winner_with_host_sync_comes_with_a_setup_that_the_executor_accepts(capsys):
-    job = CLUSTER | {"workload": "rollouts.csv", "cost.profile": "generic"}
+    job = CLUSTER | {"workload": "rollouts.csv", "cost.sync.mode": "host"}
     found = sim.search(job, out="search", candidates=2, seeds=1, choices=False, steps=2)
     assert found.winner.endswith("host sync")
     assert "the best that the executor can train is trainable.yaml" in " ".join(str(found).split())

@@ -10,9 +10,7 @@ import pytest
 
 import executor
 import sim
-from executor.config import resolve_for_executor
 from executor.startup.plan import make_plan
-from libra.config.document import load_document
 from libra.migrations.config import CONFIG_VERSION, config_version
 from libra.record.reader import Run
 from sim.api import SearchResult
@@ -20,7 +18,7 @@ from sim.cli.main import main
 from sim.results import RunResult
 from sim.validation.replay import replay
 from tests.support.fake_run import run_fake
-from tests.support.stored import FIRST_RELEASE, FIXTURES, unpack, versions_with
+from tests.support.stored import FIRST_RELEASE, FIXTURES, resumed_job, unpack, versions_with
 from tests.support.stored_results import check_stored_values, use_members
 from tests.system.tiny import files_below
 
@@ -139,9 +137,7 @@ def test_costs_fitted_to_an_old_record_predict_its_train_steps(stored, name):
 
 
 def resumed(folder):
-    return run_fake(
-        folder, given=make_plan(resolve_for_executor(load_document(Path("job.yaml")))), out="interrupted"
-    )
+    return run_fake(folder, given=make_plan(resumed_job("job.yaml", "interrupted")), out="interrupted")
 
 
 def edits(run):
