@@ -39,6 +39,8 @@ def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
     if spec.document.stored:
         derive_profile(spec)
         derive_limits(spec)
+        if "sim" in spec.document.tree:  # Config version 2 did not always store the preset that it simulated.
+            derive_preset(spec, turns_of(spec).most)
     else:
         before, after = _derive_sizes(spec, has_lengths)
     expand_max_counts(spec)

@@ -3,9 +3,10 @@
 from typing import Any, Final
 
 from libra.migrations._step import OldDefault, Step
-from libra.migrations._tree import Tree, value_of
+from libra.migrations._tree import Tree, put, value_of
 from libra.migrations.choices import FIRST_SPLIT
 
+_OFFLOAD: Final = "trainer.optimizer.optimizer_cpu_offload"
 _CONSTANTS: Final[Tree] = {
     "max_head_offpolicyness": 4,
     "max_concurrent_rollouts": 64,
@@ -13,13 +14,16 @@ _CONSTANTS: Final[Tree] = {
     "heterogeneous_rollout.max_model_len": 40_960,
     "executor.sampling.max_new_tokens": 1024,
     "executor.limit_reward": 0.0,
-    "workload.order": "file",
-    "workload.simulated.order": "file",
     "hardware_config": "A800",
     "model_arch_config": "Qwen3-14B",
     "cluster": {"num_nodes": 1, "gpus_per_node": 8},
 }
 _BESIDE_A_TABLE: Final[Tree] = {"batch_size": 32, "n_samples": 4, "total_steps": 100}
+_IN_PLAYBACK: Final[Tree] = {
+    f"{section}.{name}": was
+    for section in ("workload", "workload.simulated")
+    for name, was in (("num_prompts", 1024), ("order", "file"))
+}
 _ON_CPUS: Final[Tree] = {
     "trainer.dtype": "bfloat16",
     "executor.engines.dtype": "auto",
@@ -62,12 +66,18 @@ def _convert(config: Tree) -> None:
     # Null allowed it only in simulations.
     if planner and planner.get("runtime_reconfigure_training") is None:
         planner["runtime_reconfigure_training"] = "executor" not in config
+    # Only a colocated trainer was offloaded unasked.
+    is_split = value_of(config, "trainer.memory_plan_version") == 2 and not config.get("colocate")
+    if is_split and value_of(config, _OFFLOAD) is None:
+        put(config, _OFFLOAD, False)
 
 
 ONE_SET_OF_DEFAULTS: Final = Step(
     defaults=(
         *_kept(_CONSTANTS),
         *_kept(_BESIDE_A_TABLE, "workload.simulated.kind", "turns", "run"),
+        *_kept(_IN_PLAYBACK, "executor.playback", True),
+        *_kept({"executor.engines.sleeping_gib": 2.0}, "colocate", True),
         *_kept(_ON_CPUS, "hardware_config", "CPU"),
         _kept_in_repairs("max_turns", 4),
         _kept_in_repairs("skip_unsolvable", False),

@@ -19,7 +19,7 @@ import numpy as np
 from libra.config._deriving.asynchrony import batches_ahead
 from libra.config._reading.origin import Origin
 from libra.config._spec.spec import Spec
-from libra.config.choices import FROM_TABLE
+from libra.config.choices import CHOSEN, FROM_TABLE
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.core.ids import Supply
@@ -33,6 +33,7 @@ from libra.workloads.formats.tokens import ESTIMATED
 from libra.workloads.opening import trace_of
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
+from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import Ints, WorkloadSource
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 
@@ -118,6 +119,7 @@ def derive_sizes(spec: Spec, table: RecordedSizes | None) -> None:
     """Set the group size, and for a job that trains the batch size and steps, to those of its rollouts."""
     config, experiment = _played(spec)[0], spec.experiment
     if table is None or config is None:
+        _derive_steps_of_preset(spec)
         return
     n_samples = experiment.n_samples or table.usual_group
     spec.choose({"n_samples": n_samples}, FROM_TABLE)
@@ -130,6 +132,14 @@ def derive_sizes(spec: Spec, table: RecordedSizes | None) -> None:
     batch_size = experiment.batch_size or groups * n_samples
     total_steps = max(1, min(spec.size("total_steps"), num_groups * n_samples // batch_size))
     spec.choose({"batch_size": batch_size, "total_steps": total_steps}, FROM_TABLE)
+
+
+def _derive_steps_of_preset(spec: Spec) -> None:
+    """End the job where the prompts of its preset do, if the user has limited them."""
+    workload = spec.experiment.workload
+    if isinstance(workload, PresetWorkload) and workload.num_prompts and spec.train_gpus != 0:
+        steps = workload.num_prompts * workload.num_epochs * spec.size("n_samples") // spec.size("batch_size")
+        spec.choose({"total_steps": max(1, min(spec.size("total_steps"), steps))}, CHOSEN)
 
 
 def table_notes(spec: Spec, table: RecordedSizes | None) -> list[str]:

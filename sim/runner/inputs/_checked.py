@@ -50,7 +50,7 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
-    _check_prompts_last(resolved)
+    check_prompts_last(resolved)
     broken = faults(resolved)
     warnings = [] if source is None else contradictions(experiment, source, resolved.workload_folder)
     warnings += [] if source is None else workload_warnings(source)
@@ -63,7 +63,7 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     return Findings(marks_of(resolved, simulated_only(resolved, broken)), warnings)
 
 
-def _check_prompts_last(resolved: Resolved) -> None:
+def check_prompts_last(resolved: Resolved) -> None:
     """Raise UserError if the user has given both `total_steps` and a preset's `num_prompts`, and they conflict."""
     experiment, document = resolved.experiment, resolved.document
     workload, key = experiment.workload, "workload.num_prompts"

@@ -160,6 +160,11 @@ def test_a_simulated_table_is_played_whole_and_with_its_own_sizes():
     assert tokens[0] == tokens[1]
 
 
+def test_a_job_ends_where_the_given_prompts_do():
+    limited = SIMULATED | {"workload": MATH | {"num_prompts": 24}, "batch_size": 32, "n_samples": 4}
+    assert job_of(limited).experiment.total_steps == 3
+
+
 def test_a_preset_ends_where_the_models_context_does():
     job = SIMULATED | COLOCATED | {"workload": {"kind": "preset", "preset": "terminal_agent"}}
     experiment = job_of(job).experiment
