@@ -250,7 +250,7 @@ def test_too_many_coefficients_in_a_file_are_refused_by_its_name(tmp_path):
     ("content", "message"),
     [
         (b"a: 1\nb: ]\n", ", line 2: not YAML; `python -m sim calibrate` writes such files"),
-        (b"\xff\xfe\x00", ": cannot be read ("),
+        (b"\xff\xfe\x00", ": not YAML"),
         (b"", ": no calibration"),
         (b"- 1\n", ": no calibration"),
         (b"just a text\n", ": no calibration"),
