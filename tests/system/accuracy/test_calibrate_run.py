@@ -99,7 +99,7 @@ def test_only_an_earlier_fit_is_replaced(tmp_path, capsys):
     command = ["calibrate", "--run", str(tmp_path / "missing"), "--out", str(out)]
     out.write_text(json.dumps(JOB))
     assert main(command) == 2
-    assert "job.yaml: exists and is not an earlier fit" in capsys.readouterr().err
+    assert "job.yaml: exists and was not written by this command" in capsys.readouterr().err
     assert json.loads(out.read_text()) == JOB
 
     out.write_text("# Fitted to the run 'job'.\ncost: {}\n")

@@ -21,7 +21,9 @@ def arms(tmp_path_factory):
     path.write_text(
         "data_source,example_id,prompt_tokens,output_tokens,tool_latency_s,reward\n" + "".join(rows)
     )
-    given = job({}, None, batch=16, steps=30, staleness=1) | {"workload": str(path)}
+    given = job({}, None, batch=16, steps=30, staleness=1) | {
+        "workload": {"kind": "turns", "path": str(path), "order": "file"}
+    }
     del given["executor"]
     return run(given), run(given, **{"policies.training.on_stale": "drop"})
 
