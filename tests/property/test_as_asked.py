@@ -72,7 +72,6 @@ def test_every_trained_batch_has_the_size_asked_for(tmp_path, kind, seed):
     assert groups.size().tolist() == [n_samples] * 3 * num_groups
     assert groups["prompt_tokens"].nunique().max() == 1
     of_the_run = [line for line in result.warnings if not line.endswith("than the recorded one")]
-    of_the_run = [line for line in of_the_run if "copies are added" not in line]
     assert not [line for line in of_the_run if "batch_size" in line or "n_samples" in line]
 
 

@@ -237,8 +237,8 @@ def _read_console(path: Path, finder: DumpFinder, steps: _Steps) -> list[str]:
     try:
         with path.open("rb") as file:
             opener = gzip.open if file.read(2) == b"\x1f\x8b" else open
-        with opener(path, "rb") as file:
-            return _read_lines(text_stream(cast(IO[bytes], file), "replace"), finder, steps)
+        with opener(path, "rb") as file, text_stream(cast(IO[bytes], file), "replace") as text:
+            return _read_lines(text, finder, steps)
     except EOFError:
         return ["the compressed log is cut off, and is read up to there"]
     except (OSError, zlib.error) as error:

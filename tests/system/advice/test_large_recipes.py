@@ -158,7 +158,7 @@ def test_each_framework_has_its_spelling_of_mtp(text, tokens):
         (SLIME + DRAFTS.replace("topk 1", "topk 4"), "speculative decoding (--sglang-speculative-algorithm)"),
         (SLIME.replace("GLM-4.5-Air", "Qwen3-30B-A3B") + DRAFTS, "Qwen3-30B-A3B has no MTP head"),
         (SLIME + "--sglang-enable-dp-attention --sglang-dp-size 8", "are modelled with expert parallelism"),
-        (VERL.format(tp=4, dp=2).replace("235B-A22B", "32B"), "are modelled as replicas of their own"),
+        (VERL.format(tp=4, dp=2).replace("235B-A22B", "32B"), "are modelled as separate replicas"),
         (
             NEMO.replace("vllm_cfg: {", "vllm_cfg: {pipeline_parallel_size: 2, "),
             "is modelled as one TP group",
