@@ -1,21 +1,39 @@
 """Fills a trace's short groups with trajectories that are drawn from its other groups."""
 
 from collections.abc import Hashable, Iterator, Sequence
-from itertools import cycle, islice
+from itertools import chain, cycle, islice
+from typing import Final
 
 import numpy as np
+
+from libra.workloads.table import Ints
+
+_TRIES_PER_SAMPLE: Final = 16
 
 
 class Filler:
     """Splits groups to one size, and draws the samples that they lack.
 
     Copies of a group's own samples would have equal rewards, so a trainer that skips such groups would idle.
+    A drawn trajectory gets the group's prompt, so it is passed over if it would then outgrow the longest context.
 
     Args:
         pools: Each row's pool, such as its data source and train step. A group draws from its own pool.
+        first_turn, prompt_tokens, output_tokens: The rows' turns, as in `Chunk`.
     """
 
-    def __init__(self, pools: Sequence[Hashable], size: int, rng: np.random.Generator) -> None:
+    def __init__(
+        self,
+        pools: Sequence[Hashable],
+        size: int,
+        rng: np.random.Generator,
+        first_turn: Ints,
+        prompt_tokens: Ints,
+        output_tokens: Ints,
+    ) -> None:
+        contexts = np.maximum.reduceat(prompt_tokens + output_tokens, first_turn[:-1])
+        self._growth = contexts - prompt_tokens[first_turn[:-1]]
+        self._room = contexts.max() - prompt_tokens[first_turn[:-1]]
         self._pools, self._size, self._rng = pools, size, rng
         self._rows: dict[Hashable, list[int]] = {}
         self._draws: dict[Hashable, Iterator[int]] = {}
@@ -31,9 +49,20 @@ class Filler:
                 pool not in self._draws
             ):  # Cycling uses every row equally often, which keeps their distribution.
                 self._draws[pool] = cycle(self._rng.permutation(self._rows[pool]).tolist())
-            own = set(groups[-1]) if len(self._rows[pool]) > len(groups[-1]) else set[int]()
-            groups[-1] += islice((row for row in self._draws[pool] if row not in own), missing)
+            own, room = list(groups[-1]), self._room[groups[-1][0]]
+            tries = islice(self._draws[pool], _TRIES_PER_SAMPLE * missing + len(own))
+            drawn = (row for row in tries if row not in own and self._growth[row] <= room)
+            groups[-1] += islice(chain(drawn, cycle(own)), missing)
         return groups
+
+
+def with_first_prompts(
+    first_tokens: Ints, first_turn: Ints, prompt_tokens: Ints, prefix_tokens: Ints
+) -> tuple[Ints, Ints]:
+    """Return the turns' prompt and prefix lengths if each trajectory's first prompt had `first_tokens`."""
+    shift = np.repeat(first_tokens - prompt_tokens[first_turn[:-1]], np.diff(first_turn))
+    prompts = np.maximum(1, prompt_tokens + shift)
+    return prompts, np.where(shift == 0, prefix_tokens, np.clip(prefix_tokens + shift, 0, prompts))
 
 
 def filling_notes(num_drawn: int, num_recorded: int, size: int) -> list[str]:

@@ -11,7 +11,7 @@ import numpy as np
 from libra.core.errors import UserError
 from libra.core.streams import stream
 from libra.system.tables.table import Table
-from libra.workloads._shaping.filling import Filler, filling_notes
+from libra.workloads._shaping.filling import Filler, filling_notes, with_first_prompts
 from libra.workloads._shaping.limits import chunks_of
 from libra.workloads._shaping.steps import num_played, sampled_turns
 from libra.workloads.table import Chunk, Ints, WorkloadSource
@@ -161,11 +161,12 @@ def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
         members: dict[int, list[int]] = {}
         for row, group_id in enumerate(chunk.group_id.tolist()):
             members.setdefault(group_id, []).append(row)
-        filler = Filler(chunk.data_source or [""] * chunk.num_trajectories, size, rng)
+        if not members:
+            continue
+        pools = chunk.data_source or [""] * chunk.num_trajectories
+        filler = Filler(pools, size, rng, chunk.first_turn, chunk.prompt_tokens, chunk.output_tokens)
         groups = [group for each in members.values() for group in filler.groups(each)]
         rows = [row for group in groups for row in group]
-        if not rows:
-            continue
         taken = _joined(chunk, np.array(rows), np.repeat([group[0] for group in groups], size))
         ids = first_id + np.arange(len(rows))
         for new, old, group_id in zip(
@@ -191,16 +192,18 @@ def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
 def _joined(chunk: Chunk, rows: Ints, leaders: Ints) -> Chunk:
     """Select the trajectories at `rows`. One that was drawn into its leader's group gets that group's prompt."""
     taken = _select_trajectories(chunk, rows)
-    group_id, prefix, prefix_tokens = chunk.group_id[leaders], list(taken.prefix), taken.prefix_tokens.copy()
-    for at in np.flatnonzero(group_id != taken.group_id).tolist():
-        first_turn = taken.first_turn[at]
-        shared = min(taken.prompt_tokens[first_turn], chunk.prefix_tokens[chunk.first_turn[leaders[at]]])
-        prefix[at], prefix_tokens[first_turn] = ((-1 - int(group_id[at]), int(shared)),), shared
+    like = np.where(chunk.group_id[leaders] == taken.group_id, rows, leaders)
+    first_turns = chunk.first_turn[like]
+    prompt_tokens, prefix_tokens = with_first_prompts(
+        chunk.prompt_tokens[first_turns], taken.first_turn, taken.prompt_tokens, taken.prefix_tokens
+    )
+    prefix_tokens[taken.first_turn[:-1]] = chunk.prefix_tokens[first_turns]
     return replace(
         taken,
-        group_id=group_id,
-        prompt_id=chunk.prompt_id[leaders],
-        prefix=tuple(prefix),
+        group_id=chunk.group_id[like],
+        prompt_id=chunk.prompt_id[like],
+        prefix=tuple(chunk.prefix[row] for row in like.tolist()),
+        prompt_tokens=prompt_tokens,
         prefix_tokens=prefix_tokens,
     )
 

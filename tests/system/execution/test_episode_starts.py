@@ -93,7 +93,7 @@ def test_a_search_starts_ahead_in_a_job_that_evaluates_and_the_executor_agrees_o
     assert files["best"]["start_ahead"]["enabled"]
     assert len(files) >= 3
     for name, config in files.items():
-        del config["workload"]["simulated"]["order"]  # The mocks play the table in its own order.
+        config["workload"]["simulated"]["order"] = "file"  # The mocks play the table in its own order.
         play_in_agreement(Job(config, job.scripts, must_agree=True), tmp_path / name)
 
 

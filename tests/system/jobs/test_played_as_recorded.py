@@ -74,7 +74,7 @@ def test_prompts_that_look_like_new_tokens_need_a_confirmation():
 @pytest.mark.parametrize("kind", ["turns", "run"])
 def test_short_groups_are_filled_with_other_rewards_and_keep_the_mean_length(kind):
     rows = np.arange(40)
-    table = pd.DataFrame({"prompt_id": rows, "prompt_tokens": 50 + rows, "output_tokens": 1 + rows})
+    table = pd.DataFrame({"prompt_id": rows, "prompt_tokens": 50 + rows % 2, "output_tokens": 1 + rows})
     table["reward"] = rows % 2
     table.to_csv("table.csv", index=False)
     write_chunks(drain(opened(TurnTableWorkload(path="table.csv"), 1)), Path("stored"))
@@ -83,6 +83,7 @@ def test_short_groups_are_filled_with_other_rewards_and_keep_the_mean_length(kin
     (chunk,) = drain(opened(config, 8, 40))
     assert chunk.prompt_id.tolist() == np.repeat(rows, 8).tolist()
     assert chunk.output_tokens.mean() == pytest.approx(20.5, rel=0.02)
+    assert chunk.prompt_tokens.tolist() == np.repeat(50 + rows % 2, 8).tolist()
     assert (chunk.prefix_tokens <= chunk.prompt_tokens).all()
 
 
