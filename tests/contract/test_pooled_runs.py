@@ -31,7 +31,7 @@ TURNS = "trajectory_id,group_id,turn,prompt_tokens,output_tokens,reward\n" + "".
 JOB = (
     "executor.playback=true",
     *for_both(
-        "workload={kind: environment, simulated: {kind: turns, path: turns.csv}}",
+        "workload={kind: environment, simulated: {kind: turns, path: turns.csv, order: file}}",
         "n_samples=2",
         "max_concurrent_rollouts=1",
         "max_head_offpolicyness=0",

@@ -15,7 +15,7 @@ def table(folder, *, calls=(), reward_s=0.0, start_s=0.0, count=256, tokens=20):
         for turn, seconds in enumerate((*calls, reward_s))
     ]
     (folder / "turns.csv").write_text(HEADER + "".join(rows))
-    return {"kind": "turns", "path": str(folder / "turns.csv")}
+    return {"kind": "turns", "path": str(folder / "turns.csv"), "order": "file"}
 
 
 def job(environment, simulated, *, batch=32, steps=2, staleness=0, **executor):

@@ -169,7 +169,7 @@ def plain_job(scripts, settings=()):
             "kind": "environment",
             "shuffle": False,
             "environment": {"kind": ENVIRONMENT, "num_tasks": len(scripts)},
-            "simulated": {"kind": "turns", "path": "turns.csv"},
+            "simulated": {"kind": "turns", "path": "turns.csv", "order": "file"},
         },
         "executor": {
             "launcher": "slurm",

@@ -150,5 +150,5 @@ def _use_results(job, root, simulated):
         config = {
             key: job.config[key] for key in job.config.keys() - {"executor", "sim", "global_resource_planner"}
         }
-        workload = {"kind": "run", "path": str(last_attempt(root))}
+        workload = {"kind": "run", "path": str(last_attempt(root)), "order": "file"}
         str(sim.run(config | {"workload": workload, "trainer.implementation": "libra"}))

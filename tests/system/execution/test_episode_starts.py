@@ -43,7 +43,13 @@ def test_the_record_of_a_plain_run_predicts_the_gain_of_start_ahead(tmp_path, as
     task = {"workload.environment.async_reset": async_reset, "workload.slots": {"calls": 3}}
     plain = play_in_agreement(agent_job(task), tmp_path / "plain")
     ahead = play_in_agreement(agent_job(task | AHEAD), tmp_path / "ahead")
-    record = {"workload.simulated": {"kind": "run", "path": str(tmp_path / "plain/run/attempts/001")}}
+    record = {
+        "workload.simulated": {
+            "kind": "run",
+            "path": str(tmp_path / "plain/run/attempts/001"),
+            "order": "file",
+        }
+    }
     predicted = [
         simulate_at_mock_speed(
             agent_job(task | record | more).write(tmp_path / name), tmp_path / name / "out"
@@ -93,7 +99,6 @@ def test_a_search_starts_ahead_in_a_job_that_evaluates_and_the_executor_agrees_o
     assert files["best"]["start_ahead"]["enabled"]
     assert len(files) >= 3
     for name, config in files.items():
-        config["workload"]["simulated"]["order"] = "file"  # The mocks play the table in its own order.
         play_in_agreement(Job(config, job.scripts, must_agree=True), tmp_path / name)
 
 
