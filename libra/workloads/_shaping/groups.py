@@ -192,7 +192,7 @@ def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
 def _joined(chunk: Chunk, rows: Ints, leaders: Ints) -> Chunk:
     """Select the trajectories at `rows`. One that was drawn into its leader's group gets that group's prompt."""
     taken = _select_trajectories(chunk, rows)
-    like = np.where(chunk.group_id[leaders] == taken.group_id, rows, leaders)
+    like: Ints = np.where(chunk.group_id[leaders] == taken.group_id, rows, leaders)
     first_turns = chunk.first_turn[like]
     prompt_tokens, prefix_tokens = with_first_prompts(
         chunk.prompt_tokens[first_turns], taken.first_turn, taken.prompt_tokens, taken.prefix_tokens
@@ -202,7 +202,7 @@ def _joined(chunk: Chunk, rows: Ints, leaders: Ints) -> Chunk:
         taken,
         group_id=chunk.group_id[like],
         prompt_id=chunk.prompt_id[like],
-        prefix=tuple(chunk.prefix[row] for row in like.tolist()),
+        prefix=tuple(chunk.prefix[row] for row in map(int, like)),
         prompt_tokens=prompt_tokens,
         prefix_tokens=prefix_tokens,
     )
