@@ -115,7 +115,7 @@ r2e_gym:
     flood_limit_bytes: int, max_processes: int, max_concurrent: int >= 0, network: bool, folders: list,
     allow_unconfined: bool}
   images_path: str
-  skip_unsolvable: bool
+  skip_unsolvable: bool | None
   all_nodes: bool
   slots_per_node: int >= 0
   tools: [libra, r2e_gym]

@@ -10,8 +10,10 @@ from executor.startup._checks.preflight import check_inputs, check_prompts, knoc
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
 from libra.core.errors import UserError
-from tests.support.fake_run import plan_of, run_fake, tokens_of
+from tests.support.fake_run import plan_of, plan_with, run_fake, tokens_of
+from tests.support.scripted import search_task
 from tests.support.talk import Talk, TalkConfig
+from tests.unit.executor.tasks.flaky_environment import flaky
 
 
 def test_engines_of_others_must_answer():
@@ -67,6 +69,19 @@ def test_prompts_are_refused_only_if_none_fits(tmp_path, caplog):
         UserError, match=r"max_model_len: 9 leaves no room for an answer to any task of tests"
     ):
         check(len("prompt 0:"))
+
+
+def test_a_task_that_never_starts_is_refused_and_one_that_fails_once_is_not(tmp_path):
+    check_prompts(plan_of(tmp_path, flaky(where="reset")), tokens_of(tmp_path))
+    with pytest.raises(
+        UserError, match=r"task 1 does not start: KeyError.*\(1 of 4 tasks tried\); fix or remove"
+    ):
+        check_prompts(plan_of(tmp_path, flaky(where="reset", episodes=[], tasks=[1])), tokens_of(tmp_path))
+
+
+def test_a_template_that_ignores_tools_is_refused(tmp_path):
+    with pytest.raises(UserError, match="chat template ignores tools.*or set chat: false"):
+        check_prompts(plan_with(tmp_path, search_task(tmp_path)), tokens_of(tmp_path))
 
 
 def test_the_advised_context_gives_trls_prompts_their_whole_completion(tmp_path, caplog):

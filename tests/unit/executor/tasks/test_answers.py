@@ -129,6 +129,12 @@ PARIS, OBAMA = ["Paris"], ["Barack Obama", "Barack Hussein Obama II"]
         ("not Paris", PARIS, 0, 2 / 3),
         ("Paris or London or Rome", PARIS, 0, 1 / 3),
         ("ory", ["theory"], 0, 0),
+        # nothing but articles or punctuation
+        ("A", ["A"], 1, 1),
+        ("the the.", ["The The"], 1, 1),
+        ("The", ["A"], 0, 0),
+        ("", ["A"], 0, 0),
+        ("!!!", ["!!!"], 1, 1),
         # empty and huge
         (" \n\t", PARIS, 0, 0),
         ("", [""], 0, 0),

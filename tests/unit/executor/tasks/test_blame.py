@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import re
 import shutil
 import subprocess
 
@@ -81,8 +82,14 @@ def test_a_reward_that_was_posted_stands(tmp_path, caplog):
 @pytest.mark.parametrize("fault", failures.AGENT_FAULTS)
 def test_an_agents_machine_fault_is_not_scored(tmp_path, fault):
     task, script = failures.agent_task(tmp_path, fault=fault), scripted.in_turns(f"<shell>{REPAIR}</shell>")
-    run = scripted.train(tmp_path, task | {"timeout_s": 200}, script, "policies.recovery.failure_window=4")
-    assert "2 of the last 2 episodes failed" in str(run.outcome.error)
+    run = scripted.train(
+        tmp_path,
+        task | {"timeout_s": 200},
+        script,
+        "policies.recovery.failure_window=4",
+        "executor.outage_limit_s=0",
+    )
+    assert re.search("2 of the last 2 episodes failed|episodes have been failing", str(run.outcome.error))
     assert not run.trainer.batches
 
 

@@ -118,6 +118,11 @@ def test_repeated_evaluation_rows_are_all_played_but_count_once_in_the_error(tmp
         assert "8 evaluation rows repeat 2 questions, and each row is a task" in run.said
 
 
+def test_a_repeated_row_is_played_once_at_temperature_0(tmp_path):
+    _, row = evaluate(tmp_path, "executor.evaluation.temperature=0")
+    assert (row["num_tasks"], row["reward_mean"]) == (2, 0.5)
+
+
 def test_a_run_of_an_earlier_release_keeps_its_evaluation_rows(tmp_path):
     run, _ = evaluate(tmp_path)
     known = json.loads((run.root / "run.json").read_text())

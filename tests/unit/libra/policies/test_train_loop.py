@@ -369,3 +369,18 @@ def test_the_quick_reason_to_wait_is_one_for_the_full_check(groups, trained, ser
     batch = sorted(complete.values(), key=lambda group: group.version_min)[:2]
     if policy._must_wait_for_old_group(view):
         assert not policy._other_groups_stay_fresh(batch, view)
+
+
+@pytest.mark.parametrize(
+    ("partial_rollout", "version", "is_requeued"), [(False, 1, True), (False, 0, False), (True, 1, False)]
+)
+def test_a_trajectory_that_goes_on_with_other_weights_is_sampled_again(partial_rollout, version, is_requeued):
+    board, policy = Board(), loop(partial_rollout=partial_rollout, n_samples=1)
+    trajectory = under_way(board, 5)
+    board.ask(policy, board.finish_turn(trajectory, last=False))
+    board.answer(trajectory, 120)
+    board.state.set_version(board.state.replicas[0], version)
+    board.submit(trajectory)
+    board.ask(policy, board.finish_turn(trajectory, last=True))
+    actions = board.ask(policy, board.happens(ev.TrajectoryFinished(trajectory, 2, 1.0)))
+    assert [each.group_id for each in actions if isinstance(each, act.RequeueGroup)] == [5] * is_requeued

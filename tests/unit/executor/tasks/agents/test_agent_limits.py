@@ -1,5 +1,6 @@
 """How an agent's episode ends at each limit, and what the overlong rules make of it."""
 
+import errno
 import json
 import sys
 import urllib.error
@@ -8,7 +9,7 @@ import pytest
 
 from executor.runtime.world.source import fingerprint
 from executor.tasks._agents.environment import Agent
-from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED, UNKNOWN, kind_of
+from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED, STALLED, UNKNOWN, kind_of
 from libra.config.tasks.agent import AgentConfig
 from tests.support import outside_agents
 from tests.unit.executor.tasks.agents.test_agents import plan_for, play, sequences, train
@@ -20,12 +21,11 @@ def rewards(run):
     return sorted(each.reward for each in run.trainer.batches[1].samples)
 
 
-def test_rollouts_that_loop_until_the_context_overflows_are_trained_against(tmp_path, capsys):
+def test_rollouts_that_loop_until_the_context_overflows_are_trained_against(tmp_path):
     run = train(tmp_path, ["loop_if_odd"], "executor.overlong.penalty=0.5", "executor.limit_reward=-1", *FOUR)
     assert rewards(run) == [-1.5, -1.5, 1, 1]
     assert run.steps[0]["limits"] == {"context": 2}
-    assert "trajectories that got executor.limit_reward in this attempt: 2 context" in run.said
-    assert capsys.readouterr().err.count("note: an episode ended at a limit (context)") == 1
+    assert "trajectories scored for a limit or a failure in this attempt: 2 context" in run.said
 
 
 def test_evaluation_counts_the_tasks_that_overflow(tmp_path):
@@ -85,7 +85,9 @@ def chained(outer, inner):
         (urllib.error.HTTPError("", 400, "", None, None), REFUSED),
         (urllib.error.HTTPError("", 503, "", None, None), INFRASTRUCTURE),
         (ExceptionGroup("", [type("MaxTurnsExceeded", (Exception,), {})()]), "turns"),
-        (MemoryError(), INFRASTRUCTURE),
+        (MemoryError(), UNKNOWN),
+        (OSError(errno.ENOSPC, "full"), INFRASTRUCTURE),
+        (TimeoutError(), STALLED),
     ],
 )
 def test_an_exception_is_judged_by_its_whole_chain(error, kind):

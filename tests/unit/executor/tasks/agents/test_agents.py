@@ -259,23 +259,26 @@ def test_a_command_prints_or_posts_its_reward_and_a_bare_number_is_none(tmp_path
 FAULTS = {
     "crash": r"KeyError: 'no such thing' \(at .*outside_agents.py:\d+\)",
     "die": "ended with status 137",
-    "hang_at_once": "more than timeout_s, 10 s",
+    "hang_at_once": "more than timeout_s, 5 s",
     "forget": "neither returned nor posted a reward",
     "give_nan": "returned nan",
     "never_call": "without a call to the model",
 }
 
 
-def test_an_agent_that_fails_costs_its_trajectory_and_is_counted(tmp_path):
+def test_an_agent_that_fails_on_every_answer_is_dropped_and_counted(tmp_path):
     sets = (
         "workload.max_prompts=7",
         "total_steps=7",
         "max_concurrent_rollouts=14",
         "max_head_offpolicyness=7",
+        "executor.outage_limit_s=0",
     )
-    run = play(tmp_path, plan_for(tmp_path, [*FAULTS, "once"], *sets, timeout_s=10))
+    # Each row is a data source of its own, in which no answer works.
+    rows = [{"do": each, "data_source": each} for each in (*FAULTS, "once")]
+    run = play(tmp_path, plan_for(tmp_path, rows, *sets, timeout_s=5))
     assert (run.outcome.reason, run.outcome.error, len(run.steps)) == (EndReason.COMPLETED, None, 1)
-    errors = [each.error for each in events(run, ev.TrajectoryFinished)]
+    errors = [each.error for each in events(run, ev.TrajectoryScored)]
     errors += [each.message for each in events(run, ev.ActionFailed)]
     assert {
         name: sum(bool(re.search(text, each)) for each in errors) for name, text in FAULTS.items()

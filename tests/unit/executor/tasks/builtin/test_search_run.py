@@ -25,7 +25,7 @@ def test_a_server_that_stays_down_stops_the_run_and_nothing_is_trained(tmp_path)
         run = run_fake(
             tmp_path, f"workload.environment={{kind: search_r1, {down}, {DIALOGUE}}}", *ROOM, fake=ENGINE
         )
-    assert f"episodes failed, the last with: search: {url}: no connection" in str(run.outcome.error)
+    assert f"failing for 0 s, the last with: search: {url}: no connection" in str(run.outcome.error)
     assert not run.trainer.batches
 
 

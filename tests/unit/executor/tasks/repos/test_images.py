@@ -86,8 +86,8 @@ def test_the_folder_is_filled_once_and_its_unsolvable_rows_can_be_left_out(site,
     assert capsys.readouterr().out == printed
     assert (site / "images" / FIXES_FILE).read_text() == stored
 
-    assert "warning: the true fixes of 1 tasks do not earn 1" in checked(environment(site))[2]
-    solvable = environment(site, skip_unsolvable=True)
+    assert "the true fixes of 1 tasks do not earn 1" in checked(environment(site, skip_unsolvable=False))[2]
+    solvable = environment(site)
     assert [task.text for task in solvable.tasks] == ["value must be 2", "third", "fourth"]
     assert run_commands(solvable, REPAIR)[0] == 1  # The tests' Apptainer refuses any registry.
 

@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 
 from executor.tasks.datasets.__main__ import main
 from executor.tasks.datasets.corpus import open_corpus
+from executor.tasks.environments._failures import failure_of
+from executor.tasks.environments._faults import INFRASTRUCTURE
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.search import fts5
 from executor.tasks.tools.search.base import Hit, search_tool, shown
@@ -192,20 +194,10 @@ def test_what_may_pass_is_tried_again(passing):
     found, asked = ask([passing, (200, FOUND)])
     assert found.status is ToolStatus.SUCCESS
     assert len(asked) == 2
-    with pytest.raises(EnvironmentFailed, match=r"for longer than searxng\.outage_limit_s"):
-        ask([passing], outage_limit_s=0)
-
-
-def test_searches_wait_together_for_a_server_that_comes_back(monkeypatch):
-    monkeypatch.setattr("executor.tasks.tools.search.searxng._PROBE_PERIOD_S", 0.0)
-
-    async def body():
-        async with server([(503, "")] * 12 + [(200, FOUND)], num_tries=1) as (client, asked):
-            return await asyncio.gather(*(client.search("a", 1) for _ in range(4))), asked
-
-    found, asked = asyncio.run(body())
-    assert [len(hits) for hits in found] == [1] * 4
-    assert len(asked) == 12 + 1 + 4
+    with pytest.raises(EnvironmentFailed) as lasting:
+        ask([passing], outage_limit_s=7)
+    failure = failure_of(lasting.value, "tool")
+    assert (failure.kind, failure.outage_limit_s) == (INFRASTRUCTURE, 7)
 
 
 @pytest.mark.parametrize(
