@@ -24,12 +24,14 @@ class Wait:
     """One episode's wait between its retries.
 
     Attributes:
-        down_s: Since when its service is known to be down, or None if other episodes may still work.
+        down_s: Since when its service has seemed to be down, or None.
+        blocks_starts: Whether episodes that used to work fail too.
     """
 
     began_s: float
     message: str = ""
     down_s: float | None = None
+    blocks_starts: bool = False
     delay_s: float = _FIRST_DELAY_S
 
 
@@ -73,10 +75,12 @@ class Outages:
                 waited_s, self._shown_s = now_s() - self._shown_s, None
                 self.say(f"no episode waits for a service any more, after {waited_s:.0f} s")
 
-    def note_down(self, wait: Wait, failure: Failure) -> None:
+    def note_down(self, wait: Wait, failure: Failure, *, blocks_starts: bool) -> None:
         """Record that the service of a wait is down, or raise `OutageError` if that has lasted too long."""
         wait.down_s = now_s() if wait.down_s is None else wait.down_s
-        self._is_up.clear()
+        if blocks_starts:
+            wait.blocks_starts = True
+            self._is_up.clear()
         own_s = failure.outage_limit_s
         if now_s() - wait.down_s >= (limit_s := self.limit_s if own_s is None else own_s):
             key = Key("executor.outage_limit_s") if own_s is None else "its outage_limit_s"
@@ -87,8 +91,8 @@ class Outages:
 
     def note_up(self, wait: Wait) -> None:
         """Record that the service of a wait works."""
-        wait.down_s = None
-        if all(each.down_s is None for each in self._waits):
+        wait.down_s, wait.blocks_starts = None, False
+        if not any(each.blocks_starts for each in self._waits):
             self._is_up.set()
 
     async def pause(self, wait: Wait, failure: Failure) -> None:

@@ -104,7 +104,7 @@ class Trials:
                 self._show_traceback(failure)
                 controls = self._controls_for(source, failure.stage)
                 if controls and (down := await controls.failure_now()):
-                    outages.note_down(wait, down)
+                    outages.note_down(wait, down, blocks_starts=True)
                     await outages.pause(wait, down)
                     continue
                 if controls and wait.down_s is not None:
@@ -123,8 +123,8 @@ class Trials:
                 if controls:
                     if failure.kind != INFRASTRUCTURE or now_s() - wait.began_s >= self._doubt_s:
                         return _with_cause(failure, Cause.MODEL)
-                elif failure.kind == INFRASTRUCTURE:
-                    outages.note_down(wait, failure)
+                elif failure.kind == INFRASTRUCTURE:  # Another episode may yet show that the service works.
+                    outages.note_down(wait, failure, blocks_starts=False)
                 elif self._has_waited_for_first(source, failure):
                     return _with_cause(failure, Cause.UNKNOWN)
                 await outages.pause(wait, failure)

@@ -7,7 +7,7 @@ writing many.
 import re
 import string
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable
 
 from executor.tasks._prompts.actions import ANSWER
 from executor.tasks._prompts.written_calls import without_thoughts
@@ -150,19 +150,17 @@ def exact_match(said: str, golden: Iterable[str]) -> float:
     As in SQuAD, case, punctuation, articles and extra whitespace are ignored. A golden answer that consists
     only of those, such as "A", keeps its articles. An empty answer never matches.
     """
-    return float(any(bool(wanted) and words == wanted for words, wanted in _word_pairs(said, golden)))
+    for answer in golden:
+        words = next((each for each in (normalized, _without_punctuation) if each(answer)), str.split)
+        if words(said) and words(said) == words(answer):
+            return 1.0
+    return 0.0
 
 
 def f1_score(said: str, golden: Iterable[str]) -> float:
     """Return the best word-level F1 score of the answer `said` against the golden answers, as in SQuAD."""
-    return max((_f1(*pair) for pair in _word_pairs(said, golden)), default=0.0)
-
-
-def _word_pairs(said: str, golden: Iterable[str]) -> Iterator[tuple[list[str], list[str]]]:
-    """Yield the words of `said` and of each golden answer, normalized only as far as leaves the latter a word."""
-    for answer in golden:
-        words = next((each for each in (normalized, _without_punctuation) if each(answer)), str.split)
-        yield words(said), words(answer)
+    scores = (exact_match(said, [each]) or _f1(normalized(said), normalized(each)) for each in golden)
+    return max(scores, default=0.0)
 
 
 def _without_punctuation(answer: str) -> list[str]:
@@ -171,7 +169,7 @@ def _without_punctuation(answer: str) -> list[str]:
 
 def normalized(answer: str) -> list[str]:
     """Split an answer into lowercase words without punctuation or articles, as SQuAD's evaluation does."""
-    return _ARTICLES.sub(" ", answer.lower().translate(_PUNCTUATION)).split()
+    return _ARTICLES.sub(" ", " ".join(_without_punctuation(answer))).split()
 
 
 def _f1(said: list[str], golden: list[str]) -> float:

@@ -80,7 +80,7 @@ def test_a_task_that_never_starts_is_refused_and_one_that_fails_once_is_not(tmp_
 
 
 def test_a_template_that_ignores_tools_is_refused(tmp_path):
-    with pytest.raises(UserError, match="chat template ignores tools.*or set chat: false"):
+    with pytest.raises(UserError, match=r"chat template ignores tools.*or set chat: false"):
         check_prompts(plan_with(tmp_path, search_task(tmp_path)), tokens_of(tmp_path))
 
 

@@ -52,7 +52,7 @@ def test_a_step_that_breaks_the_grader_is_not_the_best(tmp_path, capsys):
     assert by_source == {"a": (1, 0), "b": (0.2, 4)}
     printed = capsys.readouterr().err
     assert "on 10 tasks (4 failed episodes count as 0) | a 1.000, b 0.200 (4 failed) |" in printed
-    assert "4 of 10 episodes failed, the first with: " in printed
+    assert "an episode failed, and is tried again: " in printed
     assert "ValueError: invalid literal for int()" in printed
     assert "reward.py:2" in printed
     assert any("0.600 at step 3 (4 failed episodes count as 0)" in line for line in run.said)
@@ -110,7 +110,7 @@ def test_equal_answers_beside_a_placeholder_teach_nothing_unless_it_is_trained_o
 
 
 def test_a_group_of_placeholders_reaches_the_trainer_masked(tmp_path):
-    run, found = advantages(tmp_path, [RAISES, RAISES], MASK)
+    run, found = advantages(tmp_path, [RAISES, RAISES], MASK, "executor.outage_limit_s=0")
     assert (found, len(run.trainer.batches[1].samples), run.outcome.error) == ([], 2, None)
 
 

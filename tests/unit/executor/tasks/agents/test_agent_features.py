@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -105,7 +106,7 @@ def test_agents_are_spread_over_the_nodes_and_leave_nothing(tmp_path, two_nodes,
     ]
 
 
-def test_the_agents_of_a_lost_node_are_dropped_and_the_others_go_on(tmp_path, two_nodes):
+def test_the_agents_of_a_lost_node_run_again_on_another(tmp_path, two_nodes):
     async def lose_b(_):
         while not any(each["node"] == "b" for each in noted(tmp_path)):
             await asyncio.sleep(0.01)
@@ -113,7 +114,9 @@ def test_the_agents_of_a_lost_node_are_dropped_and_the_others_go_on(tmp_path, tw
 
     plan = plan_for(tmp_path, [{"do": "leave_things", "hangs_on": "b"}], all_nodes=True)
     done = play(tmp_path, plan, during=lose_b)
-    assert (done.outcome.reason, done.steps[0]["dropped"]["environment_failed"]) == (EndReason.STEPS_DONE, 1)
-    (error,) = (each.error for each in events_of(done.outcome.attempt, ev.TrajectoryFinished) if each.error)
-    assert "its node was lost; see" in error
-    assert error.endswith("agents_b.log")
+    assert (done.outcome.reason, done.steps[0]["dropped"], done.steps[0]["limits"]) == (
+        EndReason.STEPS_DONE,
+        {},
+        {},
+    )
+    assert Counter(each["node"] for each in noted(tmp_path))["b"] == 1

@@ -249,11 +249,13 @@ def test_an_async_function_gets_its_kwargs_and_is_evaluated(tmp_path):
 
 def test_a_command_prints_or_posts_its_reward_and_a_bare_number_is_none(tmp_path):
     command = f"{sys.executable} -S -P {outside_agents.__file__}"
-    run = train(tmp_path, ["print", "post", "neither"], "total_steps=4", command=command, drops=True)
-    assert {row["reward_mean"] for row in run.steps} == {7.5}
-    table = Run.open(run.outcome.attempt).trajectories
-    assert set(table.query("place == 'trained'").prompt_id) == {0, 1}
-    assert set(table.query("drop_reason == 'environment_failed'").prompt_id) == {2}
+    run = train(tmp_path, ["print", "post", "neither"], "total_steps=4", command=command)
+    table = Run.open(run.outcome.attempt).trajectories.query("place == 'trained'")
+    assert set(zip(table.prompt_id, table.reward, table.ending, strict=True)) == {
+        (0, 7.5, "answer"),
+        (1, 7.5, "answer"),
+        (2, 0, "no_verdict"),
+    }
 
 
 FAULTS = {
@@ -384,9 +386,8 @@ def test_tool_calls_are_split_from_the_content(text, content, calls):
     assert reply_of(text, request, ParsedCall("engine", "{}")).calls == (("engine", "{}"),)
 
 
-def test_a_blocking_step_costs_its_episode_and_is_named(tmp_path):
+def test_a_blocking_step_is_interrupted_and_tried_again(tmp_path):
     environment = {"kind": f"{Twin.__module__}:Twin", "block_s": 600}
     run = play(tmp_path, plan_with(tmp_path, environment, *SIZES, "executor.hang_timeout_s=5"))
     assert run.outcome.reason is EndReason.STEPS_DONE
-    (error,) = (each.error for each in events(run, ev.TrajectoryFinished) if each.error)
-    assert error.startswith("step of trajectory 0 (task 0) blocked the run for 2.5 s")
+    assert [each.reward for each in run.trainer.batches[1].samples] == [1, 1]

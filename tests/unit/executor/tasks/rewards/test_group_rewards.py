@@ -32,6 +32,7 @@ SIMULATED = {
 }  # fmt: skip
 SOURCE = """
 import time
+from executor.tasks.tools.result import EnvironmentFailed
 
 def rank(prompts, completions, number, log_metric, log_extra, **kwargs):
     assert len(set(prompts)) == len(set(number)) == 1
@@ -53,7 +54,7 @@ def length(response):
 
 def fails_for_some(response, row):
     if response < "h":
-        raise ConnectionError("no answer")
+        raise EnvironmentFailed("no answer")
     return 0.0
 
 def odd_ones(completions, number, how):
@@ -160,7 +161,7 @@ def test_a_reward_that_never_varies_within_a_group_is_named(tmp_path, capsys):
 
 
 def test_the_rest_of_a_group_is_scored_without_a_dropped_trajectory(tmp_path):
-    run = trained(tmp_path, ["rank", "fails_for_some"], "total_steps=5")
+    run = trained(tmp_path, ["rank", "fails_for_some"], "total_steps=5", "executor.outage_limit_s=1")
     groups = groups_of(run)
     assert all(rewards == list(range(len(rewards))) for rewards in groups)
     assert min(map(len, groups)) < 4
@@ -174,10 +175,10 @@ def test_the_rest_of_a_group_is_scored_without_a_dropped_trajectory(tmp_path):
         pytest.param("hang", "took more than reward_timeout_s, 1 s for each", marks=pytest.mark.soak),
     ],
 )
-def test_no_member_of_a_group_is_trained_on_if_one_function_fails(tmp_path, capsys, how, said):
+def test_a_group_that_one_function_always_fails_on_teaches_nothing(tmp_path, capsys, how, said):
     faulty = {"function": "rewards.py:odd_ones", "kwargs": {"how": how}}
     run = trained(tmp_path, ["rank", faulty], "total_steps=1", "workload.shuffle=false", reward_timeout_s=1)
-    assert run.prompts == [0, 2]
+    assert groups_of(run) == [[0, 1, 2, 3], [0] * 4]
     assert re.search(rf"rewards.py:odd_ones, task 1 .*{said}", "".join(capsys.readouterr()))
 
 
@@ -265,9 +266,12 @@ def test_an_oversized_prompt_is_skipped_and_counted_without_being_tokenised(tmp_
     (tmp_path / "huge.jsonl").write_text(f'{{"prompt": "{"word " * 200_001}"}}\n{{"prompt": "Hello."}}\n')
     sets = "total_steps=1", "workload.shuffle=false", f"executor.evaluation.data_path={tmp_path}/huge.jsonl"
     plan = planned(tmp_path, ["length"], *sets, data_path="huge.jsonl")
+    with pytest.raises(UserError, match=r"or set workload\.environment\.skip_bad_rows: true"):
+        check_prompts(plan, fake_run.tokens_of(tmp_path))
+    plan = planned(tmp_path, ["length"], *sets, data_path="huge.jsonl", skip_bad_rows=True)
     with caplog.at_level(logging.WARNING):
         check_prompts(plan, fake_run.tokens_of(tmp_path))
-    assert re.search(r"huge.jsonl.*1: its prompt exceeds 1,000,000 characters; .* \(1 of 2\)", caplog.text)
+    assert re.search(r"huge.jsonl.*1: its prompt exceeds 1,000,000 characters \(1 of 2 tasks\)", caplog.text)
     run = run_fake(tmp_path, given=plan)
     assert run.prompts == [1, 3]
     assert run.steps[0]["dropped"]["prompt_too_long"] >= 8
