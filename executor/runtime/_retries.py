@@ -19,6 +19,11 @@ in the status line.
 """
 
 
+def is_batch_timeout(event: ev.Event) -> bool:
+    """Return whether an event is the recovery policy's timer for a late batch."""
+    return isinstance(event, ev.TimerFired) and event.key.startswith(_BATCH_TIMER)
+
+
 class Retries:
     """Warns about late batches, failed turns, dropped trajectories and abandoned replicas.
 
@@ -38,7 +43,7 @@ class Retries:
         event = step.event
         if isinstance(event, ev.TrainStepFinished):
             self._num_retries = 0
-        elif isinstance(event, ev.TimerFired) and event.key.startswith(_BATCH_TIMER) and self._config:
+        elif is_batch_timeout(event) and self._config:
             self._late_batch(step, self._config)
         elif isinstance(event, ev.TurnFailed) and event.kind in _FAILED_TURNS:
             self._count("a turn failed", f"{event.kind} on replica {event.replica_id}")

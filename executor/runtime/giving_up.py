@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
+from executor.runtime._retries import is_batch_timeout
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory
 from libra.core.ids import DropReason
@@ -44,8 +45,13 @@ class GivingUp:
             self._since_finish.clear()
         elif isinstance(step.event, ev.TrainStepFinished):
             self._since_step.clear()
+        is_late = is_batch_timeout(step.event)
         for action in step.actions:
-            if isinstance(action, DropTrajectory) and action.drop_reason not in _HANDLED_ELSEWHERE:
+            if (
+                isinstance(action, DropTrajectory) and is_late
+            ):  # Its group is requeued, and may be late again.
+                self._since_step[action.drop_reason, action.reason] += 1
+            elif isinstance(action, DropTrajectory) and action.drop_reason not in _HANDLED_ELSEWHERE:
                 self._since_finish[action.drop_reason, action.reason] += 1
                 self._since_step[action.drop_reason, action.reason] += action.drop_reason in _FAULTS
         if self._since_finish.total() >= self._limit:

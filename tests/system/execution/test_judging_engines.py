@@ -134,4 +134,5 @@ def test_a_run_that_drops_trajectories_and_never_finishes_a_step_stops_and_says_
     recovery = {"batch_collection_timeout_s": 2, "batch_collection_max_retries": 0}
     ending = command(plain_job(scripts, {"policies.recovery": recovery}), tmp_path)
     assert ending.status is Exit.FAILED
-    assert "no batch for 2 s" in ending.why
+    assert "trajectories were dropped without a train step" in ending.why
+    assert "for requeued (no batch for 2 s)" in ending.why

@@ -250,11 +250,12 @@ def test_an_async_function_gets_its_kwargs_and_is_evaluated(tmp_path):
 def test_a_command_prints_or_posts_its_reward_and_a_bare_number_is_none(tmp_path):
     command = f"{sys.executable} -S -P {outside_agents.__file__}"
     run = train(tmp_path, ["print", "post", "neither"], "total_steps=4", command=command)
+    assert {row["reward_mean"] for row in run.steps} == {7.5, 0}
     table = Run.open(run.outcome.attempt).trajectories.query("place == 'trained'")
-    assert set(zip(table.prompt_id, table.reward, table.ending, strict=True)) == {
-        (0, 7.5, "answer"),
-        (1, 7.5, "answer"),
-        (2, 0, "no_verdict"),
+    assert set(zip(table.prompt_id, table.reward > 0, table.ending, strict=True)) == {
+        (0, True, "answer"),
+        (1, True, "answer"),
+        (2, False, "no_verdict"),
     }
 
 
