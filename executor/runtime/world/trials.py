@@ -27,7 +27,7 @@ The episodes that still work may simply not need the service that is down.
 _FIRST_ANSWER_S: Final = 5.0
 """How long any other failure is retried while no episode has worked yet."""
 _MAX_MOVES: Final = 2
-_MAX_TRACEBACKS: Final = 8
+_MAX_SHOWN: Final = 8
 
 
 class _Example(NamedTuple):
@@ -77,7 +77,7 @@ class Trials:
         self.outages = outages
         self._controls: dict[tuple[str, str], _Controls] = {}
         self._first_failed_s: dict[tuple[str, str], float] = {}
-        self._shown: set[str] = set()
+        self._shown: set[tuple[str, ...]] = set()
 
     def note_success(self, source: str, stages: Iterable[str], reward: float, replay: Replay) -> None:
         """Remember an episode of a data source that got through these stages."""
@@ -101,7 +101,7 @@ class Trials:
         outages, num_moves = self.outages, 0
         with outages.waiting(failure) as wait:
             while failure.cause is Cause.UNKNOWN:
-                self._show_traceback(failure)
+                self._show_first(failure)
                 controls = self._controls_for(source, failure.stage)
                 if controls and (down := await controls.failure_now()):
                     outages.note_down(wait, down, blocks_starts=True)
@@ -148,14 +148,13 @@ class Trials:
         may_be_outage = failure.kind in (DECLARED, STALLED, Ending.TIME)
         return waited_s >= min(self._doubt_s, math.inf if may_be_outage else _FIRST_ANSWER_S)
 
-    def _show_traceback(self, failure: Failure) -> None:
-        """Print the first traceback of each place that raises."""
-        frames = "".join(line for line in failure.traceback.splitlines() if line.startswith("  File "))
-        if frames and frames not in self._shown and len(self._shown) < _MAX_TRACEBACKS:
-            self._shown.add(frames)
-            self.outages.say(
-                f"warning: an episode failed, and is tried again: {failure.message}\n{failure.traceback}"
-            )
+    def _show_first(self, failure: Failure) -> None:
+        """Print the first failure of each kind, and the first traceback of each place that raises."""
+        frames = [line for line in failure.traceback.splitlines() if line.startswith("  File ")]
+        if (key := (failure.kind, *frames)) not in self._shown and len(self._shown) < _MAX_SHOWN:
+            self._shown.add(key)
+            first = f"warning: an episode failed, and is tried again: {failure.message}"
+            self.outages.say(f"{first}\n{failure.traceback}".rstrip())
 
 
 def _with_cause(failure: Failure, cause: Cause) -> Failure:

@@ -241,7 +241,9 @@ def test_one_outlying_probe_token_is_rounding_in_bfloat16_only(tmp_path, dtype, 
 
 
 def test_an_environment_that_breaks_ends_the_run(tmp_path):
-    run = run_fake(tmp_path, TALK.replace("num_turns: 3", "num_turns: 3, broken: true"))
+    run = run_fake(
+        tmp_path, TALK.replace("num_turns: 3", "num_turns: 3, broken: true"), "executor.outage_limit_s=0"
+    )
     assert_failed(run, "episodes failed, the last with: RuntimeError: the environment broke (at ")
 
 

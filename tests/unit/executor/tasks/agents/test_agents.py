@@ -387,8 +387,9 @@ def test_tool_calls_are_split_from_the_content(text, content, calls):
     assert reply_of(text, request, ParsedCall("engine", "{}")).calls == (("engine", "{}"),)
 
 
-def test_a_blocking_step_is_interrupted_and_tried_again(tmp_path):
+def test_a_blocking_step_is_interrupted_and_tried_again(tmp_path, capsys):
     environment = {"kind": f"{Twin.__module__}:Twin", "block_s": 600}
     run = play(tmp_path, plan_with(tmp_path, environment, *SIZES, "executor.hang_timeout_s=5"))
     assert run.outcome.reason is EndReason.STEPS_DONE
     assert [each.reward for each in run.trainer.batches[1].samples] == [1, 1]
+    assert "step of trajectory 0 (task 0) blocked the run for 2.5 s" in capsys.readouterr().err
