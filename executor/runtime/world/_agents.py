@@ -11,7 +11,7 @@ from executor.tasks._agents.session import Call
 from executor.tasks._rewards.groups import GroupEnd, Reward
 from executor.tasks._rewards.weighted_rewards import rewards_of
 from executor.tasks.environments._failures import UNREPEATABLE, failure_of
-from executor.tasks.environments.base import End
+from executor.tasks.environments.base import End, Environment
 from executor.tasks.episodes import Episode
 from executor.tasks.outcomes import START, TURN, Failure, Report
 from libra.core.ids import NextStep, ToolStatus
@@ -134,3 +134,8 @@ class AgentStepper(Stepper):
         chat = [*last.request.body["messages"], last.prepared.response["choices"][-1]["message"]]
         added = chat[len(prompt) :] if chat[: len(prompt)] == prompt else chat
         return GroupEnd(score_group=rewards.score_group, task=episode.task, own=own, chat=(prompt, added))
+
+
+def stepper_type(environment: Environment) -> type[Stepper]:
+    """Return the class that calls this environment."""
+    return AgentStepper if isinstance(environment, Agent) else Stepper
