@@ -40,9 +40,7 @@ _MACHINE_FAULTS = frozenset(
     (errno.EAGAIN, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC,
      errno.EHOSTUNREACH, errno.ENETUNREACH)
 )  # fmt: skip
-_STATUSES: dict[int, str] = dict.fromkeys((400, 413), REFUSED) | dict.fromkeys(
-    (429, 502, 503, 504), INFRASTRUCTURE
-)
+_REFUSED_STATUSES, _BUSY_STATUSES = (400, 413), (429, 502, 503, 504)
 _MAX_CHAIN = 32
 
 
@@ -67,7 +65,9 @@ def fault_kind_of(error: BaseException) -> str:
 
 def _own_kind(error: BaseException) -> str:
     if status := _http_status(error):
-        return _STATUSES.get(status, STALLED if status >= 500 else UNKNOWN)
+        if status in _BUSY_STATUSES:
+            return INFRASTRUCTURE
+        return REFUSED if status in _REFUSED_STATUSES else STALLED if status >= 500 else UNKNOWN
     if isinstance(error, OSError) and error.errno in _MACHINE_FAULTS:
         return INFRASTRUCTURE
     for name in (parent.__name__ for parent in type(error).__mro__):
