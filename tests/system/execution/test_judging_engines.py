@@ -135,4 +135,4 @@ def test_a_run_that_drops_trajectories_and_never_finishes_a_step_stops_and_says_
     ending = command(plain_job(scripts, {"policies.recovery": recovery}), tmp_path)
     assert ending.status is Exit.FAILED
     assert "trajectories were dropped without a train step" in ending.why
-    assert "for collection_timeout" in ending.why
+    assert "for requeued (no batch for 2 s)" in ending.why

@@ -249,33 +249,39 @@ def test_an_async_function_gets_its_kwargs_and_is_evaluated(tmp_path):
 
 def test_a_command_prints_or_posts_its_reward_and_a_bare_number_is_none(tmp_path):
     command = f"{sys.executable} -S -P {outside_agents.__file__}"
-    run = train(tmp_path, ["print", "post", "neither"], "total_steps=4", command=command, drops=True)
-    assert {row["reward_mean"] for row in run.steps} == {7.5}
-    table = Run.open(run.outcome.attempt).trajectories
-    assert set(table.query("place == 'trained'").prompt_id) == {0, 1}
-    assert set(table.query("drop_reason == 'environment_failed'").prompt_id) == {2}
+    run = train(tmp_path, ["print", "post", "neither"], "total_steps=4", command=command)
+    assert {row["reward_mean"] for row in run.steps} == {7.5, 0}
+    table = Run.open(run.outcome.attempt).trajectories.query("place == 'trained'")
+    assert set(zip(table.prompt_id, table.reward > 0, table.ending, strict=True)) == {
+        (0, True, "answer"),
+        (1, True, "answer"),
+        (2, False, "no_verdict"),
+    }
 
 
 FAULTS = {
     "crash": r"KeyError: 'no such thing' \(at .*outside_agents.py:\d+\)",
     "die": "ended with status 137",
-    "hang_at_once": "more than timeout_s, 10 s",
+    "hang_at_once": "more than timeout_s, 5 s",
     "forget": "neither returned nor posted a reward",
     "give_nan": "returned nan",
     "never_call": "without a call to the model",
 }
 
 
-def test_an_agent_that_fails_costs_its_trajectory_and_is_counted(tmp_path):
+def test_an_agent_that_fails_on_every_answer_is_dropped_and_counted(tmp_path):
     sets = (
         "workload.max_prompts=7",
         "total_steps=7",
         "max_concurrent_rollouts=14",
         "max_head_offpolicyness=7",
+        "executor.outage_limit_s=0",
     )
-    run = play(tmp_path, plan_for(tmp_path, [*FAULTS, "once"], *sets, timeout_s=10))
+    # Each row is a data source of its own, in which no answer works.
+    rows = [{"do": each, "data_source": each} for each in (*FAULTS, "once")]
+    run = play(tmp_path, plan_for(tmp_path, rows, *sets, timeout_s=5))
     assert (run.outcome.reason, run.outcome.error, len(run.steps)) == (EndReason.COMPLETED, None, 1)
-    errors = [each.error for each in events(run, ev.TrajectoryFinished)]
+    errors = [each.error for each in events(run, ev.TrajectoryScored)]
     errors += [each.message for each in events(run, ev.ActionFailed)]
     assert {
         name: sum(bool(re.search(text, each)) for each in errors) for name, text in FAULTS.items()
@@ -381,9 +387,9 @@ def test_tool_calls_are_split_from_the_content(text, content, calls):
     assert reply_of(text, request, ParsedCall("engine", "{}")).calls == (("engine", "{}"),)
 
 
-def test_a_blocking_step_costs_its_episode_and_is_named(tmp_path):
+def test_a_blocking_step_is_interrupted_and_tried_again(tmp_path, capsys):
     environment = {"kind": f"{Twin.__module__}:Twin", "block_s": 600}
     run = play(tmp_path, plan_with(tmp_path, environment, *SIZES, "executor.hang_timeout_s=5"))
     assert run.outcome.reason is EndReason.STEPS_DONE
-    (error,) = (each.error for each in events(run, ev.TrajectoryFinished) if each.error)
-    assert error.startswith("step of trajectory 0 (task 0) blocked the run for 2.5 s")
+    assert [each.reward for each in run.trainer.batches[1].samples] == [1, 1]
+    assert "step of trajectory 0 (task 0) blocked the run for 2.5 s" in capsys.readouterr().err
