@@ -63,7 +63,7 @@ def with_limits(
 
 def predicted_s(experiment: Any, settings: Mapping[str, Any]) -> float:
     """Return the step that `libra plan` prints for the experiment's own setup."""
-    given = given_job(experiment, None, None, settings, None, None, None, None).resolved
+    given = given_job(experiment, None, None, settings, None, None, None, None)
     resolved = with_mean_skipping(given)
     plan = configured_plan(resolved.experiment)
     assert plan is not None

@@ -47,7 +47,7 @@ def grid_of(model, tp):
 
 
 def h200_target(model, tp):
-    return Target("H200", model, tp, "vllm", "0.26.0", "2026-11-30")
+    return Target("H200", model, tp, "vllm", "0.26.0", "2026-11-30", max_num_seqs=128)
 
 
 def llama_target(gpu):

@@ -297,7 +297,8 @@ def test_drawing_stragglers_again_is_distortion(enter):
 
 
 def test_a_method_that_plans_its_own_setup_is_compared_with_nobody(enter):
-    result = enter(set={"global_resource_planner.enabled": True}, name="mine", scenarios="apart")
+    planner = {"enabled": True, "initial_allocation_strategy": "grp"}
+    result = enter(set={"global_resource_planner": planner}, name="mine", scenarios="apart")
     assert result.frame.verdict.iloc[-1] == ""
     assert "highest" in result.frame.verdict.tolist()
     assert "mine (own setup)" in result.details()

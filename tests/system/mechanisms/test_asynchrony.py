@@ -130,7 +130,7 @@ def test_every_pair_of_limits_holds_finishes_and_replays_or_is_refused(ahead, ag
     ("chosen", "said"),
     [
         ({AHEAD: 2.5, AGE: 2}, rf"{AHEAD}: 2.5 is more than {AGE} \(2\).*raise {AGE} to 3 or none"),
-        ({AGE: None}, f"{AGE}: none would let any amount of work start ahead; set {AHEAD} too"),
+        ({AGE: "none"}, f"{AGE}: none would let any amount of work start ahead; set {AHEAD} too"),
         ({AGE: "None"}, f"{AGE}: none would let any amount"),
         ({AHEAD: -1}, f"{AHEAD}: must lie between 0 and"),
         ({AHEAD: "much"}, f"{AHEAD}: .*number"),
@@ -142,8 +142,9 @@ def test_wrong_limits_are_refused_in_one_line(chosen, said):
         sim.check(JOB, set=chosen)
 
 
-def test_a_fraction_of_less_than_a_group_gets_a_warning_whose_advice_ends_it():
-    assert any(f"set {AHEAD} to 0.25 or more" in each for each in sim.check(JOB, set={AHEAD: 0.1}).warnings)
+def test_a_fraction_of_less_than_a_group_is_refused_with_advice_that_works():
+    with pytest.raises(UserError, match=rf"{AHEAD}: 0\.1 is less than one .* or to 0\.25 or more"):
+        sim.check(JOB, set={AHEAD: 0.1})
     assert not sim.check(JOB, set={AHEAD: 0.25}).warnings
 
 
@@ -166,17 +167,15 @@ class Released(Admission):
 
 
 def test_an_admission_policy_that_knows_one_limit_gets_the_work_ahead():
-    whole, part = (run({AHEAD: each, AGE: None}, admission=Released) for each in (1, 0.5))
-    assert most_groups_ahead(whole) == most_groups_ahead(part) == GROUPS
-    assert [any("rounds it up to 1" in line for line in each.warnings) for each in (whole, part)] == [
-        False,
-        True,
-    ]
+    assert most_groups_ahead(run({AHEAD: 1, AGE: None}, admission=Released)) == GROUPS
+    with pytest.raises(UserError, match="would round it up to 1"):
+        run({AHEAD: 0.5, AGE: None}, admission=Released)
 
 
 def test_a_job_from_a_table_gets_an_age_limit_and_a_concurrency_that_suit_its_work_ahead():
     table = pd.DataFrame({"prompt_id": np.arange(512) // 4, "prompt_tokens": 50, "output_tokens": 100})
     job = {
+        "hardware_config": "A800",
         "model_arch_config": "Qwen3-1.7B",
         "cluster": {"gpus_per_node": 2},
         "workload": table,

@@ -166,7 +166,9 @@ def test_four_keys_find_a_setup_that_needs_offloading_and_ranks(model, num_nodes
 
 def test_a_remedy_that_the_user_has_switched_off_stays_off():
     job = four_keys("GLM-4.5", 8) | {"trainer.optimizer.optimizer_cpu_offload": False}
-    with pytest.raises(UserError, match="no placement fits on 64 GPUs"):
+    with pytest.raises(
+        UserError, match=r"optimizer_cpu_offload: false, but .* leave it out, or use more GPUs"
+    ):
         sim.check(job)
 
 
@@ -187,6 +189,7 @@ def test_a_plan_chooses_ranks_for_a_latent_cache_and_simulation_agrees(capsys):
 
 def test_a_simulated_plan_is_compared_with_the_configured_ranks():
     job = four_keys("Qwen3-30B-A3B", 2) | {"train_gpus": 8, INSTANCES: [{"tp": 1, "dp": 8}]}
+    job["cost"] = {"profile": "generic"}
     Path("job.yaml").write_text(yaml.safe_dump(job))
     assert main(["plan", "job.yaml", "--simulate", "2", "--json", "plan.json"]) == 0
     report = json.loads(Path("plan.json").read_text())

@@ -209,7 +209,7 @@ def test_a_plan_warns_if_only_its_own_replicas_are_calibrated(seed, warns):
 
 def test_the_study_measures_the_throughput_that_a_run_reports():
     job = draw_job(3)
-    short = placeholder(job) | {"total_steps": 4}
+    short = placeholder(job) | {"total_steps": 4, "policies.admission.beyond_last_step": True}
     run = sim.run({}, set=job.settings | short, record="summary")
     assert run.summary["num_dropped"] > 0
     assert pace_of(resolved_of(job, {}, short)).throughput == pytest.approx(

@@ -50,8 +50,7 @@ def test_an_arm_that_refuses_work_gets_no_verdict(tmp_path, capsys):
 
 
 def test_prompts_that_run_out_are_a_warning(tmp_path, capsys):
-    workload = {"kind": "preset", "preset": "search_r1", "num_prompts": 16}
-    experiment = write_experiment(tmp_path, {"total_steps": 100, "workload": workload})
+    experiment = write_experiment(tmp_path, {"total_steps": 100, "workload.repeat": 8})
     assert main(["run", str(experiment), "--out", str(tmp_path / "out")]) == 0
     assert "warning: the prompts ran out at step 8 of 100" in capsys.readouterr().err
     assert main(["compare", str(tmp_path / "out"), str(tmp_path / "out")]) == 0

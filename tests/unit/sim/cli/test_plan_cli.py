@@ -61,7 +61,7 @@ def test_the_best_plans_are_simulated_where_that_is_asked_for(plan, tmp_path):
     plans = found["plans"]
     assert f"{len(plans)} plans simulated for 24 train steps in" in err
     assert plans[0]["predicted_step_s"] == min(each["predicted_step_s"] for each in plans)
-    table = [line.split()[-2:] for line in out.splitlines()[-1 - len(plans) : -1]]
+    table = [line.split()[-2:] for line in out.splitlines()[-2 - len(plans) : -2]]
     by_simulation = sorted(plans, key=lambda each: each["simulated_step_s"])
     assert table == [
         [f"{each[f'{name}_step_s']:,.1f}" for name in ("simulated", "predicted")] for each in by_simulation
