@@ -36,6 +36,8 @@ def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
         UserError: If the job is incomplete or invalid.
     """
     given, before, after = spec.copy(), list[str](), list[str]()
+    require_inputs(spec)
+    spec.choose({"name": name_of(spec.document)}, CHOSEN)
     if spec.document.stored:
         derive_profile(spec)
         derive_limits(spec)
@@ -53,8 +55,6 @@ def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
 
 def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
     """Derive what the job is, whatever its placement, and return notes on its table and on its task."""
-    require_inputs(spec)
-    spec.choose({"name": name_of(spec.document)}, CHOSEN)
     derive_hardware(spec)
     derive_model(spec)
     derive_profile(spec)

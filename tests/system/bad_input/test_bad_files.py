@@ -64,7 +64,7 @@ def test_a_circle_of_two_files(refused, tmp_path):
 def test_a_mistake_in_the_base_names_the_base(refused, tmp_path):
     write_experiment(tmp_path, {"totl_steps": 3}, "base.yaml")
     (tmp_path / "tiny.yaml").write_text("base_config: base.yaml\nseed: 3\n", encoding="utf-8")
-    assert refused("run", "tiny.yaml").startswith("base.yaml:21: totl_steps: unknown key")
+    assert refused("run", "tiny.yaml").startswith("base.yaml:24: totl_steps: unknown key")
 
 
 def test_a_folder_with_a_colon_is_still_the_trace_s_folder(tmp_path):

@@ -1,23 +1,23 @@
-"""A policy that a call names keeps the settings that it has too, and the call says which of its own it drops."""
+"""A policy that a call names keeps the settings that it has too, and the call refuses to drop one of its own."""
 
 import pytest
 
 import sim
+from libra.core.errors import UserError
 from tests.system.tiny import write_experiment
 
 LIMIT = {"heterogeneous_rollout.scheduling.max_queue_length": 640}
 
 
-@pytest.mark.parametrize(
-    ("policy", "is_dropped"),
-    [
-        ("srpt", True),
-        (("srpt", {"max_queue_length": 640}), False),
-        ("least_connections", False),
-        (None, False),
-    ],
-)
-def test_a_setting_that_the_policy_argument_drops_is_named(tmp_path, capsys, policy, is_dropped):
-    sim.check(write_experiment(tmp_path), policy, set=LIMIT)
-    said = "max_queue_length has no effect, since policy= replaces that block; give it with the policy"
-    assert (said in capsys.readouterr().err) == is_dropped
+@pytest.mark.parametrize("policy", [("srpt", {"max_queue_length": 640}), "least_connections", None])
+def test_a_setting_that_the_policy_argument_keeps_takes_effect(tmp_path, policy):
+    values = sim.check(write_experiment(tmp_path), policy, set=LIMIT).values["value"]
+    assert {key: values[key] for key in LIMIT} == LIMIT
+
+
+def test_a_setting_that_the_policy_argument_drops_is_refused(tmp_path):
+    said = (
+        "max_queue_length: would have no effect, since policy= replaces that block; give it with the policy"
+    )
+    with pytest.raises(UserError, match=said):
+        sim.check(write_experiment(tmp_path), "srpt", set=LIMIT)

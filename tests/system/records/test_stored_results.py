@@ -125,6 +125,7 @@ def test_costs_fitted_to_an_old_record_predict_its_train_steps(stored, name):
     job = json.loads(Path(f"{name}.yaml").read_text())
     job |= {"base_config": "costs.yaml", "workload": {"kind": "run", "path": name, "regroup": False}}
     if name == "executor":  # Describe the trainer that was recorded.
+        job["cost"] = {"profile": "generic"}
         job["trainer"] |= {
             "train_tp_size": 2,
             "train_dp_size": 2,
