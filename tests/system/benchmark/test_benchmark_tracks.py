@@ -90,6 +90,12 @@ class Reads(api.Admission):
 )
 def test_version_2_is_fixed(names, expected):
     scenarios = [suite.read_scenarios()[name] for name in names.split()]
+    for setup in (setup for each in scenarios for setup in each.setups.values()):
+        # These were the defaults when version 2 was published.
+        assert setup.pop("policies") == {"admission": {"beyond_last_step": True}}
+        planner = dict(setup.pop("global_resource_planner"))
+        assert planner.pop("runtime_reconfigure_training") is True
+        setup |= {"global_resource_planner": planner} if planner else {}
     content = json.dumps([[each.name, each.setups, each.seeds] for each in scenarios], sort_keys=True)
     digest = hashlib.sha256(content.encode()).hexdigest()[:16]
     assert digest == expected, "published results cite version 2; put changed scenarios into a new folder"

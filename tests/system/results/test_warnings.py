@@ -50,7 +50,7 @@ def test_an_arm_that_refuses_work_gets_no_verdict(tmp_path, capsys):
 
 
 def test_prompts_that_run_out_are_a_warning(tmp_path, capsys):
-    experiment = write_experiment(tmp_path, {"total_steps": 100, "workload.repeat": 8})
+    experiment = write_experiment(tmp_path, {"total_steps": 100, "workload.num_epochs": 4})
     assert main(["run", str(experiment), "--out", str(tmp_path / "out")]) == 0
     assert "warning: the prompts ran out at step 8 of 100" in capsys.readouterr().err
     assert main(["compare", str(tmp_path / "out"), str(tmp_path / "out")]) == 0

@@ -154,26 +154,23 @@ def test_slots_that_bind_get_a_choice_with_enough_of_them(tmp_path):
     played = {"kind": "turns", "path": "agent.csv", "order": "sample"}
     tasks = {"kind": "arithmetic", "sandbox": {"max_concurrent": 1}}
     workload = {"kind": "environment", "environment": tasks, "simulated": played}
-    job = slow_tools(tmp_path, total_steps=2, workload=workload, **TWO_GPUS)
+    job = slow_tools(tmp_path, total_steps=2, workload=workload, cost=None, **TWO_GPUS)
     rows = sim.search(job, out=tmp_path / "out", **QUICK | {"candidates": 1, "seeds": 1}).choices
     assert rows.loc["more slots", "tokens_per_s"] > 1.2 * rows.loc["winner", "tokens_per_s"]
     assert for_simulator(rows.loc["more slots", "file"]).experiment.workload.slots.calls > 1
 
 
-def test_a_default_that_throttles_the_baseline_gets_its_own_share_of_the_gain(tmp_path):
+def test_no_default_throttles_the_baseline(tmp_path):
     job = slow_tools(tmp_path, batch_size=128, total_steps=1)
     job.write_text(job.read_text().replace("max_concurrent_rollouts: 8\n", ""))
     preset = {"kind": "preset", "preset": "dapo_math", "length_scale": 0.02, "max_context_tokens": 8192}
     options = QUICK | {"seeds": 1, "choices": False}
     found = sim.search(job, set={"workload": preset}, out=tmp_path / "out", **options)
-    first = found.changes.iloc[0]
-    assert (first["change"], first["lifts_default"]) == ("128 in flight instead of 64", True)
+    assert not any("in flight" in each for each in found.changes["change"])
     winner = found.choices.loc["winner", "gain_percent"]
     assert prod(1 + found.changes["gain_percent"] / 100) == pytest.approx(1 + winner / 100)
     assert list(found.choices.index) == ["as given", "winner"]
-    assert "128 in flight instead of 64 (Libra's default) +" in " ".join(str(found).split())
-    for text in (found.details(), text_of(found.report().read_text())):
-        assert "Libra's own defaults held the baseline back: 128 in flight instead of 64" in text
+    assert "held the baseline back" not in found.details()
 
 
 LONG = {

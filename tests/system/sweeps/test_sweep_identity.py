@@ -71,7 +71,10 @@ MODEL = {
     "head_dim": 128,
     "vocab_size": 151936,
 }
-AXES = {"workload.path": ["a.csv", "b.csv"], "size": {"given": {}, "small": {"batch_size": 2}}}
+AXES = {
+    "workload.path": ["a.csv", "b.csv"],
+    "size": {"given": {}, "small": {"batch_size": 2, "description": "small"}},
+}
 
 
 class Project:

@@ -132,5 +132,5 @@ def test_the_smallest_job_is_the_one_that_run_simulates(tmp_path):
     for path, flags in ((whole, {"gpu": None}), (write(tmp_path, short, "short.yaml"), {"gpus": 2})):
         job = prepared(Path(path), mean_response_tokens=300, **flags)
         tree = job.timer.resolved(job.study.given()).tree()
-        assert (job.job["colocate"], job.job["staleness"], job.job["max_new_tokens"]) == (True, 0, 1024)
+        assert (job.job["colocate"], job.job["staleness"], job.job["max_new_tokens"]) == (True, 0, 32_768)
         assert tree["heterogeneous_rollout"]["instances"] == config["heterogeneous_rollout"]["instances"]
