@@ -1,5 +1,7 @@
 """Choosing a layout changes neither the algorithm in silence, nor whether the file can be simulated."""
 
+import re
+
 import pytest
 
 import sim
@@ -30,20 +32,13 @@ def job(tmp_path):
     return write
 
 
+@pytest.mark.parametrize("layout", ["", SHARED], ids=["open", "given"])
 @pytest.mark.parametrize(
-    ("more", "advice"),
-    [
-        ("", None),
-        ("max_batches_ahead: 2\n", None),
-        (SHARED, "set it to 4 to keep that, or to 0 for on-policy training"),
-        (SHARED + "max_batches_ahead: 1\n", "set it to 4 to keep that, or to 1"),
-        (SHARED + "max_head_offpolicyness: 4\n", None),
-    ],
+    ("more", "bound"), [("", 0), ("max_batches_ahead: 2\n", 2), ("max_head_offpolicyness: 4\n", 4)]
 )
-def test_check_warns_of_a_staleness_bound_that_the_user_did_not_choose(job, capsys, more, advice):
-    assert main(["check", str(job(more)), "--plan-only"]) == 0
-    warned = [line for line in capsys.readouterr().out.splitlines() if "by default, so training is" in line]
-    assert [line.partition("; ")[2] for line in warned] == ([advice] if advice else [])
+def test_the_staleness_bound_does_not_depend_on_the_layout(job, capsys, layout, more, bound):
+    assert main(["check", str(job(layout + more)), "--show-config"]) == 0
+    assert re.search(rf"(?m)^max_head_offpolicyness\W+{bound}\b", capsys.readouterr().out)
 
 
 def test_the_same_lengths_are_simulated_with_and_without_a_layout(job):

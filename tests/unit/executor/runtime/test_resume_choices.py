@@ -31,11 +31,14 @@ JOB = {
     "cluster": {"num_nodes": 1, "gpus_per_node": 8},
     "batch_size": 64,
     "n_samples": 8,
-    "workload": {"kind": "environment", "environment": {"kind": "dapo_math", "num_tasks": 64}},
+    "workload": {"kind": "environment", "environment": {"kind": "dapo_math"}},
     "executor": {"model_path": "Qwen/Qwen3-32B", "launcher": "slurm"},
 }
-SMALL = {"executor": {"model_path": "Qwen/Qwen3-4B", "launcher": "slurm"}}
+SMALL = {
+    "executor": {"model_path": "Qwen/Qwen3-4B", "launcher": "slurm", "sampling": {"max_new_tokens": 1024}}
+}
 PLACED = SMALL | {
+    "max_head_offpolicyness": 4,
     "train_gpus": 4,
     "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 4}], "max_model_len": 4096},
 }
@@ -53,8 +56,8 @@ def write(folder, changes=None, name="job"):
 
 def test_the_same_command_resumes_with_the_planners_layout_and_reports_no_change(tmp_path):
     file = write(tmp_path)
-    first, _ = start(file)
-    assert first.trainer.train_cp_size > 1  # The smallest sizes that fit have no CP.
+    first, said = start(file)
+    assert "note: chose 8 x H200" in said
     for _ in range(2):
         again, said = start(file)
         assert described(again) == described(first)
