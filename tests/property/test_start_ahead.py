@@ -48,7 +48,7 @@ VARIANTS = [
     {"policies.recovery.batch_collection_timeout_s": 60, "policies.recovery.batch_collection_max_retries": 1},
     {"sim.faults.replica_loss.mean_time_between_losses_s": 300, "policies.recovery.max_restarts": 99},
     {"train_gpus": 0, "trainer": {}, "workload.num_prompts": 12},
-    {"workload.num_prompts": 10},
+    {"workload.num_prompts": 10, "total_steps": None},  # The prompts run out.
 ]
 
 

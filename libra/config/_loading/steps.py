@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from libra.config._key_tree import dotted, leaves
 from libra.config._loading.adapter import follow_adapter
 from libra.config._loading.aliases import merge_mirrored, rename_aliases
 from libra.config._loading.profiles import with_profile
@@ -28,9 +29,18 @@ def load(document: Document) -> None:
     rename_aliases(document)
     read_age_limit(document)
     if not (document.stored or document.is_settled):
+        _refuse_impossible_paths(document)
         refuse_ambiguous_files(document)
         fill_from_record(document)
         follow_adapter(document)
+
+
+def _refuse_impossible_paths(document: Document) -> None:
+    for path, value in leaves(document.tree):
+        if str(path[-1]).endswith("path") and isinstance(value, str) and "\0" in value:
+            raise UserError(
+                f"{value!r} has a null character; remove it", place=document.origin(path), key=dotted(path)
+            )
 
 
 def tree_to_validate(document: Document) -> Tree:
