@@ -182,7 +182,7 @@ def experiment_with(
         "total_steps": steps,
         "train_gpus": train_gpus,
         "heterogeneous_rollout.instances": [{"tp": tp, "count": count} for tp, count in replicas.items()],
-        "heterogeneous_rollout.scheduling": {"scheduler_type": router},
+        "heterogeneous_rollout.scheduling": {"scheduler_type": router, "max_queue_length": 100},
     }
     apply_overrides(document, settings, "benchmark")
     apply_sets(document, sets)
