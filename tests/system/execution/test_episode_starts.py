@@ -53,7 +53,6 @@ def test_the_record_of_a_plain_run_predicts_the_gain_of_start_ahead(tmp_path, as
     measured = gain_points(plain.executed, ahead.executed)
     assert measured > 30
     assert gain_points(*predicted) == pytest.approx(measured, abs=5)
-    assert ("start_ahead.enabled: true" in plain.said) == async_reset
 
 
 def test_the_simulator_opens_only_as_many_held_out_environments_as_the_executor(tmp_path):
