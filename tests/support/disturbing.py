@@ -23,6 +23,8 @@ class DisturbsConfig(AdmissionConfig):
 class Disturbs(Admission):
     """Skips prompts as they arrive. When a turn ends, it may drop a generating trajectory or requeue its group."""
 
+    ignores = frozenset()
+
     def __init__(self, config: DisturbsConfig, rng):
         super().__init__(config, rng)
         self.rng, self.actions_left = rng, config.max_actions
