@@ -123,7 +123,7 @@ def test_no_job_is_simulated_twice_and_most_simulations_share_a_batch(agent):
 
 def test_a_colocated_winner_is_not_confirmed_again_under_another_name_for_its_sync(tmp_path):
     changes = {"colocate": True, "train_gpus": 8, "heterogeneous_rollout.instances": [{"tp": 1, "count": 8}]}
-    job = write_experiment(tmp_path, SMALL | changes)
+    job = write_experiment(tmp_path, SMALL | changes | {"cost": {"sync": {"mode": "host"}}})
     found = sim.search(job, out=tmp_path / "out", keep=["colocate"], **QUICKEST | {"steps": 3})
     assert "direct sync" in found.confirmation["trainable"]
     assert {each["cost"]["sync"]["mode"] for each in configs(found.directory)} == {"host"}

@@ -60,7 +60,8 @@ def found(tmp_path_factory, bars):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("sim.results._progress.is_watched", lambda: True)
         patch.setattr(_progress.Progress, "on_trial", on_trial)
-        return sim.search(slow_tools(folder), out=folder / "out", **QUICK)
+        savings = {"optimizer": {"optimizer_cpu_offload": True}, "logits_chunk_tokens": 4096}
+        return sim.search(slow_tools(folder, trainer=savings), out=folder / "out", **QUICK)
 
 
 def text_of(page):
@@ -95,7 +96,7 @@ def test_the_reports_first_screen_has_the_job_the_choices_and_the_command(found)
     wanted += ["4 x TP 1 and 4 training GPUs, 8 in flight (as given)"]
     wanted += [
         'The fastest choice is "2 batches ahead',
-        'The cheapest choice is "fewer GPUs", on 1 GPU,',
+        'The cheapest choice is "2 batches ahead, fewer GPUs", on 2 GPUs,',
     ]
     assert [each for each in (*wanted, f"libra run {found.job}") if each not in first] == []
     assert len(found.plot_choices().axes[0].patches) == len(found.choices)
