@@ -128,7 +128,7 @@ def _open_trace(
         steps = run.group_steps() if trained_groups and run.supply is Supply.PULL else {}
         run.notes += share_notes(np.array([*steps.values()]), trained_groups, config.order) if steps else []
     num_groups = len(steps) or (len(group_sizes(run)) if trained_groups else 0)
-    if chosen_order(config.order, num_groups, trained_groups) == "sample" and run.supply is Supply.PULL:
+    if chosen_order(config.order, seed, num_groups, trained_groups) == "sample" and run.supply is Supply.PULL:
         return SampledSource(run, stream(seed, "workload.order"), workload_notes(run), steps, trained_groups)
     return run
 

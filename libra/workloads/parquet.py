@@ -73,8 +73,8 @@ class RunWorkload:
     """
     order: Literal["auto", "file", "sample"] = "auto"
     """The order of groups: `file` keeps the recorded order, and `sample`
-    [samples](workloads.md#seeds-and-epochs) them with the run's seed. `auto` samples if the run trains on only a
-    part of the record. Sweeps and searches default to `sample`. A run with arrival times always keeps its order.
+    [samples](workloads.md#seeds-and-epochs) them with the run's seed. `auto` samples, unless the seed is 0
+    and the run plays the whole record. A run with arrival times always keeps its order.
     """
     slots: EpisodeSlots | None = None
     """The [concurrency limits](waits.md) for tool calls and rewards; null means no limit. A training job must

@@ -152,7 +152,7 @@ def copies_warning(workload: Mapping[str, Any]) -> str:
     """
     played = played_workload(workload)
     fix = "use a workload with more, and more varied, prompts"
-    if played.get("order") in ("auto", "file"):
+    if played.get("order") == "file":
         section = "workload" if played is workload else "workload.simulated"
         fix = f"to draw from the trace by seed, set {section}.order: sample"
     elif played.get("path"):

@@ -101,9 +101,6 @@ def test_writing_down_any_of_libras_choices_leaves_the_job_unchanged(job, random
     chosen = [key for key in recorded_choices(first.document) if key != "name"]
     blocks = ("trainer", "cost", "heterogeneous_rollout")
     defaults = [dotted(path) for path, _ in leaves({name: values[name] for name in blocks})]
-    defaults.remove(
-        "trainer.optimizer.optimizer_offload_fraction"
-    )  # To name a share is to ask for offloading.
     assert {"train_gpus", "heterogeneous_rollout.instances", "max_concurrent_rollouts"} <= set(chosen)
 
     for _ in range(3):
@@ -128,11 +125,7 @@ def test_every_command_sees_the_same_job(tmp_path_factory, job):
         "plan": _seen_by("plan", path),
     }
     for command, seen in found.items():
-        values = meaning(seen)
-        if command == "sweep" and "order" in (values["workload"]["simulated"] or {}):
-            # A sweep's seeds draw from a table in different orders.
-            values["workload"]["simulated"]["order"] = expected["workload"]["simulated"]["order"]
-        assert values == expected, command
+        assert meaning(seen) == expected, command
 
 
 class Seen(BaseException):

@@ -35,10 +35,9 @@ def derive_profile(spec: Spec) -> None:
     trainer, optimizer = experiment.trainer, experiment.trainer.optimizer
     if experiment.cost.profile is None and not spec.document.stored:
         experiment.cost.profile = "libra"
+    is_partial = 0 < (optimizer.optimizer_offload_fraction or 0) < 1
     # A null, as in a resolved config, leaves offloading to the memory plan.
-    if optimizer.optimizer_offload_fraction and not (
-        has_key(spec.document, _OFFLOAD) or spec.document.stored
-    ):
+    if is_partial and not (has_key(spec.document, _OFFLOAD) or spec.document.stored):
         optimizer.optimizer_cpu_offload = True
         fraction = origin_at(spec.document, "trainer.optimizer.optimizer_offload_fraction")
         spec.credit(_OFFLOAD, True, fraction)

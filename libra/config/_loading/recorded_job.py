@@ -9,7 +9,7 @@ from libra.config._models.hub_config import locate_model
 from libra.config._reading.short_keys import is_record
 from libra.config._reading.tree import Document
 from libra.config.choices import FROM_RECORD
-from libra.config.unchecked import has_key, origin_at
+from libra.config.unchecked import has_key
 from libra.core._asynchrony import AGE, AHEAD, stored_batches_ahead
 from libra.system.attempts import HOST_JOB_FILE
 
@@ -36,12 +36,6 @@ def fill_from_record(document: Document) -> None:
         path = document.folder_of((*key.split("."), "path")) / workload["path"]
         if is_record(path):
             complete_from_record(document, path, fills=key == "workload")
-    # A replay that Libra has shortened would otherwise cover only the start of the recorded run.
-    is_cut = (
-        origin_at(document, "total_steps") == FROM_RECORD and document.tree.get("total_steps") == _MAX_STEPS
-    )
-    if is_cut and not has_key(document, "workload.order"):
-        document.replace("workload.order", "sample", FROM_RECORD)
 
 
 def complete_from_record(document: Document, path: Path, *, fills: bool) -> None:

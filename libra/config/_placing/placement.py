@@ -20,7 +20,6 @@ from libra.config._placing.candidates import (
     trainers_beside,
 )
 from libra.config._placing.refusal import first_fitting
-from libra.config._sampling import keep_file_order
 from libra.config._spec.spec import INSTANCES, Spec
 from libra.config._workload import with_mean_skipping
 from libra.config.choices import PLANNED
@@ -84,7 +83,6 @@ def _best_plans(spec: Spec, first: Settings) -> list[Plan]:
     """
     neutral = placed(spec, first)
     neutral.experiment.seed = 0
-    keep_file_order(neutral)
     try:
         resolved = with_mean_skipping(assemble(neutral))
         sizes = workload_sizes(resolved)

@@ -5,11 +5,11 @@ import numpy as np
 from libra.workloads.table import Ints
 
 
-def chosen_order(order: str, num_groups: int, trained_groups: int | None) -> str:
-    """Resolve `workload.order: auto`, which draws a part of a trace from all of it."""
+def chosen_order(order: str, seed: int, num_groups: int, trained_groups: int | None) -> str:
+    """Resolve `workload.order: auto`, under which only seed 0 plays a trace in order, and only if it plays it all."""
     if order != "auto":
         return order
-    return "sample" if 0 < (trained_groups or 0) < num_groups else "file"
+    return "sample" if seed or 0 < (trained_groups or 0) < num_groups else "file"
 
 
 def num_played(steps: Ints, trained_groups: int | None) -> int | None:

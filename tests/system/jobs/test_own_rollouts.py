@@ -206,17 +206,6 @@ def test_a_sample_keeps_the_epochs_of_its_trace(table, tmp_path):
     assert set(chunk.prompt_id[:64]) == set(chunk.prompt_id[64:])
 
 
-def as_released(monkeypatch, call, file):
-    """Make the call as the versions did whose seeds did not sample a trace."""
-    with monkeypatch.context() as patch:
-        for module in ("sim.sweeps.grid", "sim.search.trials", "sim.search._files"):
-            patch.setattr(f"{module}.sample_trace", lambda document: None)
-        call()
-    described = json.loads(file.read_text())
-    del described["samples_traces"]
-    file.write_text(json.dumps(described))
-
-
 @pytest.mark.parametrize(
     ("admission", "total_steps", "warns"),
     [("tail_batching", 6, True), ("tail_batching", 1, False), (None, 6, False)],
