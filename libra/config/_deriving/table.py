@@ -121,6 +121,11 @@ def derive_sizes(spec: Spec, table: RecordedSizes | None) -> None:
     if table is None or config is None:
         _derive_steps_of_preset(spec)
         return
+    if not (table.has_groups or experiment.n_samples or spec.train_gpus == 0):
+        raise spec.error(
+            "n_samples",
+            "is required, because the table has no prompt ids; set it, or add the column prompt_id",
+        )
     n_samples = experiment.n_samples or table.usual_group
     spec.choose({"n_samples": n_samples}, FROM_TABLE)
     if spec.train_gpus == 0:
