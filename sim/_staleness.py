@@ -11,7 +11,7 @@ from libra.config._findings.concurrency import staleness_window
 from libra.config._sources.arguments import Experiment
 from libra.config._workload import opened_workload
 from libra.config.choices import is_chosen
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT, limits_label
 from libra.core._error_parts import option
 from libra.core._keywords import explains_keywords

@@ -13,7 +13,7 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import yaml
 
-from libra.config.resolve import to_plain
+from libra.config.resolved import to_plain
 from tools._derived_defaults import FOLLOW_THE_JOB, profile_defaults
 
 _TYPES = {str: "text", int: "integer", float: "number", bool: "boolean", type(None): "null"}

@@ -22,7 +22,8 @@ from benchmarks._results.store import SIMULATOR, Result, hashes
 from benchmarks._results.wording import percent
 from libra.config.document import apply_overrides, apply_sets, load_document
 from libra.config.planning import configured_plan, problem_of, workload_sizes
-from libra.config.resolve import Resolved, resolve
+from libra.config.resolve import resolve
+from libra.config.resolved import Resolved
 from libra.core.events import TrainStepFinished
 from libra.core.step import Step
 from libra.planner.plan import Plan

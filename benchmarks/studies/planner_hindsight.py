@@ -17,7 +17,8 @@ import numpy as np
 
 from libra.config.document import apply_sets, load_document
 from libra.config.planning import problem_of, workload_sizes
-from libra.config.resolve import Resolved, resolve
+from libra.config.resolve import resolve
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.planner.history import TrajectorySizes
 from libra.planner.infeasible import why_not

@@ -11,7 +11,7 @@ from executor.startup._checks.preflight import check_settings
 from executor.startup._checks.site import device_mismatch, installed_vllm
 from executor.startup._dry_run import local_source
 from libra.config._launchers import abilities_of
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.system.slurm import commands
 

@@ -48,7 +48,7 @@ from libra.config._install_paths import install_executor
 from libra.config._launchers import abilities_of
 from libra.config._runnable.fp8 import fp8_keys
 from libra.config.policies._start_ahead import ahead_limits, evaluation_limit
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core._layouts import layout_name
 from libra.core.errors import UserError
 from libra.cost.hardware import GIB

@@ -31,7 +31,7 @@ from executor.tasks._rewards.weighted_rewards import rewards_of
 from executor.tasks.environments.registry import BUILT_IN, EnvironmentEntry, find_environment, loaded_digest
 from executor.trainer._models.base_model import base_digest
 from executor.trainer.checkpoint_facts import MODEL_FILES
-from libra.config.resolve import hash_tree
+from libra.config.resolved import hash_tree
 from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.migrations.hashes import differs

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.controller import Controller
 from libra.policies._state import STATE_FILE, has_state_dict, load_states, save_states
 

@@ -30,7 +30,7 @@ from typing import Any, Final, TypeAlias, cast
 
 from executor.runtime.store.run_folder import RunFolder
 from executor.system.clock import SystemClock
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.config.router_files import SharedLoadSettings, shared_load_settings
 from libra.core import events as ev
 from libra.core._error_parts import Key

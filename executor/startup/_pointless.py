@@ -7,7 +7,7 @@ from typing import Final
 
 from executor.system.launchers.steps import is_withheld
 from libra.config._executor.trainer import TrainerConfig
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 
 _VISIBLE_LR: Final = 1e-3

@@ -5,7 +5,7 @@ from dataclasses import replace
 from math import nan
 
 from libra.config.planning import problem_of
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 from libra.cost.training.step_time import TrainCost

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from libra.config.policies._start_ahead import ahead_limits
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core._asynchrony import groups_ahead
 from libra.core._bookkeeping.apply import apply

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import pandas as pd
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.record.frames import Frame
 from libra.record.reader import Run
 from sim._benchmark import records, rules

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import pandas as pd
 
-from libra.config.resolve import hash_tree
+from libra.config.resolved import hash_tree
 from libra.record.reader import Run
 from libra.system import atomic
 from sim._benchmark import suite

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.config._inputs import named_files, refuse_to_delete
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.ids import EndReason
 from libra.record.host import HostClock
 from libra.record.own_files import record_files

@@ -19,7 +19,8 @@ import numpy as np
 from libra.config._sources.arguments import Experiment, Policy, given_document, put_policies
 from libra.config.document import apply_overrides
 from libra.config.planning import with_initial_plan
-from libra.config.resolve import Resolved, resolve
+from libra.config.resolve import resolve
+from libra.config.resolved import Resolved
 from libra.core.errors import PolicyError, UserError, worded_for_python
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation

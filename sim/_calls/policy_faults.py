@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core import events as ev
 from libra.core.actions import AbortTurn, Action, DropTrajectory, SetTimer
 from libra.core.errors import PolicyError

@@ -7,7 +7,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.record.host import HostClock
 from sim._calls.one_run import simulate_into
 from sim.cli._notes import notes_for

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from libra.config.fleet import FleetSection
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core import events as run
 from libra.core.actions import AccumulateGradients, StartTrainStep
 from libra.core.ids import ActionId, EndReason, Place, ReplicaId, WeightVersion

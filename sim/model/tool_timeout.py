@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from sim.model.config import SimConfig
 
 

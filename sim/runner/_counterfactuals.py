@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from math import nan
 from typing import Any, Final
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.errors import PolicyError, UserError

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core import events as ev
 from libra.core.step import Step

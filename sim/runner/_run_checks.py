@@ -6,7 +6,7 @@ from typing import Final
 import numpy as np
 
 from libra.config._reading.origin import DEFAULT
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import origin_at
 from libra.core.ids import EndReason, Place, Supply

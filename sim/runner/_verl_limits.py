@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from libra.config.policies._verl_host import check_router
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError

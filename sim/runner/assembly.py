@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.step import Step
 from libra.policies.causal.history import CompletedTrajectory
 from libra.record.evidence import RunEvidence, Say

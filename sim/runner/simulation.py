@@ -15,7 +15,7 @@ from libra.config._findings.margins import error_of
 from libra.config._findings.planner_limits import bucket_warnings, unmodelled_warnings
 from libra.config.planning import with_initial_plan
 from libra.config.policies._snapshots import store
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from libra.config.resolve import hash_tree
+from libra.config.resolved import hash_tree
 from libra.core.errors import UserError
 
 

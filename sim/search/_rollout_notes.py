@@ -1,7 +1,7 @@
 """Notes on speculative decoding and FP8, printed before a search tries them."""
 
 from libra.config._findings.fast_rollouts import draft_warnings, fp8_warnings, rollout_warnings
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.cost.serving._trained_draft import require_head
 from sim.search.setups import SPECULATION, kept_settings
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from libra.config.resolve import Resolved, hash_tree
+from libra.config.resolved import Resolved, hash_tree
 from libra.policies.routing.load_balance import LoadBalanceConfig
 from sim.search._batching import in_next_batch
 from sim.sweeps.execute import Backend, CellResult, Output, is_finished, run_cells

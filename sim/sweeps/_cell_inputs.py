@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from libra.config._key_tree import leaves
-from libra.config.resolve import Resolved, to_plain
+from libra.config.resolved import Resolved, to_plain
 from libra.core.errors import UserError
 from libra.policies.base import SHARED_SETTINGS
 from libra.record.manifest import HostInfo

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from libra.config._findings.margins import is_timed
 from libra.config._findings.uncertain_costs import UncertainCost, moves_of, notable_in_any
 from libra.config.document import apply_overrides
-from libra.config.resolve import hash_tree
+from libra.config.resolved import hash_tree
 from libra.core.errors import UserError
 from libra.record.directory import read_json
 from libra.record.reader import Run

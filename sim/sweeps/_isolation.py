@@ -14,7 +14,7 @@ from typing import Any, Final
 import numpy as np
 
 from libra.config.policies._snapshots import CapturedPolicies
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.policies.registry import PolicyEntry
 from libra.system._usercode.digest import code_of
 from sim.sweeps._policy_snapshots import with_snapshots

@@ -8,7 +8,7 @@ policies are snapshotted separately.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.record.host import code_hash
 from sim.runner.provenance import PACKAGES

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.cost._regression import Floats

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.ids import Place
 from libra.cost.training._shared_prompts import Group

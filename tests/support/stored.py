@@ -5,7 +5,8 @@ from pathlib import Path
 
 from executor.runtime.store.run_folder import stored_config
 from libra.config.document import apply_sets, load_document
-from libra.config.resolve import REAL_RUN, Resolved, resolve
+from libra.config.resolve import REAL_RUN, resolve
+from libra.config.resolved import Resolved
 
 FIXTURES = Path(__file__).resolve().parents[1] / "fixtures"
 FIRST_RELEASE = "8777ddf"

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from libra.config._launchers import abilities_of
 from libra.config._workload import opened_workload
 from libra.config.choices import is_chosen
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core import events as ev
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model

@@ -12,7 +12,7 @@ from executor.runtime._prediction.departures import Departures
 from executor.runtime._prediction.prices import Prices, TrainedGroup
 from executor.runtime._prediction.stages import GENERATION, KINDS, Stage, StageTimer, TrainStep
 from executor.tasks.episodes import Episode
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.core.step import Step
 

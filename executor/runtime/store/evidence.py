@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.record.evidence import SYNC_EVERY, RunEvidence, log_file
 from libra.system.locks import take_lock

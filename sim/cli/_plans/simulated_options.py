@@ -4,7 +4,7 @@ import sys
 from math import inf
 from typing import Any
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.planner.evaluation import NUM_STEPS
 from libra.planner.history import TrajectorySizes

@@ -6,7 +6,7 @@ from math import isfinite
 from typing import Any, Final
 
 from libra.config.planning import plan_settings
-from libra.config.resolve import Resolved, to_plain
+from libra.config.resolved import Resolved, to_plain
 from libra.planner.evaluation import NUM_STEPS, simulated
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan

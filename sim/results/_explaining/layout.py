@@ -7,7 +7,7 @@ from typing import Any, Final
 from libra.config._findings.statement import PLACEMENT, placement_of
 from libra.config.planning import configured_plan, plan_settings, problem_of, workload_sizes
 from libra.config.policies.sections import section_key
-from libra.config.resolve import Resolved, hash_tree
+from libra.config.resolved import Resolved, hash_tree
 from libra.core.errors import UserError
 from libra.planner.search import solve
 from libra.planner.sharing import SharedModel, best_shared

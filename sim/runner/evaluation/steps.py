@@ -8,7 +8,7 @@ from typing import Any, Final
 from libra.config._workload import kept_share
 from libra.config.choices import EVERY_KIND
 from libra.config.planning import plan_settings
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.events import TrainStepFinished
 from libra.core.step import Step
 from libra.planner.history import TrajectorySizes

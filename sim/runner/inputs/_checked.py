@@ -14,7 +14,7 @@ from libra.config._findings.key_effects import unpriced_warnings
 from libra.config._findings.statement import job_lines, marks_of
 from libra.config._runnable.rules import faults, refusal_warnings, simulated_only
 from libra.config.choices import is_chosen
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.workloads.opening import workload_warnings
 from libra.workloads.synthetic import PresetWorkload

@@ -3,7 +3,7 @@
 The verl config reader is imported lazily, so other runs do not load it.
 """
 
-from libra.config.resolve import Resolved
+from libra.config.resolved import Resolved
 from libra.workloads.parquet import RunWorkload
 
 
