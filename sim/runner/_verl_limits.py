@@ -53,7 +53,7 @@ def _filters_groups(resolved: Resolved) -> bool:
     Such a job never has a whole batch in flight, so its concurrency may be below the batch size.
     """
     # Imported lazily, because it loads the verl config reader.
-    from libra._frameworks.hosted_experiment import played_job
+    from libra._frameworks.hosted_caveats import played_job
 
     played = played_job(resolved)
     return played is not None and played[0].job().filters

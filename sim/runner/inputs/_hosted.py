@@ -11,15 +11,15 @@ def hosted_notes(resolved: Resolved) -> list[str]:
     """Return the assumptions made in simulating a recorded verl job, if any."""
     if not isinstance(resolved.experiment.workload, RunWorkload):
         return []
-    from libra._frameworks import hosted_experiment
+    from libra._frameworks import hosted_caveats
 
-    return hosted_experiment.hosted_notes(resolved)
+    return hosted_caveats.hosted_notes(resolved)
 
 
 def hosted_warnings(resolved: Resolved) -> list[str]:
     """Return a warning for each difference between the simulated job and the recorded verl job."""
     if not isinstance(resolved.experiment.workload, RunWorkload):
         return []
-    from libra._frameworks import hosted_experiment
+    from libra._frameworks import hosted_caveats
 
-    return hosted_experiment.hosted_warnings(resolved)
+    return hosted_caveats.hosted_warnings(resolved)
