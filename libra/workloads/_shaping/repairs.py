@@ -48,8 +48,12 @@ def usual_size(sizes: Ints) -> int:
     return int(frequent[len(frequent) // 2])
 
 
-def surplus(rollouts: Rollouts) -> tuple[npt.NDArray[np.bool_], list[str]]:
-    """Return a mask of the duplicate and validation rollouts, and messages explaining their removal."""
+def surplus(rollouts: Rollouts) -> tuple[npt.NDArray[np.bool_], list[str], int]:
+    """Find the duplicate and validation rollouts.
+
+    Returns:
+        Their mask, messages that explain their removal, and the number of steps that trained on each batch.
+    """
     order = np.argsort(rollouts.steps, kind="stable")
     numbers, starts = np.unique(rollouts.steps[order], return_index=True)
     steps: _Steps = dict(zip(numbers.tolist(), np.split(order, starts[1:]), strict=True))
@@ -57,19 +61,21 @@ def surplus(rollouts: Rollouts) -> tuple[npt.NDArray[np.bool_], list[str]]:
         "are validation, by their recurring prompts": _without_validation,
         "repeat the rows before them": _without_repeats,
         "were generated again later, as after a resume": _without_rewritten,
-        "repeat the step before, which trained on the same batch. The simulated trainer takes each batch once, so "
-        "raise cost.train.time_factor by as many passes": _without_reused,
+        "repeat the step before, which trained on the same batch": _without_reused,
     }
     reasons: list[str] = []
+    num_passes = 1
     for reason, rule in rules.items():
         changed = rule(steps, rollouts)
+        if rule is _without_reused and changed:
+            num_passes = round(len(steps) / (len(steps) - len(changed)))
         if count := sum(len(steps[step]) - len(rows) for step, rows in changed.items()):
             names = listed([rollouts.step_names[step] for step in changed])
             reasons.append(f"{count:,} rollouts of the steps {names} are left out, because they {reason}")
         steps = {step: rows for step, rows in (steps | changed).items() if len(rows)}
     is_surplus = np.ones(len(order), dtype=np.bool_)
     is_surplus[np.concatenate(list(steps.values()))] = False
-    return is_surplus, reasons
+    return is_surplus, reasons, num_passes
 
 
 def _batch_size(steps: _Steps) -> int:

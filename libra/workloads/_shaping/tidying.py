@@ -25,7 +25,7 @@ def without_surplus(trace: Trace, rollouts: Rollouts, rows: Ints, first_turn: In
     Args:
         rows: Each turn's row in the table.
     """
-    is_surplus, reasons = surplus(rollouts)
+    is_surplus, reasons, num_passes = surplus(rollouts)
     if not reasons:
         return None
     kept_rows = np.sort(rows[np.repeat(~is_surplus, np.diff(first_turn))])
@@ -33,6 +33,7 @@ def without_surplus(trace: Trace, rollouts: Rollouts, rows: Ints, first_turn: In
         trace,
         table=trace.table.take(kept_rows),
         groups=None if trace.groups is None else trace.groups[~is_surplus],
+        num_passes=num_passes,
         warnings=(*trace.warnings, *(f"{reason}; {AS_WRITTEN}" for reason in reasons)),
     )
 

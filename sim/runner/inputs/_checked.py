@@ -15,10 +15,12 @@ from libra.config._findings.statement import job_lines, marks_of
 from libra.config._runnable.rules import faults, refusal_warnings, simulated_only
 from libra.config.choices import is_chosen
 from libra.config.resolved import Resolved
+from libra.config.unchecked import has_key
 from libra.core.errors import UserError
-from libra.workloads.opening import workload_warnings
+from libra.workloads.opening import trace_of, workload_warnings
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import WorkloadSource
+from libra.workloads.turn_table import TurnTableSource
 from sim.runner.inputs._hosted import hosted_warnings
 
 
@@ -46,11 +48,12 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
         source: The opened workload, or None to skip the workload checks.
 
     Raises:
-        UserError: If a preset has too few prompts for the job's steps.
+        UserError: If a preset has too few prompts for the job's steps, or a table's passes are not priced.
     """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
     check_prompts_last(resolved)
+    _check_passes(resolved, source)
     broken = faults(resolved)
     warnings = [] if source is None else contradictions(experiment, source, resolved.workload_folder)
     warnings += [] if source is None else workload_warnings(source)
@@ -61,6 +64,19 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     warnings += unpriced_warnings(resolved)
     warnings += layout_warnings(resolved)
     return Findings(marks_of(resolved, simulated_only(resolved, broken)), warnings)
+
+
+def _check_passes(resolved: Resolved, source: WorkloadSource | None) -> None:
+    """Raise UserError if the recorded job trained several times on each batch, and the job does not price that."""
+    trace, key = source and trace_of(source), "cost.train.time_factor"
+    is_played = resolved.experiment.training and resolved.experiment.workload.kind == "turns"
+    is_open = is_played and not has_key(resolved.document, key)
+    if is_open and isinstance(trace, TurnTableSource) and trace.num_passes > 1:
+        raise UserError(
+            f"is required, because the table's job trained {trace.num_passes} times on each batch",
+            key=key,
+            fix=f"set it to {trace.num_passes} for that job, or to 1 for a single pass",
+        )
 
 
 def check_prompts_last(resolved: Resolved) -> None:

@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 
 import sim
+from libra.core.errors import UserError
 from libra.workloads.formats._estimate import estimated_tokens
 from libra.workloads.formats.tokens import ESTIMATED
 from tests.support.saved_rollouts import write_lines
@@ -67,9 +68,10 @@ def test_a_batch_that_serves_two_steps_is_generated_once(tmp_path):
     (tmp_path / "run").mkdir()
     for step, batch in enumerate([1, 1, 2, 2, 3, 3], 1):
         pd.DataFrame(rows_of(step, batch), columns=COLUMNS).to_parquet(f"run/completions_{step:05d}.parquet")
-    run = run_of("run")
+    with pytest.raises(UserError, match=r"cost\.train\.time_factor: is required, .* trained 2 times"):
+        run_of("run")
+    run = sim.run(JOB | {"workload": {"kind": "turns", "path": "run"}, "cost.train.time_factor": 2})
     assert len(run.trajectories) == 48
-    assert "cost.train.time_factor" in repairs_of(run)[0]
 
 
 def test_an_odd_step_neither_sets_the_batch_nor_goes_unnamed(tmp_path):
