@@ -17,7 +17,7 @@ heterogeneous_rollout:
   max_model_len: 40960
 workload:
   kind: environment
-  environment: {kind: r2e_gym, max_turns: 45, sandbox: {max_concurrent: 64}}
+  environment: {kind: r2e_gym, num_tasks: 10, max_turns: 45, sandbox: {max_concurrent: 64}}
   simulated: {kind: preset, preset: terminal_agent_prebuilt, max_context_tokens: 40960}
 executor:
   model_path: Qwen/Qwen3-8B

@@ -15,7 +15,7 @@ heterogeneous_rollout:
   max_model_len: 40960
 workload:
   kind: environment
-  environment: {kind: dapo_math, tool: checker, dialogue: {max_turns: 2}} # a wrong answer gets a second try
+  environment: {kind: dapo_math, tool: checker, dialogue: {max_turns: 2}, num_tasks: 64} # a wrong answer gets a second try
   simulated: {kind: preset, preset: dapo_math}
 executor:
   model_path: Qwen/Qwen3-8B

@@ -5,4 +5,4 @@ description: On-policy training of Qwen3-14B, the base of the pipelines in sync4
 max_head_offpolicyness: 0
 total_steps: 24
 heterogeneous_rollout: {instances: [{tp: 4, count: 4}]}
-workload: {num_prompts: 256}
+workload: {num_prompts: 256, num_epochs: 2}

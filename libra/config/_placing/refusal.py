@@ -73,7 +73,7 @@ def _no_fit_error(spec: Spec, refused: Sequence[tuple[Settings, UserError]]) -> 
             key="cluster",
             fix="add GPUs, or set colocate: true",
         )
-    _, error = max(reversed(refused), key=lambda each: _placement_size(each[0]))
+    _, error = max(reversed(refused), key=lambda each: _roominess(*each))
     _require_trainable_precision(spec)
     ways = " or ".join(_fit_suggestions(spec, cluster))
     if error.key == SEQUENCES:
@@ -89,9 +89,10 @@ def _no_fit_error(spec: Spec, refused: Sequence[tuple[Settings, UserError]]) -> 
     return UserError(problem, place=spec.document.source, fix=advice)
 
 
-def _placement_size(settings: Settings) -> tuple[int, int]:
-    """Return a placement's trainer GPU count and smallest replica TP size, as a sort key."""
-    return settings["train_gpus"], min((each["tp"] for each in settings.get(INSTANCES, ())), default=0)
+def _roominess(settings: Settings, error: UserError) -> tuple[int, bool, int]:
+    """Return a refused placement's trainer GPU count, whether its replicas were accepted, and their least TP size."""
+    least_tp = min((each["tp"] for each in settings.get(INSTANCES, ())), default=0)
+    return settings["train_gpus"], error.key != INSTANCES, least_tp
 
 
 def _require_trainable_precision(spec: Spec) -> None:

@@ -70,7 +70,9 @@ def test_a_training_job_is_refused_alike(folder, capsys):
 def test_an_arm_of_a_sweep_is_refused_alike(folder, capsys):
     axes = "sweep:\n  axes:\n    rule:\n      new: {}\n      old: {streaming_rule: small_parts}\n"
     (folder / "job.yaml").write_text(
-        TABLE + axes + "hardware_config: H100\nmodel_arch_config: Qwen3-8B\ncluster: {num_nodes: 1}\n"
+        TABLE
+        + axes
+        + "hardware_config: H100\nmodel_arch_config: Qwen3-8B\ncluster: {num_nodes: 1}\nn_samples: 1\n"
     )
     line = refusal(capsys, main(["sweep", "job.yaml"]))
     assert "job.yaml:6" in line

@@ -150,6 +150,7 @@ def four_keys(model, num_nodes, prompts=4):
         "cluster": cluster,
         "model_arch_config": model,
         "workload": "rollouts.csv",
+        "cost.profile": "generic",
     }
 
 

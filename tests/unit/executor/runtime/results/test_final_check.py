@@ -27,7 +27,8 @@ def scores(share, lora):
 
 
 def episode(prompt, output):
-    return SimpleNamespace(tokens=list(range(prompt + output)), generated=[False] * prompt + [True] * output)
+    sequence = SimpleNamespace(generated=[False] * prompt + [True] * output)
+    return SimpleNamespace(tokens=list(range(prompt + output)), sequence=sequence)
 
 
 @pytest.mark.parametrize("lora", [False, True])
