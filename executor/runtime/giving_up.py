@@ -47,9 +47,8 @@ class GivingUp:
             self._since_step.clear()
         is_late = is_batch_timeout(step.event)
         for action in step.actions:
-            if (
-                isinstance(action, DropTrajectory) and is_late
-            ):  # Its group is requeued, and may be late again.
+            # A late group is requeued, and may be late again.
+            if isinstance(action, DropTrajectory) and is_late:
                 self._since_step[action.drop_reason, action.reason] += 1
             elif isinstance(action, DropTrajectory) and action.drop_reason not in _HANDLED_ELSEWHERE:
                 self._since_finish[action.drop_reason, action.reason] += 1

@@ -28,7 +28,8 @@ def test_every_turn_appears_once_per_repetition(trace, repeat, shuffle, seed, ra
     )
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / "t.csv").write_text(text)
-        config = TurnTableWorkload(path="t.csv", repeat=repeat, order="shuffle" if shuffle else "file")
+        order, whole_contexts = "shuffle" if shuffle else "file", {"prompt_tokens": "prompt_tokens"}
+        config = TurnTableWorkload(path="t.csv", repeat=repeat, order=order, columns=whole_contexts)
         chunks = drain(TurnTableSource(config, seed=seed, n_samples=1, base_dir=Path(folder)))
     played = []
     for c in chunks:

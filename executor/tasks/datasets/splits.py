@@ -12,19 +12,8 @@ from libra.core._error_parts import Key
 from libra.core.errors import UserError
 
 _HELD_OUT: Final = (
-    *(
-        "validation",
-        "valid",
-        "val",
-        "valset",
-        "validate",
-        "dev",
-        "devset",
-        "eval",
-        "evals",
-        "evalset",
-        "evaluation",
-    ),
+    *("validation", "valid", "val", "valset", "validate", "dev", "devset"),
+    *("eval", "evals", "evalset", "evaluation"),
     *("holdout", "heldout", "test", "testset", "testing"),
 )
 """The names of held-out splits, in order of preference for evaluation during training."""

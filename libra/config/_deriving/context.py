@@ -71,9 +71,8 @@ class Turns(NamedTuple):
 def turns_of(spec: Spec) -> Turns:
     """Return the turns that the job's task allows. A task counts as single-turn unless it says otherwise."""
     task = spec.task
-    if isinstance(
-        task, AgentConfig
-    ):  # Its call limit is only a safeguard, and calls need not share a context.
+    # An agent's call limit is only a safeguard, and its calls need not share a context.
+    if isinstance(task, AgentConfig):
         return Turns(2, _ALL_RESULTS_TOKENS)
     if task is None:
         count = spec.environment and spec.environment.environment.get("max_turns")

@@ -45,9 +45,8 @@ class Filler:
         groups = [members[start : start + self._size] for start in range(0, len(members), self._size)]
         if missing := self._size - len(groups[-1]):
             pool = self._pools[groups[-1][0]]
-            if (
-                pool not in self._draws
-            ):  # Cycling uses every row equally often, which keeps their distribution.
+            # Cycling uses every row equally often, which keeps their distribution.
+            if pool not in self._draws:
                 self._draws[pool] = cycle(self._rng.permutation(self._rows[pool]).tolist())
             own, room = list(groups[-1]), self._room[groups[-1][0]]
             tries = islice(self._draws[pool], _TRIES_PER_SAMPLE * missing + len(own))

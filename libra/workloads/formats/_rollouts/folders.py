@@ -43,9 +43,8 @@ def data_files(folder: Path) -> list[Path]:
     """
     tables = list(filter(is_table, folder.iterdir()))
     own = [path for path in tables if data_suffix(path) in SUFFIXES]
-    others = [
-        path for path in tables if data_suffix(path) not in SUFFIXES
-    ]  # Their readers refuse them by name.
+    # Their readers refuse them by name.
+    others = [path for path in tables if data_suffix(path) not in SUFFIXES]
     if own and all(step_of(path) and ".table." not in path.name for path in own):
         steps = [*own, *filter(step_of, others)]
         return _each_once(list(_without_validation({path: path.name for path in steps})))
