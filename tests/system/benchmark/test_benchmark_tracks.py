@@ -93,6 +93,9 @@ def test_version_2_is_fixed(names, expected):
     for setup in (setup for each in scenarios for setup in each.setups.values()):
         # These were the defaults when version 2 was published.
         assert setup.pop("policies") == {"admission": {"beyond_last_step": True}}
+        if setup["cost"]["profile"] == "libra":
+            setup["cost"] = dict(setup["cost"])
+            assert setup["cost"].pop("rollout") == {"sleeping_gib": 2}
         planner = dict(setup.pop("global_resource_planner"))
         assert planner.pop("runtime_reconfigure_training") is True
         setup |= {"global_resource_planner": planner} if planner else {}

@@ -6,7 +6,7 @@ description: Search results that grow tenfold; Qwen3-4B on 16 H20 in any layout,
 hardware_config: H20
 model_arch_config: Qwen3-4B
 cluster: {num_nodes: 2, gpus_per_node: 8}
-cost: {profile: libra, sync: {mode: direct}, train: {skip_equal_rewards: false}}
+cost: {profile: libra, sync: {mode: direct}, train: {skip_equal_rewards: false}, rollout: {sleeping_gib: 2}}
 batch_size: 64
 total_steps: 30
 max_head_offpolicyness: 2

@@ -82,7 +82,7 @@ def test_presets_and_runs_are_cut_like_traces(opened, tmp_path, limits):
     assert expected != trajectories(opened(whole))
     assert trajectories(opened(PresetWorkload(preset="r2e_gym", num_prompts=70, **limits))) == expected
     write_chunks(drain(opened(whole)), tmp_path / "run")
-    assert trajectories(opened(RunWorkload(path="run", num_epochs=2, **limits))) == 2 * expected
+    assert trajectories(opened(RunWorkload(path="run", order="file", num_epochs=2, **limits))) == 2 * expected
 
 
 def test_a_drifts_mean_allows_for_the_response_limit(opened):
