@@ -80,7 +80,8 @@ def split_notes(path: Path) -> list[str]:
             fix=("add a training file, or name the file to train on in ", _DATA_PATH),
         )
     for folder in sorted(path.glob("[!._]*/")):
-        if not held_out_split(folder) and (below := tables_among(folder.glob("*"))):
+        is_model = (folder / "config.json").exists()
+        if not (is_model or held_out_split(folder)) and (below := tables_among(folder.glob("*"))):
             raise UserError(
                 f"has tables in a subfolder, which is not read ({folder.name}/{below[0].name})",
                 place=path,
