@@ -128,10 +128,14 @@ class FleetSteps:
         run: FleetRun,
         info: RunInfo,
         host_info: HostInfo,
+        files: Mapping[str, bytes] | None = None,
         *,
         overwrite: bool = False,
     ) -> None:
         """Write the run's tables, manifest and summary to `directory`.
+
+        Args:
+            files: Extra files to store beside the tables, by name.
 
         Raises:
             UserError: If the directory cannot be created, or exists and `overwrite` is false.
@@ -145,6 +149,8 @@ class FleetSteps:
         try:
             for name, table in tables.items():
                 pq.write_table(table, draft.folder / f"{name}.parquet", compression="snappy")
+            for name, content in (files or {}).items():
+                (draft.folder / name).write_bytes(content)
             counts = {name: table.num_rows for name, table in tables.items()}
             hashes = draft.hashes(f"{name}.parquet" for name in tables)
             written = manifest(info, level="full", horizon_s=run.end_s, counts=counts, files=hashes)

@@ -10,6 +10,7 @@ from executor.tasks.tools.result import EnvironmentFailed
 from tests.support.whole_system.books import Books
 from tests.support.whole_system.faults import EPISODE_FAULT_RATE
 
+_RETRY_S = 16
 CURRENT = ContextVar("scene")
 """Libra builds the environment from its config, so that mock finds its scene here."""
 
@@ -87,6 +88,10 @@ class Scene:
             return None
         self.struck.add("outage")
         return error(f"the {service} service is down")
+
+    def may_have_waited(self, since_s):
+        """Return whether an outage, or the pause before the last retry, may have delayed a start since then."""
+        return bool(self._outage) and self._outage[0] is self.books and since_s < self._outage[1] + _RETRY_S
 
     def strikes_episode(self, fault):
         """Return whether one of the job's episode faults strikes now."""

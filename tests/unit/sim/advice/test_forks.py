@@ -359,12 +359,13 @@ def test_nemos_slurm_command_is_read_with_its_programs_default_config():
     assert sizes(job_of(script)) == (8, 2, 3, "grpo")
 
 
-@pytest.mark.parametrize(
-    ("name", "model"), [("job.sh", "/m/qwen7B_sft/actor/global_step_9"), ("train_7b.sh", "/path/to/model")]
-)
-def test_a_size_in_a_name_gives_a_stand_in_with_a_warning(name, model):
-    path = write(name, f"{MAIN} {SMALL} actor_rollout_ref.model.path={model}")
-    assert "stands in" in str(prepared(path).warnings)
+def test_a_size_in_a_models_name_gives_a_stand_in_but_one_in_a_scripts_name_does_not():
+    command = f"{MAIN} {SMALL} actor_rollout_ref.model.path="
+    assert "stands in" in str(
+        prepared(write("job.sh", f"{command}/m/qwen7B_sft/actor/global_step_9")).warnings
+    )
+    with pytest.raises(UserError, match="names no known model"):
+        prepared(write("train_7b.sh", f"{command}/path/to/model"))
 
 
 def test_an_argument_chooses_files_of_a_hydra_group():
