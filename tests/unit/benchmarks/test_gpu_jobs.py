@@ -46,7 +46,7 @@ def test_every_job_is_accepted_and_a_failed_one_does_not_stop_the_next(tmp_path,
     done, calls = run_jobs(tmp_path)
     assert (done.returncode, done.stdout.splitlines()[-1], done.stderr) == (1, "failed: draft", "")
     assert "== fp8resume: status 0" in done.stdout
-    write_model(tmp_path / "out/model-moe")
+    write_model(tmp_path / "out/model-moe", find_model("Qwen3-tiny"), "bfloat16")
     model = write_model(tmp_path / "model", find_model("Qwen3-4B"), "bfloat16")
     phases = []
     monkeypatch.setattr(benchmark, "_run_phases", lambda args, names, *_: phases.extend(names))
