@@ -34,7 +34,7 @@ def run_jobs(folder, *names, **variables):
     done = subprocess.run(
         ["bash", ROOT / "benchmarks/gpu/jobs.sh", "out", *names],
         cwd=folder,
-        env=os.environ | own | {"MODEL": str(folder / "out/model-moe")} | variables,
+        env=os.environ | own | {"MODEL": "HuggingFaceTB/SmolLM2-135M-Instruct"} | variables,
         capture_output=True,
         text=True,
         check=False,
