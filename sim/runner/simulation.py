@@ -234,7 +234,7 @@ def cost_methods(resolved: Resolved) -> dict[str, str]:
 
 def _run_info(
     resolved: Resolved, known: Provenance, findings: Findings
-) -> Callable[[EndReason, Sequence[str], int], RunInfo]:
+) -> Callable[[EndReason, Sequence[str]], RunInfo]:
     tree, hashes, packages = resolved.tree(), resolved.policy_hashes(), package_versions()
     experiment = resolved.experiment
 

@@ -106,7 +106,7 @@ def read_table(spec: Spec) -> RecordedSizes | None:
         raise keys_under_simulated(error) if spec.environment else error from None
 
 
-def _sizes(config: TurnTableWorkload | RunWorkload, folder: Path) -> RecordedSizes:
+def _sizes(config: TurnTableWorkload | RunWorkload, folder: Path) -> RecordedSizes | None:
     if isinstance(config, RunWorkload):
         return record_sizes(folder / config.path)
     source = TurnTableSource(config, seed=0, n_samples=1, base_dir=folder)

@@ -68,7 +68,7 @@ def merged(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, A
     found = dict(base)
     for key, value in overrides.items():
         is_nested = isinstance(value, dict) and isinstance(base.get(key), dict)
-        found[key] = merged(base[key], value) if is_nested else value
+        found[key] = merged(base[key], overrides[key]) if is_nested else value
     return found
 
 

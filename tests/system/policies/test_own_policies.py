@@ -243,7 +243,7 @@ def test_the_executor_says_where_a_class_from_a_cell_belongs(capsys):
 
 
 def test_a_script_needs_no_guard_and_is_the_same_code_in_every_process(experiment):
-    sweep = "import sim\nprint(len(sim.sweep('tiny.yaml', [Mine], seeds=2, jobs=2, out='out').frame))\n"
+    sweep = "import sim\nprint(len(sim.sweep('tiny.yaml', [Mine], seeds=[1, 2], jobs=2, out='out').frame))\n"
     Path("script.py").write_text(CELL + sweep)
     for hash_seed in "12":  # the second finds the first one's cells, without a warning
         env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": hash_seed}
@@ -254,7 +254,7 @@ def test_a_script_needs_no_guard_and_is_the_same_code_in_every_process(experimen
 
 @pytest.mark.soak
 def test_a_script_with_a_guard_may_hold_what_cannot_be_pickled(experiment):
-    sweep = "print(len(sim.sweep('tiny.yaml', [Mine], seeds=2, jobs=2).runs({})))"
+    sweep = "print(len(sim.sweep('tiny.yaml', [Mine], seeds=[1, 2], jobs=2).runs({})))"
     Path("script.py").write_text(
         f"{CELL}\nimport sim, threading\nMine.lock = threading.Lock()\nif __name__ == '__main__':\n    {sweep}\n"
     )

@@ -7,7 +7,7 @@ import sim
 from sim.model.bounds._schedule import Needs, Samples, earliest_end_s
 from sim.results.regret import regret_notes, regrets
 from tests.support.acting import Chunks, ChunksConfig
-from tests.unit.sim.model.test_bounds import figures_of
+from tests.unit.sim.model.test_bounds import TREE, figures_of
 
 
 class Rebalance(Chunks):
@@ -50,7 +50,7 @@ def test_on_policy_steps_each_wait_for_their_own_longest_sample(tmp_path):
     lengths = [30_000, 100, 200, 20_000, *[10] * 8]  # the short ones at the end are never trained on
     turns = "".join(f"t{i},0,100,{length},shell,0\n" for i, length in enumerate(lengths))
     changes = {"train_gpus": 4, "batch_size": 2, "total_steps": 2, "max_head_offpolicyness": 0}
-    figures = figures_of(tmp_path, turns, **changes, **{"workload.order": "file"})
+    figures = figures_of(tmp_path, turns, **changes, workload=TREE["workload"] | {"order": "file"})
     assert 0 <= figures["schedule_bound_gap"] < 0.05
     assert figures["bound_gap"] > 10
 

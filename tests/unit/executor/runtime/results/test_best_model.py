@@ -5,6 +5,7 @@ import json
 import pytest
 
 from executor.runtime.results import run_log
+from executor.tasks.outcomes import Rewarded
 from executor.trainer.client import weights_folder
 from libra.core.errors import UserError
 from tests.support.fake_run import FakeTrainer, plan_of, run_fake
@@ -30,7 +31,7 @@ def play(tmp_path, monkeypatch):
     def run(rewards, *sets):
         def scripted(log, held_out, version, episodes, duration_s):
             for episode in episodes:
-                episode.reward = rewards[version]
+                episode.outcome = Rewarded(episode.ending, rewards[version])
             return add(log, held_out, version, episodes, duration_s)
 
         monkeypatch.setattr(run_log.RunLog, "add_evaluation", scripted)
