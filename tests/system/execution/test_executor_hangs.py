@@ -83,14 +83,14 @@ def test_a_suspended_job_is_no_hang_and_the_watcher_ends_with_the_driver(tmp_pat
     assert process.returncode == 0
 
 
-def test_a_reward_that_hangs_costs_its_trajectory(tmp_path, monkeypatch):
+def test_a_reward_that_hangs_once_is_tried_again(tmp_path, monkeypatch):
     use_virtual_time(monkeypatch)
     plan = plan_with(tmp_path, {"kind": "tests.support.troubles:Stuck"}, "executor.score_timeout_s=0.05")
     run = run_fake(tmp_path, given=plan)
     assert (run.outcome.reason, run.outcome.error) == (EndReason.STEPS_DONE, None)
     events = [step.event for step in Run.open(run.outcome.attempt).steps()]
-    (error,) = (event.error for event in events if isinstance(event, TrajectoryFinished) and event.error)
-    assert "took more than executor.score_timeout_s, 0.05 s" in error
+    assert {event.reward for event in events if isinstance(event, TrajectoryFinished)} == {1.0}
+    assert "took more than executor.score_timeout_s, 0.05 s" in (run.root / "logs/warnings.log").read_text()
 
 
 def test_a_task_that_ignores_its_cancellation_does_not_hold_up_the_end(tmp_path, monkeypatch, caplog):

@@ -110,7 +110,7 @@ def facts(tmp_path_factory):
         settings = BASES[base] | ({name: value} if name else {})
         sets = [f"global_resource_planner.{key}={each}" for key, each in settings.items() if key.islower()]
         sets.append("workload.simulated={kind: preset, preset: dapo_math, max_context_tokens: 4096}")
-        sets.append("heterogeneous_rollout.max_model_len=4096")
+        sets += ["heterogeneous_rollout.max_model_len=4096", "executor.weight_sync.mode=disk"]
         with pytest.MonkeyPatch.context() as patch:
             for key, each in settings.items():
                 if key.isupper():
