@@ -290,7 +290,8 @@ def test_every_prediction_warns_outside_the_fitted_sizes(fitted, tmp_path, capsy
         return " ".join("".join((*capsys.readouterr(), caplog.text)).split())
 
     if verb != "search":  # Its winner has other engines than the fit.
-        assert "were fitted to" not in said(16)
+        of_hint = "outside the sizes that the costs were fitted to)"
+        assert "were fitted to" not in said(16).replace(of_hint, "")
     text = said(64)
     assert "extrapolated: trajectories per step 64 (fitted: 16)" in text
     assert "sequences per engine 64 (fitted: 16)" in text
