@@ -47,7 +47,11 @@ def opened(save, samples, group_size):
     with tempfile.TemporaryDirectory() as folder:
         save(Path(folder), samples)
         return TurnTableSource(
-            TurnTableWorkload(path=folder), seed=0, n_samples=group_size, base_dir=Path(), trained_groups=1
+            TurnTableWorkload(path=folder, order="file"),
+            seed=0,
+            n_samples=group_size,
+            base_dir=Path(),
+            trained_groups=1,
         )
 
 
