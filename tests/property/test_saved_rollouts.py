@@ -180,8 +180,8 @@ def test_a_short_group_is_filled_and_named(save, job, data):
     (chunk,) = drain(source)
     assert source.step_size() == num_groups * group_size
     assert chunk.group_size.tolist() == [group_size] * (len(samples) + 1)
-    (repair,) = repairs_of(source)
-    assert "cop" in repair
+    assert repairs_of(source) == []
+    assert any("1 trajectories are drawn" in note for note in source.notes)
 
 
 @settings(max_examples=examples(60))

@@ -17,17 +17,21 @@ from tests.support.outside_agents import TOOLS, Client, user
 MOVES = ("extend", "split_thought", "drop_thought", "fork", "summarise", "use_tool", "choose", "prefill")
 MOVES += ("in_parallel", "retry", "give_up", "overflow_and_recover", "cut_short", "stream")
 LIMITS = ("context", "body", "tokens", "calls", "turns", "tool_call", "unknown_tool")
-FAULTS = ("connection", "killed")
+FAULTS = ("lost_sandbox", "lost_sandbox_at_a_limit")
 
 
 class MaxTurnsExceeded(Exception):
     pass
 
 
+class EnvironmentFailed(Exception):
+    pass
+
+
 class RandomAgent:
     def __init__(self, client, row):
         self.client, self.rng, self.folder = client, random.Random(row["seed"]), Path(row["folder"])
-        self.history, self.num_asked = [], 0
+        self.history, self.num_asked, self.is_replay = [], 0, False
 
     def question(self, text="question"):
         self.num_asked += 1
@@ -38,8 +42,12 @@ class RandomAgent:
         status, response = self.client.request(body, X_Stainless_Retry_Count=str(retry))
         assert status == 200, response
         asked = next(each["content"] for each in reversed(messages) if each["role"] != "assistant")
+        serials = re.findall(r"#(\d+)#", json.dumps(response))
+        if self.num_asked == 1:  # A replay begins with an answer that was received before.
+            self.is_replay = (first := self.folder / f"first-{serials[0]}").exists()
+            first.touch()
         with (self.folder / f"received-{os.getpid()}").open("a") as out:
-            out.writelines(f"{serial} {asked}\n" for serial in re.findall(r"#(\d+)#", json.dumps(response)))
+            out.writelines(f"{serial} {asked}\n" for serial in serials if not self.is_replay)
         return response if options.get("stream") else [choice["message"] for choice in response["choices"]]
 
     def extend(self, text="question", **options):
@@ -91,6 +99,8 @@ class RandomAgent:
     def hang_up(self):
         """Send one call three times, and hang up while the engine holds the first."""
         messages = [*self.history, self.question("hold")]
+        if self.is_replay:  # No engine takes part.
+            return messages
         name, body = messages[-1]["content"].split()[1], {"messages": messages, "tools": TOOLS}
         with contextlib.ExitStack() as stack:
             for _ in range(3):
@@ -138,12 +148,12 @@ class RandomAgent:
     def unknown_tool(self):
         return {"shell": print}[self.extend("invent")["tool_calls"][0]["function"]["name"]]
 
-    def connection(self):
-        self.extend("ramble")
-        raise ConnectionResetError("the sandbox is down")
+    def lost_sandbox(self):
+        raise EnvironmentFailed("the sandbox is down")
 
-    def killed(self):
-        os.kill(os.getpid(), 9)
+    def lost_sandbox_at_a_limit(self):
+        self.extend("ramble")
+        self.lost_sandbox()
 
 
 def run(row, base_url, api_key):
