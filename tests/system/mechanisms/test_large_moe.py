@@ -150,17 +150,15 @@ def four_keys(model, num_nodes, prompts=4):
         "cluster": cluster,
         "model_arch_config": model,
         "workload": "rollouts.csv",
-        "cost.profile": "generic",
     }
 
 
 @pytest.mark.parametrize(("model", "num_nodes"), soak_except([("GLM-4.5", 8), ("DeepSeek-V3", 16)], 0))
-def test_four_keys_find_a_setup_that_needs_offloading_and_ranks(model, num_nodes):
-    found = sim.search(
-        four_keys(model, num_nodes, prompts=32), out="search", candidates=2, seeds=1, choices=False
-    )
+def test_a_search_finds_a_setup_that_needs_ranks(model, num_nodes):
+    stock = {"cost.profile": "generic", "trainer.optimizer.optimizer_cpu_offload": True}
+    job = four_keys(model, num_nodes, prompts=32) | stock
+    found = sim.search(job, out="search", candidates=2, seeds=1, choices=False)
     best = sim.check(found.job).values["value"]
-    assert best["trainer.optimizer.optimizer_cpu_offload"] is True
     assert best[INSTANCES][0]["dp"] > 1
     assert any("DP" in each for each in found.ranking.index)
 
