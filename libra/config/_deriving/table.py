@@ -5,6 +5,7 @@ plain text also gets the model's tokenizer. Configured sizes that contradict the
 """
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -23,6 +24,7 @@ from libra.config.choices import CHOSEN, FROM_TABLE
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.core.ids import Supply
+from libra.system.tables.streams import open_stream
 from libra.workloads._read_options import read_options
 from libra.workloads._shaping.groups import group_sizes
 from libra.workloads._shaping.limits import chunks_of
@@ -30,6 +32,7 @@ from libra.workloads._shaping.overview import overview
 from libra.workloads.environment import EnvironmentWorkload, keys_under_simulated
 from libra.workloads.formats.detect import OWN_FORMAT, read_trace
 from libra.workloads.formats.tokens import ESTIMATED
+from libra.workloads.formats.trace import TOKEN_COLUMNS
 from libra.workloads.opening import trace_of
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
@@ -277,16 +280,24 @@ def derive_tokenizer(spec: Spec) -> None:
     found = next(_local_tokenizers(spec), None) if find_spec("tokenizers") else None
     if found is None:
         return
+    path = spec.document.folder_of((*place, "path")) / config.path
     try:
-        trace = read_trace(
-            spec.document.folder_of((*place, "path")) / config.path, "turns", read_options(config, None)
-        )
+        if _has_token_counts(path):
+            return
+        trace = read_trace(path, "turns", read_options(config, None))
     except UserError:  # The error is reported when the workload is opened.
         return
     if any(warning.startswith(ESTIMATED) for warning in trace.warnings):
         config = replace(config, tokenizer=str(found))
         spec.experiment.workload = replace(spec.environment, simulated=config) if spec.environment else config
         spec.document.replace(".".join((*place, "tokenizer")), str(found), _FROM_MODEL_FILES)
+
+
+def _has_token_counts(path: Path) -> bool:
+    """Return whether a CSV file's header names Libra's token columns, which spares reading its rows."""
+    if not path.is_file() or (stream := open_stream(path)).container != "delimited":
+        return False
+    return set(TOKEN_COLUMNS) <= set(re.findall(r"\w+", stream.sample.partition("\n")[0]))
 
 
 def _local_tokenizers(spec: Spec) -> Iterator[Path]:
