@@ -185,7 +185,7 @@ def test_a_cells_class_and_the_module_that_it_uses_reach_another_machine(
             [sys.executable, "-m", "sim.sweeps._workers.element", folder], env=env, cwd=tmp_path, check=True
         )
         assert sim.reopen("runs/tiny").wait().status == "done"
-        here = sim.run(experiment, policy, set={"workload.order": "sample"})
+        here = sim.run(experiment, policy)
         assert sweep.wait().run().summary.equals(here.summary)
 
 
