@@ -35,6 +35,9 @@ BASES = {
     | {"GRP_INITIAL_ROLLOUT_TP_LIST": "2:2:1:1", "reconfiguration_cost_s": "0", "min_gain_ratio": "0"},
     "dry": ONLINE | {"GRP_DYNAMIC_RECONFIG_ENABLED": "0", "GRP_INITIAL_ROLLOUT_TP_LIST": "2:2:1:1"},
 }
+# A plan from a run's history follows the times that the stand-ins happened to take. The first plan does not.
+BASES["planned"] = BASES["dry"] | {"initial_allocation_strategy": "grp"}
+BASES["pinned"] = BASES["free"] | {"fixed_train_gpus": "4"}  # the first plan ignores this key
 KEPT, SWAPPED = "2 + 2:1:1", "4 + 4"
 
 ROWS = [
@@ -64,9 +67,9 @@ ROWS = [
     ("free", "GRP_RECONFIGURE_TRAINING", "0", "restarts", True, False),
     ("free", "min_gain_ratio", "0.99", "declined", "", "least gain"),
     ("free", "reconfiguration_cost_s", "1000000", "declined", "", "costs 1000000.0 s"),
-    ("free", "allowed_rollout_tp", "[1]", "last tps", {2}, {1}),
-    ("free", "allocation_granularity_gpus", "4", "train gpus", 6, 4),
-    ("free", "fixed_train_gpus", "3", "train gpus", 6, 3),
+    ("planned", "allowed_rollout_tp", "[1]", "last tps", {4}, {1}),
+    ("planned", "allocation_granularity_gpus", "3", "train gpus", 4, 3),
+    ("pinned", "fixed_train_gpus", "3", "train gpus", 4, 3),
     ("dry", "initial_allocation_strategy", "grp", "first", "2 + 2:2:1:1", "4 + 4"),
     ("dry", "GRP_INTERVAL", "2", "steps between searches", {1}, {2}),
     ("dry", "plan_interval", "3", "steps between searches", {1}, {3}),
@@ -116,7 +119,7 @@ def facts(tmp_path_factory):
                 if key.isupper():
                     patch.setitem(os.environ, key, each)
             swaps = Swaps(tmp_path_factory.mktemp("run"), patch)
-            if base == "dry" or name == "enabled":
+            if base in ("dry", "planned") or name == "enabled":
                 run = swaps.run(*sets, "total_steps=8")
             else:
                 run = swaps.run(*sets, until=lambda swaps: swaps.kinds())
