@@ -22,7 +22,7 @@ _BESIDE_A_TABLE: Final[Tree] = {"batch_size": 32, "n_samples": 4, "total_steps":
 _IN_PLAYBACK: Final[Tree] = {
     f"{section}.{name}": was
     for section in ("workload", "workload.simulated")
-    for name, was in (("num_prompts", 1024), ("order", "file"))
+    for name, was in (("num_prompts", 1024), ("order", "file"), ("num_epochs", 1))
 }
 _ON_CPUS: Final[Tree] = {
     "trainer.dtype": "bfloat16",

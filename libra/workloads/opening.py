@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from copy import copy
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, assert_never
 
@@ -12,9 +13,9 @@ from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.workloads._shaping.episodes import EpisodeLimits
+from libra.workloads._shaping.epochs import Epochs, LimitedSource
 from libra.workloads._shaping.groups import RegroupedSource, SampledSource, group_sizes
 from libra.workloads._shaping.limits import (
-    LimitedSource,
     Limits,
     chunks_of,
     episode_loss,
@@ -29,7 +30,7 @@ from libra.workloads.formats.tokens import tokenizer_source
 from libra.workloads.parquet import RunSource, RunWorkload
 from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
 from libra.workloads.request_trace import RequestTraceSource, RequestTraceWorkload
-from libra.workloads.synthetic import PresetWorkload, SyntheticSource
+from libra.workloads.synthetic import SUPPLY_FACTOR, PresetWorkload, SyntheticSource
 from libra.workloads.table import Chunk, Floats, Ints, TurnData, WorkloadSource
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload, facts_beside
 
@@ -51,6 +52,7 @@ def open_workload(
     base_dir: Path,
     trained_groups: int | None = None,
     episode: EpisodeLimits | None = None,
+    needed_groups: int = 0,
 ) -> WorkloadSource:
     """Create the source of trajectories that a workload config describes.
 
@@ -60,23 +62,36 @@ def open_workload(
         trained_groups: The number of groups that the run trains on. If None, traces and earlier runs keep
             their recorded groups.
         episode: The episode limits of the training job being simulated.
+        needed_groups: A workload with fewer groups is drawn again, unless it sets `num_epochs`.
 
     Raises:
         UserError: If a file cannot be used as a workload.
     """
+    most_groups = SUPPLY_FACTOR * (trained_groups or 0)
     match config:
         case PresetWorkload():
+            if config.num_epochs is None and config.num_prompts and config.num_prompts < needed_groups:
+                config = replace(config, num_epochs=-(-most_groups // config.num_prompts))
             return SyntheticSource(
                 config, seed=seed, n_samples=n_samples, trained_groups=trained_groups, episode=episode
             )
         case RequestTraceWorkload():
-            return _limited(RequestTraceSource(config, base_dir=base_dir), config, episode)
+            return _limited(
+                RequestTraceSource(config, base_dir=base_dir), config, episode, Epochs(config.num_epochs)
+            )
         case TurnTableWorkload() | RunWorkload():
             trace = _open_trace(config, seed, n_samples, base_dir, trained_groups)
             # Filling groups would change the load of a trace with arrival times.
-            if trained_groups and config.regroup and trace.supply is Supply.PULL:
+            is_trained = trained_groups and trace.supply is Supply.PULL
+            if is_trained and config.regroup:
                 trace = _regrouped(trace, n_samples)
-            return _limited(trace, config, episode)
+            epochs = Epochs(
+                count=config.num_epochs or 1,
+                needed_groups=needed_groups if is_trained and config.num_epochs is None else 0,
+                most_groups=most_groups,
+                seed=seed if trace.supply is Supply.PULL and config.order != "file" else None,
+            )
+            return _limited(trace, config, episode, epochs)
         case EnvironmentWorkload() if config.simulated is not None:
             try:
                 source = open_workload(
@@ -86,6 +101,7 @@ def open_workload(
                     base_dir=base_dir,
                     trained_groups=trained_groups,
                     episode=config.limits,
+                    needed_groups=needed_groups,
                 )
             except UserError as error:
                 raise keys_under_simulated(error) from None
@@ -147,13 +163,15 @@ def trace_of(source: WorkloadSource) -> WorkloadSource:
     return source
 
 
-def _limited(trace: WorkloadSource, limits: Limits, episode: EpisodeLimits | None = None) -> WorkloadSource:
+def _limited(
+    trace: WorkloadSource, limits: Limits, episode: EpisodeLimits | None, epochs: Epochs
+) -> WorkloadSource:
     loss = episode_loss(_recorded_turns(trace), limits, episode) if episode else None
     ended = [str(loss)] if loss else []
-    if not token_limits(limits) and not ended and limits.num_epochs == 1:
+    if not token_limits(limits) and not ended and epochs.count == 1 and not epochs.needed_groups:
         return trace
     cut = truncation_notes(_recorded_turns(trace), limits) if token_limits(limits) else []
-    source = LimitedSource(trace, limits, [*workload_notes(trace), *cut, *ended], episode)
+    source = LimitedSource(trace, limits, [*workload_notes(trace), *cut, *ended], episode, epochs)
     if loss and loss.token_fraction > _MAX_LOST_FRACTION:
         source.warnings.append(f"{loss}, or check that the table belongs to this task")
     return source

@@ -65,8 +65,10 @@ class RunWorkload:
     """Maximum output tokens per trajectory, summed over its turns. Longer trajectories are truncated."""
     max_context_tokens: int | None = None
     """Context length at which a trajectory is truncated; null means no limit."""
-    num_epochs: int = 1
-    """Number of passes over the trace, each in the same order."""
+    num_epochs: int | None = None
+    """Number of [passes](workloads.md#seeds-and-epochs) over the trace, each with the same lengths. With null, a
+    job that trains draws from it until its last step, and any other job plays it once.
+    """
     regroup: bool = True
     """Whether a run with a trainer resizes recorded groups to `n_samples`, by splitting them or filling them
     with drawn trajectories; false lets the batch size vary. Groups that replay arrival times are never resized.

@@ -210,7 +210,7 @@ trajectory would be truncated, so the mean would say little.
 """
 _LARGEST_FACTOR = 1000
 _USUAL_PROMPTS = 1024
-_SUPPLY_FACTOR = 50
+SUPPLY_FACTOR = 50
 """The groups on offer for each one that a run trains on. The limit ends a run that drops nearly every group."""
 
 
@@ -270,8 +270,10 @@ class PresetWorkload:
     """Number of prompts (groups) per epoch. With null, a job that trains gets as many as it needs, and any other
     job 1,024.
     """
-    num_epochs: int = 1
-    """Number of passes over the prompts, each in a new order and with new trajectories."""
+    num_epochs: int | None = None
+    """Number of passes over the prompts, each in a new order and with new trajectories. With null, a job that
+    trains gets as many as it needs, and any other job one.
+    """
     length_scale: float = 1.0
     """Multiplier for the output tokens of every trajectory."""
     tail_weight: float = 1.0
@@ -549,11 +551,12 @@ def _size(config: PresetWorkload, trained_groups: int | None) -> tuple[int, int]
 
     Without `num_prompts`, the trained groups fill the job's epochs, and more follow to replace dropped ones.
     """
+    num_epochs = config.num_epochs or 1
     if config.num_prompts or not trained_groups:
-        return config.num_prompts or _USUAL_PROMPTS, config.num_epochs
-    if config.num_epochs > 1:
-        return -(-trained_groups // config.num_epochs), _SUPPLY_FACTOR * config.num_epochs
-    chunks = -(-_SUPPLY_FACTOR * trained_groups // GROUPS_PER_CHUNK)
+        return config.num_prompts or _USUAL_PROMPTS, num_epochs
+    if num_epochs > 1:
+        return -(-trained_groups // num_epochs), SUPPLY_FACTOR * num_epochs
+    chunks = -(-SUPPLY_FACTOR * trained_groups // GROUPS_PER_CHUNK)
     return max(_USUAL_PROMPTS, chunks * GROUPS_PER_CHUNK), 1
 
 

@@ -13,8 +13,8 @@ from libra.core.ids import EndReason, Place, Supply
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.policies._user_code_checks import place_of
+from libra.workloads._shaping.epochs import LimitedSource
 from libra.workloads._shaping.groups import size_range
-from libra.workloads._shaping.limits import LimitedSource
 from libra.workloads._shaping.shared_prefixes import SharedPrefixes
 from libra.workloads.opening import trace_of
 from libra.workloads.recorded import RecordedSource
@@ -124,8 +124,8 @@ class RunCheck:
         if readers and size is not None and sum(map(view.count, Place)) - view.count(Place.BACKLOG) > size:
             yield (
                 "later epochs repeat the trace's lengths exactly, so a policy that learns from history "
-                f"({', '.join(readers)} may) knows them in advance and gains too much; set num_epochs to 1, and "
-                "give a trace that has its own epochs"
+                f"({', '.join(readers)} may) knows them in advance and gains too much; give a trace that is "
+                "as long as the job"
             )
 
     def _drift(self, view: ClusterView, num_steps: int) -> Iterator[str]:

@@ -133,7 +133,7 @@ def derive_sizes(spec: Spec, table: RecordedSizes | None) -> None:
     spec.choose({"n_samples": n_samples}, FROM_TABLE)
     if spec.train_gpus == 0:
         return
-    num_groups = table.num_groups(n_samples) * getattr(config, "num_epochs", 1)
+    num_groups = table.num_groups(n_samples) * (config.num_epochs or 1)
     groups = table.step // n_samples or unrecorded_batch(
         table, n_samples, num_groups, ceil(batches_ahead(spec))
     )
@@ -146,7 +146,12 @@ def _derive_steps_of_preset(spec: Spec) -> None:
     """End the job where the prompts of its preset do, if the user has limited them."""
     workload = spec.experiment.workload
     if isinstance(workload, PresetWorkload) and workload.num_prompts and spec.train_gpus != 0:
-        steps = workload.num_prompts * workload.num_epochs * spec.size("n_samples") // spec.size("batch_size")
+        steps = (
+            workload.num_prompts
+            * (workload.num_epochs or 1)
+            * spec.size("n_samples")
+            // spec.size("batch_size")
+        )
         spec.choose({"total_steps": max(1, min(spec.size("total_steps"), steps))}, CHOSEN)
 
 
@@ -161,7 +166,7 @@ def table_notes(spec: Spec, table: RecordedSizes | None) -> list[str]:
     if chosen.get("total_steps", inf) < fewest_steps(ceil(batches_ahead(spec))):
         notes.append(
             "note: the table has fewer steps than two cycles of the staleness bound, so results show mostly the "
-            "start of the job; give more steps, or set workload.num_epochs"
+            "start of the job; set total_steps to your job's"
         )
     return notes
 

@@ -1,4 +1,4 @@
-"""Truncation of trajectories at a workload's token limits, and repetition of a trace over epochs.
+"""Truncation of trajectories at a workload's token limits.
 
 A trajectory ends with the first turn that reaches a limit. Its final tool call (reward or submission) moves
 to that turn.
@@ -28,7 +28,7 @@ class Limits(Protocol):
     @property
     def max_context_tokens(self) -> int | None: ...
     @property
-    def num_epochs(self) -> int: ...
+    def num_epochs(self) -> int | None: ...
 
 
 def check_limits(limits: Limits) -> None:
@@ -195,61 +195,3 @@ def episode_loss(
         num_tokens += int(whole.sum())
         num_lost += int(lost.sum())
     return EpisodeLoss(episode, num_cut, num_trajectories, num_lost / num_tokens) if num_cut else None
-
-
-class LimitedSource:
-    """A workload source that replays a trace `num_epochs` times, truncated to the token limits.
-
-    Each epoch has new trajectory and group ids, and shares no prefixes with other epochs. The gap between two
-    epochs is the trace's mean inter-arrival time.
-
-    Attributes:
-        trace: The underlying source, which must not have been read yet.
-        epoch_size: The number of trajectories per epoch, or None until the second epoch begins.
-    """
-
-    def __init__(
-        self, trace: WorkloadSource, limits: Limits, notes: list[str], episode: EpisodeLimits | None = None
-    ) -> None:
-        self.supply = trace.supply
-        self.trace = trace
-        self.limits = limits
-        self.episode = episode
-        self.notes = notes
-        self.warnings: list[str] = []
-        self.epoch_size: int | None = None
-        self._chunks = self._play()
-
-    def next_chunk(self) -> Chunk | None:
-        """Return the next chunk of trajectories, or None after the last epoch."""
-        return next(self._chunks, None)
-
-    def _play(self) -> Iterator[Chunk]:
-        num_ids = num_groups = count = 0
-        first_s, last_s = np.inf, 0.0
-        for chunk in chunks_of(self.trace):
-            if chunk.num_trajectories:
-                count += chunk.num_trajectories
-                num_ids = max(num_ids, int(chunk.trajectory_id.max()) + 1)
-                num_groups = max(num_groups, int(chunk.group_id.max()) + 1)
-                first_s, last_s = min(first_s, chunk.arrival_s.min()), max(last_s, chunk.arrival_s.max())
-            yield truncated(chunk, self.limits, self.episode)
-        period_s = float(last_s - first_s) * count / max(1, count - 1)
-        for epoch in range(1, self.limits.num_epochs if count else 0):
-            self.epoch_size = count
-            for chunk in chunks_of(self.trace):
-                shifted = _shifted(chunk, epoch * num_ids, epoch * num_groups, epoch * period_s)
-                yield truncated(shifted, self.limits, self.episode)
-
-
-def _shifted(chunk: Chunk, ids: int, groups: int, seconds: float) -> Chunk:
-    return replace(
-        chunk,
-        trajectory_id=chunk.trajectory_id + ids,
-        group_id=chunk.group_id + groups,
-        arrival_s=chunk.arrival_s + seconds,
-        prefix=tuple(
-            tuple((chain - groups if chain < 0 else chain + ids, tokens) for chain, tokens in prefix)
-            for prefix in chunk.prefix
-        ),
-    )

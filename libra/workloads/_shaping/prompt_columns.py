@@ -63,9 +63,10 @@ def by_prompt(prompt_ids: Iterable[int], columns: Columns) -> Callable[[int], st
     """
     positions = {prompt_id: position for position, prompt_id in enumerate(prompt_ids)}
     typed = {name: _typed(cells) for name, cells in columns.items()}
+    num_ids = max(positions, default=0) + 1  # Each new draw of a trace shifts its prompt ids by this.
 
     def columns_of(prompt_id: int) -> str:
-        position = positions.get(prompt_id)  # The planner's short simulations use other prompt ids.
+        position = positions.get(prompt_id % num_ids)  # The planner's short simulations use other prompt ids.
         row = {name: None if position is None else cells[position] for name, cells in typed.items()}
         return json.dumps(row, default=str)
 

@@ -48,7 +48,7 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
         source: The opened workload, or None to skip the workload checks.
 
     Raises:
-        UserError: If a preset has too few prompts for the job's steps, or a table's passes are not priced.
+        UserError: If a preset has too few prompts for the job's steps, or the cost of a table's passes is not set.
     """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
@@ -67,7 +67,7 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
 
 
 def _check_passes(resolved: Resolved, source: WorkloadSource | None) -> None:
-    """Raise UserError if the recorded job trained several times on each batch, and the job does not price that."""
+    """Raise UserError if the recorded job trained several times on each batch, and the job's costs omit that."""
     trace, key = source and trace_of(source), "cost.train.time_factor"
     is_played = resolved.experiment.training and resolved.experiment.workload.kind == "turns"
     is_open = is_played and not has_key(resolved.document, key)
@@ -80,12 +80,14 @@ def _check_passes(resolved: Resolved, source: WorkloadSource | None) -> None:
 
 
 def check_prompts_last(resolved: Resolved) -> None:
-    """Raise UserError if the user has given both `total_steps` and a preset's `num_prompts`, and they conflict."""
+    """Raise UserError if the user has given `total_steps` and a preset's prompts and epochs, and they conflict."""
     experiment, document = resolved.experiment, resolved.document
     workload, key = experiment.workload, "workload.num_prompts"
     if workload.kind == "environment":
         workload, key = workload.simulated, "workload.simulated.num_prompts"
-    if not (experiment.training and isinstance(workload, PresetWorkload) and workload.num_prompts):
+    if not (experiment.training and isinstance(workload, PresetWorkload)):
+        return
+    if not (workload.num_prompts and workload.num_epochs):
         return
     needed = experiment.total_steps * (experiment.batch_size // experiment.n_samples)
     is_given = not (document.stored or is_chosen(document, "total_steps") or is_chosen(document, key))

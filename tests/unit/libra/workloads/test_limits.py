@@ -96,7 +96,7 @@ def test_a_drifts_mean_allows_for_the_response_limit(opened):
 
 
 def test_epochs_have_new_ids_and_the_same_prompts(opened):
-    first, second = drain(opened(TurnTableWorkload(path="t.csv", num_epochs=2)))
+    first, second = drain(opened(TurnTableWorkload(path="t.csv", num_epochs=2, order="file")))
     assert (second.trajectory_id.tolist(), second.group_id.tolist()) == ([2, 3], [2, 3])
     assert (second.prompt_id.tolist(), second.source_id) == (first.prompt_id.tolist(), ("a", "b"))
     assert second.prefix == (((-3, 300),), ((-4, 500),))

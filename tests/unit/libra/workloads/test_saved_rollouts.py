@@ -260,15 +260,6 @@ def test_a_short_run_draws_whole_steps_from_each_stretch_of_the_job(tmp_path):
     assert opened["sample", 0] != opened["sample", 1]
 
 
-def test_groups_without_prompt_ids_repeat_only_for_a_run_that_needs_more(tmp_path):
-    workload = TurnTableWorkload(path=str(saved(tmp_path, lengths(8).drop(columns="prompt_id"))))
-    for trained_groups, num_played in ((2, 2), (3, 8)):
-        source = open_workload(workload, seed=0, n_samples=4, base_dir=Path(), trained_groups=trained_groups)
-        outputs = drain(source)[0].output_tokens.reshape(-1, 4)
-        assert [len(set(each)) for each in outputs] == [4] * num_played
-        assert any("so they repeat" in each for each in source.warnings) == (num_played > 2)
-
-
 def test_without_prompt_ids_groups_are_of_distinct_rows():
     table = lengths().assign(step=np.arange(64) // 32)
     job = PLACED | {"n_samples": 4}
