@@ -137,6 +137,8 @@ class EndReason(Word):
 
     COMPLETED = "completed"
     STEPS_DONE = "steps_done"
+    ESTIMATED = "estimated"
+    """A simulation stopped early, because its steps were enough to estimate the whole job."""
     TIME_LIMIT = "time_limit"
     STALLED = "stalled"
     INTERRUPTED = "interrupted"

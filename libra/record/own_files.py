@@ -17,7 +17,10 @@ POLICIES_FILE: Final = "policies.pickle"
 REPORT_INDEX: Final = ".libra-report.json"
 """The index file that lists a report's files, and the hashes that they have unless they were edited."""
 
-_SIDECAR_FILES: Final = (POLICIES_FILE, "host.json", "summary.json")
+HINTS_FILE: Final = ".libra-hints.json"
+"""A cache of what the settings that were suggested for a run gain."""
+
+_SIDECAR_FILES: Final = (POLICIES_FILE, HINTS_FILE, "host.json", "summary.json")
 _HISTORY_FORMAT: Final = b'"libra evidence '
 """The marker near the start of every trajectory history file."""
 

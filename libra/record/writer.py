@@ -8,7 +8,7 @@ complete. The same events and actions give the same bytes. They are buffered and
 `append` costs about 0.1 microseconds. Memory use is one batch plus the trajectories in flight.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
@@ -260,6 +260,7 @@ class RunWriter:
         host_info: HostInfo | None = None,
         usage: Mapping[int, ReplicaUsage] | None = None,
         bounds: Mapping[str, float] | None = None,
+        amend: Callable[[dict[str, float]], dict[str, float]] | None = None,
     ) -> dict[str, float]:
         """Write the remaining data, give the directory its final name and return the summary metrics.
 
@@ -267,6 +268,7 @@ class RunWriter:
             usage: The time breakdown reported by each engine, by replica id.
             bounds: Extra metrics that the events cannot supply, such as lower bounds on the makespan
                 (`libra.record._summary.metrics.BOUNDS`).
+            amend: Turns the run's own metrics into those to store, such as estimates for a longer job.
         """
         self._process_steps()
         replicas = col.replica_columns(self._deriver.end(usage or {}))
@@ -279,6 +281,7 @@ class RunWriter:
             for name, columns in last.items():
                 self._tables[name].write(derived_batch(name, columns))
         figures = self._summary.result(self._deriver.now_s, bounds)
+        figures = amend(figures) if amend else figures
         counts = {"events": self._num_events, "actions": self._num_actions}
         for table in self._tables.values():
             table.close()

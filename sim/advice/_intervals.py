@@ -68,7 +68,7 @@ class Evidence:
     Attributes:
         percent: The percent error of a step time that is not calibrated to a log.
         basis: The source of the estimates.
-        margin: The percent error of a ratio of two step times.
+        margin: The percent error of a ratio of two step times, if none was measured.
         measured: The empirical (low, high) multipliers for a step time and for a ratio, if any.
         doubts: The job's features that are not modelled and could dominate the step time.
     """
@@ -78,11 +78,6 @@ class Evidence:
     margin: float = 0.0
     measured: tuple[Range, Range] | None = None
     doubts: tuple[str, ...] = ()
-
-    @property
-    def margin_percent(self) -> float:
-        """The smallest speedup, in percent, that distinguishes two setups."""
-        return max(1.0, self.margin)
 
     def widened(self, topics: Sequence[str]) -> "Evidence":
         """Return a copy with wider intervals, for a job that uses the unmodelled features named in `topics`.
@@ -104,7 +99,9 @@ class Evidence:
         If the job has unmodelled features, the interval also allows for 0.5 to 1.5 times the simulated
         change.
         """
-        low, high = self.measured[1] if self.measured else _error_factors(self.margin_percent)
+        low, high = (
+            self.measured[1] if self.measured else (100 / (100 + self.margin), (100 + self.margin) / 100)
+        )
         if self.measured and ratio > 1:
             low, high = 1 / high, 1 / low
         scale = scale_of(ratio) if self.measured else 1.0
@@ -128,7 +125,7 @@ def _error_factors(percent: float) -> Range:
 def evidence_for(framework: str, gpu: Gpu, model: Model) -> Evidence:
     """Return the prediction error estimates for a job with this framework, GPU and model."""
     basis = "published runs of verl, slime and NeMo RL"
-    evidence = Evidence(100 * (STEP[1] - 1), basis, 100 * (1 - 1 / RATIO[1]), (STEP, RATIO))
+    evidence = Evidence(100 * (STEP[1] - 1), basis, measured=(STEP, RATIO))
     if framework == "nemo_rl" and model.num_experts and catalogue_name(model) not in _NEMO_MODELS:
         return evidence.widened([f"NeMo RL's own costs for {model.name} on {gpu.name}"])
     return evidence.widened(["TRL's own costs, which no run has checked"] if framework == "trl" else [])

@@ -80,7 +80,7 @@ def legend_of(advice: "Advice") -> str:
     """Return the legend for the table of setups."""
     has_executor = advice.options[-1].framework != advice.job["framework"] and advice.advised > 0
     return (
-        "Simulated, with 80% ranges. * is the advice. ~ is within the error."
+        "Estimated by simulation, with 80% ranges. * is the advice. ~ is within the error."
         + " Libra's executor is compared with *." * has_executor
     )
 

@@ -40,6 +40,8 @@ class Option:
         step_range_s: The 80 % interval of the step time.
         ratio_range: The 80 % interval of the step time divided by the baseline's.
         attention_dp: The replica sizes that use data-parallel attention, each with its rank count.
+        margin_percent: The difference from the baseline that the error of the costs could explain. Another
+            framework's job has only `ratio_range`, which comes from its published runs.
     """
 
     name: str
@@ -66,6 +68,7 @@ class Option:
     step_range_s: tuple[float, float] | None = None
     ratio_range: tuple[float, float] | None = None
     attention_dp: AttentionDp = ()
+    margin_percent: float | None = None
 
 
 @dataclass(slots=True)

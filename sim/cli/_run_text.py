@@ -2,17 +2,27 @@
 
 from libra.record.reader import Run
 from sim.results._data.conditions import costs_line
-from sim.results._explaining.summary import conclusion_lines, main_metric_lines, metric_lines, run_warnings
+from sim.results._explaining.summary import (
+    bottleneck_lines,
+    conclusion_lines,
+    main_metric_lines,
+    metric_lines,
+    run_warnings,
+)
 
 
 def print_run(record: Run, *, all_metrics: bool, hint: bool) -> None:
-    """Print the run's conclusion, and then its metrics.
+    """Print the run's conclusion, its metrics and its bottleneck.
 
     Args:
         hint: Whether to simulate the setting that is suggested against the bottleneck.
     """
-    print(*conclusion_lines(record, hint=hint), "", sep="\n")
+    print(*conclusion_lines(record), "", sep="\n")
     print(*(metric_lines(record) if all_metrics else main_metric_lines(record)), sep="\n", flush=True)
+    for line in bottleneck_lines(
+        record, hint=hint
+    ):  # Last, because its simulations may take as long as the run.
+        print("", line, sep="\n", flush=True)
 
 
 def run_caveats(record: Run) -> list[str]:

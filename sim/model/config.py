@@ -117,8 +117,18 @@ class SimConfig:
     10 % off. With 0, every turn is kept. A search sets this itself, in [the runs that rank its
     setups](sweeps.md#merged-turns).
     """
+    scale: int = 1
+    """Simulate only one in this many replicas, as a [scale model](sweeps.md#scale-models) whose throughput may be
+    10 % off. `search`, `plan` and `advise` set this themselves.
+    """
+    estimate: bool = False
+    """Whether to stop as soon as the steps so far allow an [estimate](sweeps.md#estimates) of the whole job, as
+    `--estimate` does.
+    """
 
     def __post_init__(self) -> None:
+        if self.scale < 1:
+            raise ValueError(f"scale must be at least 1, got {self.scale}")
         if any(count < 1 for count in self.max_num_seqs_by_tp.values()):
             raise ValueError(f"max_num_seqs_by_tp must be at least 1, got {self.max_num_seqs_by_tp}")
         _not_negative(self, "metrics_period_s", "solve_s", "group_reward_s")

@@ -321,6 +321,10 @@ class SimDriver:
         if reason is not None:
             self._end(reason)
 
+    def stop(self, reason: EndReason) -> None:
+        """End the run as soon as the present event is handled."""
+        self.clock.call_later(0, lambda: self._end(reason))
+
     def _end(self, reason: EndReason) -> None:
         if self._end_reason is None:
             self._end_reason = reason

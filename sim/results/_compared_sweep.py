@@ -12,6 +12,7 @@ import pandas as pd
 from libra.config._findings.margins import is_timed
 from libra.record._summary.data_text import Metrics
 from libra.record.frames import Frame
+from libra.record.reader import Run
 from libra.record.results._arguments import refuse
 from sim.results._cost_range import ONLY_SEEDS, CostRange
 from sim.results._cost_sensitivity import range_of_pairs
@@ -23,11 +24,13 @@ from sim.results._data.sweep import RunT, SweepData
 from sim.results._data.sweep_files import (
     CellKey,
 )
+from sim.results._judging import Judgement, judge
 from sim.results._naming import Arm, points_of
-from sim.results._verdicts import DataDifference, as_one_seed, final_verdict, seeds_are_copies
+from sim.results._verdicts import DataDifference, seeds_are_copies
 from sim.results.labels import label
 from sim.results.stats import DECIDED, PairedDifference, paired_difference
 from sim.results.work import Work, unequal_work
+from sim.runner.measuring import Measurement
 from sim.sweeps._cost_sensitivity import Moved, read_moved
 
 
@@ -56,19 +59,28 @@ class JudgedSweep(SweepData[RunT]):
             self._differences[chosen] = [self._with_final_verdict(row) for row in rows]
         return list(self._differences[chosen])
 
+    def _judgement(self, first: Arm, second: Arm, metric: str) -> Judgement:
+        """Judge the variant `second` against `first` on the seeds that both have finished."""
+        across, unequal = self._cost_range(first, second, metric), self.unequal_work(first, second, metric)
+        pairs = [
+            (Measurement.of(mine), Measurement.of(theirs))
+            for mine, theirs in self._runs_by_seed(first, second)
+        ]
+        ends = across and (across.low_percent, across.high_percent)
+        return judge(pairs, self._metric(metric), range_percent=ends, unequal_work=unequal)
+
+    def _runs_by_seed(self, first: Arm, second: Arm) -> list[tuple[Run, Run]]:
+        mine, theirs = (self._arms.get(self._arm_key(point), {}) for point in (first, second))
+        return [(mine[seed], theirs[seed]) for seed in self.file.seeds if seed in mine and seed in theirs]
+
     def _with_final_verdict(self, row: PairedDifference) -> PairedDifference:
-        if self.seeds_are_copies(*row.points):
-            row = as_one_seed(row)
-        data = self._data_difference(*row.points)
-        across = self._cost_range(*row.points, row.metric)
-        margin = across.margin_percent if across else 0.0
-        unequal = self.unequal_work(*row.points, row.metric)
-        verdict, caveat = final_verdict(row.verdict, row.relative_percent, margin, data, unequal)
-        row = replace(row, verdict=verdict, caveat=caveat, data_difference=str(data) if data else "")
+        found, across = self._judgement(*row.points, row.metric), self._cost_range(*row.points, row.metric)
+        said = {"verdict": found.verdict, "caveat": found.caveat, "margin_percent": found.margin_percent}
+        row = replace(row, **(found.statistics | said), data_difference=str(found.data) if found.data else "")
         if across is not None:
             ends = {"cost_low_percent": across.low_percent, "cost_high_percent": across.high_percent}
             row = replace(row, across_costs=str(across), **ends)
-        elif verdict in DECIDED and is_timed(row.metric) and largest_error(self._records(row.points[1])):
+        elif row.verdict in DECIDED and is_timed(row.metric) and largest_error(self._records(row.points[1])):
             row = replace(row, across_costs=ONLY_SEEDS)
         return replace(row, is_preferred=self._is_preferred(row))
 
@@ -120,14 +132,12 @@ class JudgedSweep(SweepData[RunT]):
     def cost_margin_percent(self, first: Arm, second: Arm, metric: str) -> float:
         """Return the difference in `metric` between two variants that cost model error could explain.
 
-        The result is in percent, and is 0 if the sweep did not estimate that error (`sweep.cost_range`).
+        The result is in percent. It is 0 if the variants use the same costs, as when only their policies differ.
         """
-        across = self._cost_range(first, second, self._metric(metric))
-        return across.margin_percent if across else 0.0
+        return self._judgement(first, second, self._metric(metric)).margin_percent
 
     def _cost_range(self, first: Arm, second: Arm, metric: str) -> CostRange | None:
-        mine, theirs = (self._arms.get(self._arm_key(point), {}) for point in (first, second))
-        pairs = [(run, theirs[seed]) for seed, run in mine.items() if seed in theirs]
+        pairs = self._runs_by_seed(first, second)
         return range_of_pairs(pairs, self._moved, metric) if is_timed(metric) else None
 
     @cached_property

@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 
 from libra.config._sources.env_table import TASKS, VARIABLES
 from libra.core._layouts import gpus_of, name_of
-from libra.record._summary.data_text import compared_length
+from libra.record._summary.duration_text import is_estimate
 from libra.record._summary.metrics import METRICS
 from libra.record.reader import Run
 from libra.record.results._plots.steps import plot_steps
@@ -109,6 +109,12 @@ def comparison_of(runs: Mapping[str, Run], base: str) -> Comparison:
         for name in others
         for kind, text in unlike[name].items()
     ]
+    found.warnings += [
+        f"{name} is an estimate from {number(run.summary['num_train_steps'])} steps, so its makespan and counts are "
+        "not those of its job"
+        for name, run in runs.items()
+        if is_estimate(run.summary)
+    ]
     lines = (line for name in others for line in _conclusion(runs, base, name, unlike[name]))
     found._conclusions = list(lines)  # pyright: ignore[reportPrivateUsage]
     found._runs = {str(name): run for name, run in runs.items()}  # pyright: ignore[reportPrivateUsage]
@@ -170,6 +176,8 @@ def _setup(run: Run) -> dict[str, Any]:
 
 
 def _length(run: Run) -> dict[str, str]:
+    if is_estimate(run.summary):
+        return {"work of": f"{number(setting(run, 'total_steps'))} train steps"}
     if steps := run.summary["num_train_steps"]:
         return {"work of": f"{number(steps)} train steps"}
     return {"work of": f"{number(run.summary['num_trajectories'])} trajectories"}
@@ -180,8 +188,7 @@ def _data_differences(base: Run, run: Run) -> list[str]:
     if _has_toy_tasks(base) != _has_toy_tasks(run):
         whose = "it" if _has_toy_tasks(run) else "the baseline"
         found.append(f"{whose} ran on generated toy tasks, because {_DATA_PATH} is not set")
-    length = compared_length([base.summary, run.summary])
-    before, after = _response_tokens(base, length), _response_tokens(run, length)
+    before, after = _response_tokens(base), _response_tokens(run)
     if abs(after - before) > LENGTH_TOLERANCE * before:
         found.append(f"samples of {after:,.0f} tokens on average against {before:,.0f}")
     if base.manifest.get("world") == run.manifest.get("world"):
@@ -204,7 +211,7 @@ def _has_toy_tasks(run: Run) -> bool:
     return is_real and setting(run, f"{TASKS}.kind") in kinds and not setting(run, _DATA_PATH)
 
 
-def _response_tokens(run: Run, length: str) -> float:
-    """Return the trained samples' mean length (the metric `length`), or that of all if none were trained."""
-    trained = Work.of(run).metrics.get(length, nan)
+def _response_tokens(run: Run) -> float:
+    """Return the trained samples' mean length, or that of all if none were trained."""
+    trained = Work.of(run).metrics.get("trained_length_mean", nan)
     return trained if trained > 0 else run.summary["output_tokens"] / (run.summary["num_trajectories"] or nan)

@@ -12,8 +12,10 @@ from sim.results._data.conditions import costs_line, job_statement
 from sim.results._explaining.bottleneck import Bottleneck
 from sim.results._explaining.explanation import mean_bottleneck
 from sim.results._explaining.summary import (
+    bottleneck_lines,
     closing_lines,
     conclusion_lines,
+    duration_line,
     ending_of,
     main_metric_lines,
     run_warnings,
@@ -79,7 +81,14 @@ class ShownRun(RecordedRun):
         head = f"{self.name}, seed {self.manifest.get('seed')}: {ending_of(self.record)}"
         lines = columns_of_text([["metric", "value"], *rows], left=1, max_cell=MAX_WIDTH)
         notes = [*closing_lines(self.record), *(f"warning: {line}" for line in self.warnings)]
-        return "\n".join([head, *wrapped(self._training_job_lines()), *lines, *wrapped(notes)])
+        return "\n".join(
+            [
+                head,
+                *wrapped([duration_line([self.record]), *self._training_job_lines()]),
+                *lines,
+                *wrapped(notes),
+            ]
+        )
 
     def _training_job_lines(self) -> list[str]:
         """Return lines on a real training job's mean reward, and on whether it was killed or is still running."""
@@ -100,7 +109,11 @@ class ShownRun(RecordedRun):
         )
 
     def _summary_lines(self) -> list[str]:
-        return [*conclusion_lines(self.record, hint=False), *self._training_job_lines()]
+        return [
+            *conclusion_lines(self.record),
+            *bottleneck_lines(self.record, hint=False),
+            *self._training_job_lines(),
+        ]
 
     def _notes(self) -> list[str]:
         more = "more: table(), summary, bottleneck or report()"

@@ -3,12 +3,12 @@
 from libra.record.results.run import RecordedRun
 from sim.results._explaining import explanation
 from sim.results._explaining.fairness import difference_lines, reservations
-from sim.results._explaining.summary import wrapped
+from sim.results._explaining.summary import duration_line, wrapped
 from sim.results._explaining.sweep import ExplainedSweep
 from sim.results.labels import label, sentence
 from sim.results.regret import REGRET_TITLE, regret_notes, regret_rows
 from sim.results.stats import PairedDifference
-from sim.results.table import sweep_footnotes, sweep_rows, verdict_notes
+from sim.results.table import has_estimates, sweep_footnotes, sweep_rows, verdict_notes
 from sim.results.text import fit_columns, markup, paragraphs
 from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
 
@@ -44,6 +44,7 @@ def details(sweep: ExplainedSweep[RecordedRun]) -> str:
         [
             _title(sweep),
             *lines,
+            *wrapped(_duration_lines(sweep)),
             *wrapped([*sweep_footnotes(sweep), sweep.setup, *sweep.job_summary.splitlines(), sweep.costs]),
             *wrapped(difference_lines(sweep)),
         ],
@@ -60,7 +61,8 @@ def _joined(*blocks: list[str]) -> str:
 
 def _title(sweep: ExplainedSweep[RecordedRun]) -> str:
     count = len(sweep.file.seeds)
-    return f"{sweep.name}: {label(sweep.file.metric).text}, mean over {count} seed{'s' if count > 1 else ''}"
+    metric = label(sweep.file.metric).text + ", estimated" * has_estimates(sweep)
+    return f"{sweep.name}: {metric}, mean over {count} seed{'s' if count > 1 else ''}"
 
 
 def _main_rows(sweep: ExplainedSweep[RecordedRun]) -> list[list[str]]:
@@ -70,6 +72,7 @@ def _main_rows(sweep: ExplainedSweep[RecordedRun]) -> list[list[str]]:
 def _notes(sweep: ExplainedSweep[RecordedRun], basis: str) -> list[str]:
     more = "more: details() in Python, --details in a command, or the report"
     return [
+        *_duration_lines(sweep),
         basis,
         *sweep.job_summary.splitlines(),
         *difference_lines(sweep),
@@ -77,6 +80,16 @@ def _notes(sweep: ExplainedSweep[RecordedRun], basis: str) -> list[str]:
         *verdict_notes(sweep),
         *(f"warning: {line}" for line in sweep.warnings),
     ]
+
+
+def _duration_lines(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
+    """Say how long the job takes with the baseline and with the featured variant."""
+    row = explanation.featured(sweep)
+    lines: list[str] = []
+    for point in row.points if row else (sweep.complete_point(),):
+        if duration := duration_line([run.record for run in sweep.runs(point)]):
+            lines.append(f"{sweep.arm_name(point)}: {duration}".removeprefix(": "))
+    return lines
 
 
 def _conclusion(sweep: ExplainedSweep[RecordedRun]) -> list[str]:

@@ -1,23 +1,12 @@
-"""Decides whether a variant beats its baseline, and how much it biases the training data.
-
-Sweeps, searches and the benchmark share these rules, which refine the statistical verdict of
-`sim.results.stats`:
-
-- Seeds that give identical runs count as one seed.
-- Variants that did unequal work are not ranked.
-- A difference that cost model error could explain is too close to call.
-- A gain or loss that comes with different training data is marked as such.
-"""
+"""Measures how a variant's training data differs from its baseline's, and names the outcome of a comparison."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import nan
 from typing import Any, Final, Literal, TypeAlias, cast
 
-from libra.config._findings.margins import TOO_CLOSE
 from libra.record._summary.data_text import (
     Metrics,
-    compared_length,
     longer_than,
     mean_of,
     percent,
@@ -26,7 +15,7 @@ from libra.record._summary.data_text import (
 from libra.record._summary.sources import by_source
 from sim.results._data.conditions import played_workload
 from sim.results._data.unused import same_outcome
-from sim.results.stats import DECIDED, PairedDifference, Verdict
+from sim.results.stats import Verdict
 
 LENGTH_TOLERANCE: Final = 0.03
 """The relative difference in mean trained sample length up to which two variants count as training on the
@@ -76,8 +65,7 @@ class DataDifference:
         if not known:
             return cls(nan, nan, nan)
         bases, arms = zip(*known, strict=True)
-        length = compared_length([*bases, *arms])
-        base_tokens, arm_tokens = (mean_of(runs, length) for runs in (bases, arms))
+        base_tokens, arm_tokens = (mean_of(runs, "trained_length_mean") for runs in (bases, arms))
         lengths = arm_tokens / base_tokens - 1
         return cls(lengths, discarded_share(arms), discarded_share(bases), *_most_shifted(arms, bases))
 
@@ -135,15 +123,6 @@ def seeds_are_copies(pairs: Sequence[tuple[Metrics, Metrics]]) -> bool:
     return len(pairs) > 1 and all(all(map(same_outcome, pairs[0], pair)) for pair in pairs[1:])
 
 
-def as_one_seed(row: PairedDifference) -> PairedDifference:
-    """Treat a comparison whose seeds gave identical runs as a single sample.
-
-    The result has no confidence interval, and its verdict is "undecided" unless it was "equal".
-    """
-    verdict = "equal" if row.verdict == "equal" else "undecided"
-    return replace(row, low=nan, high=nan, low_percent=nan, high_percent=nan, method="none", verdict=verdict)
-
-
 def copies_warning(workload: Mapping[str, Any]) -> str:
     """Return a warning that all seeds gave the same run, with advice on making them differ.
 
@@ -158,30 +137,6 @@ def copies_warning(workload: Mapping[str, Any]) -> str:
     elif played.get("path"):
         fix = "use a trace with more prompts and without arrival times, or a preset"
     return f"every seed gave the same run, so there is no interval and no verdict; {fix}"
-
-
-def final_verdict(
-    verdict: Verdict,
-    change_percent: float,
-    margin_percent: float,
-    data: DataDifference | None = None,
-    unequal_work: str = "",
-) -> tuple[Verdict, str]:
-    """Downgrade a statistical verdict, such as "better", if the comparison is unfair or uncertain.
-
-    Args:
-        margin_percent: The difference that cost model error could explain.
-        data: How the two variants' training data differs.
-        unequal_work: How their amounts of work differ, or "" (see `sim.results.work.unequal_work`).
-
-    Returns:
-        The new verdict, and the reason if the variants cannot be ranked (otherwise "").
-    """
-    if unequal_work:
-        return "unequal work", unequal_work
-    if verdict in DECIDED and abs(change_percent) < margin_percent:
-        return TOO_CLOSE, "its range across the uncertain costs includes 0"
-    return data.qualified(verdict) if data else verdict, ""
 
 
 def is_negligible(verdict: Verdict, change_percent: float) -> bool:

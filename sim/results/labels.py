@@ -17,6 +17,7 @@ _AGREE = "seeds agree"
 HEADLINE: Final = {
     "length_bias": "length bias %",
     "makespan_s": "makespan s",
+    "job_hours": "job h",
     "train_busy_share": "trainer busy %",
     "turn_latency_p95_s": "lat. p95 s",
     "wasted_share": "waste %",
@@ -38,6 +39,10 @@ _NAMES: Final[dict[str, str]] = {
     "trajectories_per_h": "trajectory rate",
     "train_tokens_per_s": "trained context rate",
     "step_s": "step time",
+    "job_hours": "job duration",
+    "job_hours_low": "job duration, low end",
+    "job_hours_high": "job duration, high end",
+    "job_gpu_hours": "job GPU time",
     "num_train_steps": "train steps",
     "num_trained": "trajectories trained",
     "num_trajectories": "trajectories fetched",
@@ -101,7 +106,7 @@ def label(metric: str) -> Label:
     name = _NAMES.get(metric, metric.removesuffix("_s").removeprefix("num_").replace("_", " "))
     if known.unit != "1":
         return Label(name, {"1/h": "trajectories/h"}.get(known.unit, known.unit))
-    if metric.startswith("num_"):
+    if metric.startswith(("num_", "is_")):
         return Label(name, "")
     return Label(name, "%", 100.0)
 

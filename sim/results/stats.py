@@ -34,7 +34,7 @@ if TYPE_CHECKING:  # This import loads pandas, which a run's summary does not ne
 
 Floats: TypeAlias = npt.NDArray[np.float64]
 Better: TypeAlias = Literal["higher", "lower", "neutral"]
-Method: TypeAlias = Literal["bootstrap", "student t", "none"]
+Method: TypeAlias = Literal["bootstrap", "student t", "estimates", "none"]
 Verdict: TypeAlias = Literal[
     "better", "worse", "higher", "lower", "equal", "undecided", "unequal work", "too close to call",
     "better, other data", "worse, other data",
@@ -67,8 +67,8 @@ class PairedDifference:
     - `equal`: Both values are equal on every seed.
     - `undecided`: The interval includes 0 or is missing. A sweep removes it if all seeds gave the same run.
     - `unequal work`: The variants did different amounts of work, so cannot be ranked.
-    - `too close to call`: The cost model's uncertainty could reverse the result, because the range of the
-      difference across the uncertain costs includes 0.
+    - `too close to call`: The cost model's uncertainty could reverse the result, because the difference is
+      within `margin_percent`, or its range across the uncertain costs includes 0.
 
     Attributes:
         others: The values of the other sweep axes, which both share.
@@ -105,6 +105,8 @@ class PairedDifference:
     `cost_high_percent` is the highest.
     """
     cost_high_percent: float | None = None
+    margin_percent: float = 0.0
+    """The difference that the error of the costs could explain."""
     across_costs: str = ""
     """A sentence on how far the difference moves when the uncertain costs are varied, and on which cost
     decides it. Without such a range, it notes that the interval covers only variation between seeds.
@@ -169,7 +171,9 @@ def difference_of_pairs(baseline: Floats, arm: Floats, better: Better) -> dict[s
         "high_percent": high_percent,
         "num_pairs": len(change),
         "method": absolute.method,
-        "verdict": _verdict(change, absolute, better),
+        "verdict": "equal"
+        if len(change) and not change.any()
+        else verdict_of(absolute.low, absolute.high, better),
     }
 
 
@@ -216,12 +220,11 @@ def paired_difference(
     return rows
 
 
-def _verdict(change: Floats, interval: Interval, better: Better) -> Verdict:
-    if len(change) and not change.any():
-        return "equal"
-    if not isfinite(interval.low) or interval.low <= 0.0 <= interval.high:
+def verdict_of(low: float, high: float, better: Better) -> Verdict:
+    """Return what the interval of a difference says."""
+    if not isfinite(low) or low <= 0.0 <= high:
         return "undecided"
-    side: Literal["higher", "lower"] = "higher" if interval.low > 0.0 else "lower"
+    side: Literal["higher", "lower"] = "higher" if low > 0.0 else "lower"
     if better == "neutral":
         return side
     return "better" if side == better else "worse"

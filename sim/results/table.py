@@ -31,12 +31,18 @@ class Sweep(Protocol):
     def at(self, point: Mapping[str, str]) -> Frame: ...
 
 
+def has_estimates(sweep: Sweep) -> bool:
+    """Return whether any of a sweep's simulations stopped early for an estimate."""
+    return "is_estimate" in sweep.frame and bool(sweep.frame["is_estimate"].eq(1).any())
+
+
 def sweep_rows(sweep: Sweep) -> list[list[str]]:
     """Return the rows of a sweep's comparison table, header first, or [] if no run has finished.
 
     Column `n` counts the seeds in each mean.
     """
-    extra = [name for name in HEADLINE if name in sweep.metrics and name != sweep.file.metric]
+    left_out = sweep.file.metric, "makespan_s" if has_estimates(sweep) else "job_hours"
+    extra = [name for name in HEADLINE if name in sweep.metrics and name not in left_out]
     shown = label(sweep.file.metric)
     compared = {(row.axis, _key(sweep, row)): row for row in sweep.differences()}
     marks = {
@@ -81,6 +87,8 @@ def sweep_footnotes(sweep: Sweep) -> list[str]:
         methods = {row.method for row in rows}
         if "student t" in methods:
             notes.append(f"interval: Student t, because a bootstrap needs {MIN_BOOTSTRAP_PAIRS} pairs")
+        if "estimates" in methods:
+            notes.append("interval: that of the estimates, where it is narrower than that of the seeds")
         if any(row.verdict.endswith("other data") for row in rows):
             notes.append(
                 "other data: the arm does not train on what its baseline does; the warnings say by how much"

@@ -1,7 +1,7 @@
 """Counts the head-to-head wins, ties and losses of each pair of policies in a sweep.
 
 Each pair is compared once per combination of the sweep's non-policy axes, seed by seed on the sweep's metric
-(`sim.results.stats.difference_of_pairs`):
+(`sim.results._judging.judge`):
 
 - won, lost: The mean difference is at least 1 %, and its 95 % interval excludes 0.
 - tied: The mean difference is below 1 %, and the interval extends at most 1 % to either side.
@@ -19,7 +19,7 @@ from typing import Final
 
 import numpy as np
 
-from sim.results._verdicts import MARGIN_PERCENT, Outcome, as_one_seed, final_verdict, outcome_of
+from sim.results._verdicts import MARGIN_PERCENT, Outcome, outcome_of
 from sim.results.labels import label
 from sim.results.regret import MAKESPAN, Sweep, policy_axis
 from sim.results.stats import PairedDifference, direction, paired_difference
@@ -78,11 +78,9 @@ def _compare_both_ways(sweep: Sweep, row: PairedDifference) -> list[Duel]:
     arms = row.points[1], row.points[0]
     if not row.num_pairs or sweep.unequal_work(*arms, row.metric) or sweep.trains_on_other_data(*arms):
         return []
-    if sweep.seeds_are_copies(*arms):
-        row = as_one_seed(row)
-    percent, width = row.relative_percent, (row.high_percent - row.low_percent) / 2
-    verdict, _ = final_verdict(row.verdict, percent, sweep.cost_margin_percent(*arms, row.metric))
-    outcome = outcome_of(verdict, percent, width)
+    found = sweep._judgement(*row.points, row.metric)  # pyright: ignore[reportPrivateUsage]
+    percent, width = found.percent, (found.statistics["high_percent"] - found.statistics["low_percent"]) / 2
+    outcome = outcome_of(found.verdict, percent, width)
     return [
         Duel(row.point, row.baseline_point, row.others, outcome, percent, width),
         Duel(

@@ -14,6 +14,7 @@ from libra.core._asynchrony import AGE, stored_batches_ahead
 from libra.core.ids import EndReason
 from libra.migrations.record import with_estimates
 from libra.record._summary.data_text import Metrics, mean_of, percent
+from libra.record._summary.duration_text import is_estimate
 from libra.record.reader import Run
 from sim.results._data.conditions import setting
 from sim.results.labels import number
@@ -134,13 +135,20 @@ def unequal_work(pairs: Sequence[tuple[Work, Work]], metric: str) -> str:
         return "they dropped different numbers of trajectories"
     if any((a.ran_out or b.ran_out) and _differ_beyond_tolerance(a.size, b.size) for a, b in pairs):
         return "their prompts ran out at different steps"
+    if metric in _TOTALS and any(is_estimate(work.metrics) for pair in pairs for work in pair):
+        return "an estimate simulates only a job's first steps; compare job_hours"
     if metric in _TOTALS and any(_differ_beyond_tolerance(a.size, b.size) for a, b in pairs):
         return "they ran different numbers of trajectories"
     return ""
 
 
+def _job_per_run(work: Work) -> float:
+    """Return how many times as many steps the job has as the run, which is 1 unless the run is an estimate."""
+    return work.planned_steps / work.num_steps if is_estimate(work.metrics) else 1.0
+
+
 def _trained_as_many(pair: tuple[Work, Work]) -> bool:
-    first, second = (work.metrics.get("num_trained", 0) for work in pair)
+    first, second = (work.metrics.get("num_trained", 0) * _job_per_run(work) for work in pair)
     return first > 0 and second > 0 and not _differ_beyond_tolerance(first, second)
 
 

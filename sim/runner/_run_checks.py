@@ -31,6 +31,12 @@ _WITHOUT_HISTORY: Final = (
 """The built-in policies known not to remember finished prompts' lengths. Any other policy might."""
 
 
+def history_readers(job: Resolved) -> list[str]:
+    """Return the names of the job's policies that may remember the lengths of finished prompts."""
+    kinds = [chosen.entry.kind for chosen in job.policies.values()]
+    return [kind.rpartition(":")[2] for kind in kinds if kind not in _WITHOUT_HISTORY]
+
+
 class RunCheck:
     """Observes the workload during a simulation, then warns of differences from the config.
 
@@ -119,8 +125,7 @@ class RunCheck:
 
     def _epochs(self, view: ClusterView) -> Iterator[str]:
         size = self._source.epoch_size if isinstance(self._source, LimitedSource) else None
-        kinds = [chosen.entry.kind for chosen in self._resolved.policies.values()]
-        readers = [kind.rpartition(":")[2] for kind in kinds if kind not in _WITHOUT_HISTORY]
+        readers = history_readers(self._resolved)
         if readers and size is not None and sum(map(view.count, Place)) - view.count(Place.BACKLOG) > size:
             yield (
                 "later epochs repeat the trace's lengths exactly, so a policy that learns from history "

@@ -8,7 +8,9 @@ from libra.core.views import ClusterView
 from libra.record.directory import read_json
 from sim.model.time_limit import IDLE_LIMIT_S
 
-FINISHED: frozenset[str] = frozenset({EndReason.COMPLETED.value, EndReason.STEPS_DONE.value})
+FINISHED: frozenset[str] = frozenset(
+    each.value for each in (EndReason.COMPLETED, EndReason.STEPS_DONE, EndReason.ESTIMATED)
+)
 """The `exit_reason` values of runs that completed normally."""
 
 

@@ -6,6 +6,7 @@ builds the simulated backend.
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -15,7 +16,7 @@ from libra.config._findings.margins import error_of
 from libra.config._findings.planner_limits import bucket_warnings, unmodelled_warnings
 from libra.config.planning import with_initial_plan
 from libra.config.policies._snapshots import store
-from libra.config.resolved import Resolved
+from libra.config.resolved import Resolved, hash_tree
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
@@ -30,6 +31,7 @@ from libra.record.writer import Level, RunWriter
 from libra.system import compiled
 from libra.workloads._shaping.shared_prefixes import PREFIXES_FILE
 from libra.workloads.opening import NamingSource, workload_files
+from libra.workloads.table import WorkloadSource
 from sim.model.bounds import Samples, makespan_bounds, most_at_once
 from sim.model.clock import to_seconds
 from sim.model.cluster import build_world
@@ -41,6 +43,7 @@ from sim.runner._run_checks import RunCheck
 from sim.runner.assembly import both, evidence_of, make_driver, warm_evidence
 from sim.runner.endings import ending_problem
 from sim.runner.evaluation.steps import StepSimulator
+from sim.runner.extent import Extent
 from sim.runner.inputs._checked import Findings, findings_of
 from sim.runner.inputs._defaults import input_notes
 from sim.runner.locks import only_writer
@@ -70,6 +73,9 @@ def simulate(
     evidence: Sequence[CompletedTrajectory] | None = None,
     watch: Watcher | None = None,
     max_twins: int = 0,
+    num_steps: int = 0,
+    workload: WorkloadSource | None = None,
+    on_estimate: Callable[[str], None] | None = None,
 ) -> tuple[EndReason, dict[str, float]]:
     """Simulate an experiment, write its record to `directory`, and return the end reason and metrics.
 
@@ -82,6 +88,9 @@ def simulate(
         evidence: Trajectory history for the policies, replacing the experiment's. No history is then written.
         max_twins: The maximum number of counterfactual reruns that measure the gain from plan transitions and
             GPU loans (`sim.runner._counterfactuals`). Incompatible with `world`.
+        num_steps: Stop after this many train steps and estimate the job from them, however rough that is.
+        workload: Trajectories to play as they come, instead of the job's own.
+        on_estimate: Called with the job's estimated duration as soon as that is reliable, if the run goes on.
 
     Raises:
         BusyError: If another process is writing the directory.
@@ -96,19 +105,22 @@ def simulate(
     if world is None:
         evaluate = StepSimulator(resolved)
         resolved = with_initial_plan(resolved, evaluate)
-        world = build_world(resolved, evaluate=evaluate)
+        world = build_world(resolved, workload=workload, evaluate=evaluate)
     experiment, limit_s = resolved.experiment, resolved.private["sim"].max_sim_s
     info = _run_info(resolved, known, findings_of(resolved, world.workload))
     notes = [f"workload: {note}" for note in input_notes(resolved, world.workload)]
+    extent = Extent(resolved, world, num_steps=num_steps, has_own_workload=workload is None, level=level)
     warm = warm_evidence(resolved) if evidence is None else evidence
     with (
         only_writer(directory),
         RunWriter(directory, level, training=experiment.training, overwrite=overwrite) as writer,
         evidence_of(resolved, writer.folder if evidence is None else None, on_note, warm) as learnt,
     ):
-        check = RunCheck(resolved, world.workload, keeps_prefixes=level == "full")
-        source = NamingSource(world.workload, writer.add_source_ids, check.note, writer.add_offered_tokens)
-        world = replace(world, workload=source)
+        check = RunCheck(extent.job, world.workload, keeps_prefixes=level == "full")
+        source = NamingSource(
+            extent.world.workload, writer.add_source_ids, check.note, writer.add_offered_tokens
+        )
+        world = replace(extent.world, workload=source)
         _add_inputs(writer, resolved, learnt, level, on_note)
         record = both(check.observing(writer.append), watch.on_step if watch else None)
         log, plans = ChangeLog(), "planning" in resolved.policies
@@ -117,7 +129,9 @@ def simulate(
             record = both(record, log.on_step)
         if _replans(resolved):
             record = both(record, plan_monitor.on_step)
-        driver = make_driver(resolved, world, record, on_progress, learnt)
+        record = both(record, extent.on_step if extent.stops_early or on_estimate else None)
+        driver = make_driver(extent.job, world, record, on_progress, learnt)
+        extent.begin(driver, on_estimate)
         check_reachable(driver.controller.policies)
         if plans:
             log.begin(resolved, driver)
@@ -136,20 +150,20 @@ def simulate(
             problem += stall_hint(
                 dict(zip(resolved.policies, driver.controller.policies, strict=False)), driver.view
             )
-        problem = check.explained(problem)
+        problem = check.explained(problem or extent.problem)
         if problem and not keep_stalled and reason is not EndReason.TIME_LIMIT:
             raise UserError(problem)
         if problem and on_problem is not None:
             on_problem(problem)
         learnt.close()
-        ended = info(reason, [*notes, *learnt.notes])
+        ended = info(reason, [*notes, *learnt.notes, *extent.notes()])
         ended = replace(ended, warnings=(*ended.warnings, *log.warnings, *plan_monitor.warnings()))
         gains: dict[str, float] = {}
         if log.changes and max_twins and not problem:
             verdict = judge(resolved, driver, log.changes, max_twins, warm, on_progress)
             ended = replace(ended, twins=verdict.entry, warnings=(*ended.warnings, *verdict.warnings))
             gains["plan_gain_realised"] = verdict.gain
-        metrics = _close(resolved, writer, driver, check, ended, _host(host, resolved), gains)
+        metrics = _close(resolved, writer, driver, check, ended, _host(host, resolved), gains, extent)
     for note in notes:
         on_note(note)
     return reason, metrics
@@ -185,6 +199,7 @@ def _close(
     ended: RunInfo,
     host: HostInfo,
     gains: dict[str, float],
+    extent: Extent,
 ) -> dict[str, float]:
     replicas = most_at_once((each.plan, each.present) for each in driver.engines.replicas.values())
     done = replace(driver.done(), samples=_samples(resolved, writer, driver))
@@ -199,6 +214,7 @@ def _close(
         host,
         _usage(driver.engines),
         {**bounds, **gains, **driver.evaluation_figures()},
+        partial(extent.figures, ended.exit_reason),
     )
 
 
@@ -256,7 +272,7 @@ def _run_info(
                 *bucket_warnings(resolved),
                 *(unmodelled_warnings(resolved) if _replans(resolved) else ()),
             ),
-            job=findings.marks,
+            job=findings.marks | _trainer_mark(resolved),
             cell=known.cell,
             calibration_id=known.calibration_id or priced_by(resolved),
             cost_methods={} if known.calibration_id else cost_methods(resolved),
@@ -264,6 +280,12 @@ def _run_info(
         )
 
     return info
+
+
+def _trainer_mark(resolved: Resolved) -> dict[str, str]:
+    """Return a hash of the trainer's layout, which is equal for configs that spell the same layout differently."""
+    experiment = resolved.experiment
+    return {"trainer": hash_tree(repr(experiment.train_layout()))[:12]} if experiment.training else {}
 
 
 def _workload_folder(resolved: Resolved) -> str:

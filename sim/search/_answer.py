@@ -15,9 +15,6 @@ def warning_lines(found: Row) -> list[str]:
     lines = [*found.get("warnings", ()), found.get("caveat", "")]
     if "data_difference" in found:
         lines.append(f"the winner trains on other data than the experiment: {found['data_difference']}")
-    if found.get("num_steps_done", 0) < found.get("num_steps", 0):
-        fix = "give the workload more prompts or num_epochs, or lower total_steps"
-        lines.append(f"the prompts ran out at step {found['num_steps_done']}; {fix}")
     return [f"warning: {line}" for line in lines if line]
 
 
@@ -29,23 +26,21 @@ def winner_lines(winner: str, found: Row) -> list[str]:
     """
     basis = f"workload: {found['workload']}"
     simulated = f"{found['throughput']}; simulated times may be {found['step_error_percent']:g} % off"
-    return [f"winner: {winner}", *wrapped([found["gain"], simulated, basis])]
+    return [f"winner: {winner}", *wrapped([found.get("duration", ""), found["gain"], simulated, basis])]
 
 
 def reason_lines(found: Row) -> list[str]:
     """Format the causes of the winning configuration's gain, and how certain that gain is."""
-    verdict = f"verdict: {found['verdict']}; {found['range']}" if "range" in found else ""
+    because = f", because {found['doubt']}" if "doubt" in found else ""
+    verdict = f"verdict: {found['verdict']}{because}; {found['range']}" if "range" in found else ""
     return wrapped([causes_line(found["changes"]), verdict])
 
 
 def closing_lines(found: Row, directory: Path) -> list[str]:
     """Return the table of the winner and its alternatives, and the command that launches the winner."""
     table = columns_of_text(short_choices_table(found["choices"]), left=2, max_cell=40)
-    steps, seeds = found["choice_steps"], found["choice_seeds"]
-    is_same = (steps, seeds) == (found["num_steps"], found["seeds"])
-    title = "" if is_same else f"the choices are simulated for {steps} steps on {len(seeds)} of those seeds"
     notes = wrapped([undecided_legend(found["choices"]), found["trainable"]])
-    return [title, *table, *notes, launch_line(found["launch"], directory)]
+    return ["", *table, *notes, launch_line(found["launch"], directory)]
 
 
 def answer_lines(winner: str, found: Row, directory: Path) -> list[str]:

@@ -1,12 +1,12 @@
 """Chooses how many train steps a search simulates, and estimates the search's duration."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 from math import ceil
 from typing import Final
 
 from libra.config._deriving.table import fewest_steps
 from libra.config.planning import workload_sizes
+from sim.runner.estimating.sample import expected_steps
 from sim.search._confirming import FreshSeeds
 from sim.search._progress import duration
 from sim.search.halving import DEFAULT_STEPS, Round
@@ -24,12 +24,6 @@ _MAX_ON_POLICY_TURNS: Final = 300_000
 are nearly independent, so fewer suffice.
 """
 _MIN_STEPS: Final = 4
-_LONG_RUN_TURNS: Final = 4_000
-_LONG_RUN_SEEDS: Final = 0.6
-"""The fraction of held-out seeds used for alternative configurations whose runs have at least
-`_LONG_RUN_TURNS` turns.
-"""
-_MIN_SEEDS: Final = 3
 
 # CPU times of the uncompiled simulator on an AMD EPYC.
 _TURN_S: Final = 110e-6
@@ -43,7 +37,7 @@ _NUM_CONFIRMED_CHOICES: Final = 5
 
 
 def default_steps(space: Space) -> int:
-    """Return the default for the most train steps that a search simulates per configuration.
+    """Return the default for the most train steps that a search simulates to rank a configuration.
 
     Agentic workloads get fewer steps, because each step has thousands of turns to simulate.
     """
@@ -57,44 +51,29 @@ def default_steps(space: Space) -> int:
     )
 
 
-def choice_runs(space: Space, fresh: FreshSeeds, *, keeps_steps: bool) -> FreshSeeds:
-    """Return the seeds and step count for evaluating the alternatives to a search's best config.
-
-    Long simulations get fewer seeds.
-
-    Args:
-        fresh: The held-out seeds and step count on which the best config was evaluated.
-        keeps_steps: Whether the user has set the step count, which is then kept.
-    """
-    experiment = space.given.experiment
-    steady = max(fresh.num_steps, min(_STEADY_STEPS, experiment.total_steps))
-    runs = fresh if keeps_steps else replace(fresh, num_steps=steady)
-    if runs.num_steps * experiment.batch_size * _mean_turns(space) < _LONG_RUN_TURNS:
-        return runs
-    return runs.first(max(_MIN_SEEDS, ceil(_LONG_RUN_SEEDS * len(runs.seeds))))
-
-
 def expected_duration(
-    space: Space, rounds: Sequence[Round], fresh: FreshSeeds, ranking: Trials, choices: FreshSeeds | None
+    space: Space, rounds: Sequence[Round], fresh: FreshSeeds, ranking: Trials, *, has_choices: bool
 ) -> str:
     """Return a message estimating a new search's CPU time from the number of turns to simulate.
 
     Args:
         fresh: The held-out seeds and steps on which the winner is evaluated.
         ranking: The runner of the simulations that rank the candidates.
-        choices: The seeds and steps for the winner's alternatives, or None if these are skipped.
+        has_choices: Whether the winner's alternatives are searched too.
     """
     batch, whole = space.given.experiment.batch_size, _mean_turns(space)
 
-    def run_s(num_steps: int, turns: float) -> float:
-        return _RUN_S + num_steps * batch * (_TRAJECTORY_S + turns * _TURN_S)
+    def run_s(num_steps: int, turns: float, scale: int = 1) -> float:
+        return _RUN_S + num_steps * batch / scale * (_TRAJECTORY_S + turns * _TURN_S)
 
-    ranking_s = sum(each.num_setups * run_s(each.num_steps, ranking.merged_turns or whole) for each in rounds)
-    winner_s = ranking_s + 2 * len(fresh.seeds) * run_s(fresh.num_steps, whole)
+    turns = ranking.merged_turns or whole
+    ranking_s = sum(each.num_setups * run_s(each.num_steps, turns, ranking.scale) for each in rounds)
+    setup_s = len(fresh.at_first().seeds) * run_s(expected_steps(space.given), whole)
+    winner_s = ranking_s + 2 * setup_s
     text = f"progress: expect the winner after about {duration(winner_s)} of CPU time"
-    if choices is None:
+    if not has_choices:
         return text
-    confirming_s = _NUM_CONFIRMED_CHOICES * len(choices.seeds) * run_s(choices.num_steps, whole)
+    confirming_s = _NUM_CONFIRMED_CHOICES * setup_s
     return f"{text}, and the choices after {duration(winner_s + _CHOICES_PER_RANKING * ranking_s + confirming_s)}"
 
 

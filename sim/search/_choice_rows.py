@@ -2,10 +2,8 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from math import exp, isfinite
+from math import isfinite
 from typing import Any
-
-import numpy as np
 
 from libra.config._findings.concurrency import staleness_window
 from libra.config._findings.statement import placement_of
@@ -13,8 +11,7 @@ from libra.config.planning import workload_sizes
 from libra.config.policies._start_ahead import ahead_limits
 from libra.config.schema import ExperimentConfig
 from sim.results._data.conditions import setup_parts
-from sim.results._verdicts import DataDifference, final_verdict, is_negligible, seeds_are_copies
-from sim.results.stats import difference_of_pairs
+from sim.results._verdicts import is_negligible
 from sim.search._choices import Choice
 from sim.search._confirming import Confirmed
 from sim.search._cost_range import GainRange
@@ -45,9 +42,12 @@ def _sample(winner: Choice) -> str:
     experiment, trials = winner.space.given.experiment, winner.confirmed.trials
     gpus, model, _ = setup_parts(winner.confirmed.record())
     seeds = f"seeds {trials[0].seed} to {trials[-1].seed}" if len(trials) > 1 else f"seed {trials[0].seed}"
+    extent = (
+        "estimated" if any(each.is_estimate for each in winner.confirmed.measurements) else "simulated whole"
+    )
     return (
         f"{model} on {gpus}, {experiment.total_steps:,} steps of {experiment.batch_size:,} "
-        f"trajectories; simulated for {trials[0].num_steps} steps on {seeds}"
+        f"trajectories; {extent} on {seeds}"
     )
 
 
@@ -73,7 +73,6 @@ def _metrics(space: Space, confirmed: Confirmed) -> dict[str, Any]:
     experiment = source.cell(whole_job).resolve().experiment
     has_tools = workload_sizes(space.given).num_turns.max() > 1
     has_sandboxes = has_tools or experiment.start_ahead.enabled
-    hours = confirmed.mean("step_s") * experiment.total_steps / 3600
     return {
         "num_gpus": experiment.cluster.num_gpus,
         "batches_ahead": experiment.batches_ahead,
@@ -81,8 +80,9 @@ def _metrics(space: Space, confirmed: Confirmed) -> dict[str, Any]:
         "tokens_per_s": confirmed.rate,
         "staleness_mean": confirmed.mean("staleness_mean"),
         "staleness_max": max(each.metrics["staleness_max"] for each in confirmed.measurements),
-        "hours": hours,
-        "gpu_hours": hours * experiment.cluster.num_gpus,
+        "hours": confirmed.mean("job_hours"),
+        "gpu_hours": confirmed.mean("job_gpu_hours"),
+        "is_estimate": any(each.is_estimate for each in confirmed.measurements),
     }
 
 
@@ -95,21 +95,15 @@ def _live_sandboxes(experiment: ExperimentConfig) -> int:
 
 
 def _gain(given: Confirmed, own: Confirmed, across: GainRange | None) -> dict[str, Any]:
-    pairs = [(a.metrics, b.metrics) for a, b in zip(given.measurements, own.measurements, strict=True)]
-    num_pairs = 1 if seeds_are_copies(pairs) else len(pairs)
-    found = difference_of_pairs(np.array(given.rates[:num_pairs]), np.array(own.rates[:num_pairs]), "higher")
-    change, margin = found["relative_percent"], across.margin_percent if across else 0.0
-    verdict, _ = final_verdict(found["verdict"], change, margin, DataDifference.of(pairs))
+    found = own.against(given, across and across.ends_percent)
     gain = {
-        "gain_percent": change,
-        "verdict": "equal" if is_negligible(found["verdict"], change) else verdict,
+        "gain_percent": found.percent,
+        "verdict": "equal" if is_negligible(found.verdict, found.percent) else found.verdict,
+        "margin_percent": found.margin_percent,
     }
-    if isfinite(found["low_percent"]):
-        gain |= {"low_percent": found["low_percent"], "high_percent": found["high_percent"]}
+    if isfinite(found.statistics["low_percent"]):
+        gain |= {name: found.statistics[name] for name in ("low_percent", "high_percent")}
     if across:
-        # This table's runs may be longer than those behind the winner's verdict, which shifts the gain.
-        shift = (100 + change) / exp(across.costs.log_gain) / 100
-        gain["cost_low_percent"] = shift * (100 + across.low_percent) - 100
-        gain["cost_high_percent"] = shift * (100 + across.high_percent) - 100
+        gain["cost_low_percent"], gain["cost_high_percent"] = across.ends_percent
         gain["deciding_cost"] = across.costs.largest.cost.name
     return gain

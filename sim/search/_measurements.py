@@ -1,14 +1,11 @@
-"""A simulation trial and its result.
-
-These are separate from `trials` so that an in-memory search need not import the sweep code.
-"""
+"""A simulation that a search asks for, apart from `trials` so that `advise` need not import the sweep code."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from libra.config.resolved import hash_tree
-from libra.core.errors import UserError
+from sim.runner.measuring import Measurement
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +15,7 @@ class Trial:
     Attributes:
         label: A readable description of the setup.
         settings: Config overrides, by dotted key.
+        num_steps: The job's first steps to simulate, or 0 to estimate the whole job.
     """
 
     label: str
@@ -28,27 +26,12 @@ class Trial:
     @property
     def name(self) -> str:
         """The name of the trial's output directory."""
-        return f"setup={hash_tree(self.settings)[:12]},steps={self.num_steps},seed={self.seed}"
-
-
-@dataclass(frozen=True, slots=True)
-class Measurement:
-    """The metrics of a simulation trial, or the error that it failed with.
-
-    Attributes:
-        warnings: The warnings in the run's manifest.
-        cause: The structured form of `error`.
-    """
-
-    metrics: dict[str, float]
-    error: str = ""
-    warnings: tuple[str, ...] = ()
-    cause: UserError | None = None
+        return f"setup={hash_tree(self.settings)[:12]},steps={self.num_steps or 'estimate'},seed={self.seed}"
 
 
 def throughput(measurements: Sequence[Measurement]) -> float:
     """Return the trained tokens per second over all the runs, or 0 if any failed."""
     if any(each.error for each in measurements):
         return 0.0
-    tokens = sum(each.metrics["trained_output_tokens"] for each in measurements)
+    tokens = sum(each.metrics["trained_tokens_per_s"] * each.metrics["makespan_s"] for each in measurements)
     return tokens / sum(each.metrics["makespan_s"] for each in measurements)

@@ -17,12 +17,15 @@ class Progress:
 
     If the bar is disabled, as in a log, a line is printed at the start of each stage and then once a minute.
 
+    Args:
+        estimate_steps: The steps to count for an estimate of the whole job.
+
     Attributes:
         dropouts: A line for each setup that failed or was excluded. Only the first of each kind is printed.
     """
 
-    def __init__(self, bar: Any) -> None:
-        self._bar = bar
+    def __init__(self, bar: Any, estimate_steps: int) -> None:
+        self._bar, self._estimate_steps = bar, estimate_steps
         self._stage = self._leader = ""
         self._num_steps = self._num_done = 0
         self._began_s = self._logged_s = monotonic()
@@ -53,9 +56,10 @@ class Progress:
         """Advance the progress by a finished trial, and record its error, if any."""
         if error:
             self._drop("failed", trial, error)
-        self._num_done += trial.num_steps
+        num_steps = trial.num_steps or self._estimate_steps
+        self._num_done += num_steps
         self._bar.total = self._num_steps = max(self._num_steps, self._num_done)
-        self._bar.update(trial.num_steps)
+        self._bar.update(num_steps)
         if monotonic() - self._logged_s >= _LOG_PERIOD_S:
             count = f"{self._num_done:,} of about {self._num_steps:,} simulated steps"
             self._log("; ".join(filter(None, (f"{self._stage}, {count}", self._leader))))

@@ -7,7 +7,8 @@ from typing import Any, Final
 from libra.core._error_parts import option
 from libra.core.errors import UserError
 from sim.results._verdicts import DataDifference, distortion, distorts_more
-from sim.search.trials import Measurement, Trial, Trials
+from sim.runner.measuring import Measurement
+from sim.search.trials import Trial, Trials
 
 _ACCEPTING: Final = (option("allow_other_data", True), " accepts that")
 _REFUSED: Final = "num_refused_prompts"

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from sim.search._measurements import Measurement, Trial, throughput
+from sim.runner.measuring import Measurement
+from sim.search._measurements import Trial, throughput
 from sim.search.halving import Round, Standings
 from sim.search.setups import Setup
 from sim.search.space import Space

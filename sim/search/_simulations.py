@@ -6,6 +6,7 @@ from typing import Final
 
 from libra.config.resolved import Resolved, hash_tree
 from libra.policies.routing.load_balance import LoadBalanceConfig
+from sim.runner.estimating.sample import expected_steps
 from sim.search._batching import in_next_batch
 from sim.sweeps.execute import Backend, CellResult, Output, is_finished, run_cells
 from sim.sweeps.grid import Cell
@@ -103,6 +104,7 @@ def _job_hash(resolved: Resolved) -> str:
     return hash_tree(tree)
 
 
-def _cost(wanted: Wanted) -> int:
-    is_merged = wanted.resolved.private["sim"].merged_turns > 0
-    return wanted.resolved.experiment.total_steps * (1 if is_merged else _MERGED_SPEEDUP)
+def _cost(wanted: Wanted) -> float:
+    config, experiment = wanted.resolved.private["sim"], wanted.resolved.experiment
+    num_steps = expected_steps(wanted.resolved) if config.estimate else experiment.total_steps
+    return num_steps * (1 if config.merged_turns else _MERGED_SPEEDUP) / config.scale

@@ -18,7 +18,7 @@ from sim.search._batching import together
 from sim.search._changes import changes_of
 from sim.search._choice_rows import overview_of
 from sim.search._choices import Choice, Chooser
-from sim.search._confirming import Confirmed, FreshSeeds, beats
+from sim.search._confirming import Confirmed, FreshSeeds
 from sim.search._cost_range import GainRange, gain_range
 from sim.search._files import write_result, write_setup
 from sim.search._given import AS_GIVEN, GivenSetup, given_setup, is_static
@@ -34,6 +34,7 @@ from sim.search.space import Space
 from sim.search.trials import Trials
 
 _USUAL_EXPLAINING_RUNS: Final = 50
+_MOST_CHOICE_SEEDS: Final = 3
 _NO_RANGE: Final = "its interval covers only seeds, because a run with a raised cost failed"
 
 
@@ -72,12 +73,14 @@ class Stages:
             ranking: The trial runner for the ranking rounds.
             notes: The notes already printed.
         """
-        space, whole = self.space, replace(ranking, merged_turns=0)
+        space, whole, first = self.space, ranking.exact(), self.fresh.at_first()
         checked = SameData(ranking, (AS_GIVEN, {}), self.progress.on_barred, allows_other_data)
         given, raced = together(
-            partial(self.fresh.run, whole, AS_GIVEN, {}, records=True),
-            partial(Race(space, self.rounds, self.fresh, self.progress).run, checked),
+            partial(first.run, whole, AS_GIVEN, {}, records=True),
+            partial(Race(space, self.rounds, first, self.progress).run, checked),
         )
+        given, leader = self.fresh.until_clear(given, raced.confirmed)
+        raced = raced._replace(confirmed=leader)
         found = Found(raced, given, self._winner(raced, given))
         setup, best = found.winner.setup, found.winner.confirmed
         described = described_winner(
@@ -85,11 +88,10 @@ class Stages:
         )
         found.content = described | self._compared(found)
         found.content |= {
-            "seeds": self.fresh.seeds,
-            "num_steps": self.fresh.num_steps,
-            "choice_seeds": self.fresh.seeds,
-            "choice_steps": self.fresh.num_steps,
+            "seeds": [each.seed for each in best.trials],
+            "num_steps": self.rounds[-1].num_steps,
             "merged_turns": raced.checked.trials.merged_turns,
+            "scale": raced.checked.trials.scale,
             "cells": {each.trials[0].label: whole.folder(each.trials[0]).name for each in (given, best)},
             "changes": [],
             "trainable": "",
@@ -113,12 +115,14 @@ class Stages:
             list(dict.fromkeys([setup, *found.raced.standings.ranking()])),
         )
         has_gain = not given.error and best.rates != given.rates
+        fresh = self._seeds_of(found)
         few = replace(self.fresh.first(NUM_SEEDS), num_steps=self.rounds[1].num_steps)
+        ranking_runs = replace(fresh, num_steps=self.rounds[-1].num_steps)
         self.progress.begin("explaining the gain", _USUAL_EXPLAINING_RUNS * few.num_steps, is_logged=False)
         changes, found.across, (trainable, on_training) = together(
-            lambda: changes_of(space, setup, given, best, self.fresh, rough) if has_gain else [],
+            lambda: changes_of(space, setup, given, best, ranking_runs, rough) if has_gain else [],
             lambda: gain_range(given, best, rough, few) if has_gain else None,
-            partial(first_trainable, space, ranking, best.source, self.fresh),
+            partial(first_trainable, space, ranking, best.source, fresh.first(1)),
         )
         if trainable is not None:
             write_setup(self.directory / TRAINABLE_FILE, space, trainable)
@@ -133,38 +137,31 @@ class Stages:
         self._write(found, is_interrupted=True)
         self.progress.print_lines(reason_lines(found.content), file=sys.stdout)
 
-    def choose(self, found: Found, steady: FreshSeeds) -> None:
-        """Search for alternatives to the winning setup, and write their experiment files.
-
-        Args:
-            steady: The seeds and run length for comparing the alternatives. If these differ from the search's
-                own, the winner and the baseline are rerun.
-        """
-        given, winner, fresh = found.given, found.winner, self.fresh
-        if steady != fresh:
-            num_steps = 2 * len(steady.seeds) * steady.num_steps
-            self.progress.begin("repeating the winner for the choices", num_steps, is_logged=False)
-            longer = together(partial(steady.again, given), partial(steady.again, winner.confirmed))
-            if not any(each.error for each in longer):
-                given, winner, fresh = longer[0], replace(winner, confirmed=longer[1]), steady
-        chooser = Chooser(found.raced.checked, self.scope, self.rounds[0].num_setups, fresh, self.progress)
+    def choose(self, found: Found) -> None:
+        """Search for alternatives to the winning setup, and write their experiment files."""
+        given, winner, fresh = found.given, found.winner, self._seeds_of(found)
+        chooser = Chooser(found.raced.checked, self.scope, self.rounds, fresh, self.progress)
         others = chooser.choices(winner, found.raced.standings)
         for choice in others:
             write_setup(self.directory / choice.file, choice.space, choice.setup)
         found.content |= overview_of(given, [winner, *others], found.across, chooser.notes)
-        found.content |= {"choice_seeds": fresh.seeds, "choice_steps": fresh.num_steps}
 
     def finish(self, found: Found) -> None:
         """Mark the result as complete, and print the alternatives and the launch command."""
         self._write(found, is_interrupted=False)
         self.progress.print_lines(closing_lines(found.content, self.directory), file=sys.stdout)
 
+    def _seeds_of(self, found: Found) -> FreshSeeds:
+        """Return the seeds that the winner was confirmed on, or the first of them if they were not asked for."""
+        count = len(found.winner.confirmed.trials)
+        return self.fresh.first(min(count, _MOST_CHOICE_SEEDS) if self.fresh.may_stop else count)
+
     def _winner(self, raced: Raced, given: Confirmed) -> Choice:
         setup, best = raced.standings.ranking()[0], raced.confirmed
         # A static search must return a setup without optimizations, so an experiment that has some cannot
         # win.
         may_win = not given.error and (not self.scope.static or is_static(self.space.given, self.scope.keep))
-        if may_win and (best.error or not beats(best.rates, given.rates)):
+        if may_win and (best.error or not best.against(given).is_gain):
             setup, best = given_setup(self.space.given), given
         if error := next((each.cause or each.error for each in best.measurements if each.error), ""):
             raise UserError((f"the winner ({setup}) failed on a fresh seed: ", error))
@@ -173,12 +170,9 @@ class Stages:
     def _compared(self, found: Found) -> dict[str, Any]:
         """Compare the winner with the baseline, allowing for the gain's uncertainty range if known."""
         given, best, baseline = found.given, found.winner.confirmed, baseline_name(self.space)
-        pairs = [(a.metrics, b.metrics) for a, b in zip(given.measurements, best.measurements, strict=True)]
+        pairs = [(a.metrics, b.metrics) for a, b in zip(given.measurements, best.measurements, strict=False)]
         copies = copies_warning(self.space.given.tree()["workload"]) if seeds_are_copies(pairs) else ""
-        margin = found.across.margin_percent if found.across else 0.0
-        content = confirm(
-            baseline, given.measurements, best.measurements, self.fresh.num_steps, margin, copies
-        )
+        content = confirm(baseline, given, best, found.across, copies)
         if isinstance(found.winner.setup, GivenSetup):
             content["gain"] = content["comparison"] = _no_gain_message(found, baseline)
         elif best.rate < given.rate:

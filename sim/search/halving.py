@@ -14,11 +14,14 @@ from math import ceil, sqrt
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from libra.core.errors import UserError
-from sim.search._measurements import Measurement, Trial, throughput
+from sim.runner.measuring import Measurement
+from sim.search._measurements import Trial, throughput
 from sim.search.space import FAMILIES
 
 DEFAULT_CANDIDATES: Final = 32
 DEFAULT_STEPS: Final = 30
+MOST_SEEDS: Final = 5
+"""The fresh seeds on which a winner is confirmed by default, unless fewer give a clear verdict."""
 _MIN_STEPS: Final = 6
 _NUM_WAVES: Final = 3
 _UNTRIED_GAIN: Final = 1.03

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final
 
-from libra.config._findings.margins import error_of
+from libra.config._findings.margins import FITTED_PERCENT, error_of
 from libra.config.resolved import hash_tree
 from libra.config.schema import ExperimentConfig
 from libra.cost._accuracy import STEP_PERCENT
@@ -28,11 +28,7 @@ _PHASES: Final = {"decoding": (0, 1, 3), "prefill": (2,)}
 
 _NOTABLE_SHARE: Final = 0.01
 """The fraction of a step's time below which a cost is not perturbed."""
-_FITTED_FACTOR: Final = 1.10
-"""The uncertainty factor of a cost that was calibrated on a real run.
-
-Predictions from such calibrations had a median error of 7 %.
-"""
+_FITTED_FACTOR: Final = 1 + FITTED_PERCENT / 100
 _MEASURE: Final = "run {} for a few steps, and then `libra calibrate --run RUN --out costs.yaml`"
 _SYNC_TIMES: Final = (
     "sync.load_fixed_s",

@@ -14,7 +14,7 @@ def describe_data(runs: Sequence[Metrics]) -> str:
     trained, offered = mean_of(runs, "trained_length_mean"), mean_of(runs, "offered_length_mean")
     if not offered > 0:
         return ""
-    against = f"{longer_than(mean_of(runs, 'length_bias'))} those that the workload offered"
+    against = f"{longer_than(trained / offered - 1)} the {offered:,.0f} offered"
     if unknown := mean_of(runs, "num_unknown_lengths"):
         against = (
             f"and the workload offered at least {offered:,.0f} (a bound, because {unknown:,.0f} samples never "
@@ -28,15 +28,6 @@ def describe_data(runs: Sequence[Metrics]) -> str:
         f"{mean_of(runs, 'staleness_mean'):.2f}, and {percent(mean_of(runs, 'wasted_share'))} of the generated "
         f"tokens are wasted{_describe_sources(runs)}"
     )
-
-
-def compared_length(runs: Sequence[Metrics]) -> str:
-    """Return the name of the metric to use for comparing the runs' trained sample lengths.
-
-    This is `steady_length_mean`, or `trained_length_mean` if any run lacks it.
-    """
-    is_known = all(run.get("steady_length_mean", nan) > 0 for run in runs)
-    return "steady_length_mean" if is_known else "trained_length_mean"
 
 
 def trained_shares(runs: Sequence[Metrics]) -> dict[str, float]:

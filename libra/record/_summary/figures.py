@@ -19,6 +19,20 @@ class Metric(NamedTuple):
 
 METRICS: Final[dict[str, Metric]] = {
     "makespan_s": Metric("s", "lower", "Start of the run to its end, whatever ended it."),
+    "job_hours": Metric(
+        "h",
+        "lower",
+        "Duration of the whole job, with all its steps and evaluations; finished simulations only.",
+    ),
+    "job_hours_low": Metric("h", "neutral", "Lower end of its 95 % interval, if it is an estimate."),
+    "job_hours_high": Metric("h", "neutral", "Upper end of that interval."),
+    "job_gpu_hours": Metric("GPU-h", "lower", "The cluster's GPUs times job_hours."),
+    "is_estimate": Metric(
+        "1",
+        "neutral",
+        "1 if the simulation stopped early. The job's hours, step_s and its parts, trained_tokens_per_s and the mean "
+        "lengths are then estimates for the whole job, and all other metrics describe the simulated steps.",
+    ),
     "schedule_bound_s": Metric(
         "s",
         "neutral",
@@ -232,12 +246,6 @@ METRICS: Final[dict[str, Metric]] = {
         "neutral",
         "trained_length_mean over the mean of the offered samples that were not in flight at the end, less 1.",
     ),
-    "steady_length_mean": Metric(
-        "tokens",
-        "neutral",
-        "The mean length of the workload's first num_trained samples, changed by length_bias. Arms are compared by "
-        "it. Where those lengths are unknown, it is trained_length_mean.",
-    ),
     "num_unknown_lengths": Metric(
         "1", "neutral", "Offered samples that never finished in a real run, which cannot know their lengths."
     ),
@@ -336,7 +344,6 @@ OF_STEPS: Final = (
     "offered_length_mean",
     "offered_length_p95",
     "length_bias",
-    "steady_length_mean",
     "num_unknown_lengths",
     "num_trained",
     "num_trained_prompts",
@@ -350,6 +357,12 @@ RANKS: Final = {50: "p50", 95: "p95", 99: "p99", 99.9: "p999", 100: "max"}
 
 BOUNDS: Final = ("schedule_bound_s", "makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
 """The makespan lower-bound metrics, which only a backend that knows the whole workload can supply."""
+
+OF_JOBS: Final = ("job_hours", "job_hours_low", "job_hours_high", "job_gpu_hours", "is_estimate")
+"""The metrics of a whole job's duration, which the simulator supplies."""
+
+ESTIMATED: Final = ("job_hours", "job_gpu_hours", "step_s", "trained_tokens_per_s")
+"""The metrics to which the interval of an estimate applies."""
 
 OF_EVALUATIONS: Final = ("evaluation_s", "evaluation_hold_s", "evaluation_outside_s")
 """The evaluation time metrics. The caller supplies them, because evaluations produce no controller events."""

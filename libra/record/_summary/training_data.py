@@ -71,8 +71,6 @@ class TrainingData:
         trained_mean, offered_mean = mean(trained["tokens"]), mean(lengths)
         settled_mean = mean(lengths[~known["is_in_flight"]])
         factor = trained_mean / settled_mean if settled_mean else nan
-        # For a given seed, the first samples are the same in all variants, however far each has run ahead.
-        first_samples = known[: len(trained)]
         return {
             "num_trained": len(trained),
             "trained_length_mean": trained_mean,
@@ -80,9 +78,6 @@ class TrainingData:
             "offered_length_mean": offered_mean,
             "offered_length_p95": percentile(lengths, 95),
             "length_bias": factor - 1,
-            "steady_length_mean": factor * mean(first_samples["tokens"])
-            if first_samples["is_whole"].all()
-            else trained_mean,
             "num_unknown_lengths": int(np.count_nonzero(~offered["is_whole"])),
             "num_trained_prompts": len(np.unique(trained["group"])),
             "num_untrained_prompts": len(np.setdiff1d(offered["group"], trained["group"])),

@@ -191,7 +191,7 @@ def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
 
 def _joined(chunk: Chunk, rows: Ints, leaders: Ints) -> Chunk:
     """Select the trajectories at `rows`. One that was drawn into its leader's group gets that group's prompt."""
-    taken = _select_trajectories(chunk, rows)
+    taken = select_trajectories(chunk, rows)
     like: Ints = np.where(chunk.group_id[leaders] == taken.group_id, rows, leaders)
     first_turns = chunk.first_turn[like]
     prompt_tokens, prefix_tokens = with_first_prompts(
@@ -227,25 +227,23 @@ class SampledSource:
         self._groups: list[list[int]] = []
         self._next = 0
         if chunks := list(chunks_of(trace)):
-            whole = _concat_chunks(chunks)
+            whole = concat_chunks(chunks)
             recorded = recorded_groups(whole.group_id)
             own = np.array([steps[each] for each in whole.group_id.tolist()]) if steps else None
             drawn = sampled_groups(
                 recorded, whole.prompt_id, lambda members: [sorted(members)], rng, own, trained_groups
             )
-            self._whole = _renumbered(
-                _select_trajectories(whole, np.concatenate(drawn)), [len(each) for each in drawn]
-            )
+            self._whole = reordered(whole, drawn)
             self._groups = recorded_groups(self._whole.group_id)
 
     def next_chunk(self) -> Chunk | None:
         """Return the next chunk of sampled groups, or None at the end."""
         groups = self._groups[self._next : self._next + _GROUPS_PER_CHUNK]
         self._next += len(groups)
-        return _select_trajectories(self._whole, np.concatenate(groups)) if groups else None
+        return select_trajectories(self._whole, np.concatenate(groups)) if groups else None
 
 
-def _concat_chunks(chunks: list[Chunk]) -> Chunk:
+def concat_chunks(chunks: list[Chunk]) -> Chunk:
     """Concatenate chunks, which must all belong to the same run."""
     columns: dict[str, Any] = {}
     for name in (field.name for field in fields(Chunk)):
@@ -258,6 +256,11 @@ def _concat_chunks(chunks: list[Chunk]) -> Chunk:
     if chunks[0].data_source is not None:
         columns["data_source"] = tuple(name for chunk in chunks for name in chunk.data_source or ())
     return replace(chunks[0], **columns)
+
+
+def reordered(whole: Chunk, groups: list[list[int]]) -> Chunk:
+    """Return a run's trajectories in the order of `groups`, which lists each group's rows, with new ids."""
+    return _renumbered(select_trajectories(whole, np.concatenate(groups)), [len(each) for each in groups])
 
 
 def _renumbered(chunk: Chunk, sizes: list[int]) -> Chunk:
@@ -276,7 +279,7 @@ def _renumbered(chunk: Chunk, sizes: list[int]) -> Chunk:
     return replace(chunk, trajectory_id=ids, group_id=group_ids, prefix=tuple(prefix))
 
 
-def _select_trajectories(chunk: Chunk, rows: Ints) -> Chunk:
+def select_trajectories(chunk: Chunk, rows: Ints) -> Chunk:
     """Return a chunk with only the trajectories at `rows`, in that order."""
     counts = np.diff(chunk.first_turn)[rows]
     first_turn = np.concatenate([[0], np.cumsum(counts)])

@@ -10,6 +10,8 @@ from dataclasses import replace
 import numpy as np
 
 from libra.core.ids import REQUEUE_ID_STEP
+from libra.workloads._shaping.representative import RepresentativeSource
+from libra.workloads._shaping.thinning import ThinnedSource
 from libra.workloads.opening import NamingSource
 from libra.workloads.parquet import TRAJECTORY_COLUMNS, TURN_COLUMNS
 from libra.workloads.synthetic import SyntheticSource
@@ -20,9 +22,16 @@ def sample_again(source: WorkloadSource, chunk: Chunk, group_id: int, draw: int)
     """Return the trajectories of group `group_id` after its `draw`-th requeue, as a separate chunk."""
     if isinstance(source, NamingSource):
         return source.named(sample_again(source.source, chunk, group_id, draw))
+    group, own_id = group_of(chunk, group_id), group_id
+    if isinstance(source, RepresentativeSource):
+        own_id = source.original_id(group_id)
+    if isinstance(source, RepresentativeSource | ThinnedSource):
+        source = source.trace
     if isinstance(source, SyntheticSource):
-        chunk = source.redrawn(group_id, draw)
-    group = group_of(chunk, group_id)
+        drawn = group_of(source.redrawn(own_id, draw), own_id)
+        group = replace(
+            drawn, trajectory_id=group.trajectory_id, group_id=group.group_id, prefix=group.prefix
+        )
     return replace(group, trajectory_id=group.trajectory_id + draw * REQUEUE_ID_STEP)
 
 

@@ -6,12 +6,14 @@ Unless `--simulate` sets the number of plans, it is limited by a budget on the t
 from collections.abc import Iterable
 from typing import Final
 
-from libra.planner.evaluation import turns_of_a_plan
+from libra.config.resolved import Resolved
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.sharing import SharedModel, best_shared
 from libra.planner.step_model import Prediction
+from sim.runner.estimating.sample import expected_steps
+from sim.runner.measuring import usual_scale
 
 DEFAULT_PLANS: Final = 3
 _TURN_BUDGET: Final = 400_000
@@ -23,7 +25,7 @@ The analytical model's error is smaller than this.
 """
 
 
-def affordable_plans(problem: Problem, sizes: TrajectorySizes, *, colocates: bool) -> int:
+def affordable_plans(job: Resolved, sizes: TrajectorySizes, *, colocates: bool) -> int:
     """Return how many candidate plans to simulate by default, within a budget of simulated agent turns.
 
     The count covers only disaggregated plans, and excludes the plan in the user's config.
@@ -31,7 +33,8 @@ def affordable_plans(problem: Problem, sizes: TrajectorySizes, *, colocates: boo
     Args:
         colocates: Whether an equal number of colocated plans must also fit the budget.
     """
-    num_plans = int(_TURN_BUDGET / turns_of_a_plan(problem, sizes)) - 1
+    batch_size = job.experiment.batch_size / usual_scale(job.experiment)
+    num_plans = int(_TURN_BUDGET / (expected_steps(job) * batch_size * sizes.num_turns.mean())) - 1
     return max(0, min(DEFAULT_PLANS, num_plans // 2 if colocates else num_plans))
 
 

@@ -114,7 +114,12 @@ def setup_parts(run: Run) -> tuple[str, ...]:
     num_gpus = setting(run, "cluster.num_nodes", 1) * setting(run, "cluster.gpus_per_node", 1)
     given = setting(run, "model_arch_config.name") or run.config.get("model_arch_config", "")
     model = PurePath(given.removesuffix("config.json")).name if isinstance(given, str) else "custom model"
-    names = (setting(run, f"workload.{key}") for key in ("preset", "path", "environment.kind", "kind"))
+    keys = ["preset", "path", "environment.kind", "kind"]
+    if (
+        run.manifest.get("world") != "executor"
+    ):  # A simulation plays a table or a preset in place of the task.
+        keys = ["simulated.preset", "simulated.path", *keys]
+    names = (setting(run, f"workload.{key}") for key in keys)
     workload = PurePath(str(next(filter(None, names), ""))).name
     return f"{num_gpus} x {gpu if isinstance(gpu, str) else find_gpu(gpu).name}", model, workload
 

@@ -1,9 +1,10 @@
 """The summary lines printed under a result's metrics. This module does not load matplotlib."""
 
 import textwrap
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from libra.record._summary.data_text import describe_data
+from libra.record._summary.duration_text import describe_duration, is_estimate
 from libra.record._summary.figures import METRICS
 from libra.record.reader import Run
 from sim.results._data.conditions import costs_line, job_statement, setting, setup_line
@@ -13,6 +14,7 @@ from sim.results._explaining.explanation import mean_bottleneck
 from sim.results.labels import number
 from sim.results.text import MAX_WIDTH
 from sim.results.work import Work, work_warnings
+from sim.runner.extent import SCALE_NOTE, WHOLE_NOTE
 
 _TRAINING_METRICS = (
     "makespan_s",
@@ -31,28 +33,49 @@ _ROLLOUT_METRICS = (
 )
 
 
-def conclusion_lines(run: Run, *, hint: bool = True) -> list[str]:
-    """Return summary lines on the run's duration, setup and bottleneck.
+def duration_line(runs: Sequence[Run]) -> str:
+    """Say how long the runs' job takes, or return "" if none of them has finished it or estimated it."""
+    finished = [run for run in runs if run.summary["job_hours"] >= 0]
+    return describe_duration([run.summary for run in finished], _work(finished[0])) if finished else ""
 
-    `hint` adds a suggested fix, which takes extra simulations.
-    """
-    summary, training = run.summary, bool(setting(run, "train_gpus"))
-    work = f"{number(summary['num_finished'])} trajectories"
-    if training:
-        work = f"{number(summary['num_train_steps'])} train steps"
-    seconds = summary["makespan_s"]
-    hours = f" ({number(seconds / 3600)} h)" if seconds >= 3600 else ""
-    lines = [f"{work} take {number(seconds)} s{hours} and {number(summary['gpu_time_s'] / 3600)} GPU-hours"]
-    if training and summary["num_train_steps"]:
-        lines[0] += f", with {setting(run, 'cost.sync.mode')} weight sync".replace("none weight", "no weight")
-    if (outside_s := summary.get("evaluation_outside_s", 0.0)) > 0:
-        lines.append(f"the evaluations before and after them take another {number(outside_s)} s")
-    lines.append(f"setup: {setup_line([run])}")
-    lines += job_statement([run])
-    lines += change_lines(run)
-    if found := mean_bottleneck([run], simulate=hint):
-        lines.append(f"bottleneck: {found if hint else found.cause}")
-    return lines + _data_lines(run)
+
+def _work(run: Run) -> str:
+    if not setting(run, "train_gpus"):
+        return f"{number(run.summary['num_finished'])} trajectories"
+    steps = setting(run, "total_steps") if is_estimate(run.summary) else run.summary["num_train_steps"]
+    return f"{number(steps)} train steps"
+
+
+def conclusion_lines(run: Run) -> list[str]:
+    """Return summary lines on the job's duration, training data and setup."""
+    summary = run.summary
+    so_far = {"job_hours": summary["makespan_s"] / 3600, "job_gpu_hours": summary["gpu_time_s"] / 3600}
+    lines = [duration_line([run]) or describe_duration([so_far], _work(run))]
+    if (outside_s := summary["evaluation_outside_s"]) > 0:
+        verb = "of which" if summary["job_hours"] >= 0 else "besides which"
+        lines[0] += f", {verb} the first and the last evaluation take {number(outside_s)} s"
+    if setting(run, "train_gpus") and summary["num_train_steps"]:
+        sync = f"{setting(run, 'cost.sync.mode')} weight sync".replace("none weight", "no weight")
+        speed = (
+            f"{number(summary['step_s'])} s, at {number(summary['trained_tokens_per_s'])} trained tokens/s"
+        )
+        lines.append(f"a step takes {speed}, with {sync}")
+    if error := run.manifest.get("cost_error"):
+        lines.append(f"simulated times may be {error['percent']:g} % off")
+    lines += [note for note in run.manifest.get("notes", ()) if note.startswith((WHOLE_NOTE, SCALE_NOTE))]
+    return [
+        *lines,
+        *_data_lines(run),
+        f"setup: {setup_line([run])}",
+        *job_statement([run]),
+        *change_lines(run),
+    ]
+
+
+def bottleneck_lines(run: Run, *, hint: bool) -> list[str]:
+    """Return a line on the run's bottleneck, if it has one. `hint` adds a fix, which may take simulations."""
+    found = mean_bottleneck([run], simulate=hint)
+    return [f"bottleneck: {found if hint else found.cause}"] if found else []
 
 
 def _data_lines(run: Run) -> list[str]:
@@ -63,6 +86,8 @@ def _data_lines(run: Run) -> list[str]:
 def main_metric_lines(run: Run) -> list[str]:
     """Return formatted lines for only the run's headline metrics."""
     names = _TRAINING_METRICS if setting(run, "train_gpus") else _ROLLOUT_METRICS
+    if is_estimate(run.summary):
+        names = ("job_hours", *names[1:])
     return [line for line in metric_lines(run) if line.split()[0] in names]
 
 

@@ -28,7 +28,7 @@ class DrawnSource:
         n_samples: The number of samples per prompt group.
         least: Stop after the pass that reaches this many trajectories, or never if None.
         starts_s: Each trajectory's environment startup time. None spreads that time over the turns.
-        groups: Fixed history indices for every pass, shaped [groups, samples]. None draws them at random.
+        repeats: Whether every pass has the groups of the first, in the same order.
         kept_share: The fraction of groups that survive reward filtering. The others get all-equal rewards.
         has_parts: Keep startup and reward times separate from tool time, as needed to simulate limits on
             their concurrency.
@@ -44,13 +44,13 @@ class DrawnSource:
         n_samples: int,
         least: int | None = None,
         starts_s: Floats | None = None,
-        groups: Ints | None = None,
+        repeats: bool = False,
         kept_share: float = 1.0,
         has_parts: bool = False,
     ) -> None:
         self._has_parts = has_parts
         self._kept_share = kept_share
-        self._groups = groups
+        self._repeats = repeats
         self._starts_s = np.zeros(len(sizes)) if starts_s is None else starts_s
         self._sizes = sizes
         self._least = inf if least is None else least
@@ -63,7 +63,7 @@ class DrawnSource:
         """Return the trajectories of the next pass over the history, or None at the end."""
         if self._num_groups * self._n_samples >= self._least:
             return None
-        groups = self._drawn_groups() if self._groups is None else self._groups
+        groups = self._drawn_groups()
         first_group = self._num_groups
         self._num_passes += 1
         self._num_groups += len(groups)
@@ -78,7 +78,7 @@ class DrawnSource:
         return replace(chunk, reward=np.where(np.repeat(is_kept, groups.shape[1]), np.nan, 0.0))
 
     def _drawn_groups(self) -> Ints:
-        rng = stream(self._seed, "evaluation.groups", self._num_passes)
+        rng = stream(self._seed, "evaluation.groups", 0 if self._repeats else self._num_passes)
         num, n_samples = len(self._by_prompt), self._n_samples
         num_groups = max(1, num // n_samples)
         # Start at a random offset, so that each pass leaves out a different remainder.

@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from libra.config.document import apply_sets, load_document
+from sim.runner.measuring import Measurement
 from sim.search import _budget
 from sim.search._confirming import FreshSeeds
 from sim.search._same_data import SameData
@@ -15,7 +16,7 @@ from sim.search._simplest import prefer_simplest
 from sim.search.halving import fresh_seeds, rounds_of, search
 from sim.search.setups import COST_ROUTER, KV_AWARE, LENDING, PACE, START_AHEAD, STREAMING
 from sim.search.space import Space
-from sim.search.trials import Measurement, Trial, Trials
+from sim.search.trials import Trial, Trials
 from sim.sweeps.execute import Output
 from tests.system.tiny import write_experiment
 

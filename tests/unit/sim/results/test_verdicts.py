@@ -9,9 +9,9 @@ from libra.config._findings.margins import least_certain
 from sim._benchmark.result import BenchmarkResult, Outcome
 from sim._benchmark.suite import Scenario
 from sim.results._verdicts import DataDifference, distorts_more, final_verdict, outcome_of
+from sim.runner.measuring import Measurement
 from sim.search._report import _tie, confirm
 from sim.search.halving import Standings
-from sim.search.trials import Measurement
 
 
 def metrics(length=1000, discarded=0, tokens=10_000):

@@ -1,0 +1,123 @@
+"""Decides how much of a job a simulation covers, and extends its metrics to the whole job."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cached_property
+from typing import Final
+
+from libra.config._workload import workload_of
+from libra.config.resolved import Resolved
+from libra.core.errors import UserError
+from libra.core.ids import EndReason
+from libra.core.step import Step
+from libra.record._summary.duration_text import describe_duration
+from libra.record.writer import Level
+from sim.model.driver import SimDriver, World
+from sim.runner.endings import FINISHED
+from sim.runner.estimating.estimator import Estimator, job_figures
+from sim.runner.estimating.fit import Fit
+from sim.runner.estimating.sample import Sample, reason_for_whole, representative, sample_of
+from sim.runner.scale_model import scale_model
+
+SCALE_NOTE: Final = "this is a scale model"
+WHOLE_NOTE: Final = "the job is simulated whole"
+
+
+class Extent:
+    """The part of a job that one simulation covers: all of it, its first steps, or some of its replicas.
+
+    `sim.estimate` and `sim.scale` select it. Call `begin` before the run, and `on_step` during it.
+
+    Args:
+        num_steps: The train steps after which to stop, whatever `sim.estimate` says.
+        has_own_workload: Whether `world` plays the job's own workload, which may then be reordered.
+
+    Attributes:
+        job: The job to give to the controller.
+        world: The backend to simulate.
+        stops_early: Whether the simulation ends as soon as it has an estimate.
+
+    Raises:
+        UserError: If a scale model is to be recorded in full. Its events are not the job's.
+    """
+
+    def __init__(
+        self, job: Resolved, world: World, *, num_steps: int, has_own_workload: bool, level: Level
+    ) -> None:
+        config = job.private["sim"]
+        if config.scale > 1 and level == "full":
+            raise UserError(
+                "a scale model has no events of the job", key="sim.scale", fix="record only a summary"
+            )
+        self._whole_job, self._num_steps, self._has_own_workload = job, num_steps, has_own_workload
+        self._model = scale_model(job, world)
+        self.job, self.world = self._model.job, self._model.world
+        self._why_whole = ""
+        if config.estimate and not num_steps:
+            self._why_whole = reason_for_whole(job) or (self._sample.unfit if self._sample else "")
+        self.stops_early = (
+            config.estimate and not self._why_whole
+        ) or 0 < num_steps < job.experiment.total_steps
+        self._estimator: Estimator | None = None
+        if self.stops_early and self._model.share == 1 and self._sample and self._sample.groups:
+            self.world = replace(
+                world, workload=representative(self._source, self._sample.groups, job.experiment)
+            )
+
+    @cached_property
+    def _sample(self) -> Sample | None:
+        job = self._whole_job
+        if not self._has_own_workload:
+            return None
+        self._source = workload_of(job.experiment, job.workload_folder, redraws=True)
+        return sample_of(job, self._source)
+
+    def begin(self, driver: SimDriver, on_estimate: Callable[[str], None] | None) -> None:
+        """Start to watch the run. `on_estimate` gets a line with the estimate, if the run does not stop for it."""
+        experiment = self._whole_job.experiment
+
+        def on_ready() -> None:
+            if self.stops_early:
+                driver.stop(EndReason.INTERRUPTED if estimator.problem else EndReason.ESTIMATED)
+            elif estimator.fit and on_estimate:
+                on_estimate(
+                    describe_duration([estimator.duration()], f"{experiment.total_steps:,} train steps")
+                )
+
+        estimator = Estimator(experiment, driver.view, lambda: self._sample, on_ready, self._num_steps)
+        if self.stops_early or (on_estimate and not reason_for_whole(self._whole_job)):
+            self._estimator = estimator
+
+    def on_step(self, step: Step) -> None:
+        """Observe a controller step."""
+        if self._estimator is not None:
+            self._estimator.on_step(step)
+
+    @property
+    def fit(self) -> Fit | None:
+        """The fit to the simulated steps, if the simulation stopped for it."""
+        return self._estimator.fit if self._estimator and self.stops_early else None
+
+    @property
+    def problem(self) -> str:
+        """Why the simulation stopped without an estimate, or ""."""
+        if not (self.stops_early and self._estimator and self._estimator.problem):
+            return ""
+        return f"no estimate: {self._estimator.problem}; run it without an estimate to simulate every step"
+
+    def notes(self) -> list[str]:
+        """Return notes for the run's manifest on what was simulated."""
+        notes = [f"{WHOLE_NOTE}, because {self._why_whole}"] * bool(self._why_whole)
+        if (share := self._model.share) < 1:
+            notes.append(f"{SCALE_NOTE} with {100 * share:.3g} % of the replicas and of each batch")
+        return notes
+
+    def figures(self, reason: EndReason, simulated: dict[str, float]) -> dict[str, float]:
+        """Return a run's metrics, with those of the whole job added or put in place of the simulated ones."""
+        figures = dict(simulated)
+        if reason is EndReason.ESTIMATED and self._estimator is not None:
+            figures |= self._estimator.figures(simulated)
+        elif reason.value in FINISHED:
+            outside_s = simulated["evaluation_outside_s"]
+            figures |= job_figures(self._whole_job.experiment, simulated["makespan_s"], outside_s)
+        return figures | self._model.figures(figures) if self._model.share < 1 else figures

@@ -1,0 +1,118 @@
+"""Measures a candidate setup of a job, for every command that compares setups.
+
+A command that keeps its simulations, such as a sweep, calls `simulate` and reads them with `Measurement.of`.
+The others call `measure`, which does both in a temporary folder.
+"""
+
+import tempfile
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from libra.config.choices import EVERY_KIND
+from libra.config.resolved import Resolved
+from libra.config.schema import ExperimentConfig
+from libra.core.errors import UserError
+from libra.policies.causal.history import CompletedTrajectory
+from libra.record._summary.duration_text import is_estimate
+from libra.record.reader import Run
+from libra.workloads.table import WorkloadSource
+from sim.runner.endings import FINISHED
+from sim.runner.extent import SCALE_NOTE
+from sim.runner.simulation import Watcher, simulate
+
+ESTIMATE: Final[dict[str, Any]] = {"sim.estimate": True}
+"""The setting under which a job is simulated only until its whole duration can be estimated."""
+
+_MODEL_BATCH: Final = 256
+"""The trajectories in a batch of a scale model, by default."""
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """The metrics of one simulation, or the error that it failed with.
+
+    Attributes:
+        manifest: The run's manifest, which has its config and the expected error of its costs.
+        cause: The structured form of `error`.
+    """
+
+    metrics: Mapping[str, float]
+    error: str = ""
+    manifest: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    cause: UserError | None = None
+
+    @classmethod
+    def of(cls, run: Run) -> "Measurement":
+        """Read a simulation's record. One that was cut off counts as failed."""
+        if run.manifest["exit_reason"] not in FINISHED:
+            return cls({}, "the run was cut off at sim.max_sim_s; raise it")
+        return cls(run.summary, manifest=run.manifest)
+
+    @property
+    def warnings(self) -> Sequence[str]:
+        """The run's warnings."""
+        return self.manifest.get("warnings", ())
+
+    @property
+    def is_estimate(self) -> bool:
+        """Whether the simulation stopped early, so that its main metrics are estimates."""
+        return is_estimate(self.metrics)
+
+    @property
+    def is_scaled(self) -> bool:
+        """Whether a scale model was simulated."""
+        return any(note.startswith(SCALE_NOTE) for note in self.manifest.get("notes", ()))
+
+    @property
+    def sampling_error(self) -> float:
+        """The half-width of the estimate's 95 % interval as a fraction, or 0 if the job was simulated whole."""
+        return self.metrics["job_hours_high"] / self.metrics["job_hours"] - 1 if self.is_estimate else 0.0
+
+
+def usual_scale(experiment: ExperimentConfig, model_batch: int = _MODEL_BATCH) -> int:
+    """Return the `sim.scale` at which a job's batches have about `model_batch` trajectories, or 1 for a small job."""
+    return max(1, experiment.batch_size // model_batch)
+
+
+def measure(
+    job: Resolved,
+    settings: Mapping[str, Any] | None = None,
+    *,
+    is_whole: bool = False,
+    scale: int = 1,
+    num_steps: int = 0,
+    workload: WorkloadSource | None = None,
+    evidence: Sequence[CompletedTrajectory] | None = None,
+    watch: Watcher | None = None,
+) -> Measurement:
+    """Estimate the whole job, or simulate it whole if it cannot be estimated. Nothing is stored.
+
+    Args:
+        settings: Config overrides, by dotted key. What Libra chose for the job stays.
+        is_whole: Simulate every step in any case.
+        scale: Simulate one in this many replicas, if a scale model can represent the job.
+        num_steps: Stop after this many train steps, which is enough to rank setups.
+        workload: Trajectories to play instead of the job's own.
+        evidence: The trajectory history to start with, instead of the job's.
+        watch: An observer of the simulation.
+    """
+    try:
+        extent = {"sim.estimate": not is_whole, "sim.scale": scale}
+        job = job.vary({**(settings or {}), **extent}, "the estimate", keeps=EVERY_KIND)
+        with tempfile.TemporaryDirectory(prefix="libra-") as folder:
+            directory = Path(folder, "run")
+            simulate(
+                job,
+                directory,
+                level="summary",
+                keep_stalled=False,
+                evidence=evidence,
+                watch=watch,
+                num_steps=num_steps,
+                workload=workload,
+            )
+            return Measurement.of(Run.open(directory))
+    except UserError as error:
+        return Measurement({}, str(error), cause=error)

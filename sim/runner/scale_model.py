@@ -1,0 +1,179 @@
+"""A scale model of a large job, in which some of its replicas serve the same share of each batch.
+
+Each kept replica has its real size, costs and load. Slots and limits shrink with the batch. The trainer takes the
+time of the whole batch, because each simulated trajectory counts several times. Times are therefore the job's,
+and counts are the model's.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from math import gcd
+from typing import Any, Final, TypeVar
+
+from libra.config._workload import trains_every_group
+from libra.config.choices import EVERY_KIND
+from libra.config.resolved import Resolved
+from libra.core._bookkeeping.ranks import dp_ranks_by_replica, sleeping_together
+from libra.core.ids import Supply
+from libra.workloads._job_load import EpisodeSlots
+from libra.workloads._shaping.thinning import ThinnedSource
+from sim.model.config import FaultConfig
+from sim.model.driver import World
+from sim.model.world._step_time import StepPrice, whole_step_s
+from sim.model.world.plan import Cluster, ReplicaPlan
+
+_FEWEST_REPLICAS: Final = 2
+_FEWEST_GROUPS: Final = 4
+"""The fewest groups in a batch and in flight. With fewer, a model's throughput was off by 120 %."""
+_FEWEST_SLOTS: Final = 8
+"""Queues for fewer slots than this are much longer than the job's."""
+_MAX_MISMATCH: Final = 0.02
+"""How far the shares of the batch and of each kind of replica may differ, as a fraction."""
+
+_RATES: Final = ("trained_tokens_per_s", "train_tokens_per_s", "output_tokens_per_s", "trajectories_per_h")
+_Item = TypeVar("_Item")
+
+
+@dataclass(frozen=True, slots=True)
+class ScaleModel:
+    """The job and the backend to simulate in place of a larger job's.
+
+    Attributes:
+        share: The model's fraction of each batch.
+    """
+
+    job: Resolved
+    world: World
+    share: float = 1.0
+
+    def figures(self, simulated: Mapping[str, float]) -> dict[str, float]:
+        """Return the larger job's rates, given the model's."""
+        return {name: simulated[name] / self.share for name in (*_RATES, "trained_output_tokens")}
+
+
+def scale_model(job: Resolved, world: World) -> ScaleModel:
+    """Return a model with about one in `sim.scale` of the job's replicas, or as few as can represent it.
+
+    A job that no model can represent is returned as it is.
+    """
+    experiment, cluster = job.experiment, world.cluster
+    if job.private["sim"].scale == 1 or cluster is None or not _is_scalable(job, world):
+        return ScaleModel(job, world)
+    num_groups = experiment.batch_size // experiment.n_samples
+    kept = _kept_replicas(job, world, num_groups)
+    if len(kept) == len(world.replicas):
+        return ScaleModel(job, world)
+    kept_groups = round(num_groups * _gpus(kept) / _gpus(world.replicas))
+    share = kept_groups / num_groups
+    waits = (
+        trains_every_group(experiment) and experiment.max_head_offpolicyness <= experiment.batches_ahead + 1
+    )
+    model = replace(
+        _with_whole_trainer(world, cluster, kept, share),
+        replicas=kept,
+        dedicated_replicas=tuple(
+            each.replica_id for each in kept if each.replica_id in world.dedicated_replicas
+        ),
+        workload=ThinnedSource(world.workload, num_groups, kept_groups, keeps_slowest=waits),
+        slots=world.slots and _fewer_slots(world.slots, cluster.num_nodes, share),
+    )
+    return ScaleModel(job.vary(_smaller(job, share), "the scale model", keeps=EVERY_KIND), model, share)
+
+
+def _is_scalable(job: Resolved, world: World) -> bool:
+    """Return whether nothing in the job depends on its absolute size."""
+    return (
+        job.experiment.training
+        and world.workload.supply is Supply.PULL
+        and (world.evaluation, world.max_prompts) == (None, None)
+        and job.private["sim"].faults == FaultConfig()
+        and "planning" not in job.policies
+        and not any(each.entry.is_own for each in job.policies.values())
+    )
+
+
+def _gpus(replicas: Sequence[ReplicaPlan]) -> int:
+    return sum(each.tp for each in replicas)
+
+
+def _is_shared(world: World, replica: ReplicaPlan) -> bool:
+    return world.colocated and replica.replica_id not in world.dedicated_replicas
+
+
+def _kept_replicas(job: Resolved, world: World, num_groups: int) -> list[ReplicaPlan]:
+    """Return the fewest replicas that have the job's mix of sizes and roles, and get whole groups."""
+    experiment, slots = job.experiment, world.slots
+    kinds: dict[tuple[bool, int], list[ReplicaPlan]] = {}
+    for each in world.replicas:
+        kinds.setdefault((_is_shared(world, each), each.tp), []).append(each)
+    in_flight = experiment.max_concurrent_rollouts // experiment.n_samples
+    least = max(1 / job.private["sim"].scale, _FEWEST_GROUPS / min(num_groups, max(1, in_flight)))
+    if slots is not None and world.cluster is not None:
+        limits = (slots.num_calls(world.cluster.num_nodes), slots.rewards)
+        least = max([least, *(_FEWEST_SLOTS / each for each in limits if each)])
+    for count in range(_FEWEST_REPLICAS, len(world.replicas)):
+        share = count / len(world.replicas)
+        sizes = [*map(len, kinds.values()), num_groups]
+        if share >= least and all(
+            abs(round(share * each) / (share * each) - 1) <= _MAX_MISMATCH for each in sizes
+        ):
+            kept = (each for alike in kinds.values() for each in alike[: round(share * len(alike))])
+            return sorted(kept, key=lambda each: each.replica_id)
+    return world.replicas
+
+
+def _smaller(job: Resolved, share: float) -> dict[str, Any]:
+    """Return the settings from which the policies learn the model's sizes."""
+    experiment, n_samples = job.experiment, job.experiment.n_samples
+
+    def whole_groups(count: int) -> int:
+        return max(1, round(count * share / n_samples)) * n_samples
+
+    in_flight = whole_groups(experiment.max_concurrent_rollouts)
+    settings = {"batch_size": whole_groups(experiment.batch_size), "max_concurrent_rollouts": in_flight}
+    if (ahead := experiment.start_ahead).max_environments is not None:
+        waiting = ahead.max_environments - ahead.evaluation_environments - experiment.max_concurrent_rollouts
+        others = ahead.evaluation_environments + round(share * max(0, waiting))
+        settings["start_ahead.max_environments"] = in_flight + others
+    if experiment.trainer.mini_batches > 1:  # The policies only ask whether there are several.
+        num_groups = settings["batch_size"] // n_samples
+        settings["trainer.mini_batches"] = min(experiment.trainer.mini_batches, num_groups)
+    return settings
+
+
+def _fewer_slots(slots: EpisodeSlots, num_nodes: int, share: float) -> EpisodeSlots:
+    """Return the model's share of the slots. Those of the nodes become one pool."""
+    calls, rewards = (each and round(share * each) for each in (slots.num_calls(num_nodes), slots.rewards))
+    calls_per_s = slots.calls_per_s and share * slots.calls_per_s
+    return replace(slots, calls=calls, calls_per_node=None, calls_per_s=calls_per_s, rewards=rewards)
+
+
+def _with_whole_trainer(world: World, cluster: Cluster, kept: Sequence[ReplicaPlan], share: float) -> World:
+    """Return the backend with a trainer that takes the whole batch's time for the model's `share` of it."""
+    layout, ranks_each = cluster.train_layout, 1
+    if world.colocated:
+        # The controller sees one DP rank for each set of the kept replicas that sleep together.
+        places = [
+            (each.replica_id, each.tp, each.node_id) for each in world.replicas if _is_shared(world, each)
+        ]
+        own = [each for each in kept if _is_shared(world, each)]
+        num_ranks = gcd(len(sleeping_together(dp_ranks_by_replica(layout, places))), len(own))
+        ranks_each = layout[3] // num_ranks
+        layout = (_gpus(own) // num_ranks, 1, 1, num_ranks, 1, 1, *layout[6:])
+
+    def whole(items: Sequence[_Item]) -> list[_Item]:
+        count = round(len(items) / share)
+        return [items[i * len(items) // count] for i in range(count)]
+
+    step_s, part_s, shared_s = world.train_step_s, world.train_part_s, world.train_shared_s
+    return replace(
+        world,
+        cluster=replace(cluster, train_layout=layout),
+        train_step_s=StepPrice(step_s, lambda lengths: whole_step_s(step_s, whole(lengths))),
+        train_part_s=part_s
+        and (lambda lengths, ranks, last: part_s(whole(lengths), ranks * ranks_each, last)),
+        train_shared_s=shared_s
+        and (
+            lambda groups, ranks, streamed, last: shared_s(whole(groups), ranks * ranks_each, streamed, last)
+        ),
+    )
