@@ -1,14 +1,29 @@
-"""Process-wide settings that speed up CLI startup. The Python API does not apply them."""
+"""Settings that speed up imports. Only the commands keep them for the whole process."""
 
 import gc
 import os
+from importlib import import_module
+from types import ModuleType
+from typing import Final
+
+_RARE_COLLECTIONS: Final = (250_000, 20, 100)
+"""With the default thresholds, garbage collection takes a quarter of the import time."""
 
 
 def start_quickly() -> None:
     """Tune garbage collection and OpenBLAS for faster imports. Call this before importing numpy."""
-    # With the default thresholds, garbage collection takes a quarter of the import time.
-    gc.set_threshold(250_000, 20, 100)
+    gc.set_threshold(*_RARE_COLLECTIONS)
     calm_blas()
+
+
+def imported_quickly(name: str) -> ModuleType:
+    """Import a module with rare garbage collections, and restore the caller's thresholds."""
+    before = gc.get_threshold()
+    gc.set_threshold(*_RARE_COLLECTIONS)
+    try:
+        return import_module(name)
+    finally:
+        gc.set_threshold(*before)
 
 
 def calm_blas() -> None:

@@ -1,15 +1,20 @@
 """Warnings that tell users of the Python API when a result could be misleading."""
 
+from __future__ import annotations
+
 import logging
 import warnings
 from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 from libra.core.errors import ResultWarning
 from libra.core.events import RunStarted
 from libra.record.results.run import RecordedRun
-from sim.results import RunResult, SweepResult
 from sim.runner.endings import cells_cut_off, cut_off_message
-from sim.sweeps.execute import CellResult
+
+if TYPE_CHECKING:  # A single run does not import the sweeps.
+    from sim.results import RunResult, SweepResult
+    from sim.sweeps.execute import CellResult
 
 
 def warn_of_run(result: RunResult) -> None:

@@ -1,21 +1,20 @@
 """Compares individual runs side by side, and reports differences in their setup, length or data."""
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from math import isfinite, nan
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import pandas as pd
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
 from libra.config._sources.env_table import TASKS, VARIABLES
 from libra.core._layouts import gpus_of, name_of
 from libra.record._summary.duration_text import is_estimate
 from libra.record._summary.metrics import METRICS
 from libra.record.reader import Run
-from libra.record.results._plots.steps import plot_steps
 from sim.results._data.conditions import job_statement, played_workload, sample_line, setting, setup_parts
 from sim.results._data.job_differences import job_difference
 from sim.results._data.leading import LEADING, leading_first
@@ -24,9 +23,12 @@ from sim.results._explaining.summary import wrapped
 from sim.results._report_folder import report_folder
 from sim.results._verdicts import LENGTH_TOLERANCE
 from sim.results.labels import change_in_words, label, number
-from sim.results.report import _parts, page
 from sim.results.text import fit_columns, markup, paragraphs
 from sim.results.work import Work, unequal_work
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 _SETUP_KEYS: Final = (
     "train_gpus",
@@ -56,10 +58,14 @@ class Comparison(pd.DataFrame):
         self, *, window_s: tuple[float, float] | None = None, ax: Axes | Sequence[Axes] | None = None
     ) -> Figure:
         """Plot each run's replica load, trainer activity and stragglers over time, on shared scales."""
+        from libra.record.results._plots.steps import plot_steps
+
         return plot_steps(self._runs, window_s=window_s, ax=ax)
 
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` into `out`, by default `runs/comparison-report`, and return its path."""
+        from sim.results.report import _parts, page
+
         folder = report_folder(out, None, "comparison")
         files: dict[str, bytes] = {}
         sections = [self._repr_html_(), page.section("Steps", *_parts.explanation(self._runs, files))]

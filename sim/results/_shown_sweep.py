@@ -1,19 +1,15 @@
 """Tables and plots of a sweep. Simulations that were cut off are excluded from aggregate plots."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
 from libra.core.errors import UserError
-from libra.record.results._plots.gpu_time import plot_gpu_time
-from libra.record.results._plots.latency import plot_latency_cdf, turn_latencies
-from libra.record.results._plots.steps import plot_steps
-from libra.record.results._plots.style import colours_of
-from sim.results import _curves, _sweep_text
+from sim.results import _sweep_text
 from sim.results._data.conditions import (
     basis_line,
 )
@@ -23,11 +19,12 @@ from sim.results._explaining.sweep import ExplainedSweep
 from sim.results._naming import Arm, points_of
 from sim.results._shown_run import ShownRun
 from sim.results.labels import label
-from sim.results.plots._curves import plot_curves
-from sim.results.plots.differences import plot_differences
-from sim.results.plots.throughput import plot_bars
 from sim.results.regret import MAKESPAN, makespan_frame, policy_axis
 from sim.results.table import sweep_footnotes, sweep_rows
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 ShownRunT = TypeVar("ShownRunT", bound=ShownRun, covariant=True)
 
@@ -67,10 +64,14 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         return sweep_footnotes(self)
 
     def _colours(self, axis: str) -> dict[str, str]:
+        from libra.record.results._plots.style import colours_of
+
         return colours_of(self.file.axes.get(axis, [self.name]))
 
     def plot_differences(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
         """Plot each variant's paired difference from the baseline, with its interval and a dot per seed."""
+        from sim.results.plots.differences import plot_differences
+
         chosen = self._metric(metric)
         rows = self.differences(chosen)
         seeds = []
@@ -95,6 +96,9 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
             paired: Plot the difference from the baseline in percent, with the intervals that the verdicts
                 use.
         """
+        from sim.results import _curves
+        from sim.results.plots._curves import plot_curves
+
         chosen, along = self._metric(metric), _curves.setting_named(setting, self._settings)
         values = _curves.changes(self, chosen) if paired else _curves.means(self, chosen)
         quantity = f"difference in {label(chosen).name} [%]" if paired else label(chosen).text
@@ -117,6 +121,8 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
             point: The variant. The default is the one that the sweep's summary highlights.
             against: The variant to compare with. The default is the baseline.
         """
+        from libra.record.results._plots.steps import plot_steps
+
         row = explanation.featured(self)
         arm = self.complete_point(row.points[1] if row and point is None else point)
         baseline = row.points[0] if row and point is None else arm | dict(self.file.baseline)
@@ -127,6 +133,8 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
 
     def plot_gpu_time(self, points: Sequence[Arm] | Arm | None = None, *, ax: Axes | None = None) -> Figure:
         """Plot each variant's GPU time by activity as a stacked bar."""
+        from libra.record.results._plots.gpu_time import plot_gpu_time
+
         frame = self.gpu_time(points)
         return plot_gpu_time(frame, *explanation.gpu_time_unit(frame), ax=ax)
 
@@ -135,6 +143,8 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
 
         See `sim.results.plots.plot_bars`.
         """
+        from sim.results.plots.throughput import plot_bars
+
         chosen = self._metric(metric)
         shown = label(chosen)
         frame = self.frame if self.axis else self.frame.assign(sweep=self.name)
@@ -159,6 +169,8 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         Raises:
             UserError: If no sweep axis changes the router.
         """
+        from sim.results.plots.throughput import plot_bars
+
         axis = policy_axis(self)
         if not axis:
             raise UserError(f"{self.directory}: no axis changes the router, so there is no regret to plot")
@@ -184,6 +196,8 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
             **others: The values at which to fix the other axes, as `axis=value`. Each defaults to its
                 baseline, or else its first value.
         """
+        from libra.record.results._plots.latency import plot_latency_cdf, turn_latencies
+
         chosen = self.complete_point(others)
         at = {axis: chosen[axis] for axis in self.other_axes}
         parts: dict[str, Any] = {}

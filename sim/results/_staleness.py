@@ -1,23 +1,26 @@
 """The result of `sim.sweep_staleness`, which compares throughput with the staleness of trained samples."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from math import inf, isnan
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import pandas as pd
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
 from libra.core._asynchrony import NO_AGE_LIMIT
 from libra.core._averages import mean
 from libra.record.frames import Frame
 from sim.results._data.conditions import job_statement, sample_line
 from sim.results._explaining.summary import wrapped
-from sim.results.plots._staleness import plot_staleness
 from sim.results.sweep import SweepResult
 from sim.results.text import columns_of_text, markup, paragraphs
 from sim.results.work import Work
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 AXIS: Final = "limits"
 _THROUGHPUT: Final = "trained_tokens_per_s"
@@ -113,6 +116,8 @@ class StalenessResult:
 
     def plot(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
         """Plot throughput against mean and maximum staleness, with a line for each `max_batches_ahead`."""
+        from sim.results.plots._staleness import plot_staleness
+
         return plot_staleness(self.frame, ax)
 
     def _table(self) -> list[list[str]]:

@@ -9,7 +9,6 @@ from sim.results._data.sweep_files import (
 from sim.results._naming import Arm
 from sim.results._report_folder import report_folder
 from sim.results._shown_sweep import ShownSweep
-from sim.results.report.build import report_of
 from sim.results.run import RunResult
 
 
@@ -32,6 +31,8 @@ class SweepResult(ShownSweep[RunResult]):
             point: The variant to explain. Defaults to the best one with a custom policy, or else the largest
                 win.
         """
+        from sim.results.report.build import report_of
+
         own = self.directory if read_sweep_file(self.directory) == self.file else None
         return report_of(self._about(point), self.directory, report_folder(out, own, self.name))
 

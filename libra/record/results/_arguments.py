@@ -5,9 +5,12 @@ from collections.abc import Sequence
 from math import isfinite
 from numbers import Real
 from pathlib import Path
-from typing import Any, NoReturn, cast
+from typing import Any, Literal, NoReturn, TypeAlias, cast
 
 from libra.core.errors import UserError
+
+Colour: TypeAlias = Literal["age", "group"]
+"""What the colour of a turn shows in a Gantt chart."""
 
 
 def refuse(name: str, value: object, fix: str) -> NoReturn:

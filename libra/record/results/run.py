@@ -1,27 +1,29 @@
 # pyright: standard
-"""The tables, metrics and plots of one recorded run."""
+"""The tables, metrics and plots of one recorded run.
+
+Each plot is imported when it is drawn, because matplotlib takes longer to load than a small run to simulate.
+"""
+
+from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 import pandas as pd
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
 from libra.record._moves import moves
 from libra.record._summary.sources import BY_SOURCE, by_source
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from libra.record.results._arguments import check_window, folder_of, refuse
+from libra.record.results._arguments import Colour, check_window, folder_of, refuse
+from libra.record.results._downtime import outages, weight_loads
 from libra.record.results._gpu_time import gpu_time_frame, gpu_time_unit
-from libra.record.results._plots.gantt import Colour, plot_gantt
-from libra.record.results._plots.gpu_time import plot_gpu_time
-from libra.record.results._plots.latency import plot_latency_cdf, turn_latencies
-from libra.record.results._plots.pools import plot_pools
-from libra.record.results._plots.steps import plot_steps
-from libra.record.results._plots.utilisation import outages, plot_utilisation, weight_loads
 from libra.record.results._steps import decisions, stragglers
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 
 class RecordedRun:
@@ -135,6 +137,8 @@ class RecordedRun:
 
     def plot_gpu_time(self, *, ax: Axes | None = None) -> Figure:
         """Plot the run's GPU time by activity as a stacked bar."""
+        from libra.record.results._plots.gpu_time import plot_gpu_time
+
         frame = self.gpu_time()
         return plot_gpu_time(frame, *gpu_time_unit(frame), ax=ax)
 
@@ -142,6 +146,8 @@ class RecordedRun:
         self, *, colour: Colour = "age", window_s: tuple[float, float] | None = None, ax: Axes | None = None
     ) -> Figure:
         """Plot a Gantt chart of the turns on each replica."""
+        from libra.record.results._plots.gantt import plot_gantt
+
         if not isinstance(colour, str) or colour not in get_args(Colour):
             refuse("colour", colour, f"give {' or '.join(map(repr, get_args(Colour)))}")
         check_window(window_s)
@@ -161,18 +167,26 @@ class RecordedRun:
 
         Migrations of trajectories between replicas are marked.
         """
+        from libra.record.results._plots.steps import plot_steps
+
         return plot_steps({self.name: self.record}, window_s=window_s, ax=ax)
 
     def plot_utilisation(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
         """Plot rollout GPU utilisation over time for each TP size."""
+        from libra.record.results._plots.utilisation import plot_utilisation
+
         return plot_utilisation(self.turns, self.replicas, self.loads, self.outages, ax=ax)
 
     def plot_pools(self, *, ax: Axes | None = None) -> Figure:
         """Plot the number of GPUs in each role, such as training or rollout, over time."""
+        from libra.record.results._plots.pools import plot_pools
+
         return plot_pools(self.record.pools, self.record.plans, self.record.end_s, ax=ax)
 
     def plot_latency_cdf(self, *, ax: Axes | None = None) -> Figure:
         """Plot the CDF of turn latency, overall and for each TP size."""
+        from libra.record.results._plots.latency import plot_latency_cdf, turn_latencies
+
         parts = {"all turns": turn_latencies(self.turns)}
         degrees = self.turns.groupby("tp", sort=True)
         if degrees.ngroups > 1:

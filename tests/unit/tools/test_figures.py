@@ -179,7 +179,7 @@ def test_a_simulated_figure_depends_on_all_code_between_the_job_and_its_verdict(
         "libra/record/_summary/metrics.py",
         "sim/runner/simulation.py",
         "sim/results/stats.py",
-        "sim/api.py",
+        "sim/api/_run.py",
     )
     hashed = {file for folder in SIMULATOR for file in _files(ROOT / folder)}
     assert {ROOT / each for each in passed} <= hashed

@@ -11,7 +11,7 @@ the figure. Each train step's last trajectory to finish is always kept.
 from collections.abc import Collection
 from dataclasses import dataclass
 from heapq import heappop, heappush
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -24,6 +24,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Rectangle
 
 from libra.record.frames import Frame
+from libra.record.results._arguments import Colour
 from libra.record.results._plots.crowding import labels_of
 from libra.record.results._plots.style import (
     IDLE,
@@ -38,8 +39,6 @@ from libra.record.results._plots.style import (
     styled,
 )
 from libra.record.results._steps import stragglers
-
-Colour: TypeAlias = Literal["age", "group"]
 
 MAX_BARS: Final = 300
 """The maximum number of bars to draw for one replica."""

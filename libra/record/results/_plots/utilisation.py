@@ -36,27 +36,6 @@ NO_LOADS = pd.DataFrame({"replica_id": [], "started_s": [], "finished_s": []}, d
 NO_OUTAGES = NO_LOADS
 
 
-def weight_loads(events: Frame) -> Frame:
-    """Extract the replicas' weight loads from the event table, as `replica_id`, `started_s` and `finished_s`."""
-    loads = events[events["type"] == "WeightsLoaded"]
-    return loads[["replica_id", "started_s", "finished_s"]].astype(np.float64).reset_index(drop=True)
-
-
-def outages(events: Frame) -> Frame:
-    """Extract replica downtime from the event table, as `replica_id`, `started_s` and `finished_s`.
-
-    An outage begins when a replica fails or stops, and lasts until it is ready again or the run ends.
-    """
-    known = events[events["type"].isin(["ReplicaReady", "ReplicaLost", "ReplicaStopped"])]
-    rows: list[tuple[float, float, float]] = []
-    for replica_id, own in known.groupby("replica_id", sort=True):
-        ends = [*own["t_s"].iloc[1:], float(events["t_s"].iloc[-1])]
-        for kind, start_s, end_s in zip(own["type"], own["t_s"], ends, strict=True):
-            if kind != "ReplicaReady":
-                rows.append((float(replica_id), float(start_s), float(end_s)))
-    return pd.DataFrame(rows, columns=NO_OUTAGES.columns, dtype=np.float64)
-
-
 def time_mean(starts: Floats, ends: Floats, edges: Floats, cap: float = np.inf) -> Floats:
     """Return the time-averaged number of active intervals [start, end) in each bin between `edges`.
 

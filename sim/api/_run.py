@@ -1,0 +1,102 @@
+"""The call `sim.run`."""
+
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from libra.config._sources.arguments import Experiment, Policy
+from libra.core._keywords import explains_keywords
+from libra.core.errors import ResultWarning, UserError
+from libra.core.ids import EndReason
+from libra.record.writer import Level
+from sim._calls.job_check import given_job
+from sim._calls.one_run import simulate_into
+from sim._calls.warnings import warn_of_run
+from sim.api._arguments import check_level
+from sim.api._folders import delete_when_unreferenced, discard, output_folder
+from sim.results import RunResult
+from sim.results._progress import simulated_time
+from sim.runner.provenance import provenance
+from sim.sweeps._isolation import global_random_state
+from sim.sweeps.grid import entries_of
+
+_GLOBAL_RANDOM = (
+    "a policy drew from the global random generator, so the same seed will not repeat this run; draw from the rng "
+    "that its constructor gets"
+)
+
+
+@explains_keywords
+def run(
+    experiment: Experiment,
+    policy: Policy | None = None,
+    *,
+    config: Any = None,
+    set: Mapping[str, Any] | None = None,
+    seed: int | None = None,
+    out: str | Path | None = None,
+    record: Level = "full",
+    admission: Policy | None = None,
+    planner: Policy | None = None,
+    fresh: bool = False,
+    training: Policy | None = None,
+) -> RunResult:
+    """Simulate one job, and return its metrics, tables and plots.
+
+    A run that reaches the time limit `sim.max_sim_s` is returned with a warning.
+
+    Args:
+        experiment: The job, as the path of a YAML file, the name of an example, or a mapping.
+        policy: A router that replaces the job's own. Give a class, a built-in name, `"file.py:Class"`, or a
+            pair of one of these and its settings.
+        config: The settings of the router, or of the only policy given, as a mapping or a config instance.
+        set: Config overrides by dotted key, like `--set`.
+        seed: The random seed. The default is the job's.
+        out: The folder for the run record. By default, a temporary folder lasts as long as the result.
+        record: `"full"` keeps all events, and `"summary"` only the metrics.
+        admission: An admission policy that replaces the job's own.
+        planner: A planner that replaces the job's own.
+        fresh: Whether to replace a run that is already in `out`.
+        training: A training policy that replaces the job's own.
+
+    Raises:
+        UserError: If the input is invalid, or if the run stalls or drops every trajectory.
+        PolicyError: If a policy fails. The policy's exception is the cause, and `out` has the record so far.
+
+    Examples:
+        >>> import sim
+        >>> result = sim.run("tutorial", set={"total_steps": 2})
+        >>> print(result)
+        2 train steps take ...
+    """
+    check_level(record)
+    job = given_job(experiment, policy, config, set, seed, admission, planner, training)
+    job.check_effects()
+    folder, temporary = output_folder(out)
+    directory = folder / "run" if temporary else folder
+    random_state = global_random_state()
+    try:
+        with simulated_time() as on_progress:
+            reason, _, problems = simulate_into(
+                directory,
+                job,
+                fresh=fresh,
+                level=record,
+                provenance=provenance(),
+                keep_stalled=temporary is None,
+                on_progress=on_progress,
+            )
+        result = RunResult(directory)
+    except BaseException:
+        discard(temporary)
+        raise
+    if problems and reason is not EndReason.TIME_LIMIT:
+        raise UserError(f"{problems[0]}; what happened is in {directory}")
+    if problems:
+        warnings.warn(problems[0], stacklevel=3)
+    if global_random_state() != random_state and any(each.is_own for each in entries_of([job])):
+        warnings.warn(_GLOBAL_RANDOM, ResultWarning, stacklevel=3)
+    delete_when_unreferenced(temporary, [result.record])
+    warn_of_run(result)
+    return result

@@ -1,0 +1,160 @@
+"""The call `sim.sweep`."""
+
+import sys
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from libra.config._reading.tree import Document
+from libra.config._sources.arguments import Arms, Experiment, Policy, given_document, put_sweep, say
+from libra.config._sources.backends import BackendName, ChosenBackend, chosen_backend
+from libra.config.policies._snapshots import check_can_travel, is_from_main
+from libra.config.resolved import Resolved
+from libra.core._keywords import explains_keywords
+from libra.record.writer import Level
+from libra.system._usercode.edits import reload_edited
+from libra.system._usercode.snapshot import capture
+from sim._calls.cost_ranges import add_cost_ranges
+from sim._calls.naming import baseline_arm
+from sim._calls.sweep_job import SweepJob
+from sim._calls.sweeping import retired_option_notes, run_sweep
+from sim._calls.warnings import warn_of_sweep
+from sim.api._arguments import BACKENDS, check_level, num_jobs
+from sim.api._folders import delete_when_unreferenced, discard, output_folder
+from sim.results.run import is_search_result
+from sim.runner.provenance import provenance
+from sim.sweeps._choices import Begun
+from sim.sweeps._policy_snapshots import with_policies
+from sim.sweeps._workers.choice import open_backend
+from sim.sweeps.execute import Backend, LocalProcesses
+from sim.sweeps.grid import Cell, entries_of, expand, sweep_name
+from sim.sweeps.inputs import Inputs
+from sim.sweeps.opening import check_worlds, opened_sweep
+
+_WINNER = "winner"
+
+
+@explains_keywords
+def sweep(
+    experiment: Experiment,
+    policies: Arms | None = None,
+    *,
+    seeds: int | Iterable[int] | None = None,
+    baseline: Policy | None = None,
+    metric: str | None = None,
+    set: Mapping[str, Any] | None = None,
+    out: str | Path | None = None,
+    record: Level = "full",
+    jobs: int | None = None,
+    allow_code_change: bool = False,
+    admissions: Arms | None = None,
+    planners: Arms | None = None,
+    fresh: bool = False,
+    trainings: Arms | None = None,
+    backend: BackendName = "local",
+    wait: bool = True,
+) -> SweepJob:
+    """Simulate several variants of a job over several seeds, and return their comparison.
+
+    Each simulation of one variant and seed is a *cell*. If `out` already holds a sweep, the result equals
+    that of a new folder, and only cells with other inputs, code or seeds are simulated. Failed cells are listed in
+    `SweepResult.failed`, and cells that reach `sim.max_sim_s` get the status `time_limit`. Both cause a
+    warning.
+
+    Args:
+        experiment: The job, as in `run`. The axes of its `sweep` block stay. If it is the result of `search`,
+            each axis of policies starts with `winner`, which keeps the winner's policy.
+        policies: The routers to compare, as a list or a mapping by name. They form the axis `policy`.
+        seeds: The number of seeds, or a list of them.
+        baseline: The policy to compare the others with. The default is the first one given.
+        metric: The metric to compare. `libra list metrics` has the names.
+        set: Config overrides by dotted key, like `--set`.
+        out: The sweep's folder. On a cluster it must be shared, and is `runs/NAME` by default.
+        record: `"full"` keeps all events, and `"summary"` only the metrics.
+        jobs: The number of parallel simulations. The default is 1 locally, 100 on Slurm, and one per core on
+            Ray.
+        allow_code_change: Not needed. Cells of other code are always simulated again.
+        admissions: The admission policies to compare, as the axis `admission`.
+        planners: The planners to compare, as the axis `planner`. None stands for no planner.
+        fresh: Whether to delete the cells in `out` first.
+        trainings: The training policies to compare, as the axis `training`.
+        backend: `"local"`, `"slurm"`, `"ray"`, or a mapping such as `{"kind": "slurm", "partition": "cpu"}`
+            or `{"kind": "ray", "address": "head:6379"}`.
+        wait: With False, return as soon as Slurm has queued the job. An interrupt also leaves a Slurm job
+            running.
+
+    Raises:
+        UserError: If the input is invalid, or if every cell fails.
+
+    Examples:
+        >>> import sim
+        >>> routers = ["least_connections", "cmlfq_cost"]
+        >>> result = sim.sweep("reasoning", routers, seeds=2, set={"total_steps": 1})
+        >>> print(result)
+        reasoning: trained output rate [tokens/s], mean over 2 seeds...
+    """
+    check_level(record)
+    chosen = chosen_backend(backend, BACKENDS, wait=wait)
+    jobs = num_jobs(jobs, chosen)
+    reload_edited(experiment, policies, set, admissions, planners, trainings)
+    document = given_document(experiment, set, None)
+    others = {"admissions": admissions, "planners": planners, "trainings": trainings}
+    named = baseline_arm(baseline, [policies, *others.values()])
+    as_is = _WINNER if is_search_result(experiment) else ""
+    put_sweep(document, policies, named, seeds, metric, as_is=as_is, **others)
+    if out is None and chosen.kind != "local":
+        out = Path("runs") / sweep_name(document)
+    begun = Begun() if fresh or out is None else Begun.read(Path(out), document)
+    grid = expand(document, begun)
+    resolved = [cell.resolve() for cell in grid.cells]
+    say([*grid.notes, *retired_option_notes(allow_code_change)])
+    where = _sweep_backend(chosen, jobs, document, grid.cells, resolved)
+    folder, temporary = output_folder(out)
+    directory = folder / "sweep" if temporary else folder
+    try:
+        with opened_sweep(directory, grid, document, provenance(), level=record, fresh=fresh) as output:
+            for warning in grid.warnings:
+                _warn(warning)
+            _, failed = run_sweep(output, grid.cells, where)
+            if wait and chosen.kind == "slurm":
+                SweepJob(directory).wait()
+            if wait:
+                add_cost_ranges(output, grid, where)
+            result = SweepJob(directory)
+    except BaseException:
+        discard(temporary)
+        raise
+    if chosen.kind == "slurm":
+        return result
+    delete_when_unreferenced(temporary, [result, *(cell.record for cell in result.runs({}))])
+    warn_of_sweep(result, failed)
+    return result
+
+
+def _sweep_backend(
+    chosen: ChosenBackend, jobs: int, document: Document, cells: Sequence[Cell], resolved: Sequence[Resolved]
+) -> Backend:
+    """Return the backend for a sweep, after checking that it can run the simulations.
+
+    Call this before creating the sweep's folder.
+    """
+    if chosen.kind == "local":
+        if jobs > 1:
+            check_processes(resolved)
+        return LocalProcesses(jobs)
+    with_policies(cells)
+    check_worlds(resolved)
+    return open_backend(chosen, jobs, document, Inputs.of(resolved), follows=False)
+
+
+def check_processes(resolved: Iterable[Resolved]) -> None:
+    """Raise UserError if a policy class defined in a notebook cannot be sent to worker processes."""
+    if not hasattr(sys.modules["__main__"], "__file__"):
+        for entry in entries_of(resolved):
+            if is_from_main(entry.kind):
+                check_can_travel(capture({entry.kind: entry.policy}), "use jobs=1")
+
+
+def _warn(text: str) -> None:
+    warnings.warn(text, stacklevel=2)
