@@ -9,7 +9,6 @@ from typing import Any, Final, cast
 
 from libra.config._findings.concurrency import staleness_window
 from libra.config._sources.arguments import Experiment
-from libra.config._workload import opened_workload
 from libra.config.choices import is_chosen
 from libra.config.resolved import Resolved
 from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT, limits_label
@@ -19,10 +18,10 @@ from libra.core.errors import ResultWarning, UserError
 from sim import api
 from sim._calls.job_check import given_job
 from sim.results._staleness import AXIS, Limits, StalenessResult
+from sim.runner.measuring import ESTIMATE
 from sim.runner.shortening import first_steps
 
 _IN_FLIGHT: Final = "max_concurrent_rollouts"
-_DEFAULT_STEPS: Final = 24
 
 
 @explains_keywords
@@ -49,7 +48,7 @@ def sweep_staleness(
             training.
         ages: The values to try for the staleness bound `max_head_offpolicyness`, in train steps, with None
             for no limit. Combinations with a bound below `ahead` are skipped.
-        steps: The number of train steps. The default is 24, or fewer if the workload has too few prompts.
+        steps: The number of first train steps to simulate. The default estimates the whole job.
         seeds: The number of seeds, or a list of them.
         set: Config overrides by dotted key, like `--set`.
         out: The sweep's folder.
@@ -63,14 +62,13 @@ def sweep_staleness(
     if not job.experiment.training:
         raise UserError("0, so no sample has an age; give the trainer GPUs", key="train_gpus")
     pairs = _pairs(_checked_ahead(ahead), _checked_ages(ages), job.experiment.sync_interval)
-    num_steps = _affordable_steps(job, pairs[-1].ahead) if steps is None else steps
     points = {limits_label(*pair): _settings(job, pair) for pair in pairs}
     block = {"axes": {AXIS: points}, "baseline": {AXIS: next(iter(points))}}
     # Drop the user's overrides of the swept keys, which would take precedence over the axis.
     kept = {
         key: value for key, value in (set or {}).items() if not any(key in each for each in points.values())
     }
-    settings = kept | first_steps(job, num_steps) | {"sweep": block}
+    settings = kept | (ESTIMATE if steps is None else first_steps(job, steps)) | {"sweep": block}
     with warnings.catch_warnings():
         # Most of the sweep's warnings repeat what the result table shows.
         warnings.simplefilter("ignore", ResultWarning)
@@ -119,26 +117,6 @@ def _pairs(ahead: Sequence[float], ages: Sequence[int], sync_interval: int) -> l
             place=option("ahead", ahead),
         )
     return possible
-
-
-def _affordable_steps(job: Resolved, most_ahead: float) -> int:
-    """Return how many train steps to simulate, keeping `most_ahead` batches of prompts in reserve.
-
-    Without spare prompts, rollout could not run ahead of training in the last steps, which would then wait
-    for stragglers.
-    """
-    batch_size, spare = job.experiment.batch_size, ceil(most_ahead)
-    source, count = opened_workload(job), 0
-    while count < (_DEFAULT_STEPS + spare) * batch_size and (chunk := source.next_chunk()) is not None:
-        count += chunk.num_trajectories
-    num_steps, fewest = min(_DEFAULT_STEPS, count // batch_size - spare), 2 * (spare + 1)
-    if num_steps < fewest:
-        is_real = job.experiment.workload.kind == "environment"
-        raise UserError(
-            f"gives {count // batch_size} batches, and {most_ahead:g} ahead need {fewest + spare}; raise it",
-            key="workload.simulated.num_epochs" if is_real else "workload.num_epochs",
-        )
-    return num_steps
 
 
 def _settings(job: Resolved, limits: Limits) -> dict[str, Any]:

@@ -18,7 +18,7 @@ REPORT_INDEX: Final = ".libra-report.json"
 """The index file that lists a report's files, and the hashes that they have unless they were edited."""
 
 HINTS_FILE: Final = ".libra-hints.json"
-"""A cache of what the settings that were suggested for a run gain."""
+"""A cache of what other settings and layouts would gain for a run."""
 
 _SIDECAR_FILES: Final = (POLICIES_FILE, HINTS_FILE, "host.json", "summary.json")
 _HISTORY_FORMAT: Final = b'"libra evidence '

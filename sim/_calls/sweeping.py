@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 
 from libra.core.errors import UserError
 from sim.results._progress import progress_bar
@@ -16,8 +17,13 @@ def run_sweep(
     backend: Backend,
     *,
     prints_failures: bool = False,
+    estimate_option: str = "",
 ) -> tuple[SweepOutcome, list[CellResult]]:
     """Run or queue a sweep's simulations, and return the outcome counts and the failed results.
+
+    Args:
+        estimate_option: The option that stops at an estimate. If given, each variant's first seed prints its
+            estimate as soon as it has one.
 
     Raises:
         UserError: If every simulation failed.
@@ -32,6 +38,8 @@ def run_sweep(
                 bar.write(f"failed: {result.name}: {result.error}", file=sys.stderr)
         bar.update()
 
+    if estimate_option and cells:
+        output = replace(output, estimates=(cells[0].seed, estimate_option))
     write_jobs(output.directory, cells)
     num_finished = sum(is_finished(output.directory, cell.name) for cell in cells)
     with progress_bar("cell", total=len(cells), initial=num_finished) as bar:

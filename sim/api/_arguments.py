@@ -1,11 +1,13 @@
 """Checks of the arguments that several calls share."""
 
+from collections.abc import Mapping
 from numbers import Integral
-from typing import get_args
+from typing import Any, get_args
 
 from libra.config._sources.backends import ChosenBackend
 from libra.core.errors import UserError
 from libra.record.writer import Level
+from sim.runner.measuring import ESTIMATE
 
 BACKENDS = ("local", "slurm", "ray")
 
@@ -26,3 +28,10 @@ def num_jobs(jobs: int | None, backend: ChosenBackend) -> int:
     if not isinstance(jobs, Integral) or jobs < 1:
         raise UserError(f"jobs={jobs!r}: must be at least 1, as a whole number")
     return int(jobs)
+
+
+def with_estimate(overrides: Mapping[str, Any] | None, estimate: object) -> Mapping[str, Any] | None:
+    """Return the overrides of `set=`, with the setting that `estimate=` stands for."""
+    if not isinstance(estimate, bool):
+        raise UserError(f"estimate={estimate!r:.40}: must be True or False")
+    return {**(overrides or {}), **ESTIMATE} if estimate else overrides

@@ -2,6 +2,7 @@
 
 import warnings
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +14,11 @@ from libra.record.writer import Level
 from sim._calls.job_check import given_job
 from sim._calls.one_run import simulate_into
 from sim._calls.warnings import warn_of_run
-from sim.api._arguments import check_level
+from sim.api._arguments import check_level, with_estimate
 from sim.api._folders import delete_when_unreferenced, discard, output_folder
 from sim.results import RunResult
-from sim.results._progress import simulated_time
+from sim.results._progress import is_watched, simulated_time
+from sim.runner.extent import print_estimate
 from sim.runner.provenance import provenance
 from sim.sweeps._isolation import global_random_state
 from sim.sweeps.grid import entries_of
@@ -41,6 +43,7 @@ def run(
     planner: Policy | None = None,
     fresh: bool = False,
     training: Policy | None = None,
+    estimate: bool = False,
 ) -> RunResult:
     """Simulate one job, and return its metrics, tables and plots.
 
@@ -59,6 +62,8 @@ def run(
         planner: A planner that replaces the job's own.
         fresh: Whether to replace a run that is already in `out`.
         training: A training policy that replaces the job's own.
+        estimate: Whether to stop as soon as the whole job's duration and throughput can be estimated. The tables
+            then have only the simulated steps.
 
     Raises:
         UserError: If the input is invalid, or if the run stalls or drops every trajectory.
@@ -71,6 +76,7 @@ def run(
         2 train steps take ...
     """
     check_level(record)
+    set = with_estimate(set, estimate)
     job = given_job(experiment, policy, config, set, seed, admission, planner, training)
     job.check_effects()
     folder, temporary = output_folder(out)
@@ -86,6 +92,7 @@ def run(
                 provenance=provenance(),
                 keep_stalled=temporary is None,
                 on_progress=on_progress,
+                on_estimate=partial(print_estimate, "estimate=True", "") if is_watched() else None,
             )
         result = RunResult(directory)
     except BaseException:

@@ -33,7 +33,7 @@ def search(
     training: Policy | None = None,
     candidates: int = DEFAULT_CANDIDATES,
     steps: int | None = None,
-    seeds: int = 5,
+    seeds: int | None = None,
     keep: Iterable[str] = (),
     static: bool = False,
     fp8: bool = False,
@@ -59,8 +59,10 @@ def search(
         planner: A planner that every setup uses. With a planner, `colocate` is not varied.
         training: A training policy that every setup uses.
         candidates: The number of setups in the first round. Fewer make the search faster.
-        steps: The number of train steps in the longest simulations.
-        seeds: The number of new seeds on which the winner is confirmed.
+        steps: The number of train steps in the last round of the ranking. The figures that a search reports are
+            always estimates of the whole job.
+        seeds: The number of new seeds on which the winner is confirmed. The default is 2 to 5, as many as a clear
+            verdict needs.
         keep: The aspects that must stay as the job has them, such as `"concurrency"`. `libra search --help`
             lists them.
         static: Whether to vary only the placement, TP size, concurrency and sync mode.

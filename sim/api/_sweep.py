@@ -20,8 +20,9 @@ from sim._calls.naming import baseline_arm
 from sim._calls.sweep_job import SweepJob
 from sim._calls.sweeping import retired_option_notes, run_sweep
 from sim._calls.warnings import warn_of_sweep
-from sim.api._arguments import BACKENDS, check_level, num_jobs
+from sim.api._arguments import BACKENDS, check_level, num_jobs, with_estimate
 from sim.api._folders import delete_when_unreferenced, discard, output_folder
+from sim.results._progress import is_watched
 from sim.results.run import is_search_result
 from sim.runner.provenance import provenance
 from sim.sweeps._choices import Begun
@@ -54,6 +55,7 @@ def sweep(
     trainings: Arms | None = None,
     backend: BackendName = "local",
     wait: bool = True,
+    estimate: bool = False,
 ) -> SweepJob:
     """Simulate several variants of a job over several seeds, and return their comparison.
 
@@ -83,6 +85,7 @@ def sweep(
             or `{"kind": "ray", "address": "head:6379"}`.
         wait: With False, return as soon as Slurm has queued the job. An interrupt also leaves a Slurm job
             running.
+        estimate: Whether each simulation stops as soon as it can estimate the whole job, as in `run`.
 
     Raises:
         UserError: If the input is invalid, or if every cell fails.
@@ -98,7 +101,7 @@ def sweep(
     chosen = chosen_backend(backend, BACKENDS, wait=wait)
     jobs = num_jobs(jobs, chosen)
     reload_edited(experiment, policies, set, admissions, planners, trainings)
-    document = given_document(experiment, set, None)
+    document = given_document(experiment, with_estimate(set, estimate), None)
     others = {"admissions": admissions, "planners": planners, "trainings": trainings}
     named = baseline_arm(baseline, [policies, *others.values()])
     as_is = _WINNER if is_search_result(experiment) else ""
@@ -116,7 +119,7 @@ def sweep(
         with opened_sweep(directory, grid, document, provenance(), level=record, fresh=fresh) as output:
             for warning in grid.warnings:
                 _warn(warning)
-            _, failed = run_sweep(output, grid.cells, where)
+            _, failed = run_sweep(output, grid.cells, where, estimate_option="estimate=True" * is_watched())
             if wait and chosen.kind == "slurm":
                 SweepJob(directory).wait()
             if wait:

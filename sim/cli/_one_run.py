@@ -5,6 +5,7 @@ It avoids importing the sweep code, because imports take most of a short run's t
 
 import argparse
 import sys
+from functools import partial
 from pathlib import Path
 
 from libra.config.resolved import Resolved
@@ -13,6 +14,7 @@ from sim._calls.one_run import simulate_into
 from sim.cli._notes import notes_for
 from sim.cli.loading import load_job
 from sim.results._progress import simulated_time
+from sim.runner.extent import print_estimate
 from sim.runner.provenance import provenance
 from sim.runner.simulation import priced_by
 
@@ -39,6 +41,7 @@ def run(args: argparse.Namespace) -> int:
             level=args.record,
             provenance=provenance(),
             on_progress=on_progress,
+            on_estimate=partial(print_estimate, "--estimate", ""),
             on_note=lambda note: notes.add([f"note: {note}"]),
         )
     if experiment.global_resource_planner.enabled and args.record == "full":

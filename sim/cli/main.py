@@ -132,6 +132,7 @@ def _add_run(verbs: Any) -> None:
     _add_experiment(run)
     run.add_argument("--out", type=Path, metavar="DIR", help="output folder (default: runs/NAME-run)")
     _add_details(run, "notes on the workload and on what Libra chose")
+    _add_estimate(run)
     _add_record(run)
     run.add_argument(
         "--metrics", action="store_true", help="print every metric; summary.json always has them"
@@ -315,6 +316,7 @@ def _add_sweep(verbs: Any) -> None:
             f"--{flag}", action="append", metavar="NAME", help=f"{what}; repeat it to compare several"
         )
     sweep.add_argument("--seeds", type=int, metavar="N", help="number of seeds (default: the job's, or 5)")
+    _add_estimate(sweep)
     _add_record(sweep)
     _add_cell_options(sweep, "sweep")
     sweep.add_argument(
@@ -423,6 +425,14 @@ def _add_experiment(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--show-config", action="store_true", help="print every value and where it came from, then stop"
+    )
+
+
+def _add_estimate(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--estimate",
+        action="store_true",
+        help="simulate only as many steps as an estimate of the whole job needs",
     )
 
 

@@ -1,5 +1,6 @@
 """Decides how much of a job a simulation covers, and extends its metrics to the whole job."""
 
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
@@ -121,3 +122,10 @@ class Extent:
             outside_s = simulated["evaluation_outside_s"]
             figures |= job_figures(self._whole_job.experiment, simulated["makespan_s"], outside_s)
         return figures | self._model.figures(figures) if self._model.share < 1 else figures
+
+
+def print_estimate(option: str, subject: str, text: str) -> None:
+    """Print a running job's estimate above any progress bar, and name the `option` that stops there."""
+    from libra.system._progress_bar import Bar
+
+    Bar.write(f"progress: {subject and f'{subject}: '}{text}; {option} stops here", file=sys.stderr)

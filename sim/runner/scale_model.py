@@ -23,6 +23,10 @@ from sim.model.world._step_time import StepPrice, whole_step_s
 from sim.model.world.plan import Cluster, ReplicaPlan
 
 _FEWEST_REPLICAS: Final = 2
+_FEWEST_SHARED_REPLICAS: Final = 4
+"""The fewest replicas of a job that trains on some of them while others serve. With two, a model's throughput was
+14 % too high.
+"""
 _FEWEST_GROUPS: Final = 4
 """The fewest groups in a batch and in flight. With fewer, a model's throughput was off by 120 %."""
 _FEWEST_SLOTS: Final = 8
@@ -111,7 +115,8 @@ def _kept_replicas(job: Resolved, world: World, num_groups: int) -> list[Replica
     if slots is not None and world.cluster is not None:
         limits = (slots.num_calls(world.cluster.num_nodes), slots.rewards)
         least = max([least, *(_FEWEST_SLOTS / each for each in limits if each)])
-    for count in range(_FEWEST_REPLICAS, len(world.replicas)):
+    takes_turns = experiment.colocate and (experiment.stream_training or experiment.dedicated_replicas)
+    for count in range(_FEWEST_SHARED_REPLICAS if takes_turns else _FEWEST_REPLICAS, len(world.replicas)):
         share = count / len(world.replicas)
         sizes = [*map(len, kinds.values()), num_groups]
         if share >= least and all(

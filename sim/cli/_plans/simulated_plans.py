@@ -2,6 +2,7 @@
 
 import sys
 import time
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import isfinite
 from typing import Any, Final
@@ -134,7 +135,7 @@ class PlanSimulations:
         )
         duration = describe_duration([found.metrics], f"{steps:,} train steps")
         print(f"with it, {duration}{', on a scale model' * found.is_scaled}")
-        figures = {name: value if isfinite(value := found.metrics[name]) else None for name in OF_JOBS}
+        figures = _known(found.metrics, OF_JOBS)
         content: dict[str, Any] = {
             "duration": figures | {"step_s": _step_s(found), "is_scaled": found.is_scaled}
         }
@@ -143,10 +144,7 @@ class PlanSimulations:
             return content
         gain = judge([(given, found)])
         print(f"its throughput is {gain.percent:+z.1f} % against the configured plan: {gain.speed}")
-        ends = {
-            name: end if isfinite(end := gain.statistics[name]) else None
-            for name in ("low_percent", "high_percent")
-        }
+        ends = _known(gain.statistics, ("low_percent", "high_percent"))
         verdict = {
             "gain_percent": gain.percent,
             **ends,
@@ -154,6 +152,10 @@ class PlanSimulations:
             "verdict": gain.speed,
         }
         return content | {"against_configured": verdict}
+
+
+def _known(values: Mapping[str, float], names: Sequence[str]) -> dict[str, float | None]:
+    return {name: values[name] if isfinite(values[name]) else None for name in names}
 
 
 def _step_s(found: Measurement) -> float:

@@ -7,20 +7,19 @@ from typing import Any, Final
 from libra.config._findings.statement import PLACEMENT, placement_of
 from libra.config.planning import configured_plan, plan_settings, problem_of, workload_sizes
 from libra.config.policies.sections import section_key
-from libra.config.resolved import Resolved, hash_tree
+from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.planner.search import solve
 from libra.planner.sharing import SharedModel, best_shared
 from libra.planner.step_model import predict
 from libra.record.reader import Run
-from libra.system._usercode.trust import without_user_code
 from sim.results._data.conditions import setting
 from sim.results._data.job_differences import own_roles
-from sim.results._explaining.reruns import baseline_metrics, shortened, simulated, variant
+from sim.results._explaining.reruns import baseline, remembered, rerun, variant
+from sim.results._judging import judge
 
 _MIN_GAIN: Final = 0.1
 """The minimum relative gain, both predicted and simulated, for a GPU layout to count as better."""
-_RATE: Final = "trained_tokens_per_s"
 _QUEUE: Final = "max_queue_length"
 _UNCONSTRAINED_SIZES: Final = {
     **dict.fromkeys(("train_tp_size", "train_pp_size", "train_dp_size", "train_ep_size"), 0),
@@ -36,10 +35,6 @@ class BetterLayout:
     gain: float
 
 
-_found: dict[str, BetterLayout | None] = {}
-"""A cache by run, because the table and the report need the same result."""
-
-
 def better_layout(run: Run) -> BetterLayout | None:
     """Return a GPU layout that is much faster than the run's, or None.
 
@@ -50,32 +45,30 @@ def better_layout(run: Run) -> BetterLayout | None:
     is_fixed = setting(run, "train_gpus") and not setting(run, "global_resource_planner.enabled")
     if is_chosen or not is_fixed or not run.manifest.get("cost_methods"):
         return None
-    key = hash_tree([run.manifest, str(run.directory)])
-    if key not in _found:
-        try:
-            with without_user_code():
-                _found[key] = _try_plan(run)
-        except (UserError, OSError):
-            return None
-    return _found[key]
+    try:
+        found = remembered(run, "layout", lambda: _try_plan(run))
+    except (UserError, OSError):
+        return None
+    return BetterLayout(*found) if found else None
 
 
-def _try_plan(run: Run) -> BetterLayout | None:
+def _try_plan(run: Run) -> list[Any]:
+    """Return the placement and the gain of the planner's layout, or [] if it is not much faster."""
     # Reading a result must not run user code, so substitute the default policies.
     common: dict[str, Any] = {section_key(role): {} for role in own_roles(run.config)}
     given = variant(run, common)
     if not (plan := _much_better_plan(given)):
-        return None
+        return []
     if plan["train_gpus"] == given.experiment.train_gpus and plan["colocate"] == given.experiment.colocate:
         # Only the placement is reported, so the gain must hold with the user's own trainer settings.
         plan = {key: value for key, value in plan.items() if not key.startswith("trainer.")}
     # A queue limit sized for many replicas would throttle a layout with fewer.
     if hasattr(given.policies["routing"].config, _QUEUE):
         plan[f"{section_key('routing')}.{_QUEUE}"] = given.experiment.max_concurrent_rollouts
-    common |= shortened(run)[0]
-    before = baseline_metrics(run, common)
-    gain = simulated(run, common | plan)[0][_RATE] / before[_RATE] - 1
-    return BetterLayout(placement_of(variant(run, common | plan).tree()), gain) if gain >= _MIN_GAIN else None
+    found = judge([(baseline(run, common), rerun(run, common | plan))])
+    if not (found.is_gain and found.percent >= 100 * _MIN_GAIN):
+        return []
+    return [placement_of(variant(run, common | plan).tree()), found.percent / 100]
 
 
 def _much_better_plan(resolved: Resolved) -> dict[str, Any]:

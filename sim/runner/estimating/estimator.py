@@ -1,7 +1,8 @@
 """Watches a simulation's train steps, and estimates the whole job as soon as they allow it."""
 
 from collections.abc import Callable, Mapping
-from math import nan
+from dataclasses import replace
+from math import hypot, nan
 from typing import Final
 
 import numpy as np
@@ -22,6 +23,12 @@ _CHECK_STEPS: Final = 4
 """After the first steps, the interval is checked this seldom. Checking always would stop at chance lows."""
 _MOST_STEPS: Final = 500
 """A job that has no estimate after this many steps does not settle."""
+
+_END_CYCLES: Final = 0.5
+_END_CYCLES_WITH_DROPS: Final = 2.0
+"""By how many cycles a job's end, where no new groups start, may differ from steady steps. A job that drops slow
+groups has to wait for them there.
+"""
 
 _STEP_PARTS: Final = ("step_rollout_wait_s", "step_publish_s", "step_resize_s", "step_train_s")
 
@@ -84,7 +91,9 @@ class Estimator:
     def _fitted(self) -> Fit:
         experiment = self._experiment
         ends_s, period = np.array(self._ends_s), period_of(experiment)
-        return fit_steps(ends_s, cycle=self._cycle, period=period, total_steps=experiment.total_steps)
+        fit = fit_steps(ends_s, cycle=self._cycle, period=period, total_steps=experiment.total_steps)
+        cycles = _END_CYCLES_WITH_DROPS if self._view.num_groups_discarded else _END_CYCLES
+        return replace(fit, error=hypot(fit.error, cycles * (self._cycle - 1) / experiment.total_steps))
 
     def _try_to_settle(self, count: int) -> None:
         fit, has_cycles = self._fitted(), count >= fewest_steps(self._experiment, self._cycle)

@@ -1,0 +1,68 @@
+"""A scale model against the simulation of every replica."""
+
+import pytest
+
+import sim
+from libra.core.errors import UserError
+
+pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
+
+JOB = {
+    "hardware_config": "H200",
+    "model_arch_config": "Qwen3-1.7B",
+    "cluster": {"num_nodes": 2, "gpus_per_node": 8},
+    "workload": {"kind": "preset", "preset": "dapo_math", "length_scale": 0.1},
+    "total_steps": 3,
+    "batch_size": 512,
+    "n_samples": 4,
+    "max_head_offpolicyness": 1,
+    "train_gpus": 8,
+    "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 8}]},
+}
+COLOCATED = {
+    "colocate": True,
+    "train_gpus": 16,
+    "max_head_offpolicyness": 0,
+    "heterogeneous_rollout": {"instances": [{"tp": 2, "count": 8}]},
+}
+STREAMING = COLOCATED | {
+    "stream_training": True,
+    "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 16}]},
+}
+SLOTS = {"workload": {"kind": "preset", "preset": "search_r1", "length_scale": 0.1, "slots": {"calls": 48}}}
+
+
+def summaries(job):
+    return [sim.run(job, set={"sim.scale": scale}, record="summary").summary for scale in (1, 4)]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{}, COLOCATED, STREAMING, SLOTS],
+    ids=["split", "colocated", "streaming", "slots"],
+)
+def test_a_quarter_of_the_replicas_gives_the_job_s_times_and_throughput(changes):
+    whole, model = summaries(JOB | changes)
+    assert model["num_trained"] == whole["num_trained"] / 4
+    for name in ("trained_tokens_per_s", "step_train_s", "job_gpu_hours"):
+        assert model[name] == pytest.approx(whole[name], rel=0.1)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"sim.faults.straggler": {"fraction": 0.5, "slowdown": 2}},
+        {"heterogeneous_rollout": {"instances": [{"tp": 1, "count": 6}, {"tp": 2, "count": 1}]}},
+        {"max_concurrent_rollouts": 16},
+    ],
+    ids=["faults", "one replica of a kind", "few in flight"],
+)
+def test_a_job_that_no_model_represents_is_simulated_whole(changes):
+    whole, model = summaries(JOB | {"total_steps": 1} | changes)
+    assert (model["makespan_s"], model["num_trained"]) == (whole["makespan_s"], 512)
+
+
+def test_a_scale_model_says_what_it_is_and_keeps_no_events():
+    assert "this is a scale model with 25 %" in str(sim.run(JOB, set={"sim.scale": 4}, record="summary"))
+    with pytest.raises(UserError, match=r"sim\.scale: a scale model has no events"):
+        sim.run(JOB, set={"sim.scale": 4})
