@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+from math import inf
 
 STUBS = (
     'ray() { printf "%s\\0" "$@"; }; python3() { ray "$@"; }; seq() { echo "$1"; }; export -f ray python3 seq'
@@ -54,12 +55,16 @@ def assert_only_changes(original, advised, changes):
             assert last.get(key(change.removeprefix("remove "))) == wanted
 
 
-def shrink_search(monkeypatch, budget_turns=None, *, other_sizes=(), steady_steps=None, with_executor=True):
-    """Search only the job's own number of GPUs, and `other_sizes` times as many. None keeps a default."""
+def shrink_search(monkeypatch, budget_turns=None, *, other_sizes=(), is_rough=False, with_executor=True):
+    """Search only the job's own number of GPUs, and `other_sizes` times as many. None keeps a default.
+
+    With `is_rough`, an estimate stops after its fewest steps.
+    """
     monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", other_sizes)
     if budget_turns is not None:
         monkeypatch.setattr("sim.advice._advising._BUDGET_TURNS", budget_turns)
-    if steady_steps is not None:
-        monkeypatch.setattr("sim.advice._steps._STEADY_STEPS", steady_steps)
+    if is_rough:
+        monkeypatch.setattr("sim.runner.estimating.estimator._NARROW", inf)
+        monkeypatch.setattr("sim.runner.estimating.sample._FEWEST_GROUPS", 1)
     if not with_executor:
         monkeypatch.setattr("sim.advice._preparing._add_executor", lambda *args, **keywords: None)

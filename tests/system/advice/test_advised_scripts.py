@@ -17,7 +17,7 @@ ray job submit -- python3 train.py $PLACEMENT \\
 
 
 def test_variables_stay_variables_and_a_sourced_key_is_in_no_file(tmp_path, monkeypatch):
-    shrink_search(monkeypatch, 2000, steady_steps=3, with_executor=False)
+    shrink_search(monkeypatch, 2000, is_rough=True, with_executor=False)
     (script := tmp_path / "run.sh").write_text(SCRIPT)
     (tmp_path / "private.sh").write_text("WANDB_KEY=made-up-key-123\n")
     advice = sim.advise(script, mean_response_tokens=500, max_staleness=1, out=tmp_path / "advice")

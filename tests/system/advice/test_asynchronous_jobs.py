@@ -38,7 +38,7 @@ def script(tmp_path):
 
 @pytest.fixture
 def small_search(monkeypatch):
-    shrink_search(monkeypatch, 4000, steady_steps=8, with_executor=False)
+    shrink_search(monkeypatch, 4000, is_rough=True, with_executor=False)
 
 
 @pytest.mark.parametrize(

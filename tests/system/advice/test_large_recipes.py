@@ -81,7 +81,7 @@ def priced(text):
 
 def test_a_measured_engine_decodes_as_fast_in_a_slime_job(monkeypatch):
     """SGLang decodes 950 sequences of 1,382 tokens of DeepSeek-R1 on 32 GB200 in 17.9 ms a step (InferenceX)."""
-    shrink_search(monkeypatch, steady_steps=2)  # All steps have the same lengths.
+    shrink_search(monkeypatch, is_rough=True)  # All steps have the same lengths.
     batch, output = 950, 2 * (1382 - 64)
     rows = [f"{n},{n // 2},0,64,{output}" for n in range(4 * batch)]
     Path("lengths.csv").write_text(

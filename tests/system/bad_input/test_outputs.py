@@ -110,7 +110,7 @@ def is_for_people(path):
 def test_no_output_loses_a_file(name, flag, inputs, tmp_path, monkeypatch):
     shutil.copytree(inputs, tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
-    shrink_search(monkeypatch, 200, steady_steps=2, with_executor=False)
+    shrink_search(monkeypatch, 200, is_rough=True, with_executor=False)
     words = [] if flag == "out=" else LINES.get(f"{name} {flag}", LINES[name]).split()
     can_be_fresh = name in ("run", "fleet", *SLOW, "sweep_staleness")
 

@@ -224,7 +224,7 @@ def test_a_search_stays_within_what_verl_can_do(tmp_path, choices):
 @pytest.fixture
 def small_advice(monkeypatch):
     """Search only the job's own number of GPUs, within a small budget."""
-    shrink_search(monkeypatch, 2000, steady_steps=12)
+    shrink_search(monkeypatch, 2000, is_rough=True)
 
 
 @pytest.mark.usefixtures("small_advice")

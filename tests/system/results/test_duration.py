@@ -70,7 +70,7 @@ def test_an_estimate_has_the_whole_job_s_figures_from_a_part_of_its_steps(change
 
 def test_an_estimate_counts_the_evaluations():
     workload = {"kind": "environment", "environment": {"kind": "cipher"}, "simulated": JOB["workload"]}
-    evaluation = {"enabled": True, "max_tasks": 64, "interval_steps": 8}
+    evaluation = {"enabled": True, "max_tasks": 64, "n_samples": 8, "interval_steps": 8}
     executor = {"sampling": {"max_new_tokens": 2048}, "evaluation": evaluation}
     job = JOB | {"workload": workload, "executor": executor, "total_steps": 160}
     whole, found = summary(job), summary(job, estimate=True)

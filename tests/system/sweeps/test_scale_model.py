@@ -44,7 +44,7 @@ def summaries(job):
 def test_a_quarter_of_the_replicas_gives_the_job_s_times_and_throughput(changes):
     whole, model = summaries(JOB | changes)
     assert model["num_trained"] == whole["num_trained"] / 4
-    for name in ("trained_tokens_per_s", "step_train_s", "job_gpu_hours"):
+    for name in ("trained_tokens_per_s", "step_s", "job_gpu_hours"):
         assert model[name] == pytest.approx(whole[name], rel=0.1)
 
 

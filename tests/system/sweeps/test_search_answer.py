@@ -14,7 +14,6 @@ from sim.api import SearchResult
 from sim.cli.main import main
 from sim.search import _progress, _racing
 from sim.search._choices import Chooser
-from sim.search._confirming import beats
 from sim.sweeps import execute
 from tests.system.sweeps.test_search import SMALL
 from tests.system.sweeps.test_search_choices import TWO_GPUS, slow_tools, text_of
@@ -141,24 +140,6 @@ def test_merged_turns_that_overstate_the_leader_are_replaced_by_whole_ones(tmp_p
 def test_a_job_that_merges_turns_itself_is_refused(tmp_path, refused):
     job = write_experiment(tmp_path, SMALL | {"sim.merged_turns": 2})
     assert "sim.merged_turns: 2, but a search merges turns itself" in refused("search", job)
-
-
-@pytest.mark.parametrize(
-    ("rates", "expected"),
-    [
-        ([103, 206, 309], False),  # The interval of the differences 3, 6 and 9 includes zero.
-        ([106, 206, 306.5], True),
-        ([100.01, 200.01, 300.01], False),  # The lead would print as 0.0 %.
-        ([95, 260, 310], True),
-        ([90, 190, 290], False),
-    ],
-)
-def test_a_small_lead_replaces_the_given_job_only_if_the_seeds_confirm_it(rates, expected):
-    assert beats(rates, [100, 200, 300]) == expected
-
-
-def test_a_single_seed_has_no_interval_and_so_its_lead_decides():
-    assert beats([103], [100])
 
 
 def test_a_job_that_nothing_beats_is_the_winner(tmp_path, capsys):

@@ -10,7 +10,6 @@ import pytest
 from libra.config.document import apply_sets, load_document
 from sim.runner.measuring import Measurement
 from sim.search import _budget
-from sim.search._confirming import FreshSeeds
 from sim.search._same_data import SameData
 from sim.search._simplest import prefer_simplest
 from sim.search.halving import fresh_seeds, rounds_of, search
@@ -41,7 +40,7 @@ class Scripted:
         self.seen += trials
         rates = [self.rate(trial) for trial in trials]
         return [
-            Measurement({"trained_output_tokens": rate, "makespan_s": 1.0})
+            Measurement({"trained_tokens_per_s": rate, "makespan_s": 1.0})
             if rate
             else Measurement({}, "broke")
             for rate in rates
@@ -206,7 +205,7 @@ class Rates:
 
     def run(self, trials):
         rates = (self.rates.get(each.label, 50.0) for each in trials)
-        return [Measurement({"trained_output_tokens": rate, "makespan_s": 1.0}) for rate in rates]
+        return [Measurement({"trained_tokens_per_s": rate, "makespan_s": 1.0}) for rate in rates]
 
 
 @pytest.mark.parametrize(
@@ -238,15 +237,10 @@ def test_a_setup_that_refuses_more_than_the_given_one_is_left_out_even_if_other_
 
 
 @pytest.mark.parametrize(
-    ("batch_size", "staleness", "num_steps", "num_choice_seeds"),
-    [(4, 0, 30, 5), (128, 0, 12, 3), (4096, 0, 4, 3), (4096, 1, 12, 3)],
+    ("batch_size", "staleness", "num_steps"), [(4, 0, 30), (128, 0, 12), (4096, 0, 4), (4096, 1, 12)]
 )
-def test_an_agent_with_large_batches_gets_fewer_steps_and_its_choices_fewer_seeds(
-    batch_size, staleness, num_steps, num_choice_seeds
-):
+def test_an_agent_with_large_batches_is_ranked_on_fewer_steps(batch_size, staleness, num_steps):
     experiment = SimpleNamespace(batch_size=batch_size, batches_ahead=staleness, total_steps=200)
     space = SimpleNamespace(given=SimpleNamespace(experiment=experiment), trial_steps=200)
     with patch.object(_budget, "_mean_turns", return_value=20.0):
         assert _budget.default_steps(space) == num_steps
-        runs = _budget.choice_runs(space, FreshSeeds(range(5), num_steps), keeps_steps=False)
-    assert (len(runs.seeds), runs.num_steps) == (num_choice_seeds, max(12, num_steps))

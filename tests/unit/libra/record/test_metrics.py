@@ -152,6 +152,9 @@ EXPECTED = {
     **dict.fromkeys(
         ("slot_wait_mean_s", "evaluation_s", "evaluation_hold_s", "evaluation_outside_s"), math.nan
     ),
+    **dict.fromkeys(
+        ("job_hours", "job_hours_low", "job_hours_high", "job_gpu_hours", "is_estimate"), math.nan
+    ),
     "train_busy_share": 10 / 50,
     "train_idle_share": 40 / 50,
     "rollout_busy_share": (30 + 4 * 5) / 120,

@@ -193,7 +193,7 @@ def test_a_slower_log_does_not_halve_what_the_advice_saves(tmp_path):
 
 
 def test_an_asynchronous_job_is_fitted_to_its_wait_and_not_to_the_rest_of_its_step(tmp_path, monkeypatch):
-    shrink_search(monkeypatch, steady_steps=12)
+    shrink_search(monkeypatch, is_rough=True)
     path = script(tmp_path, {"trainer.v1.trainer_mode": "separate_async", **EAGER})
     times = {"gen": 9.0, "old_log_prob": 0.3, "update_actor": 1.2}
     quick, slow = (prepared(path, log=log(tmp_path, times | {"step": each})) for each in (11.0, 60.0))

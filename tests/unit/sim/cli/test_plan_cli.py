@@ -59,9 +59,10 @@ def test_the_best_plans_are_simulated_where_that_is_asked_for(plan, tmp_path):
     found = json.loads((tmp_path / "plan.json").read_text())["simulated"]
     assert status == 0
     plans = found["plans"]
-    assert f"{len(plans)} plans simulated for 24 train steps in" in err
+    assert f"{len(plans)} plans simulated in" in err
     assert plans[0]["predicted_step_s"] == min(each["predicted_step_s"] for each in plans)
-    table = [line.split()[-2:] for line in out.splitlines()[-2 - len(plans) : -2]]
+    rows = out.partition("predicted s")[2].splitlines()[2:]
+    table = [line.split()[-2:] for line in rows[: len(plans)]]
     by_simulation = sorted(plans, key=lambda each: each["simulated_step_s"])
     assert table == [
         [f"{each[f'{name}_step_s']:,.1f}" for name in ("simulated", "predicted")] for each in by_simulation
@@ -133,7 +134,7 @@ def test_a_setting_that_does_not_count_is_said_so(plan):
 def test_a_plan_is_simulated_unasked_unless_the_job_is_too_large(plan, monkeypatch):
     assert "simulated s" in plan()[1]
     assert "simulated s" not in plan("--simulate", 0)[1]
-    monkeypatch.setattr("sim.cli._plans.candidates._TURN_BUDGET", 100)
+    monkeypatch.setattr("sim.cli._plans.candidates._TURN_BUDGET", 10)
     _, out, err = plan()
     assert "simulated s" not in out
     assert "too large to simulate its plans unasked" in err

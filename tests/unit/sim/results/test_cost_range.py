@@ -39,12 +39,6 @@ def test_two_layouts_of_the_trainer_share_most_of_their_error():
     assert CostRange.of(1.1, first, first).spread == 0
 
 
-@pytest.mark.parametrize("ratio", [0.7, 0.9, 1.1, 1.4])
-def test_a_difference_is_below_its_margin_exactly_if_its_range_includes_0(ratio):
-    found = CostRange.of(ratio, [effect("a", 0.0)], [effect("b", -0.2)])
-    assert (abs(100 * (ratio - 1)) < found.margin_percent) == (found.low_percent < 0 < found.high_percent)
-
-
 def test_the_text_names_the_deciding_cost_where_the_gain_vanishes_and_how_to_measure_it():
     # The arm's throughput is inversely proportional to its cost, so a gain of 1.2 vanishes at 1.2 times that cost.
     text = str(CostRange.of(1.2, [effect("TP 2", 0.0)], [effect("TP 4", -log(1.3))]))

@@ -8,9 +8,10 @@ import pytest
 from libra.config._findings.margins import least_certain
 from sim._benchmark.result import BenchmarkResult, Outcome
 from sim._benchmark.suite import Scenario
-from sim.results._verdicts import DataDifference, distorts_more, final_verdict, outcome_of
+from sim.results._judging import judge
+from sim.results._verdicts import distorts_more, outcome_of
 from sim.runner.measuring import Measurement
-from sim.search._report import _tie, confirm
+from sim.search._report import _tie
 from sim.search.halving import Standings
 
 
@@ -29,8 +30,21 @@ def metrics(length=1000, discarded=0, tokens=10_000):
     }
 
 
-def against_plain(**changes):
-    return DataDifference.of([(metrics(), metrics(**changes))])
+def pairs_of(rates, given=(10_000, 10_100, 9_900), train_gpus=4, **changes):
+    """Pair the variant's throughputs with the baseline's. Other training GPUs give a margin of 18 %."""
+
+    def measured(rate, seed, train_gpus, **changes):
+        manifest = {"config": {"train_gpus": train_gpus}, "cost_error": {"percent": 27, "engine_percent": 5}}
+        return Measurement(
+            metrics(tokens=rate, **changes) | {"makespan_s": seed, "step_s": 1 / rate}, "", manifest
+        )
+
+    both = enumerate(zip(given, rates, strict=True), 1)
+    return [(measured(a, seed, 4), measured(b, seed, train_gpus, **changes)) for seed, (a, b) in both]
+
+
+def scaled(factor, **options):
+    return pairs_of([factor * each for each in (10_000, 10_100, 9_900)], **options)
 
 
 @pytest.mark.parametrize(
@@ -46,27 +60,54 @@ def against_plain(**changes):
 )
 def test_longer_shorter_and_discarded_samples_are_other_data(changes, is_other):
     plain, changed = metrics(), metrics(**changes)
-    verdict, _ = final_verdict("better", 10.0, 0.0, against_plain(**changes))
-    assert verdict == ("better, other data" if is_other else "better")
+    assert judge(scaled(1.1, **changes)).verdict == ("better, other data" if is_other else "better")
     assert distorts_more(plain, changed) == is_other
     assert not distorts_more(changed, plain)
 
 
 @pytest.mark.parametrize(
-    ("verdict", "change", "unequal", "final"),
+    ("factor", "options", "final"),
     [
-        ("better", 9.0, "", "too close to call"),
-        ("worse", -9.0, "", "too close to call"),
-        ("lower", -9.0, "", "too close to call"),
-        ("undecided", 9.0, "", "undecided"),
-        ("worse", -11.0, "", "worse, other data"),
-        ("better", 9.0, "they refused different numbers of prompts", "unequal work"),
+        (1.17, {}, "too close to call"),
+        (1 / 1.17, {}, "too close to call"),
+        (1 / 1.19, {}, "worse, other data"),
+        (1.19, {}, "better, other data"),
+        (1.19, {"range_percent": (-1, 40)}, "too close to call"),
+        (1.1, {"range_percent": (2, 20), "has_margin": False}, "better, other data"),
+        (1.1, {"unequal_work": "they refused different numbers of prompts"}, "unequal work"),
     ],
 )
-def test_unequal_work_comes_before_the_margin_and_the_margin_before_the_data(verdict, change, unequal, final):
-    found, caveat = final_verdict(verdict, change, 10.0, against_plain(length=1100), unequal)
-    assert found == final
-    assert bool(caveat) == (final in ("too close to call", "unequal work"))
+@pytest.mark.parametrize("metric", ["trained_tokens_per_s", "step_s"])
+def test_unequal_work_comes_before_the_margin_and_the_margin_before_the_data(factor, options, final, metric):
+    found = judge(scaled(factor, train_gpus=2, length=1100), metric, **options)
+    assert found.verdict == final
+    assert bool(found.caveat) == (final in ("too close to call", "unequal work"))
+
+
+@pytest.mark.parametrize(
+    ("rates", "is_gain"),
+    [
+        ([103, 206, 309], False),  # The interval of the differences 3, 6 and 9 includes zero.
+        ([106, 206, 306.5], True),
+        ([100.01, 200.01, 300.01], False),  # The lead would print as 0.0 %.
+        ([95, 260, 310], True),
+        ([90, 190, 290], False),
+        ([103], False),
+        ([106], True),
+    ],
+)
+def test_a_small_lead_is_acted_on_only_if_the_seeds_confirm_it(rates, is_gain):
+    assert judge(pairs_of(rates, given=[100, 200, 300][: len(rates)])).is_gain == is_gain
+
+
+@pytest.mark.parametrize(("rate", "verdict"), [(10_400, "undecided"), (10_700, "better")])
+def test_one_pair_of_estimates_has_the_interval_of_their_errors(rate, verdict):
+    (pair,) = pairs_of([rate], given=[10_000])
+    for each, high in zip(pair, (1.03, 1.04), strict=True):
+        each.metrics.update(is_estimate=1, job_hours=1, job_hours_high=high)
+    found = judge([pair])
+    assert found.statistics["high"] - found.statistics["difference"] == pytest.approx(0.05 * rate)
+    assert found.verdict == verdict
 
 
 @pytest.mark.parametrize(
@@ -82,20 +123,6 @@ def test_unequal_work_comes_before_the_margin_and_the_margin_before_the_data(ver
 )
 def test_a_win_needs_a_plain_verdict_and_one_percent(verdict, change, half_width, outcome):
     assert outcome_of(verdict, change, half_width) == outcome
-
-
-@pytest.mark.parametrize(
-    ("changes", "verdict"),
-    [
-        ({"tokens": 10_500}, "too close to call"),
-        ({"tokens": 9_500}, "too close to call"),
-        ({"tokens": 8_000}, "worse"),
-        ({"tokens": 12_000, "length": 1100}, "better, other data"),
-    ],
-)
-def test_a_search_confirms_its_winner_by_the_rules_of_a_sweep(changes, verdict):
-    given, best = [Measurement(metrics())] * 3, [Measurement(metrics(**changes))] * 3
-    assert confirm("the experiment as given", given, best, 1, margin=10.0)["verdict"] == verdict
 
 
 @pytest.mark.parametrize(
