@@ -83,13 +83,11 @@ def _notes(sweep: ExplainedSweep[RecordedRun], basis: str) -> list[str]:
 
 
 def _duration_lines(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
-    """Say how long the job takes with the baseline and with the featured variant."""
+    """Say how long the job takes with the featured variant, or else with the baseline."""
     row = explanation.featured(sweep)
-    lines: list[str] = []
-    for point in row.points if row else (sweep.complete_point(),):
-        if duration := duration_line([run.record for run in sweep.runs(point)]):
-            lines.append(f"{sweep.arm_name(point)}: {duration}".removeprefix(": "))
-    return lines
+    point = row.points[1] if row else sweep.complete_point()
+    duration = duration_line([run.record for run in sweep.runs(point)])
+    return [f"with {sweep.arm_name(point)}, {duration}" if sweep.axes else duration] * bool(duration)
 
 
 def _conclusion(sweep: ExplainedSweep[RecordedRun]) -> list[str]:

@@ -78,6 +78,7 @@ def _metrics(space: Space, confirmed: Confirmed) -> dict[str, Any]:
         "batches_ahead": experiment.batches_ahead,
         "live_sandboxes": _live_sandboxes(experiment) if has_sandboxes else None,
         "tokens_per_s": confirmed.rate,
+        "num_seeds": len(confirmed.trials),
         "staleness_mean": confirmed.mean("staleness_mean"),
         "staleness_max": max(each.metrics["staleness_max"] for each in confirmed.measurements),
         "hours": confirmed.mean("job_hours"),

@@ -140,7 +140,8 @@ def test_no_setup_has_more_in_flight_than_there_are_sandboxes(tmp_path, static):
 
 def test_advice_sees_what_starting_ahead_saves(tmp_path):
     rows = "".join(f"{i},0,300,40,30\n" for i in range(8))
-    path = write_experiment(tmp_path, {"max_head_offpolicyness": 0, "start_ahead.max_environments": 100})
+    changes = {"max_head_offpolicyness": 0, "start_ahead.max_environments": 100, "total_steps": 200}
+    path = write_experiment(tmp_path, changes)
     (tmp_path / "turns.csv").write_text(
         "trajectory_id,turn,prompt_tokens,output_tokens,start_latency_s\n" + rows
     )

@@ -42,7 +42,7 @@ def test_after_its_last_step(run):
 
 
 def test_when_the_workload_is_done(run):
-    assert run(total_steps=99)[:2] == (0, "completed")
+    assert run(total_steps=99, workload__num_epochs=1)[:2] == (0, "completed")
 
 
 def test_when_nothing_is_trained_and_all_has_finished(run):
@@ -131,7 +131,7 @@ def test_groups_that_are_too_short_do_not_stop_a_run(run):
     trace = "trajectory_id,turn,prompt_tokens,output_tokens,task\na,0,50,20,x\nb,0,50,9000,x\n"
     status, ending, line = run(
         trace=trace,
-        workload={"kind": "turns", "path": "turns.csv", "repeat": 1},
+        workload={"kind": "turns", "path": "turns.csv", "repeat": 1, "num_epochs": 1},
         heterogeneous_rollout__max_model_len=1000,
     )
     assert (status, ending) == (1, "completed")
@@ -170,7 +170,7 @@ def test_a_replica_that_dies_and_comes_back_is_down_in_between(run):
 def test_a_run_directory_is_replaced_only_when_asked_and_then_whole(run, tmp_path, capsys):
     run()
     first = files_below(tmp_path / "out")
-    assert main(["run", "tiny.yaml", "--out", "out", "--fresh", "--record", "summary"]) == 0
+    assert main(["run", "tiny.yaml", "--out", "out", "--fresh", "--record", "summary", "--no-hint"]) == 0
     assert set(files_below(tmp_path / "out")) == {"host.json", "manifest.json", "summary.json"}
     assert main(["run", "tiny.yaml", "--out", "out", "--fresh"]) == 0
     again = files_below(tmp_path / "out")

@@ -78,7 +78,7 @@ def test_the_manuals_sweep_is_short_and_explains_its_win_by_less_waiting(tmp_pat
     monkeypatch.syspath_prepend(tmp_path)
     sweep = __import__("short_example").sweep
     out, err = capsys.readouterr()
-    assert (len((out + err).splitlines()) <= 16, num_tables(out)) == (True, 1)
+    assert (len((out + err).splitlines()) <= 17, num_tables(out)) == (True, 1)
     ending = r"seeds\): better\. Across the uncertain costs, the difference is \S+ to \S+ %\."
     ending += r" It uses \S+ % less GPU time, through less waiting in the replicas [^:]*\)\."
     ending += r" The gain may not last on a better layout: [^:]* of a search\."

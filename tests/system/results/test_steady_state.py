@@ -1,4 +1,4 @@
-"""Work that is in flight when a run ends is no bias of its training data."""
+"""Work that is in flight when a run ends shortens its trained samples, but is no bias of its policies."""
 
 import pytest
 
@@ -21,8 +21,7 @@ def test_the_table_of_staleness_has_no_bias_without_drops_and_states_its_steps(j
     on_policy, ahead = (run.summary for run in found.sweep.runs({}))
     assert ahead["trained_length_mean"] < 0.9 * on_policy["trained_length_mean"]
     assert found.frame[["length_bias", "untrained"]].to_numpy().tolist() == [[0, 0], [0, 0]]
-    assert ahead["steady_length_mean"] == on_policy["steady_length_mean"] == (2000 + 3 * 20) / 4
-    assert found.sweep.differences()[0].data_difference == ""
+    assert "shorter than the baseline's" in found.sweep.differences()[0].data_difference
     assert "6 steps of 4 trajectories; seed 0" in " ".join(str(found).split())
 
 

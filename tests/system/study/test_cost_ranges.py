@@ -34,7 +34,9 @@ def test_a_small_difference_between_gpus_has_no_verdict_and_a_large_one_has(gpus
     assert close.low > 0
     assert (close.verdict, far.verdict) == ("too close to call", "worse")
     assert close.cost_low_percent < 0 < far.cost_low_percent < far.relative_percent < far.cost_high_percent
-    assert "too close to call, because its range across the uncertain costs includes 0" in sentence(close)
+    assert "too close to call, because the error of the costs could explain a difference of 30 %" in sentence(
+        close
+    )
     assert "never checked for H800" in close.across_costs
     assert "libra calibrate --run" in " ".join(str(gpus).split())
     assert gpus.comparison()["low across costs [%]"].tolist() == [
@@ -61,6 +63,9 @@ def test_the_range_is_that_of_a_sweep_whose_cost_is_set_so(gpus, tmp_path):
 
 def test_a_sweep_that_is_too_dear_for_a_range_says_so_and_gets_it_when_asked(tmp_path, monkeypatch):
     arms = {name: GPUS[name] for name in ("H100", "H800")}
+    monkeypatch.setattr(
+        "sim.results._judging.margin_of", lambda *_: 0.0
+    )  # So that only the range can decide.
     monkeypatch.setattr(_cost_sensitivity, "_CHEAP_TURNS", 100)
     sweep = swept(tmp_path, arms, "auto")
     assert (sweep.differences()[0].verdict, sweep.differences()[0].cost_low_percent) == ("worse", None)
@@ -72,6 +77,11 @@ def test_a_sweep_that_is_too_dear_for_a_range_says_so_and_gets_it_when_asked(tmp
         assert swept(tmp_path, arms).differences()[0].verdict == "too close to call"
     swept(tmp_path, arms, "never", fresh=True)
     assert not (tmp_path / "sweep/moved_costs.json").exists()
+
+
+def test_a_sweep_without_a_range_still_has_its_margin(tmp_path):
+    (row,) = swept(tmp_path, {name: GPUS[name] for name in ("H100", "H800")}, "never").differences()
+    assert (row.verdict, row.margin_percent) == ("too close to call", 30)
 
 
 def test_an_edited_arm_does_not_keep_the_range_of_the_earlier_one(gpus, tmp_path):

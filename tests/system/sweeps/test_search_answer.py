@@ -131,15 +131,15 @@ def test_a_colocated_winner_is_not_confirmed_again_under_another_name_for_its_sy
 
 
 def test_merged_turns_that_overstate_the_leader_are_replaced_by_whole_ones(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(_racing, "_MAX_MERGED_INFLATION", 0.5)
+    monkeypatch.setattr(_racing, "_MAX_MERGED_INFLATION", -0.5)
     found = sim.search("coding_agent", set=AGENT, out=tmp_path, **QUICKEST)
-    assert "the ranking is repeated with whole turns" in capsys.readouterr().err
+    assert "the ranking is repeated with every turn" in capsys.readouterr().err
     assert found.confirmation["merged_turns"] == 0
 
 
 def test_a_job_that_merges_turns_itself_is_refused(tmp_path, refused):
     job = write_experiment(tmp_path, SMALL | {"sim.merged_turns": 2})
-    assert "sim.merged_turns: 2, but a search merges turns itself" in refused("search", job)
+    assert "sim.merged_turns: 2, but a search sets this itself" in refused("search", job)
 
 
 def test_a_job_that_nothing_beats_is_the_winner(tmp_path, capsys):

@@ -211,7 +211,6 @@ EXPECTED = {
     "offered_length_mean": 40,
     "offered_length_p95": 67,
     "length_bias": pytest.approx(20 / ((30 + 10 + 70) / 3) - 1),  # The one of 50 tokens is still in flight.
-    "steady_length_mean": pytest.approx(20 / ((30 + 10 + 70) / 3) * (30 + 10) / 2),
     "num_unknown_lengths": 0,
     "num_trained": 2,
     "num_trained_prompts": 1,
