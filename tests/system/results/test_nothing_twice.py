@@ -35,12 +35,12 @@ def test_a_run_prints_its_result_first_and_simulates_only_the_change(simulations
 @pytest.mark.parametrize("damage", [None, "[1", '{"a": 1}', "[]"])
 def test_a_report_has_the_run_s_hint_without_simulating_it_again(simulations, tmp_path, capsys, damage):
     simulations("run", "tiny.yaml", "--out", "run")
-    hint = capsys.readouterr().out.split("bottleneck: ")[1]
+    hint = capsys.readouterr().out.split("; try ")[1].strip()
     if damage:
         (tmp_path / "run/.libra-hints.json").write_text(damage)
     assert len(simulations("report", "run")) == bool(damage)
     assert "instead of" in hint
-    assert hint in capsys.readouterr().out
+    assert hint in (tmp_path / "run/report.html").read_text()
 
 
 def test_a_finished_sweep_simulates_nothing(simulations):
