@@ -13,7 +13,7 @@ max_concurrent_rollouts: 288
 start_ahead: {max_environments: 480}
 heterogeneous_rollout: {max_model_len: 16384}
 trainer: {micro_batch_tokens: 16384}
-workload: {kind: preset, preset: tau_dialogue, num_prompts: 96, max_context_tokens: 16384}
+workload: {kind: preset, preset: tau_dialogue, num_prompts: 96, num_epochs: 1, max_context_tokens: 16384}
 sweep:
   axes:
     setup:

@@ -10,7 +10,7 @@ max_concurrent_rollouts: 512
 start_ahead: {max_environments: 1024}
 heterogeneous_rollout: {max_model_len: 20480}
 trainer: {micro_batch_tokens: 20480}
-workload: {kind: preset, preset: polytrace_code, num_prompts: 256, max_context_tokens: 20480}
+workload: {kind: preset, preset: polytrace_code, num_prompts: 256, num_epochs: 1, max_context_tokens: 20480}
 sweep:
   axes:
     setup:

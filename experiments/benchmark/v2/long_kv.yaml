@@ -21,6 +21,7 @@ workload:
   kind: preset
   preset: single_turn
   num_prompts: 800
+  num_epochs: 1
   group_correlation: 0.8
   max_new_tokens: 65536
   max_context_tokens: 67584

@@ -12,7 +12,7 @@ max_concurrent_rollouts: 1024
 start_ahead: {max_environments: 1536}
 heterogeneous_rollout: {max_model_len: 32768}
 trainer: {micro_batch_tokens: 32768}
-workload: {kind: preset, preset: polytrace_long_math, num_prompts: 384, max_context_tokens: 32768}
+workload: {kind: preset, preset: polytrace_long_math, num_prompts: 384, num_epochs: 1, max_context_tokens: 32768}
 sweep:
   axes:
     setup:

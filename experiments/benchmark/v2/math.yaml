@@ -12,7 +12,7 @@ max_concurrent_rollouts: 2560
 start_ahead: {max_environments: 3840}
 heterogeneous_rollout: {max_model_len: 12288}
 trainer: {micro_batch_tokens: 12288}
-workload: {kind: preset, preset: polytrace_math, num_prompts: 960, max_context_tokens: 12288}
+workload: {kind: preset, preset: polytrace_math, num_prompts: 960, num_epochs: 1, max_context_tokens: 12288}
 sweep:
   axes:
     setup:

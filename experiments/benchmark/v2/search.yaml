@@ -12,7 +12,7 @@ max_concurrent_rollouts: 1024
 start_ahead: {max_environments: 1536}
 heterogeneous_rollout: {max_model_len: 16384}
 trainer: {micro_batch_tokens: 16384}
-workload: {kind: preset, preset: polytrace_search, num_prompts: 512, max_context_tokens: 16384}
+workload: {kind: preset, preset: polytrace_search, num_prompts: 512, num_epochs: 1, max_context_tokens: 16384}
 sweep:
   axes:
     setup:

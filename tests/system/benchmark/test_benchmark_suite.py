@@ -25,7 +25,13 @@ SCENARIO = {
     "cost": {"profile": "generic"},
     "max_concurrent_rollouts": 64,
     "heterogeneous_rollout": {"max_model_len": 8192, "scheduling": {"max_queue_length": 100}},
-    "workload": {"kind": "preset", "preset": "single_turn", "num_prompts": 12, "max_new_tokens": 6000},
+    "workload": {
+        "kind": "preset",
+        "preset": "single_turn",
+        "num_prompts": 12,
+        "num_epochs": 1,
+        "max_new_tokens": 6000,
+    },
     "sweep": {
         "seeds": [5, 6],
         "axes": {

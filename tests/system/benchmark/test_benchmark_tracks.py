@@ -96,6 +96,9 @@ def test_version_2_is_fixed(names, expected):
         if setup["cost"]["profile"] == "libra":
             setup["cost"] = dict(setup["cost"])
             assert setup["cost"].pop("rollout") == {"sleeping_gib": 2}
+        setup["workload"] = {
+            key: each for key, each in setup["workload"].items() if (key, each) != ("num_epochs", 1)
+        }
         planner = dict(setup.pop("global_resource_planner"))
         assert planner.pop("runtime_reconfigure_training") is True
         setup |= {"global_resource_planner": planner} if planner else {}

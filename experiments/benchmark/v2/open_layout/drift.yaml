@@ -15,6 +15,7 @@ workload:
   kind: preset
   preset: single_turn
   num_prompts: 384
+  num_epochs: 1
   max_context_tokens: 20480
   drift: {from_mean_tokens: 500, to_mean_tokens: 10000}
 sweep:

@@ -11,7 +11,7 @@ max_concurrent_rollouts: 2560
 start_ahead: {max_environments: 3584}
 heterogeneous_rollout: {max_model_len: 32768}
 trainer: {micro_batch_tokens: 32768}
-workload: {kind: preset, preset: polytrace_long_math, num_prompts: 768, max_context_tokens: 32768}
+workload: {kind: preset, preset: polytrace_long_math, num_prompts: 768, num_epochs: 1, max_context_tokens: 32768}
 sweep:
   axes:
     setup:

@@ -18,6 +18,7 @@ workload:
   kind: preset
   preset: polytrace_search
   num_prompts: 240
+  num_epochs: 1
   max_context_tokens: 32768
   drift: {payload_factor: 10}
 sweep:
