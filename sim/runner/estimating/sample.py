@@ -25,17 +25,21 @@ _FEWEST_STEPS: Final = 5
 _FEWEST_GROUPS: Final = 128
 """The cycles, steps and groups that a fit needs, after the first cycle."""
 
-_BLOCK_STEPS: Final = 4
-_BLOCK_GROUPS: Final = 32
-"""The least steps and groups in a stratified block."""
+_BLOCK_STEPS: Final = (4, 16)
+"""The least and most steps in a stratified block of `_FEWEST_GROUPS`. A block spreads slow groups more evenly than
+chance does, and blocks of 32 groups made jobs up to 4 % too slow.
+"""
 
 _SAMPLE_STEPS: Final = 16
 _SAMPLE_GROUPS: Final = 2_048
 """The steps or groups, whichever are more, that stand for a job of a preset. A table is used whole."""
 
+_DRIFT_GROUPS: Final = 32
 _DRIFT: Final = 0.15
 _DRIFT_ERRORS: Final = 4.0
-"""Lengths drift if a job's first and last thirds differ by this fraction, and by this many standard errors."""
+"""Lengths drift if a job's first and last thirds differ by this fraction, and by this many standard errors.
+Fewer groups than `_DRIFT_GROUPS` cannot show that.
+"""
 
 
 def period_of(experiment: ExperimentConfig) -> int:
@@ -122,7 +126,7 @@ def sample_of(job: Resolved, source: WorkloadSource) -> Sample:
 def representative(source: WorkloadSource, groups: Chunk, experiment: ExperimentConfig) -> WorkloadSource:
     """Return a source that plays `groups`, which were read from `source`, in stratified blocks of steps."""
     step_groups = _step_groups(experiment)
-    block_steps = max(_BLOCK_STEPS, ceil(_BLOCK_GROUPS / step_groups))
+    block_steps = int(np.clip(ceil(_FEWEST_GROUPS / step_groups), *_BLOCK_STEPS))
     return RepresentativeSource(source, groups, block_steps * step_groups, experiment.seed)
 
 
@@ -161,7 +165,7 @@ def _prompts_return(job: Resolved, groups: Chunk) -> bool:
 def _drifts(groups: Chunk) -> bool:
     index = np.unique(groups.group_id, return_inverse=True)[1]
     means = np.bincount(index, durations_s(groups)) / np.bincount(index)
-    if len(means) < _BLOCK_GROUPS:
+    if len(means) < _DRIFT_GROUPS:
         return False
     first, _, last = np.array_split(means, 3)
     error = sqrt(first.var() / len(first) + last.var() / len(last))
