@@ -31,7 +31,7 @@ from libra.cost.training.layout_search import (
     layout_with,
     nearest_layout,
 )
-from libra.cost.training.memory import AUTO_MEMORY_SHARE, TrainMemory, feasibility, fit_recompute
+from libra.cost.training.memory import AUTO_MEMORY_SHARE, TrainMemory, fit_recompute, peak_memory
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
 from libra.cost.transitions import TransitionCost
 
@@ -203,7 +203,7 @@ def choose_degrees(
 
     degrees, longest = nearest(reference), pool.longest_sequence_tokens
     layout = layout_with(leanest, degrees, longest)
-    memory = feasibility(pool.gpu, model, layout, longest_sequence_tokens=longest).memory
+    memory = peak_memory(pool.gpu, model, layout, longest)
     return degrees if memory.total_gib <= room_gib else nearest(leanest)
 
 
@@ -364,6 +364,7 @@ def _with_engine_memory(job: Sizing, memory: EngineMemory) -> Sizing:
 # -- the micro-batch ------------------------------------------------------------------------------------------
 
 
+@lru_cache(maxsize=4096)
 def _with_micro_batch(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, gpu: Gpu) -> TrainLayout:
     """Return the trainer's layout, choosing the micro-batch size if the config leaves it unset.
 
@@ -386,8 +387,7 @@ def _with_micro_batch(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing
 
 def _memory(layout: TrainLayout, job: Sizing) -> TrainMemory:
     """Return a trainer rank's peak memory, treating `recompute: auto` as full recomputation."""
-    longest = job.pool.longest_sequence_tokens
-    return feasibility(job.pool.gpu, job.model, layout, longest_sequence_tokens=longest).memory
+    return peak_memory(job.pool.gpu, job.model, layout, job.pool.longest_sequence_tokens)
 
 
 def _fits(layout: TrainLayout, job: Sizing, gpu: Gpu) -> bool:
@@ -482,7 +482,8 @@ def _sleep_plan(
 ) -> MemoryPlan:
     """Return the plan in which the engines sleep during a train step."""
     gpu = _gpu_left_by_engine(job.pool.gpu, engines.sleeping_gib)
-    return MemoryPlan(fit_recompute(gpu, job.model, _with_micro_batch(config, degrees, job, gpu)))
+    alone = replace(job, engines=None)  # Engines of several sizes then share the cached micro-batch.
+    return MemoryPlan(fit_recompute(gpu, job.model, _with_micro_batch(config, degrees, alone, gpu)))
 
 
 def _pause_plan(

@@ -2,6 +2,7 @@
 
 import gc
 import os
+import sys
 from importlib import import_module
 from types import ModuleType
 from typing import Final
@@ -18,11 +19,16 @@ def start_quickly() -> None:
 
 def imported_quickly(name: str) -> ModuleType:
     """Import a module with rare garbage collections, and restore the caller's thresholds."""
+    if name in sys.modules:
+        return import_module(name)
     before = gc.get_threshold()
     gc.set_threshold(*_RARE_COLLECTIONS)
     try:
         return import_module(name)
     finally:
+        if not gc.get_freeze_count():  # Move the new objects to the oldest generation without scanning them.
+            gc.freeze()
+            gc.unfreeze()
         gc.set_threshold(*before)
 
 

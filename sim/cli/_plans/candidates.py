@@ -49,7 +49,8 @@ def colocated_candidates(problem: Problem, sizes: TrajectorySizes, count: int) -
     if best is None:
         return {}
     model = SharedModel(problem, sizes)
-    predicted = {plan: model.predict(plan) for plan in model.plans()}
+    plans = model.plans()
+    predicted = dict(zip(plans, model.predict_all(plans), strict=True))
     by_kind: dict[tuple[int, bool], Plan] = {_kind(best[0]): best[0]}
     for plan in sorted(predicted, key=lambda each: predicted[each].step_s):
         by_kind.setdefault(_kind(plan), plan)
