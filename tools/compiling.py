@@ -40,6 +40,7 @@ SOURCES: Final = (
     "libra/controller.py",
     "libra/core/_bookkeeping/apply.py",
     "libra/core/_bookkeeping/entities.py",
+    "libra/core/_bookkeeping/group_tally.py",
     "libra/core/_bookkeeping/load_index.py",
     "libra/core/_bookkeeping/reduce.py",
     "libra/core/_bookkeeping/resources.py",

@@ -50,7 +50,9 @@ PUBLIC: Final = {
             "SleepReplica WakeReplica ResizeTrainer SolvePlan DeclinePlan StopRun SetTimer "
             "AccumulateGradients EvictTrajectory PrepareEnvironment SkipGroup RequeueGroup"
         ),
-        "libra.core.views": "SampledMetrics SlotUsage ReplicaView TrainerView TrajectoryView GroupView ClusterView",
+        "libra.core.views": (
+            "SampledMetrics SlotUsage ReplicaView TrainerView TrajectoryView GroupView GroupProgress ClusterView"
+        ),
         "libra.core.ids": (
             "TrajectoryId GroupId PromptId ReplicaId NodeId EventSeq ActionId WeightVersion NO_REPLICA "
             "NO_ACTION Place ReplicaStatus NextStep ToolStatus FailureKind DropReason EndReason Supply"

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from libra.core._bookkeeping.entities import Group, Replica, Trainer, Trajectory
+from libra.core._bookkeeping.group_tally import GroupTally, progress_of
 from libra.core._bookkeeping.load_index import LoadIndex, index_of, least_of
 from libra.core._bookkeeping.ranks import node_shares
 from libra.core._bookkeeping.slots import SlotCounts
@@ -29,7 +30,7 @@ from libra.core.ids import (
     WeightVersion,
 )
 from libra.core.invariants import MOVES, InvariantViolation
-from libra.core.views import SlotUsage
+from libra.core.views import GroupProgress, SlotUsage
 
 GONE = (ReplicaStatus.STOPPED, ReplicaStatus.LOST)
 """The statuses in which a replica owns no GPUs."""
@@ -111,6 +112,7 @@ class ClusterState:
         self.prepared: set[TrajectoryId] = set()  # Backlog trajectories with a prewarmed environment.
         self.groups: dict[GroupId, Group] = {}
         self.complete_groups: dict[GroupId, Group] = {}
+        self.group_tally = GroupTally()
         self.replicas: dict[ReplicaId, Replica] = {}
         # Other routers' (resident trajectories, turns), including on replicas that are not known yet.
         self.peer_loads: dict[ReplicaId, tuple[int, int]] = {}
@@ -170,6 +172,11 @@ class ClusterState:
                 return self.trainer.published_version
             self._oldest_ready = min([each.weight_version for each in ready])
         return min(self._oldest_ready, self.trainer.published_version)
+
+    @property
+    def group_counts(self) -> dict[GroupProgress, int]:
+        """The number of groups with each progress."""
+        return self.group_tally.counts(self.complete_groups)
 
     @property
     def gpus_per_node(self) -> int:
@@ -328,12 +335,14 @@ class ClusterState:
         """Stop tracking a group that has no remaining or expected trajectories."""
         del self.groups[group.group_id]
         self.complete_groups.pop(group.group_id, None)
+        self.group_tally.remove(group.group_id)
 
     def settle_group(self, group: Group) -> None:
         """Check a prompt group for completion, after one of its trajectories finished or was dropped.
 
         A complete group is added to `complete_groups`, or forgotten if all its trajectories were dropped.
         """
+        self.group_tally.touch(group)
         if not group.is_complete:
             return
         if group.num_finished == 0:
@@ -421,6 +430,8 @@ class ClusterState:
             _check_invariant(
                 (group.group_id in self.complete_groups) <= group.is_complete, 1, "incomplete group is listed"
             )
+        scanned = Counter([progress_of(group, self.complete_groups) for group in self.groups.values()])
+        _check_invariant(self.group_counts == dict(scanned), 1, "the counts of the groups are off")
 
     def _trainer_gpus(self) -> Sequence[int]:
         """Return the trainer's GPU count on each node. During a resize, use the larger of old and new.

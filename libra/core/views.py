@@ -5,7 +5,7 @@ Nothing is copied: the state's own objects satisfy these protocols, and the type
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from libra.core.actions import Action
 from libra.core.ids import (
@@ -310,6 +310,19 @@ class GroupView(Protocol):
         ...
 
 
+class GroupProgress(NamedTuple):
+    """How far a group has come, as a key of `ClusterView.group_counts`. The numbers are as in `GroupView`.
+
+    A group `is_started` once any of its trajectories is, and `is_complete` while it is in `complete_groups`.
+    """
+
+    version_min: WeightVersion
+    num_finished: int
+    num_dropped: int
+    is_started: bool
+    is_complete: bool
+
+
 class ClusterView(Protocol):
     """A read-only view of a run's trajectories, replicas and trainer, which policies receive."""
 
@@ -354,6 +367,11 @@ class ClusterView(Protocol):
 
         Each of their trajectories is either finished and scored, or dropped.
         """
+        ...
+
+    @property
+    def group_counts(self) -> Mapping[GroupProgress, int]:
+        """The number of `groups` with each progress, in no particular order. It is faster than a scan."""
         ...
 
     @property

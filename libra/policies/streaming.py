@@ -4,8 +4,8 @@ Once a group's gradients are accumulated, it cannot leave its train step. Batch 
 for older groups in flight that no later step could use within the staleness bound.
 """
 
+from collections import Counter
 from collections.abc import Iterable
-from operator import itemgetter
 
 from libra.core.actions import AccumulateGradients
 from libra.core.views import ClusterView, GroupView
@@ -21,31 +21,34 @@ def waiting_groups(view: ClusterView, groups_per_step: int, max_staleness: int |
     complete = view.complete_groups
     if len(complete) == len(view.trainer.accumulated):
         return []
-    held = set(view.trainer.accumulated)
-    groups, free, serving = view.groups, complete.keys() - held, view.serving_version
-    begun: list[tuple[int, bool, GroupView]] = [
-        (groups[key].version_min, False, groups[key]) for key in groups if key in free
-    ]
-    newest = max([version for version, _, _ in begun], default=-1)
-    # Only older groups in flight reserve slots. They may still get tokens from the replica with the oldest
-    # weights.
-    for group in [each for each in groups.values() if serving < newest or 0 <= each.version_min < newest]:
-        if group.num_started and group.group_id not in complete:
-            begun.append(
-                (min(group.version_min, serving) if group.version_min >= 0 else serving, True, group)
-            )
+    free = complete.keys() - view.trainer.accumulated
+    in_flight = in_flight_by_version(view)
+    by_version: dict[int, list[GroupView]] = {version: [] for version in in_flight}
+    for key in filter(free.__contains__, view.groups):  # In order of arrival.
+        by_version.setdefault(complete[key].version_min, []).append(complete[key])
     chunk: list[GroupView] = []
+    num_open = groups_per_step - len(view.trainer.accumulated)
     num_in_flight = num_kept = 0
-    for version, in_flight, group in sorted(begun, key=itemgetter(0, 1)):
-        if not in_flight:
-            if len(held) + len(chunk) + num_kept >= groups_per_step:
-                break
-            chunk.append(group)
-        elif max_staleness is not None:
-            num_in_flight += 1
+    for version in sorted(by_version):  # Only older groups in flight reserve slots.
+        chunk += by_version[version][: max(0, num_open - len(chunk) - num_kept)]
+        if max_staleness is not None and version in in_flight:
+            num_in_flight += in_flight[version]
             later_steps = max(0, version + max_staleness - view.trainer.version)
             num_kept = max(num_kept, num_in_flight - later_steps * groups_per_step)
     return chunk
+
+
+def in_flight_by_version(view: ClusterView) -> Counter[int]:
+    """Count the started groups that are not complete, by the oldest weight version that each may end with.
+
+    They may still get tokens from the replica with the oldest weights.
+    """
+    serving = view.serving_version
+    counts: Counter[int] = Counter()
+    for progress, count in view.group_counts.items():
+        if progress.is_started and not progress.is_complete:
+            counts[min(progress.version_min, serving) if progress.version_min >= 0 else serving] += count
+    return counts
 
 
 def trajectory_tokens(groups: Iterable[GroupView]) -> tuple[int, ...]:

@@ -1,6 +1,5 @@
 """The transfer of shared GPUs from rollout to a colocated trainer before its batch is complete."""
 
-from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
@@ -82,11 +81,6 @@ class TakeBack:
         # Indexed by the number of finished trajectories. NaN until a batch has passed that number.
         self._remaining_s = np.full(self._batch_size + 1, np.nan)
         self._remaining_tokens = np.full(self._batch_size + 1, np.nan)
-        # For each n, how many groups that the next step must take have finished at least n trajectories.
-        # Reset at each step.
-        self._num_reached: Counter[int] = Counter()
-        # The drop count at the last step, or -1 if a group left over then had dropped members.
-        self._dropped_before = 0
         self._token_gpu_s = 0.0
         self._step_gpu_s = 0.0  # GPU-seconds spent so far on the current step.
         self._may_admit = False  # True if admission, which runs later, may start work on the current event.
@@ -96,9 +90,6 @@ class TakeBack:
         self._may_admit = isinstance(event, ev.ReplicaReady | ev.WeightsLoaded | ev.PromptsFetched)
         match event:
             case ev.TrajectoryFinished() if not view.trainer.stepping and self._wait_s(view) is None:
-                done = view.trajectories.get(event.trajectory_id)
-                if done is not None and 0 <= done.version_min <= view.trainer.version - self._max_staleness:
-                    self._num_reached[view.groups[done.group_id].num_finished] += 1
                 self._progress.append(self._snapshot(now, view))
             case ev.GradientsAccumulated() if isinstance(view.closed, AccumulateGradients):
                 share = len(view.closed.dp_ranks) / float(_dp_size(view)) or 1.0
@@ -108,9 +99,6 @@ class TakeBack:
                 weight = _NEWEST_WEIGHT if self._token_gpu_s else 1.0
                 self._token_gpu_s += weight * (gpu_s / max(1, event.num_tokens) - self._token_gpu_s)
                 self._update_progress_curve(event.num_tokens)
-                self._num_reached.clear()
-                are_whole = not any(group.num_dropped for group in view.groups.values())
-                self._dropped_before = _num_dropped(view) if are_whole else -1
                 self._progress, self._step_gpu_s = [self._snapshot(now, view)], 0.0
             case _:
                 pass
@@ -219,20 +207,16 @@ class TakeBack:
         Those are the groups that would be too stale for any later step, then the groups nearest to
         completion.
         """
-        num_finished = view.count(Place.FINISHED) + view.count(Place.TRAINING)
-        if self._num_reached.total() == num_finished and self._dropped_before == _num_dropped(view):
-            # The counter covers every finished trajectory, so there is no need to scan all groups.
-            return sum([min(count, self._groups_per_step) for count in self._num_reached.values()])
         oldest = view.trainer.version - self._max_staleness
-        due: list[int] = []
-        others: list[int] = []
-        for group in view.groups.values():
-            ended = group.num_finished + group.num_dropped
-            if 0 <= group.version_min <= oldest:
-                due.append(ended)
-            elif ended:
-                others.append(ended)
-        return sum((sorted(due, reverse=True) + sorted(others, reverse=True))[: self._groups_per_step])
+        ranked = [
+            (0 <= each.version_min <= oldest, each.num_finished + each.num_dropped, count)
+            for each, count in view.group_counts.items()
+        ]
+        total, num_open = 0, self._groups_per_step
+        for _, num_ended, count in sorted(ranked, reverse=True):
+            taken = min(count, num_open)
+            total, num_open = total + taken * num_ended, num_open - taken
+        return total
 
     def _update_progress_curve(self, num_tokens: int) -> None:
         """Update the estimates of a batch's remaining time and tokens, using the batch just trained on.
@@ -250,10 +234,6 @@ class TakeBack:
         ):
             known = means[passed]
             means[passed] = np.where(np.isnan(known), seen, known + _NEWEST_WEIGHT * (seen - known))
-
-
-def _num_dropped(view: ClusterView) -> int:
-    return view.count(Place.DROPPED) + view.count(Place.SKIPPED)
 
 
 def _train_gpus(view: ClusterView) -> int:

@@ -173,6 +173,7 @@ def _submit_turn(state: ClusterState, action_id: ActionId, action: act.SubmitTur
         group = trajectory.group
         if version < group.version_min or group.version_min < 0:
             group.version_min = version
+            state.group_tally.touch(group)
     state.add_turns(replica, 1)
 
 
@@ -196,6 +197,7 @@ def _start_trajectory(state: ClusterState, action: act.StartTrajectory) -> None:
     group = trajectory.group
     if group.num_started == 0:
         state.num_groups_started += 1
+        state.group_tally.touch(group)
     group.num_started += 1
     if state.max_environments:
         state.prepared.discard(action.trajectory_id)
@@ -237,6 +239,7 @@ def _drop_trajectory(state: ClusterState, action: act.DropTrajectory) -> None:
     group.num_dropped += 1
     group.update_version()
     state.complete_groups.pop(group.group_id, None)
+    state.group_tally.touch(group)
     if state.training:
         state.settle_group(group)
     elif group.is_complete:
@@ -277,6 +280,7 @@ def _start_train_step(state: ClusterState, action: act.StartTrainStep) -> None:
     for group_id in action.group_ids:
         group = _trainable_group(state, group_id, action)
         del state.complete_groups[group_id]
+        state.group_tally.touch(group)
         if group_id not in accumulated_ids:
             rest += _begin_training(state, group)
         num_trajectories += group.num_finished

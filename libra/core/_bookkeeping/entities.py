@@ -75,7 +75,7 @@ class Trajectory:
         self.num_failures = 0
         self.awaits_reward = False
 
-    def settle_version(self, version: WeightVersion) -> None:
+    def settle_version(self, version: WeightVersion) -> bool:
         """Correct the trajectory's oldest weight version after a turn ends.
 
         While in flight, the turn was assumed to use its replica's version at submission. The replica may have
@@ -83,13 +83,18 @@ class Trajectory:
 
         Args:
             version: The version of the turn's first token, which is its oldest (I4), or -1 without tokens.
+
+        Returns:
+            Whether `version_min` has changed.
         """
         settled = self.version_min_settled
         if version >= 0 and (version < settled or settled < 0):
             settled = self.version_min_settled = version
-        if self.version_min != settled:
-            self.version_min = settled
-            self.group.update_version()
+        if self.version_min == settled:
+            return False
+        self.version_min = settled
+        self.group.update_version()
+        return True
 
 
 class Group:

@@ -279,6 +279,7 @@ def _trajectory_arrived(state: ClusterState, event: ev.TrajectoryArrived) -> Non
         group = state.groups[event.group_id] = Group(
             event.group_id, event.prompt_id, event.group_size, event.columns
         )
+        state.group_tally.touch(group)
     trajectory = Trajectory(
         event.trajectory_id, group, event.prompt_id, event.sample_index, event.prompt_tokens
     )
@@ -317,7 +318,8 @@ def _turn_finished(state: ClusterState, now: float, event: ev.TurnFinished) -> N
     trajectory.num_failures = 0
     trajectory.output_tokens += event.output_tokens
     trajectory.prompt_tokens = event.prompt_tokens + event.output_tokens
-    trajectory.settle_version(event.version_first if event.output_tokens else NO_VERSION)
+    if trajectory.settle_version(event.version_first if event.output_tokens else NO_VERSION):
+        state.group_tally.touch(trajectory.group)
     state.add_turns(state.replicas[event.replica_id], -1)
     state.move(trajectory, _IN_TOOL)
     state.num_started_work += 1  # The environment is now busy, whatever the next step is.
@@ -339,7 +341,8 @@ def _turn_failed(state: ClusterState, event: ev.TurnFailed) -> None:
         trajectory.num_failures += 1
     trajectory.output_tokens += event.output_tokens
     trajectory.prompt_tokens = event.prompt_tokens + event.output_tokens
-    trajectory.settle_version(event.version_first if event.output_tokens else NO_VERSION)
+    if trajectory.settle_version(event.version_first if event.output_tokens else NO_VERSION):
+        state.group_tally.touch(trajectory.group)
     state.add_turns(state.replicas[event.replica_id], -1)
     leave_if_gone(state, trajectory)
     state.move(trajectory, _READY)
@@ -372,6 +375,7 @@ def _trajectory_finished(state: ClusterState, event: ev.TrajectoryFinished) -> N
     state.change_residence(trajectory, None)
     group = trajectory.group
     group.num_finished += 1
+    state.group_tally.touch(group)
     trajectory.prompt_tokens += event.forked_tokens  # From here on, this is the training length.
     group.num_tokens += trajectory.prompt_tokens
     if event.awaits_reward:
@@ -401,6 +405,7 @@ def _retire_without_trainer(state: ClusterState, trajectory: Trajectory) -> None
     group = trajectory.group
     state.leave(trajectory, Place.TRAINED)
     group.update_version()
+    state.group_tally.touch(group)
     if group.is_complete:
         state.close_group(group)
 
@@ -432,6 +437,7 @@ def _action_failed(state: ClusterState, event: ev.ActionFailed) -> None:
                 for trajectory in group.live.values():
                     state.move(trajectory, Place.FINISHED)
                 state.complete_groups[group.group_id] = group
+                state.group_tally.touch(group)
         case AccumulateGradients():
             state.trainer.accumulating = False
             state.release_accumulated()

@@ -323,12 +323,12 @@ class SimEngines:
 
     def sample(self) -> ev.MetricsSampled:
         """Return the running and waiting request counts and the KV cache usage of every replica that is up."""
-        up = [(r, r.engine) for r in self.replicas.values() if r.engine is not None]
+        up = [(r.plan, r.engine) for r in self.replicas.values() if r.engine is not None]
         return ev.MetricsSampled(
-            tuple(r.plan.replica_id for r, _ in up),
-            tuple(engine.num_running for _, engine in up),
-            tuple(engine.num_waiting for _, engine in up),
-            tuple(truediv(engine.used_blocks(), r.plan.spec.num_blocks) for r, engine in up),
+            tuple([plan.replica_id for plan, _ in up]),
+            tuple([engine.num_running for _, engine in up]),
+            tuple([engine.num_waiting for _, engine in up]),
+            tuple([truediv(engine.used_blocks(), plan.spec.num_blocks) for plan, engine in up]),
         )
 
     def close(self) -> None:

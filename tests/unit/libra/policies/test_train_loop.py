@@ -1,14 +1,16 @@
 """Which groups a step takes, when it waits, when weights go out and what is given up."""
 
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind, Supply
+from libra.core.views import GroupProgress
 from libra.policies.train_loop import TrainLoop, TrainLoopConfig
 from tests.support.fake_world import ready, rng
 from tests.unit.libra.policies.board import NOTHING, Board, named
@@ -356,19 +358,29 @@ GROUPS = st.lists(
 )  # oldest version, whether complete
 
 
-@given(GROUPS, st.integers(0, 6), st.integers(0, 6), st.integers(0, 3))
-def test_the_quick_reason_to_wait_is_one_for_the_full_check(groups, trained, serving, bound):
-    every = {
-        i: SimpleNamespace(group_id=i, version_min=max(0, version) if complete else version, num_started=1)
-        for i, (version, complete) in enumerate(groups)
-    }
+@given(GROUPS, st.integers(0, 6), st.integers(0, 6), st.integers(0, 3), st.integers(0, 1))
+def test_a_batch_waits_if_a_scan_of_the_groups_finds_one_that_would_get_too_old(
+    groups, trained, serving, bound, num_held
+):
+    groups = [(max(0, version) if complete else version, complete) for version, complete in groups]
+    every = {i: SimpleNamespace(group_id=i, version_min=version) for i, (version, _) in enumerate(groups)}
     complete = {i: group for i, group in every.items() if groups[i][1]}
-    trainer = SimpleNamespace(version=trained)
-    view = SimpleNamespace(groups=every, complete_groups=complete, serving_version=serving, trainer=trainer)
-    policy = loop(max_head_offpolicyness=bound)
-    batch = sorted(complete.values(), key=lambda group: group.version_min)[:2]
-    if policy._must_wait_for_old_group(view):
-        assert not policy._other_groups_stay_fresh(batch, view)
+    assume(len(complete) >= 2)
+    held = tuple(reversed(complete))[:num_held]
+    view = SimpleNamespace(
+        groups=every,
+        complete_groups=complete,
+        group_counts=Counter(GroupProgress(version, 0, 0, True, done) for version, done in groups),
+        serving_version=serving,
+        trainer=SimpleNamespace(version=trained, accumulated=held),
+    )
+    ready = sorted(complete.values(), key=lambda group: (group.group_id not in held, group.version_min))
+    in_flight = [min(version, serving) if version >= 0 else serving for version, done in groups if not done]
+    left = sorted(in_flight + [group.version_min for group in ready[2:]])
+    is_late = any(trained + 1 + place // 2 - version > bound for place, version in enumerate(left))
+    assert loop(max_head_offpolicyness=bound).choose_batch(view) == (
+        [] if in_flight and is_late else ready[:2]
+    )
 
 
 @pytest.mark.parametrize(
