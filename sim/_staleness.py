@@ -52,7 +52,7 @@ def sweep_staleness(
         seeds: The number of seeds, or a list of them.
         set: Config overrides by dotted key, like `--set`.
         out: The sweep's folder.
-        jobs: The number of parallel simulations.
+        jobs: The number of parallel simulations, as in `sweep`.
         fresh: Whether to delete the results in `out` first.
 
     Raises:

@@ -9,6 +9,7 @@ import tempfile
 import pytest
 
 from libra.config._sources.env import is_looked_at
+from sim.sweeps._workers import processes
 from tests.support.examples import IS_SOAK, load_profile
 
 pytest_plugins = ["tests.support.tiers"]
@@ -27,6 +28,8 @@ def pytest_configure(config):
         del os.environ[name]
     # Tests run side by side, and the idle threads of OpenMP and OpenBLAS spin on the cores that the others need.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
+    # For the same reason, a Python call starts workers only in a test that gives `jobs`.
+    processes.cpu_count = lambda: 1
     # Parsed dumps are kept apart from the user's own.
     kept = tempfile.TemporaryDirectory(prefix="libra-cache-", ignore_cleanup_errors=True)
     config.add_cleanup(kept.cleanup)

@@ -6,6 +6,7 @@ from sim.results.stats import DECIDED
 from sim.results.sweep import SweepResult
 from sim.runner.locks import next_writer
 from sim.sweeps._cost_sensitivity import move_costs
+from sim.sweeps._workers.when_worthwhile import WorkersWhenWorthwhile
 from sim.sweeps.config import MOVED_COSTS_FILE
 from sim.sweeps.execute import Backend, LocalProcesses, Output
 from sim.sweeps.grid import Cell, Grid
@@ -34,6 +35,6 @@ def add_cost_ranges(output: Output, grid: Grid, backend: Backend) -> None:
     first_seeds = sorted(seeds)[:NUM_SEEDS]
     chosen: list[Cell] = [cell for cell in grid.cells if cell.point in points and cell.seed in first_seeds]
     # Run locally, because the reruns write to a temporary folder that cluster nodes cannot see.
-    local = backend if isinstance(backend, LocalProcesses) else LocalProcesses(1)
+    local = backend if isinstance(backend, LocalProcesses | WorkersWhenWorthwhile) else LocalProcesses(1)
     with next_writer(output.directory / MOVED_COSTS_FILE):  # An equal sweep may be at the same point.
         move_costs(output, chosen, local, only_if_cheap=wanted == "auto")

@@ -11,12 +11,13 @@ from libra.core._keywords import explains_keywords
 from libra.core.errors import UserError
 from libra.system._usercode.edits import reload_edited
 from sim._calls.sweeping import retired_option_notes
-from sim.api._arguments import BACKENDS, num_jobs
+from sim.api._arguments import BACKENDS
 from sim.search._result import SearchResult
 from sim.search._searching import SearchOptions, prepared_search, run_search
 from sim.search.halving import DEFAULT_CANDIDATES
 from sim.search.setups import KEEPABLE, keepable_name
 from sim.sweeps._workers.choice import open_backend
+from sim.sweeps._workers.parallelism import local_backend, num_jobs
 
 
 @explains_keywords
@@ -86,7 +87,7 @@ def search(
         'best.yaml'
     """
     chosen = chosen_backend(backend, BACKENDS)
-    jobs = num_jobs(jobs, chosen)
+    jobs = num_jobs(jobs)
     kept = [keepable_name(name) for name in ([keep] if isinstance(keep, str) else keep)]
     if unknown := [name for name in kept if name not in KEEPABLE]:
         raise UserError(
@@ -110,4 +111,7 @@ def search(
     )
     say(retired_option_notes(allow_code_change))
     given, space = prepared_search(document, options)
+    if chosen.kind == "local":
+        local = local_backend(jobs)
+        return run_search(given, space, options, lambda _: local)
     return run_search(given, space, options, partial(open_backend, chosen, jobs, document))

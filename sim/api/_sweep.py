@@ -20,7 +20,7 @@ from sim._calls.naming import baseline_arm
 from sim._calls.sweep_job import SweepJob
 from sim._calls.sweeping import retired_option_notes, run_sweep
 from sim._calls.warnings import warn_of_sweep
-from sim.api._arguments import BACKENDS, check_level, num_jobs, with_estimate
+from sim.api._arguments import BACKENDS, check_level, with_estimate
 from sim.api._folders import delete_when_unreferenced, discard, output_folder
 from sim.results._progress import is_watched
 from sim.results.run import is_search_result
@@ -28,7 +28,8 @@ from sim.runner.provenance import provenance
 from sim.sweeps._choices import Begun
 from sim.sweeps._policy_snapshots import with_policies
 from sim.sweeps._workers.choice import open_backend
-from sim.sweeps.execute import Backend, LocalProcesses
+from sim.sweeps._workers.parallelism import local_backend, num_jobs
+from sim.sweeps.execute import Backend
 from sim.sweeps.grid import Cell, entries_of, expand, sweep_name
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
@@ -74,8 +75,8 @@ def sweep(
         set: Config overrides by dotted key, like `--set`.
         out: The sweep's folder. On a cluster it must be shared, and is `runs/NAME` by default.
         record: `"full"` keeps all events, and `"summary"` only the metrics.
-        jobs: The number of parallel simulations. The default is 1 locally, 100 on Slurm, and one per core on
-            Ray.
+        jobs: The number of parallel simulations. The default is 100 on Slurm, and one per core on Ray.
+            Locally it is one per core, unless the sweep is too short to gain or a policy cannot be pickled.
         allow_code_change: Not needed. Cells of other code are always simulated again.
         admissions: The admission policies to compare, as the axis `admission`.
         planners: The planners to compare, as the axis `planner`. None stands for no planner.
@@ -99,7 +100,7 @@ def sweep(
     """
     check_level(record)
     chosen = chosen_backend(backend, BACKENDS, wait=wait)
-    jobs = num_jobs(jobs, chosen)
+    jobs = num_jobs(jobs)
     reload_edited(experiment, policies, set, admissions, planners, trainings)
     document = given_document(experiment, with_estimate(set, estimate), None)
     others = {"admissions": admissions, "planners": planners, "trainings": trainings}
@@ -145,7 +146,7 @@ def _sweep_backend(
     if chosen.kind == "local":
         if jobs > 1:
             check_processes(resolved)
-        return LocalProcesses(jobs)
+        return local_backend(jobs)
     with_policies(cells)
     check_worlds(resolved)
     return open_backend(chosen, jobs, document, Inputs.of(resolved), follows=False)

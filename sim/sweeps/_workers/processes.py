@@ -26,10 +26,27 @@ from multiprocessing.connection import wait
 from types import ModuleType
 from typing import Any, cast
 
+from libra.record.host import cpu_count
 from libra.system._usercode.shadowing import is_shadowed
 
 _START_TIMEOUT_S = 120.0
 _MANAGER_TIMEOUT_S = 5.0
+_VARIABLES = os.environ  # noqa: TID251 - it is only passed on
+
+
+def usable_cores() -> int:
+    """Return how many workers to start unasked: one per core, or 1 if the caller runs in parallel itself."""
+    is_alone = parent_process() is None and threading.current_thread() is threading.main_thread()
+    return cpu_count() if is_alone else 1
+
+
+def has_fork_server() -> bool:
+    """Return whether the fork server has been started, so that workers start without imports."""
+    return _fork_server_pid() is not None
+
+
+def _fork_server_pid() -> int | None:
+    return cast(Any, forkserver)._forkserver._forkserver_pid
 
 
 @contextmanager
@@ -50,7 +67,7 @@ def worker_pool(
     with _start_method_kept(), nullcontext() if import_main else _main_hidden(), _interrupts_deferred():
         barrier = context.Barrier(num_workers)
         pool = ProcessPoolExecutor(
-            num_workers, mp_context=context, initializer=_start_worker, initargs=(barrier,)
+            num_workers, mp_context=context, initializer=_start_worker, initargs=(barrier, dict(_VARIABLES))
         )
         for started in [pool.submit(os.getpid) for _ in range(num_workers)]:
             started.result()
@@ -107,7 +124,7 @@ def _start_fork_server() -> None:
         first.start()  # This returns once the imports are done.
         first.join()
     except KeyboardInterrupt:
-        if pid := cast(Any, forkserver)._forkserver._forkserver_pid:
+        if pid := _fork_server_pid():
             os.kill(pid, signal.SIGKILL)
         raise
 
@@ -134,7 +151,10 @@ def _interrupts_deferred() -> Iterator[None]:
         raise KeyboardInterrupt
 
 
-def _start_worker(all_started: Any) -> None:
+def _start_worker(all_started: Any, variables: dict[str, str]) -> None:
+    # The fork server has the variables of the time when it started.
+    _VARIABLES.clear()
+    _VARIABLES.update(variables)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     parent = parent_process()
     if parent is not None:
