@@ -7,6 +7,7 @@ is kept under a number.
 import json
 import os
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final, cast
@@ -54,6 +55,15 @@ def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
             keep_numbered(path)
         path.unlink(missing_ok=True)
     _write_index(folder, files, hashes)
+
+
+def read_from_report(folder: Path, name: str) -> bytes | None:
+    """Return a file of the report in `folder`, or None unless all of the report's files are there and unedited."""
+    own = _own_files(folder, ())
+    with suppress(OSError):
+        if name in own and {file_sha256(folder / each) for each in own} <= report_hashes(folder):
+            return (folder / name).read_bytes()
+    return None
 
 
 def _own_files(folder: Path, wanted: Collection[str]) -> set[str]:
