@@ -1,17 +1,25 @@
 """Gates a CPU time on that of a release, which is timed in turn on the same processor."""
 
+import io
 import os
 import subprocess
 import sys
+import tarfile
 import tempfile
 from pathlib import Path
 from typing import Final
 
-from benchmarks.speed.cells import ROOT, extract_commit
-
+ROOT: Final = Path(__file__).resolve().parents[2]
 RELEASE: Final = "88f2e5fa"
 MOST_OVER_RELEASE: Final = 1.15
 _ATTEMPTS: Final = 4
+
+
+def extract_commit(commit: str, folder: Path) -> None:
+    """Write a commit's files into the folder."""
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=True)
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as file:
+        file.extractall(folder, filter="data")
 
 
 def keeps_pace(label: str, program: str, reps: int) -> bool:

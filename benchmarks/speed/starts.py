@@ -1,15 +1,13 @@
-"""CPU time of commands that do little but start, as a ratio to an earlier commit's.
+"""CPU time of a real run that does little but start, as a ratio to an earlier commit's.
 
-    python -m benchmarks.speed.starts [--against fe14e30b] [--pairs 5] [--only run check real]
+    python -m benchmarks.speed.starts [--against fe14e30b] [--pairs 5]
 
-`run` simulates two steps of eight trajectories, and `check` is `executor check --plan-only`. `real` trains a tiny
-model for one step on vLLM and Megatron, which needs `make install-real`. It does so twice: with an empty cache of
-vLLM, as on a fresh machine, and again. A time covers the process and its children. Both trees are
+It trains a tiny model for one step on vLLM and Megatron, which needs `make install-real`. It does so twice: with an
+empty cache of vLLM, as on a fresh machine, and again. A time covers the process and its children. Both trees are
 byte-compiled first.
 """
 
 import argparse
-import json
 import os
 import resource
 import shutil
@@ -19,54 +17,24 @@ import sys
 import tempfile
 from collections import defaultdict
 from pathlib import Path
-from typing import Final
 
-from benchmarks.speed.cells import ROOT, extract_commit
-
-CASES: Final = ("run", "check", "real")
-TINY: Final = {
-    "name": "tiny",
-    "hardware_config": "H100",
-    "model_arch_config": "Qwen3-8B",
-    "cluster": {"num_nodes": 1, "gpus_per_node": 8},
-    "cost": {"profile": "generic"},
-    "train_gpus": 4,
-    "batch_size": 4,
-    "n_samples": 2,
-    "max_head_offpolicyness": 1,
-    "total_steps": 2,
-    "heterogeneous_rollout": {"instances": [{"tp": 2, "count": 2}]},
-    "workload": {"kind": "turns", "path": "turns.csv", "repeat": 2},
-}
-TURNS: Final = """trajectory_id,turn,prompt_tokens,output_tokens,tool_name,tool_latency_s
-a,0,300,40,shell,0.5
-a,1,380,25,submit,0.1
-b,0,500,90,shell,1.5
-b,1,640,30,submit,0.1
-"""
+from benchmarks.speed._release import ROOT, extract_commit
 
 
-def _prepare(case: str, folder: Path) -> list[str]:
-    """Write what the case reads, and return the arguments of `python -m`. Each tree reads its own experiments."""
-    out = ["--out", str(folder / "out"), "--fresh"]
-    if case == "run":
-        (folder / "tiny.yaml").write_text(json.dumps(TINY))
-        (folder / "turns.csv").write_text(TURNS)
-        return ["libra", "run", str(folder / "tiny.yaml"), *out]
-    if case == "check":
-        return ["executor", "check", "--plan-only", "experiments/train/lookup_gpu.yaml"]
+def _prepare(folder: Path) -> list[str]:
+    """Write the model, and return the arguments of `python -m`. Each tree reads its own experiment."""
     model = folder / "model"
-    if not model.exists():
-        make_model = [
-            sys.executable,
-            "-m",
-            "executor.testing.tiny_model",
-            str(model),
-            "--initializer-range",
-            "0.1",
-        ]
-        subprocess.run(make_model, cwd=ROOT, stdout=subprocess.DEVNULL, check=True)
+    make_model = [
+        sys.executable,
+        "-m",
+        "executor.testing.tiny_model",
+        str(model),
+        "--initializer-range",
+        "0.1",
+    ]
+    subprocess.run(make_model, cwd=ROOT, stdout=subprocess.DEVNULL, check=True)
     settings = ["--set", f"executor.model_path={model}", "--set", "total_steps=1"]
+    out = ["--out", str(folder / "out"), "--fresh"]
     return ["executor", "run", "experiments/executor_cipher_cpu.yaml", *settings, *out]
 
 
@@ -83,11 +51,11 @@ def _cpu_s(tree: Path, command: list[str], vllm_cache: Path) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def _compare(case: str, trees: dict[str, Path], folder: Path, num_pairs: int) -> None:
+def _compare(trees: dict[str, Path], folder: Path, num_pairs: int) -> None:
     """Time the two trees in turn, and print the result."""
-    command = _prepare(case, folder)
+    command = _prepare(folder)
     cache = folder / "vllm"
-    labels = ("real, first", "real, again") if case == "real" else (case,)
+    labels = ("first", "again")
     times: dict[tuple[str, str], list[float]] = defaultdict(list)
     for pair in range(num_pairs):
         for side in sorted(trees, reverse=pair % 2 == 1):
@@ -105,11 +73,10 @@ def _compare(case: str, trees: dict[str, Path], folder: Path, num_pairs: int) ->
 
 
 def main() -> int:
-    """Print each case's median times and ratio."""
+    """Print the median times and ratios."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--against", default="fe14e30b", metavar="COMMIT")
     parser.add_argument("--pairs", type=int, default=5)
-    parser.add_argument("--only", nargs="+", choices=CASES, default=CASES)
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -118,8 +85,7 @@ def main() -> int:
         compile_all = [sys.executable, "-m", "compileall", "-q", "libra", "sim", "executor"]
         for tree in trees.values():
             subprocess.run(compile_all, cwd=tree, check=True)
-        for case in args.only:
-            _compare(case, trees, folder, args.pairs)
+        _compare(trees, folder, args.pairs)
     return 0
 
 
