@@ -16,6 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from libra.core.errors import UserError
+from libra.system.tables._arrow import to_numbers
 
 OLDEST_VERSION: Final = 8
 """The oldest readable schema version, which the first release wrote."""
@@ -60,14 +61,14 @@ def _fill_defaults(columns: dict[str, Any], class_of: Callable[[str], type]) -> 
     its class's rows.
     """
     types = columns["type"]
-    codes = types.indices.to_numpy(zero_copy_only=False)
+    codes = to_numbers(types.indices)
     for code, name in enumerate(types.dictionary.to_pylist()):
         rows = np.flatnonzero(codes == code)
         if not len(rows):
             continue
         for field in dataclasses.fields(class_of(name)):
-            column = columns[field.name]
-            if column[int(rows[0])].is_valid:
+            column = columns.get(field.name)
+            if column is None or column[int(rows[0])].is_valid:
                 continue
             values, default = column.to_pylist(), _default(name, field)
             for row in rows.tolist():

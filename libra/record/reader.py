@@ -9,7 +9,7 @@ an incomplete directory or a corrupt file raises a `UserError` that names the fi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from math import nan
@@ -30,7 +30,7 @@ from libra.migrations.tables import OLDEST_VERSION, UnreadableRow, upgrade_batch
 from libra.record._summary.figures import METRICS
 from libra.record.directory import EDITED, first_change, read_json
 from libra.record.manifest import file_sha256
-from libra.record.rows import recorded_class, rows_to_actions, rows_to_events, stored_digests
+from libra.record.rows import recorded_class, rows_to_actions, rows_to_events, stored_digests, values_of
 from libra.record.schema import ACTIONS, DERIVED, EVENTS, SCHEMA_VERSION, derived_schema
 from libra.record.versions import VERSION_KEY, stored_version
 from libra.system._secrets.removing import remember_secrets, without_secrets
@@ -206,6 +206,11 @@ class Run:
         return self._wide("events", EVENTS)
 
     @cached_property
+    def event_times(self) -> pd.DataFrame:
+        """The columns `type`, `t_s`, `replica_id`, `started_s` and `finished_s` of `events`, which load faster."""
+        return self._wide("events", EVENTS, ("type", "t_s", "replica_id", "started_s", "finished_s"))
+
+    @cached_property
     def actions(self) -> pd.DataFrame:
         """One row per action that a policy issued, with a column per field. Integers are nullable."""
         return self._wide("actions", ACTIONS)
@@ -255,7 +260,7 @@ class Run:
         actions = (
             (*row, policy)
             for batch in self._batches("actions", ACTIONS)
-            for row, policy in zip(rows_to_actions(batch), batch.column("policy").to_pylist(), strict=True)
+            for row, policy in zip(rows_to_actions(batch), values_of(batch.column("policy")), strict=True)
         )
         pending = next(actions, None)
         next_id = 0
@@ -292,28 +297,33 @@ class Run:
             raise UserError(f"{path}: columns differ from those that were recorded; run it again")
         return file
 
-    def _batches(self, name: str, schema: Any) -> Iterator[Any]:
-        """Yield a table's Arrow record batches, upgraded to `schema`."""
+    def _batches(self, name: str, schema: Any, columns: Sequence[str] = ()) -> Iterator[Any]:
+        """Yield a table's Arrow record batches, upgraded to `schema`, with all columns or only `columns`."""
         file, path = self._parquet(name, schema), self.directory / f"{name}.parquet"
+        version = self.manifest[VERSION_KEY]
+        wanted = pa.schema(map(schema.field, columns)) if columns else schema
         try:
-            for batch in file.iter_batches():
-                yield upgrade_batch(name, batch, self.manifest[VERSION_KEY], schema, recorded_class)
+            # An upgrade may compute a column from any other.
+            for batch in file.iter_batches(
+                columns=columns if columns and version == SCHEMA_VERSION else None
+            ):
+                yield upgrade_batch(name, batch, version, wanted, recorded_class)
         except (pa.ArrowInvalid, OSError) as error:
             raise UserError(f"{path}: damaged ({str(error).splitlines()[0]}); run it again") from error
         except UnreadableRow as error:
             raise UnreadableRow(f"{path}: {error}") from None
 
-    def _table(self, name: str, schema: Any) -> Any:
+    def _table(self, name: str, schema: Any, columns: Sequence[str] = ()) -> Any:
         if self.manifest["level"] == "full" and f"{name}.parquet" not in self.manifest["files"]:
             return schema.empty_table()  # The record predates this table.
-        batches = list(self._batches(name, schema))
+        batches = list(self._batches(name, schema, columns))
         return pa.Table.from_batches(batches) if batches else schema.empty_table()
 
-    def _wide(self, name: str, schema: Any) -> pd.DataFrame:
+    def _wide(self, name: str, schema: Any, columns: Sequence[str] = ()) -> pd.DataFrame:
         import pandas as pd
 
         nullable = {pa.int64(): pd.Int64Dtype(), pa.bool_(): pd.BooleanDtype()}
-        return self._table(name, schema).to_pandas(types_mapper=nullable.get)
+        return self._table(name, schema, columns).to_pandas(types_mapper=nullable.get)
 
     def _derived(self, name: str) -> pd.DataFrame:
         frame = self._table(name, derived_schema(name)).to_pandas()

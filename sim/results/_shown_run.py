@@ -3,8 +3,6 @@
 from collections.abc import Mapping
 from html import escape
 
-import pandas as pd
-
 from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
 from libra.record.results.run import RecordedRun
@@ -67,6 +65,8 @@ class ShownRun(RecordedRun):
 
         The columns are `metric`, `value` (text with its unit) and `meaning`.
         """
+        import pandas as pd
+
         rows = []
         for metric, value in self.record.summary.items():
             if value == value:

@@ -2,7 +2,6 @@
 """The intervals in which replicas load weights or are down, from a run's events."""
 
 import numpy as np
-import pandas as pd
 
 from libra.record.frames import Frame
 
@@ -18,6 +17,8 @@ def outages(events: Frame) -> Frame:
 
     An outage begins when a replica fails or stops, and lasts until it is ready again or the run ends.
     """
+    import pandas as pd
+
     known = events[events["type"].isin(["ReplicaReady", "ReplicaLost", "ReplicaStopped"])]
     rows: list[tuple[float, float, float]] = []
     for replica_id, own in known.groupby("replica_id", sort=True):

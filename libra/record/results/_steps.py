@@ -1,8 +1,6 @@
 # pyright: standard
 """Finds the straggler that each train step waited for, and counts the decisions of a run's policies."""
 
-import pandas as pd
-
 from libra.record.frames import Frame
 
 _STRAGGLER = ["trajectory_id", "prompt_id", "output_tokens", "num_turns", "started_s", "finished_s"]
@@ -30,6 +28,8 @@ def decisions(actions: Frame) -> Frame:
 
     Reasons that differ only in their numbers are merged.
     """
+    import pandas as pd
+
     columns = {
         "policy": actions.get("policy", pd.Series(index=actions.index, dtype=object)),
         "action": actions["type"],

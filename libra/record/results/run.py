@@ -1,7 +1,7 @@
 # pyright: standard
 """The tables, metrics and plots of one recorded run.
 
-Each plot is imported when it is drawn, because matplotlib takes longer to load than a small run to simulate.
+pandas and the plots are imported when they are used, because they take as long to load as a small run to simulate.
 """
 
 from __future__ import annotations
@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
-
-import pandas as pd
 
 from libra.record._moves import moves
 from libra.record._summary.sources import BY_SOURCE, by_source
@@ -22,6 +20,7 @@ from libra.record.results._gpu_time import gpu_time_frame, gpu_time_unit
 from libra.record.results._steps import decisions, stragglers
 
 if TYPE_CHECKING:
+    import pandas as pd
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
@@ -88,12 +87,12 @@ class RecordedRun:
     @property
     def loads(self) -> Frame:
         """A table of the replicas' weight loads, with columns `replica_id`, `started_s` and `finished_s`."""
-        return weight_loads(self.record.events)
+        return weight_loads(self.record.event_times)
 
     @property
     def outages(self) -> Frame:
         """A table of replica downtime, with columns `replica_id`, `started_s` and `finished_s`."""
-        return outages(self.record.events)
+        return outages(self.record.event_times)
 
     @property
     def stragglers(self) -> Frame:
@@ -120,6 +119,8 @@ class RecordedRun:
     @property
     def summary(self) -> pd.Series:
         """The run's summary metrics by name, in the units of `libra.record._summary.metrics.METRICS`."""
+        import pandas as pd
+
         return pd.Series(self.record.summary, name=self.name, dtype="float64")
 
     @property
@@ -128,6 +129,8 @@ class RecordedRun:
 
         It is empty if the run has only one data source.
         """
+        import pandas as pd
+
         columns = {metric: by_source(self.record.summary, metric) for metric in BY_SOURCE}
         return pd.DataFrame(columns, dtype="float64").rename_axis("data_source")
 

@@ -12,8 +12,9 @@ import numpy.typing as npt
 import pyarrow as pa
 
 
-def to_numbers(array: Any, dtype: type[np.generic]) -> npt.NDArray[Any]:
-    """Return a read-only NumPy view of an Arrow array, which must have this dtype and no nulls."""
+def to_numbers(array: Any, dtype: type[np.generic] | None = None) -> npt.NDArray[Any]:
+    """Return a read-only NumPy view of an Arrow array, which must have no nulls, and `dtype` if given."""
+    dtype = dtype or array.type.to_pandas_dtype()
     if not len(array):
         return np.zeros(0, dtype)
     return np.frombuffer(array.buffers()[1], dtype, array.offset + len(array))[array.offset :]

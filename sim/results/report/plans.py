@@ -82,10 +82,10 @@ def _describe_declined_plan(plan: Frame) -> str:
 
 
 def _resizes(run: ShownRun) -> list[_Resize]:
+    if "TrainerResized" not in run.record.event_times["type"].unique():
+        return []
     events: Frame = run.record.events
     ended = events[events["type"] == "TrainerResized"]
-    if not len(ended):
-        return []
     actions: Frame = run.record.actions.set_index("action_id")
     found: list[_Resize] = []
     for _, event in ended.iterrows():

@@ -19,8 +19,10 @@ collector = gc.get_threshold(), gc.get_freeze_count()
 str(sim.check("tiny.yaml"))
 loaded("check")
 run = sim.run("tiny.yaml")
-str(run), run._repr_html_(), run.turns
+str(run)
 loaded("run")
+run._repr_html_(), run.turns
+loaded("table")
 str(sim.sweep("tiny.yaml", ["least_connections", "round_robin"]))
 loaded("sweep")
 run.plot_steps()
@@ -38,7 +40,8 @@ def test_plots_sweeps_and_the_search_are_imported_when_they_are_used(tmp_path):
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == [
         "after check",
-        "after run pandas",
+        "after run",
+        "after table pandas",
         "after sweep pandas sim.sweeps.execute",
         "after plot pandas sim.sweeps.execute matplotlib",
     ]

@@ -42,7 +42,7 @@ def replica_rows(run: Run, edges: Floats) -> list[Row]:
     """
     replicas = run.replicas.sort_values(["tp", "replica_id"], ascending=[False, True])
     turns = dict(iter(run.turns[["replica_id", "submitted_s", "finished_s"]].groupby("replica_id")))
-    loads, away = weight_loads(run.events), outages(run.events)
+    loads, away = weight_loads(run.event_times), outages(run.event_times)
     rows: list[Row] = []
     for places in np.array_split(np.arange(len(replicas)), min(len(replicas), _MAX_REPLICA_ROWS) or 1):
         members = replicas.iloc[places]

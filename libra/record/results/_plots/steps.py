@@ -124,7 +124,7 @@ def _draw_rows(ax: Axes, rows: Sequence[Row], edges: Floats, most: float, legend
 
 def _draw_trainer(ax: Axes, run: Run, edges: Floats, legend: _Legend) -> None:
     steps: Frame = run.train_steps
-    events: Frame = run.events
+    events: Frame = run.event_times
     spans = {
         "train step": steps[_SPAN],
         "gradients ahead of the step": events.loc[events["type"] == "GradientsAccumulated", _SPAN],
