@@ -308,6 +308,7 @@ class SolvePlan:
         start_share: The fraction of `recent_waits_s` spent on environment startup, if the job limits
             concurrent calls.
         reward_share: The same for reward computation.
+        trained_ratio: The tokens of all training sequences over `recent_context_tokens`.
     """
 
     recent_prompt_tokens: tuple[int, ...]
@@ -325,6 +326,7 @@ class SolvePlan:
     kept_share: float = 0.0
     start_share: float = 0.0
     reward_share: float = 0.0
+    trained_ratio: float = 1.0
 
 
 @value

@@ -12,6 +12,6 @@ def priced_tokens(problem: Problem, sizes: TrajectorySizes) -> float:
     If the cost setting `weighted_attention` is on, each sequence is weighted by its length, as in
     `libra.cost.training._lengths.priced_length`.
     """
-    lengths = sizes.context_tokens.astype(np.float64)
-    weights = lengths if problem.train_cost.weighted_attention else None
+    lengths = sizes.sequence_tokens.astype(np.float64)
+    weights = sizes.trained_tokens / (1.0 if problem.train_cost.weighted_attention else lengths)
     return float(np.average(lengths, weights=weights))

@@ -47,6 +47,7 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
         num_turns=np.array(asked.recent_num_turns, dtype=np.int64),
         waits_s=np.array(asked.recent_waits_s, dtype=np.float64),
     ).with_shares(asked.start_share, asked.reward_share)
+    sizes = sizes.with_trained_ratio(asked.trained_ratio)
     *degrees, _, micro_batch_tokens = asked.train_layout
     layout = layout_of(problem, Degrees(*degrees), micro_batch_tokens).with_numbers(asked.train_layout)
     current = Plan(layout, tuple(sorted(asked.rollout_tp, reverse=True)), problem.model.attention_dp)

@@ -11,7 +11,8 @@ from typing import Any, Final
 import numpy as np
 
 from libra.core.errors import UserError
-from libra.workloads.table import Floats, Ints, WorkloadSource
+from libra.workloads._shaping.sequences import fork_lengths
+from libra.workloads.table import Chunk, Floats, Ints, WorkloadSource
 
 MAX_HISTORY: Final = 4096
 """The number of trajectories to plan from. It matches the planner in Libra's public artifact."""
@@ -37,6 +38,8 @@ class TrajectorySizes:
         waits_s: The time spent in environment start-up and tools, excluding queueing for their slots.
         start_s: The part of `waits_s` before the first turn. Defaults to 0.
         reward_s: The part of `waits_s` after the last turn. Defaults to 0.
+        trained_tokens: The total length of the training sequences. Defaults to `context_tokens`.
+        sequence_tokens: Their token-weighted mean length. Defaults to `context_tokens`.
 
     Raises:
         UserError: If a value is impossible for a finished trajectory. The message gives the first such entry.
@@ -49,8 +52,13 @@ class TrajectorySizes:
     waits_s: Floats
     start_s: Floats = field(default_factory=lambda: np.zeros(0))
     reward_s: Floats = field(default_factory=lambda: np.zeros(0))
+    trained_tokens: Ints = field(default_factory=lambda: np.zeros(0, dtype=np.int64))
+    sequence_tokens: Ints = field(default_factory=lambda: np.zeros(0, dtype=np.int64))
 
     def __post_init__(self) -> None:
+        for name in ("trained_tokens", "sequence_tokens"):
+            if not len(getattr(self, name)):
+                object.__setattr__(self, name, self.context_tokens)
         for name in ("start_s", "reward_s"):
             if not len(getattr(self, name)):
                 object.__setattr__(self, name, np.zeros(len(self)))
@@ -63,7 +71,7 @@ class TrajectorySizes:
             raise UserError(
                 "history of trajectories: it is empty; a plan needs at least one that has finished"
             )
-        for name in ("prompt_tokens", "output_tokens", "num_turns"):
+        for name in ("prompt_tokens", "output_tokens", "num_turns", "trained_tokens", "sequence_tokens"):
             self._reject_invalid(getattr(self, name) < 1, name, "must be at least 1")
         self._reject_invalid(
             self.context_tokens < self.prompt_tokens + self.output_tokens,
@@ -93,6 +101,10 @@ class TrajectorySizes:
         """Return a copy with `start_s` and `reward_s` set to the given fractions of `waits_s`."""
         return replace(self, start_s=start_share * self.waits_s, reward_s=reward_share * self.waits_s)
 
+    def with_trained_ratio(self, ratio: float) -> "TrajectorySizes":
+        """Return a copy in which the trainer gets `ratio` times each trajectory's context."""
+        return replace(self, trained_tokens=np.ceil(ratio * self.context_tokens).astype(np.int64))
+
     @property
     def in_tools_s(self) -> Floats:
         """The seconds that each trajectory spent in tool calls between its turns."""
@@ -118,7 +130,7 @@ class TrajectorySizes:
 
 def sizes_of(source: WorkloadSource, most: int = MAX_HISTORY) -> TrajectorySizes:
     """Return the sizes of a workload's first `most` trajectories, which no plan or policy affects."""
-    columns: list[tuple[Ints, Ints, Ints, Ints, Floats, Floats, Floats]] = []
+    columns: list[tuple[Ints, Ints, Ints, Ints, Floats, Floats, Floats, Ints, Ints]] = []
     count = 0
     while count < most and (chunk := source.next_chunk()) is not None:
         first, last = chunk.first_turn[:-1], chunk.first_turn[1:] - 1
@@ -134,12 +146,23 @@ def sizes_of(source: WorkloadSource, most: int = MAX_HISTORY) -> TrajectorySizes
                 chunk.start_latency_s + np.add.reduceat(chunk.tool_latency_s, first),
                 chunk.start_latency_s,
                 chunk.tool_latency_s[last],
+                *_trained(chunk),
             )
         )
         count += chunk.num_trajectories
     if not columns:
         raise UserError("history of trajectories: the workload has none; use a non-empty workload")
     return TrajectorySizes(*(np.concatenate(column)[:most] for column in zip(*columns, strict=True)))
+
+
+def _trained(chunk: Chunk) -> tuple[Ints, Ints]:
+    """Return the total and the token-weighted mean length of each trajectory's training sequences."""
+    total = (chunk.prompt_tokens + chunk.output_tokens)[chunk.first_turn[1:] - 1]
+    mean = total.copy()
+    for row, forks in fork_lengths(chunk).items():
+        lengths = np.array([*forks, total[row]])
+        total[row], mean[row] = lengths.sum(), lengths @ lengths // lengths.sum()
+    return total, mean
 
 
 def chance_of_longest(values: Floats, num_draws: float) -> Floats:

@@ -24,7 +24,7 @@ from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.workloads._job_load import EpisodeSlots
 from libra.workloads._shaping.limits import check_limits
-from libra.workloads.table import Chunk, Prefix
+from libra.workloads.table import AGENT_COLUMNS, Chunk, Prefix
 
 TRAJECTORY_COLUMNS = (
     "trajectory_id",
@@ -48,9 +48,9 @@ TURN_COLUMNS = (
     "tool_status",
     "payload_tokens",
 )
-_OPTIONAL = ("forked_tokens", "data_source")
-"""Per-trajectory columns that only some workloads have."""
-_FLOATS = {"arrival_s", "start_latency_s", "reward", "tool_latency_s"}
+_OPTIONAL = ("forked_tokens", "data_source", *AGENT_COLUMNS)
+"""The columns that only some workloads have."""
+_FLOATS = {"arrival_s", "start_latency_s", "reward", "tool_latency_s", "overlap_s"}
 _METADATA_KEY = b"libra.workload"
 
 
@@ -156,8 +156,8 @@ class RunSource:
         if self._next == self._turns.num_row_groups:
             return None
         fields: dict[str, Any] = {}
-        further = tuple(name for name in _OPTIONAL if name in self._trajectories.schema_arrow.names)
-        for file, names in ((self._trajectories, TRAJECTORY_COLUMNS + further), (self._turns, TURN_COLUMNS)):
+        for file, required in ((self._trajectories, TRAJECTORY_COLUMNS), (self._turns, TURN_COLUMNS)):
+            names = (*required, *(name for name in _OPTIONAL if name in file.schema_arrow.names))
             table = file.read_row_group(self._next, columns=list(names))
             for name in names:
                 fields[name] = _values(name, table.column(name))
@@ -193,7 +193,11 @@ def _schema(columns: tuple[str, ...], tool_names: tuple[str, ...], supply: Suppl
 def _open(
     paths: list[Path], tool_names: tuple[str, ...], supply: Supply, further: tuple[str, ...] = ()
 ) -> list[Any]:
-    tables = (TRAJECTORY_COLUMNS + further, TURN_COLUMNS)
+    of_turns = tuple(name for name in further if name in AGENT_COLUMNS)
+    tables = (
+        (*TRAJECTORY_COLUMNS, *(name for name in further if name not in of_turns)),
+        TURN_COLUMNS + of_turns,
+    )
     schemas = [_schema(columns, tool_names, supply) for columns in tables]
     return [
         pq.ParquetWriter(path, schema, compression="zstd")

@@ -14,6 +14,7 @@ import pyarrow.parquet as pq
 from libra.core.errors import UserError
 from libra.core.ids import DropReason, Place, Supply
 from libra.system.attempts import ATTEMPTS, HOST_JOB_FILE, attempts_of
+from libra.workloads._shaping.sequences import with_resumed_turns
 from libra.workloads._shaping.shared_prefixes import read_prefixes
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk
 
@@ -224,7 +225,7 @@ class RecordedSource:
         prefix_tokens[first_turn[:-1]] = [sum(tokens for _, tokens in each) for each in prefix]
         codes = {name: code for code, name in enumerate(self._tool_names)}
         statuses = {name: code for code, name in enumerate(TOOL_STATUS_CODES)}
-        return Chunk(
+        chunk = Chunk(
             trajectory_id=rows["trajectory_id"].to_numpy(np.int64),
             group_id=group_ids,
             prompt_id=rows["prompt_id"].to_numpy(np.int64),
@@ -249,6 +250,9 @@ class RecordedSource:
             forked_tokens=rows["forked_tokens"].to_numpy(np.int64) if self._has_forks else None,
             data_source=tuple(rows["data_source"]) if self._has_sources else None,
         )
+        if not self._has_forks:
+            return chunk
+        return with_resumed_turns(chunk, turns["cached_tokens"].fillna(0).to_numpy(np.int64))
 
     def _omission_notes(self, trajectories: Any, ended: Any) -> list[str]:
         """Return notes on the unfinished and dropped trajectories, which the replay omits.

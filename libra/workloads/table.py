@@ -9,7 +9,7 @@ in flight in memory. Batch boundaries depend only on the source, never on the co
 """
 
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -21,6 +21,9 @@ Floats = npt.NDArray[np.float64]
 
 TOOL_STATUS_CODES = ("success", "failure", "timeout")
 """The tool call outcomes, indexed by `Chunk.tool_status`."""
+
+AGENT_COLUMNS = ("turns_back", "overlap_s")
+"""The per-turn columns of `Chunk` that only episodes with several agents need."""
 
 Prefix = tuple[tuple[int, int], ...]
 """The leading context that a trajectory shares with others, as ordered (chain id, token count) pairs.
@@ -35,8 +38,8 @@ trajectory's own chain.
 class Chunk:
     """A batch of whole trajectory groups from a workload, stored as columns.
 
-    The columns from `prompt_tokens` to `payload_tokens` have one entry per turn. The others, except
-    `first_turn` and `tool_names`, have one per trajectory.
+    The columns from `prompt_tokens` to `payload_tokens`, `turns_back` and `overlap_s` have one entry per turn.
+    The others, except `first_turn` and `tool_names`, have one per trajectory.
 
     Attributes:
         trajectory_id: An increasing id, unique within the run.
@@ -59,6 +62,11 @@ class Chunk:
         payload_tokens: The size of the tool result.
         forked_tokens: The tokens trained on in addition to the final context. None means all zeros.
         data_source: The prompt's dataset or environment, or None if unknown.
+        turns_back: How many turns ago the turn's agent made its previous call, to which `prefix_tokens` then
+            refers, or 0 for an agent's first call. None if each trajectory has one agent.
+        overlap_s: For a call that overlaps another agent's, the time from the end of its own agent's previous
+            call to its start. An agent's first call counts from the start of the turn before. NaN for all
+            other calls, and None if no calls overlap.
     """
 
     trajectory_id: Ints
@@ -82,6 +90,8 @@ class Chunk:
     tool_names: tuple[str, ...]
     forked_tokens: Ints | None = None
     data_source: tuple[str, ...] | None = None
+    turns_back: Ints | None = None
+    overlap_s: Floats | None = None
 
     @property
     def num_trajectories(self) -> int:
@@ -92,6 +102,11 @@ class Chunk:
     def num_turns(self) -> int:
         """Number of turns."""
         return len(self.prompt_tokens)
+
+
+def agent_columns(turns: Any, rows: Any) -> dict[str, Any]:
+    """Return the `AGENT_COLUMNS` that `turns` has, at these rows, as arguments for `Chunk`."""
+    return {name: column[rows] for name in AGENT_COLUMNS if (column := getattr(turns, name)) is not None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +124,11 @@ class TurnData:
     tool_status: Ints
     payload_tokens: Ints
     tool_names: tuple[str, ...]
+    prefix_tokens: Ints | None = None
+    turns_back: Ints | None = None
+    overlap_s: Floats | None = None
+    forked_tokens: Ints | None = None
+    data_source: tuple[str, ...] | None = None
 
 
 class WorkloadSource(Protocol):

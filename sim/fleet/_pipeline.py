@@ -197,7 +197,6 @@ class PooledPipeline:
             ToolFaults(config.faults.slow_tool, world.seed),
         )
         prompts = world.group_prompts(self.view)
-        on_open = prompts.add if prompts else None
         columns_of = self._plan.resolved.prompt_columns(self._controller)
         self._source = SimSource(
             clock,
@@ -206,7 +205,7 @@ class PooledPipeline:
             block_size,
             tool_faults,
             emit,
-            on_open,
+            prompts.add,
             self.view.groups,
             columns_of,
             world.max_prompts,

@@ -107,6 +107,19 @@ def rewrite(client, row):
     return len(client.say(*messages, client.say(*messages), user("more"))["content"])
 
 
+def compact_and_delegate(client, row):
+    """Three sequences: the main line, to which it returns after a sub-agent, and one after a summary."""
+    messages = [user("task " * 20)]
+    for text in ("go on", "the sub-agent has answered"):
+        messages += [client.say(*messages), user(text)]
+        if text != "go on":
+            helper = [user("help " * 10)]
+            client.say(*helper, client.say(*helper), user("more"))
+    client.say(*messages)
+    summary = [user("task " * 20 + "summary")]
+    return len(client.say(*summary, client.say(*summary), user("finish"))["content"])
+
+
 def in_parallel(client, row):
     first = client.say(user("hello"))
     with ThreadPoolExecutor(3) as pool:

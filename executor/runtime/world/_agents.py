@@ -4,6 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 from executor.engines.turns import TurnOutcome
+from executor.runtime.world._playback import PlaybackStepper
 from executor.runtime.world._stepping import NextTurn, Result, Stepper
 from executor.tasks._agents.conversation import Conversation
 from executor.tasks._agents.environment import Agent
@@ -12,6 +13,7 @@ from executor.tasks._rewards.groups import GroupEnd, Reward
 from executor.tasks._rewards.weighted_rewards import rewards_of
 from executor.tasks.environments._failures import UNREPEATABLE, failure_of
 from executor.tasks.environments.base import End, Environment
+from executor.tasks.environments.playback import Playback
 from executor.tasks.episodes import Episode
 from executor.tasks.outcomes import START, TURN, Failure, Report
 from libra.core.ids import NextStep, ToolStatus
@@ -138,4 +140,6 @@ class AgentStepper(Stepper):
 
 def stepper_type(environment: Environment) -> type[Stepper]:
     """Return the class that calls this environment."""
+    if isinstance(environment, Playback):
+        return PlaybackStepper
     return AgentStepper if isinstance(environment, Agent) else Stepper

@@ -139,7 +139,7 @@ class Stepper:
             latency_s = now_s() - began_s
             # A user's tool may report time spent in its own queue.
             waited_s = min(max(waits.seconds, result.waited_s), latency_s)
-            if isinstance(action := self._observe(episode, result), list):
+            if isinstance(action := self.next_prompt(episode, result), list):
                 return NextTurn(name, result.status, action, latency_s, waited_s)
         return action if isinstance(action, Failure) else await self.score(episode, action, waited_s)
 
@@ -250,7 +250,7 @@ class Stepper:
         except BaseException as error:
             return self.failure(episode, error, TURN)
 
-    def _observe(self, episode: Episode, result: ToolResult) -> list[int] | End | Failure:
+    def next_prompt(self, episode: Episode, result: ToolResult) -> list[int] | End | Failure:
         """Convert a tool result into the next turn's tokens, or `End` if the episode ends."""
         if episode.trajectory_id not in self.store and episode.report is None:
             return UNREPEATABLE  # It was dropped and closed, but the tool ignored the cancellation.

@@ -13,7 +13,7 @@ from libra.workloads.formats.tokens import CHARS_PER_TOKEN
 
 _COLUMNS: Final = (
     *("trajectory_id", "task", "turn", "prompt_tokens", "output_tokens", "shared_tokens", "forked_tokens"),
-    *("tool_name", "tool_ok", "tool_latency_s", "reward"),
+    *("tool_name", "tool_ok", "tool_latency_s", "reward", "agent"),
 )
 
 
@@ -103,7 +103,7 @@ class Trace:
         tools, size = len(str(request.tools)) if request.tools else 0, _characters(request.messages)
         estimate = (tools + size) / CHARS_PER_TOKEN, _characters([exchange.reply]) / CHARS_PER_TOKEN
         prompt, output = (max(1, round(each)) for each in exchange.usage or estimate)
-        row: dict[str, Any] = {"prompt_tokens": prompt, "output_tokens": output}
+        row: dict[str, Any] = {"prompt_tokens": prompt, "output_tokens": output, "agent": 0}
         row |= {
             "tool_name": next((name for name, _ in exchange.reply.calls), ""),
             "tool_ok": 1,
@@ -123,8 +123,10 @@ class Trace:
                 row["shared_tokens"] = round(prompt * shared / (tools + size))
             extended = next((node for node in reversed(path) if node in trajectory.ends), None)
             self.counts["merged" if extended else "forked"] += 1
-            if extended:
-                del trajectory.ends[extended]
+            earlier = trajectory.ends.pop(extended) if extended else None
+            row["agent"] = earlier["agent"] if earlier else len(rows)
+            if earlier:
+                row.pop("shared_tokens", None)  # It extends its own agent's previous call.
         for node in trajectory.last_path[-2:]:
             assert node.value is not None
             node.value.remove(trajectory)

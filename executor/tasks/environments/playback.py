@@ -21,6 +21,7 @@ from libra.core.ids import Supply, ToolStatus
 from libra.core.streams import stream
 from libra.workloads._job_load import EpisodeSlots
 from libra.workloads._shaping.requeued import sample_again
+from libra.workloads._shaping.sequences import ROUNDING_TOKENS
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, WorkloadSource
 
 _KEY: Final = "executor.playback"
@@ -91,10 +92,22 @@ class PlayedEpisode:
 
     def observe(self, result: ToolResult) -> Observation:
         """Advance to the next turn, and return as many random tokens as the workload adds to its prompt."""
-        prompts, row = self.chunk.prompt_tokens, self._row
-        count = int(prompts[row + 1] - prompts[row] - self.chunk.output_tokens[row])
         self.turn += 1
+        count = max(0, int(self.chunk.prompt_tokens[self._row]) - self.kept[1])
         return Observation(token_ids=tuple(_random_tokens(self._id, count, self.turn)))
+
+    @property
+    def kept(self) -> tuple[int, int, bool]:
+        """The turn whose context begins the current prompt, how many tokens it gives, and whether that is all."""
+        chunk, row = self.chunk, self._row
+        back = 1 if chunk.turns_back is None else int(chunk.turns_back[row])
+        before = row - max(1, back)
+        context, prefix = (
+            int(chunk.prompt_tokens[before] + chunk.output_tokens[before]),
+            int(chunk.prefix_tokens[row]),
+        )
+        is_whole = back > 0 and context - prefix <= ROUNDING_TOKENS
+        return self.turn - max(1, back), context if is_whole else prefix, is_whole
 
     async def _after(
         self, work: Callable[[int, int, float], Awaitable[None]], seconds: float, value: _T
@@ -199,14 +212,4 @@ def _check(chunk: Chunk, n_samples: int, max_model_len: int) -> None:
                 Key("heterogeneous_rollout.max_model_len"),
                 f" from {max_model_len:,}, or lower the workload's max_context_tokens",
             ),
-        )
-    rewritten = chunk.prefix_tokens < np.roll(contexts, 1)
-    rewritten[chunk.first_turn[:-1]] = False
-    if rewritten.any():
-        row = int(rewritten.argmax())
-        index = int(np.searchsorted(chunk.first_turn, row, side="right")) - 1
-        raise UserError(
-            f"turn {row - chunk.first_turn[index]} of trajectory {chunk.trajectory_id[index]} rewrites its "
-            "context, and real contexts only grow; use a workload whose prompts continue the turn before",
-            key=_KEY,
         )

@@ -84,5 +84,5 @@ class SettledSteps:
         token_s = float(times_s.sum() / tokens.sum())
         squares = float(((times_s - token_s * tokens) ** 2).sum())
         squares += (_PRIOR_RELATIVE_STD * float(rows[:, 0].mean())) ** 2
-        expected_tokens = self._batch_size * float(sizes.context_tokens.mean())
+        expected_tokens = self._batch_size * float(sizes.trained_tokens.mean())
         return Mean(token_s * expected_tokens, sqrt(squares) / float(tokens.sum()) * expected_tokens)

@@ -159,6 +159,7 @@ class LengthHistory:
         self._recent: deque[tuple[float, _Finished]] = deque(maxlen=_LOOK_BACK * most)
         self._trend, self._payload_trend, self._latency_trend = Trend(), Trend(), Trend()
         self._start_s = self._calls_s = self._reward_s = 0.0  # Totals over all trajectories so far.
+        self._trained_tokens = self._context_tokens = 0
         self._position = 0.0  # The position of the next group.
         # The unfinished groups among those that had started when the first train step ended.
         self._first: set[GroupId] | None = None
@@ -176,6 +177,11 @@ class LengthHistory:
         """The mean number of tokens generated per turn in recent trajectories."""
         turns = sum(done.num_turns for _, done in self._recent)
         return sum(done.output_tokens for _, done in self._recent) / turns if turns else 0.0
+
+    @property
+    def trained_ratio(self) -> float:
+        """The tokens of all training sequences so far, over those of the contexts."""
+        return self._trained_tokens / self._context_tokens if self._context_tokens else 1.0
 
     @property
     def wait_shares(self) -> tuple[float, float]:
@@ -258,6 +264,8 @@ class LengthHistory:
         if group is None:
             return
         self._recent.append((group.position, _Finished(int(live[0]), *sizes, live[1])))
+        self._trained_tokens += trajectory.prompt_tokens
+        self._context_tokens += context
         self._start_s += live[2]
         self._calls_s += max(0.0, live[1] - live[2] - live[3])
         self._reward_s += live[3]
@@ -330,7 +338,7 @@ class LengthHistory:
             UserError: If a length is invalid.
         """
         sizes = TrajectorySizes(*(np.array(column) for column in self.expected(view)))
-        return sizes.with_shares(*self.wait_shares)
+        return sizes.with_shares(*self.wait_shares).with_trained_ratio(self.trained_ratio)
 
 
 def _without_queueing_s(latency_s: float, waited_s: float) -> float:

@@ -1,12 +1,14 @@
 """Fills a trace's short groups with trajectories that are drawn from its other groups."""
 
 from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import replace
 from itertools import chain, cycle, islice
 from typing import Final
 
 import numpy as np
 
-from libra.workloads.table import Ints
+from libra.workloads._shaping.sequences import with_forks_of
+from libra.workloads.table import Chunk, Ints
 
 _TRIES_PER_SAMPLE: Final = 16
 
@@ -55,13 +57,14 @@ class Filler:
         return groups
 
 
-def with_first_prompts(
-    first_tokens: Ints, first_turn: Ints, prompt_tokens: Ints, prefix_tokens: Ints
-) -> tuple[Ints, Ints]:
-    """Return the turns' prompt and prefix lengths if each trajectory's first prompt had `first_tokens`."""
-    shift = np.repeat(first_tokens - prompt_tokens[first_turn[:-1]], np.diff(first_turn))
-    prompts = np.maximum(1, prompt_tokens + shift)
-    return prompts, np.where(shift == 0, prefix_tokens, np.clip(prefix_tokens + shift, 0, prompts))
+def with_first_prompts(chunk: Chunk, first_tokens: Ints, shared_tokens: Ints) -> Chunk:
+    """Return the trajectories as they would be with first prompts of these lengths and shared prefixes."""
+    starts = chunk.first_turn[:-1]
+    shift = np.repeat(first_tokens - chunk.prompt_tokens[starts], np.diff(chunk.first_turn))
+    prompts = np.maximum(1, chunk.prompt_tokens + shift)
+    prefixes = np.where(shift == 0, chunk.prefix_tokens, np.clip(chunk.prefix_tokens + shift, 0, prompts))
+    prefixes[starts] = shared_tokens
+    return with_forks_of(chunk, replace(chunk, prompt_tokens=prompts, prefix_tokens=prefixes))
 
 
 def filling_notes(num_drawn: int, num_recorded: int, size: int) -> list[str]:

@@ -14,7 +14,7 @@ from libra.system.tables.table import Table
 from libra.workloads._shaping.filling import Filler, filling_notes, with_first_prompts
 from libra.workloads._shaping.limits import chunks_of
 from libra.workloads._shaping.steps import num_played, sampled_turns
-from libra.workloads.table import Chunk, Ints, WorkloadSource
+from libra.workloads.table import Chunk, Ints, WorkloadSource, agent_columns
 
 _GROUPS_PER_CHUNK = 64
 _STEP_NUMBER = re.compile(r"\d+([.,]0*)?")
@@ -194,17 +194,11 @@ def _joined(chunk: Chunk, rows: Ints, leaders: Ints) -> Chunk:
     taken = select_trajectories(chunk, rows)
     like: Ints = np.where(chunk.group_id[leaders] == taken.group_id, rows, leaders)
     first_turns = chunk.first_turn[like]
-    prompt_tokens, prefix_tokens = with_first_prompts(
-        chunk.prompt_tokens[first_turns], taken.first_turn, taken.prompt_tokens, taken.prefix_tokens
-    )
-    prefix_tokens[taken.first_turn[:-1]] = chunk.prefix_tokens[first_turns]
     return replace(
-        taken,
+        with_first_prompts(taken, chunk.prompt_tokens[first_turns], chunk.prefix_tokens[first_turns]),
         group_id=chunk.group_id[like],
         prompt_id=chunk.prompt_id[like],
         prefix=tuple(chunk.prefix[row] for row in map(int, like)),
-        prompt_tokens=prompt_tokens,
-        prefix_tokens=prefix_tokens,
     )
 
 
@@ -308,4 +302,5 @@ def select_trajectories(chunk: Chunk, rows: Ints) -> Chunk:
         tool_names=chunk.tool_names,
         forked_tokens=None if chunk.forked_tokens is None else chunk.forked_tokens[rows],
         data_source=chunk.data_source and tuple(chunk.data_source[row] for row in picked),
+        **agent_columns(chunk, turns),
     )

@@ -13,7 +13,8 @@ import numpy as np
 
 from libra.core.errors import UserError
 from libra.workloads._shaping.episodes import EpisodeLimits
-from libra.workloads.table import Chunk, Floats, Ints, Prefix, TurnData, WorkloadSource
+from libra.workloads._shaping.sequences import with_forks_of
+from libra.workloads.table import Chunk, Floats, Ints, Prefix, TurnData, WorkloadSource, agent_columns
 
 _TOKEN_LIMITS: Final = {"max_new_tokens": 1, "max_context_tokens": 2}
 """The minimum allowed value of each token limit."""
@@ -106,7 +107,7 @@ def truncated(chunk: Chunk, limits: Limits, episode: EpisodeLimits | None = None
     prompt, output = _truncated_lengths(chunk, limits, episode)
     starts, keep = chunk.first_turn[:-1], output > 0
     first_turn, call = _kept_turn_indices(chunk, output)
-    return replace(
+    kept = replace(
         chunk,
         prefix=tuple(map(_truncate_prefix, chunk.prefix, prompt[starts].tolist())),
         first_turn=first_turn,
@@ -117,7 +118,9 @@ def truncated(chunk: Chunk, limits: Limits, episode: EpisodeLimits | None = None
         tool_latency_s=chunk.tool_latency_s[call],
         tool_status=chunk.tool_status[call],
         payload_tokens=chunk.payload_tokens[call],
+        **agent_columns(chunk, keep),
     )
+    return with_forks_of(chunk, kept)
 
 
 def _truncate_prefix(prefix: Prefix, num_tokens: int) -> Prefix:

@@ -15,7 +15,7 @@ from libra.workloads._shaping.thinning import ThinnedSource
 from libra.workloads.opening import NamingSource
 from libra.workloads.parquet import TRAJECTORY_COLUMNS, TURN_COLUMNS
 from libra.workloads.synthetic import SyntheticSource
-from libra.workloads.table import Chunk, WorkloadSource
+from libra.workloads.table import Chunk, WorkloadSource, agent_columns
 
 
 def sample_again(source: WorkloadSource, chunk: Chunk, group_id: int, draw: int) -> Chunk:
@@ -48,7 +48,7 @@ def group_of(chunk: Chunk, group_id: int) -> Chunk:
         columns["forked_tokens"] = chunk.forked_tokens[members]
     if chunk.data_source is not None:
         columns["data_source"] = chunk.data_source[members]
-    return replace(chunk, **columns)
+    return replace(chunk, **columns, **agent_columns(chunk, turns))
 
 
 class Resampler:

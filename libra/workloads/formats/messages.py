@@ -96,6 +96,10 @@ class Turn(NamedTuple):
     tool_ok: bool
     tool_latency_s: float | None
     payload_tokens: int | None
+    agent: str | None = None
+    shared_tokens: int | None = None
+    call_start_s: float | None = None
+    call_end_s: float | None = None
 
 
 def is_message(value: Any) -> bool:

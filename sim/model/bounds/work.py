@@ -12,6 +12,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from libra.workloads._shaping.sequences import predecessors
 from libra.workloads.table import Chunk, Floats, Ints, Prefix
 from sim.model.world.episodes import ChunkLists
 
@@ -127,9 +128,14 @@ class WorkColumns:
         tool_s = np.minimum(np.array(columns.tool_latency_s), self._timeout_s)
         shared, group, size = self._shared(chunk.prefix)
         # When a turn ends, its last token has no KV yet.
-        context = np.concatenate([[1], (prompt + output)[:-1]]) - 1
+        context = (prompt + output)[predecessors(chunk.num_turns, chunk.turns_back)] - 1
         kept = np.minimum(chunk.prefix_tokens, context)
         kept[first] = shared
+        owner = (
+            np.repeat(np.arange(chunk.num_trajectories), np.diff(chunk.first_turn)) + self._num_trajectories
+        )
+        # The bounds put a trajectory's turns in sequence, so they hold only without calls that overlap others.
+        serial = slice(None) if chunk.overlap_s is None else np.isnan(chunk.overlap_s)
         self._parts.append(
             (
                 chunk.trajectory_id,
@@ -140,11 +146,7 @@ class WorkColumns:
                 shared,
                 group,
                 size,
-                np.repeat(np.arange(chunk.num_trajectories), np.diff(chunk.first_turn))
-                + self._num_trajectories,
-                prompt,
-                output,
-                kept,
+                *(column[serial] for column in (owner, prompt, output, kept)),
             )
         )
         self._num_trajectories += chunk.num_trajectories

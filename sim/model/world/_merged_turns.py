@@ -19,6 +19,8 @@ def merged(chunk: Chunk, max_turns: int, timeout_s: float) -> Chunk:
         max_turns: The most turns that a trajectory keeps, which must be at least 2.
         timeout_s: The tool timeout, which caps each call before the latencies are summed.
     """
+    if chunk.turns_back is not None:  # The calls of several agents have no common context.
+        return replace(chunk, tool_latency_s=np.minimum(chunk.tool_latency_s, timeout_s))
     counts = np.diff(chunk.first_turn)
     turn = np.arange(chunk.num_turns) - np.repeat(chunk.first_turn[:-1], counts)
     part = turn * (max_turns - 1) // np.maximum(np.repeat(counts, counts) - 1, 1)

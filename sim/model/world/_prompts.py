@@ -1,17 +1,17 @@
-"""Token counts of GRPO groups, for trainers that compute a group's prompt once or skip equal-reward groups."""
+"""The training sequences of GRPO groups, with the shared prompts and rewards that some trainers exploit."""
 
 from collections.abc import Iterable
 
 from libra.core.ids import GroupId
 from libra.core.views import ClusterView, GroupView
 from libra.cost.training._shared_prompts import Group
-from libra.policies.streaming import trajectory_tokens
 from libra.workloads._shaping.equal_rewards import are_equal
 from libra.workloads.table import Chunk, Prefix
+from sim.model.world.episodes import ChunkLists
 
 
 class GroupPrompts:
-    """Tracks each GRPO group's shared prompt length and rewards, as input to the trainer's cost model.
+    """Tracks each GRPO group's sequences, shared prompt and rewards, as input to the trainer's cost model.
 
     Prompts and rewards come from the workload, and the finished trajectories from the controller's state.
     """
@@ -20,12 +20,11 @@ class GroupPrompts:
         self._view = view
         self._rewards: dict[int, float] | None = {} if skips_equal_rewards else None
         self._tokens: dict[int, int] = {}
+        self._forks: dict[int, list[int]] = {}
 
-    def add(self, chunk: Chunk, _: object = None) -> None:
-        """Record the shared prompt lengths and rewards of a newly loaded batch of trajectories.
-
-        The unused argument lets this serve as a `SimSource` callback.
-        """
+    def add(self, chunk: Chunk, columns: ChunkLists) -> None:
+        """Record the sequences, shared prompt lengths and rewards of a newly loaded batch of trajectories."""
+        self._forks |= {int(chunk.trajectory_id[row]): each for row, each in columns.fork_lengths.items()}
         common: dict[int, Prefix] = {}
         for group_id, prefix in zip(chunk.group_id.tolist(), chunk.prefix, strict=True):
             common[group_id] = _common_prefix(common.get(group_id, prefix), prefix)
@@ -33,8 +32,17 @@ class GroupPrompts:
         if self._rewards is not None:
             self._rewards.update(zip(chunk.trajectory_id.tolist(), chunk.reward.tolist(), strict=True))
 
+    def lengths(self, group_ids: Iterable[GroupId]) -> list[int]:
+        """Return the length of each training sequence of these complete groups."""
+        found: list[int] = []
+        for group_id in group_ids:
+            for member in self._view.groups[group_id].members():
+                forks = self._forks.get(member.trajectory_id, ())
+                found += (*forks, member.prompt_tokens - sum(forks))
+        return found
+
     def groups(self, group_ids: Iterable[GroupId]) -> list[Group]:
-        """Return (shared prompt tokens, trajectory lengths) for each complete group.
+        """Return (shared prompt tokens, sequence lengths) for each complete group.
 
         Groups with all-equal rewards are omitted if the trainer skips them. The shared count excludes the
         prompt's last token, which each member computes itself.
@@ -42,7 +50,7 @@ class GroupPrompts:
         found: list[Group] = []
         for group_id in group_ids:
             group = self._view.groups[group_id]
-            if (lengths := trajectory_tokens([group])) and not self._is_skipped(group):
+            if (lengths := tuple(self.lengths([group_id]))) and not self._is_skipped(group):
                 found.append((max(0, min(self._tokens[group_id], min(lengths) - 1) - 1), lengths))
         return found
 

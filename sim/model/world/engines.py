@@ -16,6 +16,7 @@ from libra.core.ports import Emit, turn_unserved
 from sim.model.clock import Clock, to_seconds
 from sim.model.engine import make_engine
 from sim.model.engine.base import Engine, Request
+from sim.model.world._overlapping_calls import OverlappingCalls
 from sim.model.world.episodes import Episode, Forks
 from sim.model.world.migrations import NO_TRANSFER, KvPrice, Migrations
 from sim.model.world.plan import Cluster, ReplicaPlan
@@ -70,6 +71,7 @@ class SimEngines:
         self.num_ended = 0  # Turns that finished or failed.
         self.num_cut_short = 0  # Turns that failed after generating some tokens.
         self.replicas = {plan.replica_id: Replica(plan) for plan in plans}
+        self._overlapping = OverlappingCalls(clock, self.replicas, self._forks)
 
     # The `RolloutEngines` interface.
 
@@ -93,6 +95,8 @@ class SimEngines:
         generated = episode.num_generated
         if turn and not generated:
             self._forks.enter_turn(episode, turn, replica.plan.spec.block_size)
+        if episode.columns.overlap_s and self._take_over(action_id, action, episode):
+            return
         output_tokens = episode.columns.output_tokens[episode.row + turn] - generated
         is_limited = 0 < action.max_tokens < output_tokens
         if is_limited:
@@ -107,6 +111,19 @@ class SimEngines:
         request.turn = turn
         self._requests[action_id] = request
         engine.submit(request)
+        if episode.columns.overlap_s:
+            self._overlapping.after_start(request)
+
+    def _take_over(self, action_id: ActionId, action: act.SubmitTurn, episode: Episode) -> bool:
+        """Make the call that was sent ahead for this turn its request, and return whether there was one."""
+        call = self._overlapping.take(episode, action.turn)
+        if call is None:
+            return False
+        request = self._requests[action_id] = call.request
+        request.action_id, request.replica_id = action_id, action.replica_id
+        if call.has_ended:
+            self._on_end(request, None if call.failure is None else FailureKind.ABORTED)
+        return True
 
     def abort(self, action: act.AbortTurn) -> None:
         """Abort a turn, unless it has already ended or its replica is down.
@@ -115,9 +132,15 @@ class SimEngines:
         """
         request = self._requests.get(action.submit_id)
         if request is not None and self.serves_aborts:
-            engine = self.replicas[request.replica_id].engine
-            if engine is not None:
-                engine.abort(request)
+            self._abort(request)
+
+    def _abort(self, request: TurnRequest) -> None:
+        engine = self.replicas[request.replica_id].engine
+        if request.episode.columns.overlap_s:
+            self._overlapping.abort(request.episode)
+        # A call that was sent ahead has an id of its own, and may run on another replica.
+        if engine is not None and request.request_id == request.action_id:
+            engine.abort(request)
 
     def migrate(self, action_id: ActionId, action: act.MigrateTrajectory) -> None:
         """Copy a trajectory's KV cache to another replica, by the rules of `sim.model.world.migrations`."""
@@ -227,7 +250,7 @@ class SimEngines:
         if self._defer_if_held(replica, action_id, partial(self.put_to_sleep, action_id, action)):
             for request in list(self._requests.values()):
                 if request.replica_id == action.replica_id:
-                    engine.abort(request)
+                    self._abort(request)
             return
         replica.engine = None
         self._shut_down(replica, engine)
@@ -402,6 +425,10 @@ class SimEngines:
             assert isinstance(request, AsideRequest)
             request.ended(failure)
             return
+        if request.episode.columns.overlap_s:
+            self._overlapping.after_end(request, failure)
+            if request.action_id == NO_ACTION:
+                return
         del self._requests[request.action_id]
         self.num_ended += 1
         if failure is None:

@@ -17,7 +17,9 @@ class ChunkLists:
     """The per-turn data of a batch of trajectories as Python lists, which index ten times faster than arrays."""
 
     __slots__ = (
+        "fork_lengths",
         "output_tokens",
+        "overlap_s",
         "payload_tokens",
         "prefix_tokens",
         "prompt_tokens",
@@ -25,6 +27,7 @@ class ChunkLists:
         "tool_latency_s",
         "tool_names",
         "tool_status",
+        "turns_back",
     )
 
     def __init__(self, chunk: Chunk) -> None:
@@ -36,6 +39,9 @@ class ChunkLists:
         self.tool_latency_s: list[float] = chunk.tool_latency_s.tolist()
         self.tool_status: list[ToolStatus] = [_STATUS[code] for code in chunk.tool_status.tolist()]
         self.tool_names = chunk.tool_names
+        self.turns_back: list[int] = [] if chunk.turns_back is None else chunk.turns_back.tolist()
+        self.overlap_s: list[float] = [] if chunk.overlap_s is None else chunk.overlap_s.tolist()
+        self.fork_lengths: dict[int, list[int]] = {}
 
 
 class Episode:
@@ -44,6 +50,8 @@ class Episode:
     Attributes:
         row: The index of its first turn in `columns`, the per-turn data of a batch of trajectories.
         num_generated: The tokens of the current turn that failed attempts have left in the context.
+        num_submitted: The number of turns that the controller has submitted, if calls may overlap.
+        paths: The prefix-cache keys of each turn so far, if several agents take turns.
         ranked_on: The last replica with data-parallel attention that it ran on.
         rank: Its data-parallel rank on that replica.
     """
@@ -54,8 +62,10 @@ class Episode:
         "forked_tokens",
         "group_id",
         "num_generated",
+        "num_submitted",
         "num_turns",
         "path",
+        "paths",
         "rank",
         "ranked_on",
         "reward",
@@ -83,7 +93,9 @@ class Episode:
         self.start_latency_s = start_latency_s
         self.reward = reward
         self.path = path
+        self.paths: list[Path] | None = None
         self.num_generated = 0
+        self.num_submitted = 0
         self.dropped = False
         self.forked_tokens = 0
         self.rank = 0
@@ -101,9 +113,21 @@ class Forks:
     def enter_turn(self, episode: Episode, turn: int, block_size: int) -> None:
         """Give the changed part of the context a new prefix-cache key, if this turn's prompt rewrites history."""
         columns, row = episode.columns, episode.row + turn
+        if not columns.turns_back:
+            episode.path = self._continued(episode.path, columns, row, 1, block_size)
+            return
+        paths = episode.paths = episode.paths or [episode.path]
+        while len(paths) <= turn:
+            row = episode.row + len(paths)
+            back = columns.turns_back[row]
+            paths.append(self._continued(paths[-max(1, back)], columns, row, back, block_size))
+        episode.path = paths[turn]
+
+    def _continued(self, path: Path, columns: ChunkLists, row: int, back: int, block_size: int) -> Path:
         kept = columns.prefix_tokens[row]
-        if kept < columns.prompt_tokens[row - 1] + columns.output_tokens[row - 1]:
-            episode.path = (*leading(episode.path, kept // block_size), (next(self._ids), 0))
+        if back and kept >= columns.prompt_tokens[row - back] + columns.output_tokens[row - back]:
+            return path
+        return (*leading(path, kept // block_size), (next(self._ids), 0))
 
 
 def path_of(prefix: tuple[tuple[int, int], ...], own_chain: int, block_size: int) -> Path:

@@ -9,6 +9,7 @@ from libra.core.actions import FetchPrompts, RequeueGroup
 from libra.core.ids import ActionId, FailureKind, GroupId, PromptId, Supply, TrajectoryId
 from libra.core.ports import Emit
 from libra.workloads._shaping.requeued import Resampler
+from libra.workloads._shaping.sequences import fork_lengths
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.model.clock import Clock, to_ticks
 from sim.model.world.episodes import ChunkLists, Episode, path_of
@@ -142,9 +143,11 @@ class SimSource:
         return [each for each in arrivals if each[1].group_id in kept]
 
     def _open(self, chunk: Chunk) -> list[Opened]:
+        forks = fork_lengths(chunk)  # Merged turns would hide where sequences end.
         if self._reshape is not None:
             chunk = self._reshape(chunk)
         arrivals, columns = open_chunk(chunk, self._block_size, self._tool_faults)
+        columns.fork_lengths = forks
         if self._on_open is not None:
             self._on_open(chunk, columns)
         return arrivals

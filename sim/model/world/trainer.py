@@ -8,7 +8,6 @@ from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, GroupId, ReplicaStatus, WeightVersion
 from libra.core.ports import Emit
 from libra.core.views import ClusterView
-from libra.policies.streaming import trajectory_tokens
 from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.world._prompts import GroupPrompts
 from sim.model.world._step_time import whole_step_s
@@ -101,13 +100,14 @@ class SimTrainer:
 
         self._num_running += 1
         if action.group_ids:
-            self._accumulated += action.trajectory_tokens
+            lengths = self._prompts.lengths(action.group_ids) if self._prompts else action.trajectory_tokens
+            self._accumulated += lengths
             self._kept_groups.update(action.group_ids)
             num_ranks = len(action.dp_ranks)
             if self._prompts and self._plan.shared_s:
                 seconds = self._plan.shared_s(self._prompts.groups(action.group_ids), num_ranks, True, False)
             else:
-                seconds = self._plan.streamed_part_s(action.trajectory_tokens, num_ranks, last=False)
+                seconds = self._plan.streamed_part_s(lengths, num_ranks, last=False)
         else:
             self._kept_groups.clear()
             self._accumulated, self._num_lost, seconds = [], 0, 0.0
@@ -169,10 +169,11 @@ class SimTrainer:
             step_s = self._plan.shared_s(groups, 0, bool(kept), True)
         elif self._num_lost < len(self._accumulated):
             rest = [*self._accumulated[: self._num_lost], *action.trajectory_tokens]
+            if self._prompts:
+                rest = self._prompts.lengths(each for each in action.group_ids if each not in kept)
             step_s = self._plan.streamed_part_s(rest, last=True)
-        elif self._view is not None:
-            lengths = trajectory_tokens(self._view.groups[each] for each in action.group_ids)
-            step_s = whole_step_s(self._plan.step_s, lengths)
+        elif self._prompts:
+            step_s = whole_step_s(self._plan.step_s, self._prompts.lengths(action.group_ids))
         else:
             step_s = self._plan.step_s(action.num_tokens, action.num_trajectories)
         self._clock.call_later(max(1, to_ticks(step_s)), done)

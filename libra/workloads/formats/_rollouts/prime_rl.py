@@ -4,7 +4,7 @@ Each line is a `verifiers` episode with one trace per agent.
 """
 
 from dataclasses import replace
-from math import nan
+from math import inf, nan
 from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
@@ -12,6 +12,7 @@ from libra.workloads.formats._rollouts.record import Rollout, identity_of
 from libra.workloads.formats._rollouts.spans import count_of, spans_of_mask
 from libra.workloads.formats._rollouts.text import Texts
 from libra.workloads.formats.messages import BadMessage, Message, Turn, parse_messages, text_of, turns_of
+from libra.workloads.formats.tokens import TokenCounter
 
 NAME: Final = "dump of prime-rl"
 KEYS: Final = ("task", "traces")
@@ -34,11 +35,14 @@ def read(record: Any, texts: Texts) -> Rollout:
     traces = _trained_traces(record)
     turns: list[Turn] = []
     is_counted = True
-    for trace in traces:
-        messages = _messages(trace)
+    for number, trace in enumerate(traces):
+        messages, contexts = _messages(trace)
         has_counts = all(each.usage for each in messages if each.role == "assistant")
-        turns += _with_tool_latencies(turns_of(messages, None if has_counts else texts.counter), trace)
+        own = _turns_by_branch(trace, messages, contexts, None if has_counts else texts.counter)
+        turns += [each._replace(agent=f"{number}.{each.agent}") for each in _with_call_times(own, trace)]
         is_counted &= has_counts
+    if len({each.agent for each in turns}) == 1:
+        turns = [each._replace(agent=None, call_start_s=None, call_end_s=None) for each in turns]
     return Rollout(
         turns,
         is_counted,
@@ -58,10 +62,11 @@ def add_times(rollout: Rollout, record: Any) -> None:
     rollout.start_s, num_turns = 0.0, 0
     for trace in traces:
         before_s = _seconds(trace, _STAGES_BEFORE_AGENT)
-        if num_turns:  # A later agent's sandbox starts between two turns of the episode.
-            _add_latency(rollout, num_turns - 1, before_s)
-        else:
+        if not num_turns:
             rollout.start_s += before_s
+        elif any(each.call_start_s is None for each in rollout.turns):
+            # A later agent's sandbox starts between two turns. The calls' own times would include that.
+            _add_latency(rollout, num_turns - 1, before_s)
         num_turns += sum(bool(value_at(node, "sampled")) for node in items_of(value_at(trace, "nodes")))
         if num_turns:
             _add_latency(rollout, num_turns - 1, _seconds(trace, _STAGES_AFTER_AGENT))
@@ -93,12 +98,15 @@ def _trained_traces(record: Any) -> list[Any]:
     return [each for each in traces if value_at(each, "agent.trainable") is not False]
 
 
-def _messages(trace: Any) -> list[Message]:
-    """Return an agent's logged messages, relabeling assistant messages that were not sampled as `user`."""
+def _messages(trace: Any) -> tuple[list[Message], list[int]]:
+    """Return an agent's logged messages, and the context length at the end of each.
+
+    Assistant messages that were not sampled are relabeled as `user`.
+    """
     nodes = items_of(value_at(trace, "nodes"))
     calls = _calls(trace)
     messages = parse_messages([value_at(node, "message") for node in nodes])
-    contexts: list[int] = []  # The context length in tokens at the end of each node.
+    contexts: list[int] = []
     for index, node in enumerate(nodes):
         parent = value_at(node, "parent")
         if parent is not None and parent not in range(index):
@@ -112,7 +120,37 @@ def _messages(trace: Any) -> list[Message]:
             messages[index] = replace(messages[index], usage=usage)
         elif messages[index].role == "assistant":
             messages[index] = replace(messages[index], role="user")
-    return messages
+    return messages, contexts
+
+
+def _turns_by_branch(
+    trace: Any, messages: list[Message], contexts: list[int], counter: TokenCounter | None
+) -> list[Turn]:
+    """Return a trace's turns, each with the branch of the message tree that it is on as its `agent`.
+
+    prime-rl trains one sequence for each branch. Nodes that name no parents are one branch.
+    """
+    nodes = items_of(value_at(trace, "nodes"))
+    turns = [each._replace(agent="") for each in turns_of(messages, counter)]
+    parents = [None if (parent := value_at(node, "parent")) is None else int(parent) for node in nodes]
+    if all(parent is None for parent in parents) or parents[1:] == list(range(len(nodes) - 1)):
+        return turns
+    sampled = [index for index, message in enumerate(messages) if message.role == "assistant"]
+    sizes = counter.count([each.text for each in messages]) if counter else []
+    branches: dict[int, str] = {}  # By the last sampled node of each branch.
+    previous: set[int] = set()
+    for number, node in enumerate(sampled):
+        path = [node]
+        while (parent := parents[path[-1]]) is not None:
+            path.append(parent)
+        last = next((each for each in path[1:] if messages[each].role == "assistant"), -1)
+        turn = turns[number]._replace(agent=branches.pop(last, str(node)))
+        if counter:
+            turn = turn._replace(prompt_tokens=max(1, round(sum(sizes[each] for each in path[1:]))))
+        if turn.agent == str(node) and contexts[node]:
+            turn = turn._replace(shared_tokens=next((contexts[each] for each in path if each in previous), 0))
+        turns[number], branches[node], previous = turn, str(turn.agent), set(path)
+    return turns
 
 
 def _calls(trace: Any) -> dict[int, Any]:
@@ -130,16 +168,24 @@ def _usage(call: Any) -> tuple[int, int] | None:
     return max(1, new + cached), generated
 
 
-def _with_tool_latencies(turns: list[Turn], trace: Any) -> list[Turn]:
-    """Set each turn's tool latency to the gap between consecutive LLM calls."""
+def _with_call_times(turns: list[Turn], trace: Any) -> list[Turn]:
+    """Set the times of each turn's LLM call, and its tool latency to the gap until the next call of its branch."""
     calls = [call for _, call in sorted(_calls(trace).items())]
     if len(calls) != len(turns):
         return turns
-    for index in range(len(turns) - 1):
-        ended_s, began_s = value_at(calls[index], "time.end"), value_at(calls[index + 1], "time.start")
-        if isinstance(ended_s, int | float) and isinstance(began_s, int | float) and ended_s and began_s:
-            turns[index] = turns[index]._replace(tool_latency_s=began_s - ended_s)
+    starts_s, ends_s = ([_time_s(call, key) for call in calls] for key in ("start", "end"))
+    for index, (start_s, end_s) in enumerate(zip(starts_s, ends_s, strict=True)):
+        if start_s and end_s and start_s <= end_s:
+            turns[index] = turns[index]._replace(call_start_s=start_s, call_end_s=end_s)
+        if end_s and index + 1 < len(turns) and (next_s := starts_s[index + 1]):
+            is_same = turns[index].agent == turns[index + 1].agent
+            turns[index] = turns[index]._replace(tool_latency_s=max(next_s - end_s, -inf if is_same else 0.0))
     return turns
+
+
+def _time_s(call: Any, key: str) -> float | None:
+    value = value_at(call, f"time.{key}")
+    return value if isinstance(value, int | float) and 0 < value < inf else None
 
 
 def _reward(trace: Any) -> Any:

@@ -49,6 +49,20 @@ def test_turns_have_the_simulators_lengths_and_tools_take_their_time(folder, mon
     assert not replay(run.outcome.attempt).difference
 
 
+def test_compaction_and_a_sub_agent_are_played_as_the_sequences_that_the_simulator_trains(folder):
+    calls = [("main", 20), ("main", 30), ("sub", 8), ("main", 40), ("main", 24), ("main", 30)]
+    rows = [f"{i},{turn},{who},{size},5\n" for i in range(8) for turn, (who, size) in enumerate(calls)]
+    (folder / "turns.csv").write_text(
+        "".join(["trajectory_id,turn,agent,prompt_tokens,output_tokens\n", *rows])
+    )
+    sets = (*PLAYED, "total_steps=1")
+    run = run_fake(folder, *sets)
+    samples = [each for each in run.trainer.batches[1].samples if each.trajectory_id == 0]
+    assert [(len(each.tokens), each.loss_mask.sum()) for each in samples] == [(45, 15), (13, 5), (35, 10)]
+    assert samples[2].tokens[:20].tolist() == samples[0].tokens[:20].tolist()
+    assert sim.run(document(folder, *sets).tree).train_steps["num_tokens"].tolist() == [8 * (45 + 13 + 35)]
+
+
 def test_the_samples_of_a_preset_share_their_prompt_and_groups_do_not(tmp_path):
     preset = (
         "workload={kind: environment, simulated: {kind: preset, preset: search_r1, max_context_tokens: 4000}}"
@@ -70,7 +84,6 @@ def test_the_samples_of_a_preset_share_their_prompt_and_groups_do_not(tmp_path):
         (["workload={kind: environment}"], "", "name them in workload.simulated"),
         (["executor.evaluation.interval_steps=1"], "", "has no tasks to evaluate"),
         ([], "", "raise heterogeneous_rollout.max_model_len from 64"),
-        (["workload.limit=2"], "0,1,12,3,grep,0\n", "turn 1 of trajectory 0 rewrites its context"),
     ],
 )
 def test_what_cannot_be_played_is_refused(folder, sets, rows, message):

@@ -28,6 +28,7 @@ from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.record.evidence import read_evidence
 from libra.record.reader import Run
+from libra.workloads._shaping.sequences import fork_lengths
 from libra.workloads.parquet import RunSource, RunWorkload, write_chunks
 from libra.workloads.recorded import RecordedSource
 from sim.model.config import SimConfig
@@ -163,7 +164,9 @@ def test_a_rewritten_history_is_another_sequence_and_the_simulator_plays_it_agai
 
     chunk = RecordedSource(run.root).next_chunk()
     whole = chunk.prompt_tokens[3] + chunk.output_tokens[3]
-    assert chunk.prefix_tokens[1:5].tolist() == [len("user: "), len("user: "), len(opening), whole]
+    main = chunk.prompt_tokens[0] + chunk.output_tokens[0]
+    assert chunk.turns_back[1:5].tolist() == [1, 2, 1, 1]
+    assert chunk.prefix_tokens[1:5].tolist() == [len("user: "), main, len(opening), whole]
     write_chunks([chunk], tmp_path / "copy")
     copy = RunSource(RunWorkload(path="copy"), base_dir=tmp_path).next_chunk()
     assert copy.forked_tokens.tolist() == chunk.forked_tokens.tolist()
@@ -174,6 +177,14 @@ def test_a_rewritten_history_is_another_sequence_and_the_simulator_plays_it_agai
     trained = sum(len(each.tokens) for each in run.trainer.batches[1].samples)
     for record in (run.outcome.attempt, tmp_path / "simulated"):
         assert Run.open(record).train_steps.num_tokens.tolist() == [trained]
+
+
+def test_the_record_of_an_agent_that_compacts_and_delegates_has_the_sequences_that_were_trained(tmp_path):
+    run = train(tmp_path, ["compact_and_delegate"])
+    chunk = RecordedSource(run.root).next_chunk()
+    samples = [len(each.tokens) for each in run.trainer.batches[1].samples if each.trajectory_id == 0]
+    assert len(samples) == 3
+    assert sorted(fork_lengths(chunk)[0]) == sorted(samples[:2])
 
 
 @pytest.mark.parametrize("aggregation", ["sequence_mean", "token_mean"])
