@@ -97,9 +97,7 @@ class World:
         num_nodes = 1 if self.cluster is None else self.cluster.num_nodes
         return None if self.slots is None else SlotQueues(clock, self.slots, num_nodes)
 
-    def group_prompts(self, view: ClusterView) -> GroupPrompts | None:
-        if self.train_shared_s is None:
-            return None
+    def group_prompts(self, view: ClusterView) -> GroupPrompts:
         return GroupPrompts(view, skips_equal_rewards=self.skips_equal_rewards)
 
 
@@ -226,8 +224,7 @@ class SimDriver:
 
     def _on_open(self, chunk: Chunk, columns: ChunkLists) -> None:
         self.work.add(chunk, columns)
-        if self._prompts is not None:
-            self._prompts.add(chunk)
+        self._prompts.add(chunk, columns)
 
     def run(self) -> EndReason:
         """Simulate to the end of the run and return why it ended."""

@@ -130,6 +130,7 @@ def _expand_to_chunk(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, fir
         tool_status=np.zeros(len(owner), dtype=np.int64),
         payload_tokens=payload,
         tool_names=("",),
+        forked_tokens=np.maximum(sizes.trained_tokens - sizes.context_tokens, 0)[rows],
     )
 
 
