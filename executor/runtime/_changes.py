@@ -9,7 +9,7 @@ If the evaluation's tasks or settings change, later results form a new curve (a 
 
 import json
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import fields, replace
 from pathlib import Path
@@ -28,6 +28,7 @@ from executor.runtime.world.source import fingerprint
 from executor.startup._start_adapter import start_folder
 from executor.startup.plan import RunPlan
 from executor.tasks._rewards.weighted_rewards import rewards_of
+from executor.tasks.environments.mixed import parts_of
 from executor.tasks.environments.registry import BUILT_IN, EnvironmentEntry, find_environment, loaded_digest
 from executor.trainer._models.base_model import base_digest
 from executor.trainer.checkpoint_facts import MODEL_FILES
@@ -38,6 +39,7 @@ from libra.migrations.hashes import differs
 from libra.migrations.run_folder import EARLIER_CONFIG, sampling_of
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived.curves import EVAL_FILE, read_curve
+from libra.workloads.mix import under_source
 
 _ENVIRONMENT: Final = "workload.environment."
 _EVALUATION: Final = "executor.evaluation."
@@ -93,7 +95,6 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
         _check_model(before.model, now.model, plan, folder.root)
     tasks, same = _fingerprints(plan)
     of_data = folder.check_tasks(tasks, allow_change=plan.config.checkpoint.allow_changed_data, same=same)
-    rewards = rewards_of(plan.environment)
     warnings: list[str] = []
     if folder.checkpoint is not None:
         step = folder.progress.version
@@ -110,7 +111,7 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
     curves = _curves_before(known, entry, folder.root)
     if plan.splits.held_out is not None:
         warnings += _choose_curve(_evaluation(plan, entry, now.model), curves, folder)
-    digests = dict(rewards.digests) if rewards else known.get("rewards")
+    digests = _reward_digests(plan) or known.get("rewards")
     folder.store({"rewards": digests, "inputs": now._asdict(), "curves": curves}, warnings)
     return [f"warning: {each}" for each in (*of_data, *warnings)]
 
@@ -160,9 +161,28 @@ def changed_since_finished(plan: RunPlan, root: Path) -> str:
 
 
 def _entry(plan: RunPlan) -> EnvironmentEntry | None:
-    return (
-        None if plan.config.playback else find_environment(plan.workload.environment, plan.resolved.document)
-    )
+    if plan.config.playback or plan.parts:
+        return None
+    return find_environment(plan.workload.environment, plan.resolved.document)
+
+
+def _by_source(plan: RunPlan, values_of: Callable[[RunPlan], _Values]) -> dict[str, Any]:
+    """Return the values of each source of a mix, under names that say which source. {} without a mix."""
+    return {
+        under_source(key, name) if "workload." in key else f"{key} in source {name}": value
+        for name, own in (plan.sources() if plan.parts else {}).items()
+        for key, value in values_of(own).items()
+        if "workload." in key or " " in key
+    }
+
+
+def _reward_digests(plan: RunPlan) -> dict[str, Any]:
+    return {
+        f"{label} in source {name}" if name else label: digest
+        for name, own in parts_of(plan.environment).items()
+        if (rewards := rewards_of(own))
+        for label, digest in rewards.digests.items()
+    }
 
 
 @contextmanager
@@ -178,20 +198,27 @@ def _model_digests(folder: Path) -> _Values:
 
 def _inputs(plan: RunPlan, entry: EnvironmentEntry | None, model: Path) -> _Inputs:
     config, grpo = plan.resolved.tree(), plan.trainer.grpo
-    training = _settings(config, entry, _TRAINING_KEYS)
-    training[_DETAILS] = task_details(plan.environment, plan.environment.tasks)
+    training = _task_inputs(plan, entry)
     training |= {
         f"{name} (the algorithm)": each for name, each in code_of([grpo.advantage, grpo.loss]).items()
     }
     if plan.trainer.trust_remote_code:
         training |= code_of(f"{file}:" for file in model.glob("*.py"))
+    return _Inputs(_model_digests(model), training, _settings(config, entry, _STEP_KEYS))
+
+
+def _task_inputs(plan: RunPlan, entry: EnvironmentEntry | None) -> dict[str, Any]:
+    training = _settings(plan.resolved.tree(), entry, _TRAINING_KEYS)
+    if plan.parts:
+        return training | _by_source(plan, lambda own: _task_inputs(own, _entry(own)))
+    training[_DETAILS] = task_details(plan.environment, plan.environment.tasks)
     if entry is not None:
         training |= environment_code(entry.kind, entry.config) | environment_files(
             plan.environment, entry.config
         )
     if entry is not None and entry.kind not in BUILT_IN:
         training[f"the environment {entry.environment.__name__}"] = loaded_digest(entry.environment)
-    return _Inputs(_model_digests(model), training, _settings(config, entry, _STEP_KEYS))
+    return training
 
 
 def _evaluation(plan: RunPlan, entry: EnvironmentEntry | None, model: _Values) -> dict[str, Any]:
@@ -209,7 +236,7 @@ def _evaluation(plan: RunPlan, entry: EnvironmentEntry | None, model: _Values) -
         found |= environment_code(entry.kind, held_out.config) | environment_files(
             environment, held_out.config
         )
-    return found
+    return found | _by_source(plan, lambda own: _evaluation(own, _entry(own), {}))
 
 
 def _settings(config: _Values, entry: EnvironmentEntry | None, keys: tuple[str, ...]) -> dict[str, Any]:
@@ -324,8 +351,7 @@ def _fingerprints(plan: RunPlan) -> tuple[_Values, _Values | None]:
 
 
 def _changed_rewards(plan: RunPlan, known: _Values) -> str:
-    rewards = rewards_of(plan.environment)
-    return " and ".join(_changed(known.get("rewards") or {}, rewards.digests if rewards else {}))
+    return " and ".join(_changed(known.get("rewards") or {}, _reward_digests(plan)))
 
 
 def _first_job_difference(plan: RunPlan, known: _Values) -> str:

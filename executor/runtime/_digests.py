@@ -17,6 +17,7 @@ from executor.tasks.environments.playback import Playback
 from executor.tasks.environments.registry import BUILT_IN
 from executor.trainer._models.shape import TOKENIZER_PREFIXES, small_files
 from libra.system._usercode.sources import source_digests as code_of
+from libra.workloads.table import AGENT_COLUMNS
 
 Digests = dict[str, str | None]
 """Digests by display name, with None for a missing file."""
@@ -80,7 +81,12 @@ def _fields(path: Path) -> dict[str, Any]:
 def task_details(environment: Environment, tasks: Sequence[Task]) -> str:
     """Hash the tasks' data besides prompts and answers, such as extra columns, tools and test cases."""
     if isinstance(environment, Playback):
-        return _digest(map(_as_json, {id(t.meta["chunk"]): t.meta["chunk"] for t in tasks}.values()))
+        chunks = map(_to_jsonable, {id(t.meta["chunk"]): t.meta["chunk"] for t in tasks}.values())
+        # A column that the workload lacks must not change the hash that a run has stored.
+        known = (
+            {k: v for k, v in each.items() if v is not None or k not in AGENT_COLUMNS} for each in chunks
+        )
+        return _digest(map(_as_json, known))
     hidden = getattr(environment, "_programs", None) or getattr(environment, "_repairs", None)
     hidden = hidden if _is_built_in(environment) else None
     return _digest(

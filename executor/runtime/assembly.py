@@ -7,7 +7,7 @@ import asyncio
 import dataclasses
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -20,6 +20,7 @@ from executor.runtime._policy_state import restore_policies
 from executor.runtime._prediction.stages import TrainStep
 from executor.runtime._prediction.watch import PredictionWatch, groups_of
 from executor.runtime._retries import Retries
+from executor.runtime._task_order import task_order
 from executor.runtime._warnings import keep_warning
 from executor.runtime.driver import ExecutorDriver
 from executor.runtime.giving_up import GivingUp, nothing_trained
@@ -45,11 +46,12 @@ from executor.runtime.store.run_folder import CHECKPOINTS, RunFolder
 from executor.runtime.world._prompt_digests import mixed_groups_warning
 from executor.runtime.world.environment import RealEnvironment
 from executor.runtime.world.learning_signal import SolvedTask
+from executor.runtime.world.mixed_environment import MixedEnvironment
 from executor.runtime.world.outages import OutageError, Outages
 from executor.runtime.world.planner import RealPlanner
 from executor.runtime.world.referee import Referee
 from executor.runtime.world.saving import Saver
-from executor.runtime.world.source import TaskOrder, TaskSource, task_columns
+from executor.runtime.world.source import TaskSource, task_columns
 from executor.runtime.world.trainer import RealTrainer, Resizer, StepLog, TrainerHooks
 from executor.runtime.world.weights import Probe, PublishedWeights
 from executor.sharing.lending.engines import WarmEngines
@@ -74,6 +76,7 @@ from executor.tasks.environments._data_source import data_source_of
 from executor.tasks.environments._hosting import LeavesOutNodes, UsesNodes
 from executor.tasks.environments._lifetime import OpenEpisodes
 from executor.tasks.environments._serving import serving_notes
+from executor.tasks.environments.mixed import parts_of
 from executor.tasks.episodes import Episode, EpisodeStore
 from executor.trainer._models.any_family import probe_tokens
 from executor.trainer.client import TrainerLost
@@ -103,6 +106,7 @@ from libra.record.derived.curves import read_curve
 from libra.record.evidence import GIVEN_FILE, RunEvidence
 from libra.record.manifest import HostInfo, RunInfo
 from libra.system._usercode.reads import watching_reads
+from libra.workloads._mixing.rule import exhausted_sources
 
 _REPLICA_GONE_KINDS = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)
 """The ways in which a weight load can end without counting as a failed weight sync: its replica was lost, or
@@ -193,9 +197,8 @@ class RealWorld:
         self._retries = Retries(
             self.controller.view, plan.resolved.policies["recovery"].config, self.status.say
         )
-        rules = plan.environment.turn_rules
         self.store = EpisodeStore(
-            config.sampling.bounded(rules.max_tokens, rules.stop),
+            config.sampling,
             max_model_len=experiment.heterogeneous_rollout.max_model_len,
             seed=experiment.seed,
             stop_token_ids=tokens.stop_token_ids,
@@ -413,6 +416,7 @@ class RealWorld:
                 self._evaluator.figures() if self._evaluator else None,
             )
         notes = [self._solved_note] if self._solved_note else []
+        notes += (f"warning: {each}" for each in exhausted_sources(self.controller.view))
         try:
             if reason in (EndReason.STEPS_DONE, EndReason.COMPLETED) and error is None:
                 reason = await self._complete(notes) or reason
@@ -518,12 +522,11 @@ class RealWorld:
 
     def files_read(self) -> list[str]:
         """Return the user files read by the policies' constructors and, so far, by the reward functions."""
-        rewards = rewards_of(self._plan.environment)
-        return [*self._reads.files(), *(rewards.files_read() if rewards else ())]
+        rewards = filter(None, map(rewards_of, parts_of(self._plan.environment).values()))
+        return [*self._reads.files(), *(file for each in rewards for file in each.files_read())]
 
-    def _environment_port(self, tokens: ChatTokens) -> RealEnvironment:
-        held_out = self._plan.splits.held_out
-        environments = (self._plan.environment, held_out and held_out.environment)
+    def _environment_port(self, tokens: ChatTokens) -> RealEnvironment | MixedEnvironment:
+        environments = self._plan.environments()
         for each in environments:
             if isinstance(each, UsesNodes):
                 each.use_logs(self._folder.logs)
@@ -535,13 +538,8 @@ class RealWorld:
         )
         limits = ahead_limits(self._plan.resolved.experiment)
         config, progress = self._plan.config, self._folder.progress
-        port = RealEnvironment(
-            self._plan.environment,
-            tokens,
-            self.store,
-            progress,
-            self.driver.emit,
-            self.driver.spawn,
+        adapter = partial(
+            RealEnvironment,
             seed=self._plan.resolved.experiment.seed,
             tool_timeout_s=config.tool_timeout_s,
             score_timeout_s=config.score_timeout_s,
@@ -554,8 +552,15 @@ class RealWorld:
             schedule=self._schedule,
             overlong=config.overlong,
         )
-        port.stepper.shares_problems = self._folder.sampling.shares_problems
-        return port
+        shared = tokens, self.store, progress, self.driver.emit, self.driver.spawn
+        ports = [adapter(each, *shared) for each in parts_of(self._plan.environment).values()]
+        for port in ports:
+            port.stepper.shares_problems = self._folder.sampling.shares_problems
+        return (
+            MixedEnvironment(ports, self._plan.resolved.experiment.n_samples)
+            if self._plan.parts
+            else ports[0]
+        )
 
     def _new_status(self) -> Status:
         plan = self._plan
@@ -592,7 +597,8 @@ class RealWorld:
         player = EpisodePlayer(
             held_out, tokens, config, rollout.max_model_len, self._open_episodes, self._outages
         )
-        sources, earned = set(map(data_source_of, held_out.tasks)), self._folder.progress.lowest_rewards
+        sources = set(self._plan.parts or map(data_source_of, held_out.tasks))
+        earned = self._folder.progress.lowest_rewards
         player.lowest_reward = lambda: min(
             [self._log.lowest_reward(), *(earned.get(each, 0.0) for each in sources)]
         )
@@ -671,12 +677,9 @@ class RealWorld:
 
     def _ports(self) -> Ports:
         plan, experiment = self._plan, self._plan.resolved.experiment
-        tasks = plan.environment.tasks
-        seed = experiment.seed if plan.workload.shuffle and not plan.config.playback else None
-        order = TaskOrder(len(tasks), seed, plan.workload.max_prompts or None)
         source = TaskSource(
-            tasks,
-            order,
+            plan.environment.tasks,
+            task_order(plan, self.controller.view, self._folder.progress),
             experiment.n_samples,
             self.store,
             self._folder.progress,

@@ -51,7 +51,8 @@ PUBLIC: Final = {
             "AccumulateGradients EvictTrajectory PrepareEnvironment SkipGroup RequeueGroup"
         ),
         "libra.core.views": (
-            "SampledMetrics SlotUsage ReplicaView TrainerView TrajectoryView GroupView GroupProgress ClusterView"
+            "SampledMetrics SlotUsage ReplicaView TrainerView TrajectoryView GroupView GroupProgress "
+            "SourceView ClusterView"
         ),
         "libra.core.ids": (
             "TrajectoryId GroupId PromptId ReplicaId NodeId EventSeq ActionId WeightVersion NO_REPLICA "

@@ -83,6 +83,7 @@ from libra.core.views import TrainerView as TrainerView
 from libra.core.views import TrajectoryView as TrajectoryView
 from libra.core.views import GroupView as GroupView
 from libra.core.views import GroupProgress as GroupProgress
+from libra.core.views import SourceView as SourceView
 from libra.core.views import ClusterView as ClusterView
 from libra.core.ids import TrajectoryId as TrajectoryId
 from libra.core.ids import GroupId as GroupId

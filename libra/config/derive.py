@@ -13,6 +13,7 @@ from libra.config._deriving.context import (
 )
 from libra.config._deriving.hardware import derive_hardware, require_inputs
 from libra.config._deriving.max_count import expand_max_counts
+from libra.config._deriving.mix import derive_mix
 from libra.config._deriving.model import derive_model
 from libra.config._deriving.presets import derive_preset
 from libra.config._deriving.table import derive_sizes, derive_tokenizer, read_table, table_notes
@@ -60,6 +61,10 @@ def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
     derive_hardware(spec)
     derive_model(spec)
     derive_profile(spec)
+    plays_lengths = spec.executor.playback or not (spec.runs or has_lengths)
+    if spec.mix:
+        notes, assumed = derive_mix(spec, spec.mix, partial(has_room_for, spec))
+        return notes, assumed if plays_lengths else []
     derive_tokenizer(spec)
     table = read_table(spec)
     derive_sizes(spec, table)
@@ -67,7 +72,6 @@ def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
     derive_lengths(spec, table, partial(has_room_for, spec))
     cut_at_model_limit(spec)
     assumed = derive_preset(spec, turns_of(spec).most)
-    plays_lengths = spec.executor.playback or not (spec.runs or has_lengths)
     notes = [*(assumed if plays_lengths else []), *short_context_warnings(spec)]
     if spec.needs_data and spec.executor.model_path:
         notes.append(

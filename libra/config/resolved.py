@@ -15,6 +15,7 @@ from libra.config._executor.block import ExecutorConfig
 from libra.config._key_tree import dotted, leaves
 from libra.config._loading.aliases import without_aliases
 from libra.config._reading.origin import DEFAULT, SET, Rank
+from libra.config._reading.sources import source_document
 from libra.config._reading.tree import Document, KeyPath, Tree
 from libra.config._spec.spec import Spec
 from libra.config.choices import Kind, without_choices
@@ -42,6 +43,7 @@ from libra.system._usercode.digest import code_of, digests_of
 from libra.workloads._job_load import EpisodeSlots
 from libra.workloads._shaping.prompt_columns import workload_columns
 from libra.workloads.environment import episode_slots
+from libra.workloads.mix import MixWorkload
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,8 +105,28 @@ class Resolved:
     @property
     def workload_folder(self) -> Path:
         """The base directory for the workload's relative paths."""
+        if self.experiment.workload.kind == "mix":
+            return self.document.folder_of(("workload", "kind"))
         inner = ("simulated",) if self.experiment.workload.kind == "environment" else ()
         return self.document.folder_of(("workload", *inner, "path"))
+
+    def sources(self) -> "dict[str, Resolved]":
+        """Return the job once for each source of its mix, with that as its only workload.
+
+        A job without a mix is returned as it is, under the name "".
+        """
+        mix = self.experiment.workload
+        if not isinstance(mix, MixWorkload):
+            return {"": self}
+        return {
+            name: dataclasses.replace(
+                self,
+                experiment=dataclasses.replace(self.experiment, workload=source.workload),
+                document=source_document(self.document, name),
+                spec=self.spec.source(name),
+            )
+            for name, source in mix.sources.items()
+        }
 
     def tree(self) -> Tree:
         """Return the full config, with defaults and without secrets, as the data that a run stores and hashes."""
@@ -260,6 +282,7 @@ class Resolved:
             tool_slots=slots.num_calls(experiment.cluster.num_nodes),
             reward_slots=slots.rewards,
             rewards_are_calls=slots.rewards_are_calls,
+            sources=mix.limits if isinstance(mix := experiment.workload, MixWorkload) else (),
         )
         return Controller(config, self.build_policies(given))
 

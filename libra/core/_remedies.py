@@ -10,12 +10,15 @@ _BY_NUMBER: Final = {
     10: "copy what you want to change, and act through actions",
     11: "check view.free_gpus first; a colocated trainer computes only while its replicas sleep",
     12: "start only the first view.num_prepared of the backlog, and within max_concurrent_rollouts",
+    13: "start a trajectory only while view.sources[group.data_source].num_active is below its max_in_flight",
 }
 """Hints by invariant number, for invariants whose fix does not depend on the action."""
 
 _WHOLE_GROUP: Final = "wait for PromptsFetched, and name a group in view.groups"
 BY_ACTION: Final[dict[type, str]] = {
-    act.FetchPrompts: "ask for at least one trajectory, and only while view.fetching is false",
+    act.FetchPrompts: (
+        "ask for at least one trajectory, and only while view.fetching is false; name only a source of view.sources"
+    ),
     act.StartTrajectory: "start only what is in view.backlog",
     act.PrepareEnvironment: "prepare a trajectory of view.backlog once, and only with start_ahead",
     act.SubmitTurn: (

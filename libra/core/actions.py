@@ -37,10 +37,15 @@ from libra.core.value import value
 
 @value
 class FetchPrompts:
-    """Fetch whole prompt groups that total at least `num_trajectories` trajectories, if available."""
+    """Fetch whole prompt groups that total at least `num_trajectories` trajectories, if available.
+
+    Attributes:
+        data_source: The source of a mix to take them from, or empty to follow the mix's shares.
+    """
 
     num_trajectories: int
     reason: str
+    data_source: str = ""
 
 
 @value

@@ -16,6 +16,7 @@ class ControllerConfig:
         tool_slots, reward_slots: The limits on concurrent tool calls and reward computations. None means
             unlimited.
         rewards_are_calls: Whether reward computations count against `tool_slots`.
+        sources: The name, the share and the limit on trajectories in flight (I13) of each source of a mix.
     """
 
     training: bool
@@ -26,3 +27,4 @@ class ControllerConfig:
     tool_slots: int | None = None
     reward_slots: int | None = None
     rewards_are_calls: bool = False
+    sources: tuple[tuple[str, float, int | None], ...] = ()

@@ -140,11 +140,13 @@ class PromptsFetched:
 
     Attributes:
         exhausted: Whether the source has run out of prompts.
+        data_source: The source of a mix that has run out, which ends the prompts of all.
     """
 
     closes: ActionId
     num_trajectories: int
     exhausted: bool
+    data_source: str = ""
 
 
 @value

@@ -28,6 +28,7 @@ mode, the controller also checks I10 and recomputes its counters after every eve
   dedicated replicas may start between a step's first gradient and the publication of its weights.
 - I12, environments: Active trajectories plus prewarmed environments stay within the prewarming limit
   (`start_ahead`). Without that setting, nothing is prewarmed.
+- I13, sources: No source of a mix has more active trajectories than its `max_in_flight`.
 """
 
 from typing import Final

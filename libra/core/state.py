@@ -8,7 +8,7 @@ proportional to the work in flight.
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from libra.core._bookkeeping.entities import Group, Replica, Trainer, Trajectory
+from libra.core._bookkeeping.entities import Group, Replica, Source, Trainer, Trajectory
 from libra.core._bookkeeping.group_tally import GroupTally, progress_of
 from libra.core._bookkeeping.load_index import LoadIndex, index_of, least_of
 from libra.core._bookkeeping.ranks import node_shares
@@ -113,6 +113,7 @@ class ClusterState:
         self.groups: dict[GroupId, Group] = {}
         self.complete_groups: dict[GroupId, Group] = {}
         self.group_tally = GroupTally()
+        self.sources: dict[str, Source] = {}
         self.replicas: dict[ReplicaId, Replica] = {}
         # Other routers' (resident trajectories, turns), including on replicas that are not known yet.
         self.peer_loads: dict[ReplicaId, tuple[int, int]] = {}
@@ -251,6 +252,17 @@ class ClusterState:
         counts[target] += 1
         trajectory.place = target
 
+    def add_active(self, group: Group, change: int) -> None:
+        """Count a started or ended trajectory for its source, if that is a mix's, and check its limit (I13)."""
+        source = self.sources.get(group.data_source)
+        if source is None:
+            return
+        source.num_active += change
+        if source.max_in_flight is not None and source.num_active > source.max_in_flight:
+            raise InvariantViolation(
+                13, f"source {group.data_source} has over {source.max_in_flight} in flight"
+            )
+
     def change_residence(self, trajectory: Trajectory, replica: Replica | None) -> None:
         """Assign a trajectory to the replica that caches its prefix, or unassign it if `replica` is None."""
         old = self.replicas.get(trajectory.replica_id)
@@ -326,6 +338,8 @@ class ClusterState:
 
     def leave(self, trajectory: Trajectory, target: Place) -> None:
         """Move a trajectory to a terminal state (trained, dropped or skipped) and stop tracking it."""
+        if trajectory.place in _ACTIVE:
+            self.add_active(trajectory.group, -1)
         self.move(trajectory, target)
         self.change_residence(trajectory, None)
         del self.trajectories[trajectory.trajectory_id]
@@ -336,6 +350,13 @@ class ClusterState:
         del self.groups[group.group_id]
         self.complete_groups.pop(group.group_id, None)
         self.group_tally.remove(group.group_id)
+        source = self.sources.get(group.data_source)
+        if source is not None:
+            source.num_groups -= 1
+            if group.num_finished:
+                source.num_groups_trained += 1
+            else:
+                source.num_groups_discarded += 1
 
     def settle_group(self, group: Group) -> None:
         """Check a prompt group for completion, after one of its trajectories finished or was dropped.
@@ -364,7 +385,7 @@ class ClusterState:
     def recount(self) -> None:
         """Verify the incrementally updated trajectory, replica and GPU counts by recomputing them.
 
-        This checks invariants I1, I2, I5, I7, I11 and I12 in linear time, and is meant for tests and `debug`
+        This checks invariants I1, I2, I5, I7, I11, I12 and I13 in linear time, and is meant for tests and `debug`
         mode.
         """
         live = dict.fromkeys(Place, 0)
@@ -390,6 +411,11 @@ class ClusterState:
         )
         for place in LIVE_PLACES:
             _check_invariant(live[place] == self.counts[place], 2, f"count of {place} is off")
+        active = Counter(
+            [each.group.data_source for each in self.trajectories.values() if each.place in _ACTIVE]
+        )
+        for name, source in self.sources.items():
+            _check_invariant(source.num_active == active[name], 13, "a source's trajectories are off")
         _check_invariant(len(self.backlog) == live[Place.BACKLOG], 2, "backlog is off")
         in_tool = {each.trajectory_id for each in self.trajectories.values() if each.place is Place.IN_TOOL}
         _check_invariant(self.slots.scoring <= in_tool, 2, "rewards in flight are off")

@@ -272,6 +272,11 @@ class GroupView(Protocol):
     @property
     def prompt_id(self) -> PromptId: ...
     @property
+    def data_source(self) -> str:
+        """The source of a mix, or the dataset, that the prompt comes from. It is empty if unknown."""
+        ...
+
+    @property
     def columns(self) -> Mapping[str, Any]:
         """The prompt's values for the dataset columns that policies request in `prompt_columns`.
 
@@ -323,6 +328,42 @@ class GroupProgress(NamedTuple):
     is_complete: bool
 
 
+class SourceView(Protocol):
+    """A read-only view of one source of a mix. Its counts begin at 0 when a run resumes."""
+
+    @property
+    def share(self) -> float:
+        """The source's intended fraction of the groups."""
+        ...
+
+    @property
+    def max_in_flight(self) -> int | None:
+        """The limit on `num_active`, or None."""
+        ...
+
+    @property
+    def num_active(self) -> int:
+        """The number of its trajectories that have started but not finished."""
+        ...
+
+    @property
+    def num_groups(self) -> int:
+        """The number of its groups in `ClusterView.groups`."""
+        ...
+
+    @property
+    def num_groups_trained(self) -> int: ...
+    @property
+    def num_groups_discarded(self) -> int:
+        """The number of its groups that were dropped, skipped or requeued."""
+        ...
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether it has run out of prompts."""
+        ...
+
+
 class ClusterView(Protocol):
     """A read-only view of a run's trajectories, replicas and trainer, which policies receive."""
 
@@ -372,6 +413,11 @@ class ClusterView(Protocol):
     @property
     def group_counts(self) -> Mapping[GroupProgress, int]:
         """The number of `groups` with each progress, in no particular order. It is faster than a scan."""
+        ...
+
+    @property
+    def sources(self) -> Mapping[str, SourceView]:
+        """The sources of a mix by name. Any other workload has none."""
         ...
 
     @property

@@ -10,6 +10,7 @@
   replica has loaded them.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol, cast
@@ -63,6 +64,17 @@ def opens_no_gate(event: ev.Event, view: ClusterView) -> bool:
             return False
 
 
+def _room_by_source(view: ClusterView) -> dict[str, int]:
+    """Return how many more trajectories each source of a mix may have in flight, if it has a limit."""
+    if not view.sources:
+        return {}
+    return {
+        name: each.max_in_flight - each.num_active
+        for name, each in view.sources.items()
+        if each.max_in_flight
+    }
+
+
 @dataclass(frozen=True, slots=True)
 class Intake:
     """Shared admission logic that applies the concurrency and staleness limits, and fetches prompts."""
@@ -112,17 +124,26 @@ class Intake:
 
         Args:
             new_groups: The maximum number of groups that may start their first trajectory. The list ends
-                before the first group that would exceed it.
+                before the first group that would exceed it. A group that waits for its source's
+                `max_in_flight` counts too, so that other sources do not take its place in a batch.
         """
         actions: list[Action] = []
         room = self.room(view)  # Read once, since the view does not change during this call.
         begun: set[GroupId] = set()
+        free = _room_by_source(view)
         for trajectory in order if room > 0 else ():
-            if trajectory.group_id not in begun and view.groups[trajectory.group_id].num_started == 0:
+            group = view.groups[trajectory.group_id]
+            if trajectory.group_id not in begun and group.num_started == 0:
+                if new_groups == 0 and free:
+                    continue  # A group that began while its source held this one back may follow.
                 if new_groups == 0:
                     break
                 new_groups -= 1
                 begun.add(trajectory.group_id)
+            if free and group.data_source in free:
+                free[group.data_source] -= 1
+                if free[group.data_source] < 0:
+                    continue
             actions.append(StartTrajectory(trajectory.trajectory_id, reason))
             room -= 1
             if room == 0:
@@ -133,9 +154,13 @@ class Intake:
         """Return a `FetchPrompts` action if too few trajectories are waiting and more can be fetched.
 
         Trajectories that are about to start (`num_starting`) or deferred (`num_set_aside`) do not count as
-        waiting.
+        waiting. Nor does up to a batch of those that their source's `max_in_flight` holds back.
         """
         num_backlog = len(view.backlog) - num_starting - num_set_aside
+        if view.sources and (free := _room_by_source(view)):
+            waiting = Counter(view.groups[each.group_id].data_source for each in view.backlog.values())
+            num_held = sum(max(0, waiting[name] - room) for name, room in free.items())
+            num_backlog -= min(num_held, self.config.batch_size)
         if (
             num_backlog < self.config.prefetch_trajectories
             and view.supply is Supply.PULL
@@ -143,7 +168,8 @@ class Intake:
             and not view.fetching
         ):
             room = self.config.max_concurrent_rollouts - view.num_active - num_starting
-            wanted = max(self.config.prefetch_trajectories, room)
+            # A mix chooses each prompt's source best just before it starts.
+            wanted = max(self.config.prefetch_trajectories, 0 if view.sources else room)
             return (FetchPrompts(wanted, f"backlog {num_backlog}"),)
         return ()
 
@@ -154,7 +180,9 @@ class AdmissionConfig:
 
     kind: Literal["concurrency_and_staleness"] = "concurrency_and_staleness"
     prefetch_trajectories: int = 64
-    """Fetch more prompts when fewer trajectories than this are waiting to start."""
+    """Fetch more prompts when fewer trajectories than this are waiting to start. With a mix, the default is
+    `n_samples`.
+    """
     beyond_last_step: bool = False
     """Whether to keep starting groups that no remaining step can train on, so that the last steps of a run have
     the load of a longer one.

@@ -46,12 +46,14 @@ class DynamicSampling:
             if any(map(isnan, rewards)) or max(rewards) - min(rewards) > _REWARD_TOLERANCE:
                 self._num_in_a_row = 0
                 continue
+            source = view.groups[group_id].data_source
+            of_source = f", which is of the source {source}" if source in view.sources else ""
             for member in members:
                 yield DropTrajectory(member, DropReason.EQUAL_REWARDS, "all rewards of its group are equal")
             self._num_in_a_row += 1
             if self._num_in_a_row == self._limit:
                 yield StopRun(
                     f"dynamic sampling dropped {self._limit} groups in a row because all rewards within each were "
-                    f"equal ({rewards[0]:g} in the last). Check the reward and the token limit, use a task of "
-                    "another difficulty or a larger n_samples, or raise policies.training.max_filtered_groups"
+                    f"equal ({rewards[0]:g} in the last{of_source}). Check the reward and the token limit, use a "
+                    "task of another difficulty or a larger n_samples, or raise policies.training.max_filtered_groups"
                 )

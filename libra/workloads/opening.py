@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 from copy import copy
 from dataclasses import replace
+from math import ceil
 from pathlib import Path
 from typing import Final, assert_never
 
@@ -12,6 +13,7 @@ from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
+from libra.workloads._mixing.parts import MixedSource, MixPart
 from libra.workloads._shaping.episodes import EpisodeLimits
 from libra.workloads._shaping.epochs import Epochs, LimitedSource
 from libra.workloads._shaping.groups import RegroupedSource, SampledSource, group_sizes
@@ -27,6 +29,7 @@ from libra.workloads._shaping.steps import chosen_order, share_notes
 from libra.workloads.environment import EnvironmentWorkload, keys_under_simulated, under_simulated
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
+from libra.workloads.mix import MixWorkload, in_source, source_seed
 from libra.workloads.parquet import RunSource, RunWorkload
 from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
 from libra.workloads.request_trace import RequestTraceSource, RequestTraceWorkload
@@ -34,7 +37,14 @@ from libra.workloads.synthetic import SUPPLY_FACTOR, PresetWorkload, SyntheticSo
 from libra.workloads.table import Chunk, Floats, Ints, TurnData, WorkloadSource
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload, facts_beside
 
-WorkloadConfig = PresetWorkload | TurnTableWorkload | RequestTraceWorkload | RunWorkload | EnvironmentWorkload
+WorkloadConfig = (
+    PresetWorkload
+    | TurnTableWorkload
+    | RequestTraceWorkload
+    | RunWorkload
+    | EnvironmentWorkload
+    | MixWorkload
+)
 """The union of all workload configs, discriminated by `kind`."""
 _SourceWithNotes = (
     TurnTableSource | RequestTraceSource | RecordedSource | RegroupedSource | SampledSource | LimitedSource
@@ -121,8 +131,44 @@ def open_workload(
                     "there with `kind: run` and `path`",
                 ),
             )
+        case MixWorkload():
+            return _open_mix(config, seed, n_samples, base_dir, trained_groups, redraws=bool(needed_groups))
         case _:
             assert_never(config)
+
+
+def _open_mix(
+    mix: MixWorkload, seed: int, n_samples: int, base_dir: Path, trained_groups: int | None, *, redraws: bool
+) -> MixedSource:
+    parts: dict[str, WorkloadSource] = {}
+    for index, (name, fraction) in enumerate(mix.fractions.items()):
+        own_groups = trained_groups and ceil(fraction * trained_groups)
+        with in_source(name):
+            source = open_workload(
+                mix.sources[name].workload,
+                seed=source_seed(seed, name),
+                n_samples=n_samples,
+                base_dir=base_dir,
+                trained_groups=own_groups,
+                needed_groups=SUPPLY_FACTOR * (own_groups or 0) * redraws,  # Shares are held only on average.
+            )
+            if source.supply is Supply.PUSH:
+                raise UserError("has arrival times, but a mix fetches its prompts; remove them")
+        parts[name] = MixPart(source, name, index, len(mix.sources), n_samples)
+    return MixedSource(mix, parts)
+
+
+def sources_of(source: WorkloadSource) -> dict[str, WorkloadSource]:
+    """Return the sources of an opened mix by name, with their own ids, or any other workload under the name ""."""
+    parts = source.parts if isinstance(source, MixedSource) else {"": source}
+    return {name: each.source if isinstance(each, MixPart) else each for name, each in parts.items()}
+
+
+def mix_parts(source: WorkloadSource) -> list[WorkloadSource]:
+    """Return the sources of an opened mix, from which a run draws, or [] for any other workload."""
+    if isinstance(source, NamingSource):
+        return [source.around(each) for each in mix_parts(source.source)]
+    return list(source.parts.values()) if isinstance(source, MixedSource) else []
 
 
 def _open_trace(
@@ -240,6 +286,10 @@ class NamingSource:
         self._on_lengths(zip(chunk.trajectory_id.tolist(), np.diff(before).tolist(), strict=True))
         return self.named(chunk)
 
+    def around(self, source: WorkloadSource) -> "NamingSource":
+        """Return a wrapper that reports another source to the same callbacks."""
+        return NamingSource(source, self._on_names, self._on_chunk, self._on_lengths)
+
     def named(self, chunk: Chunk) -> Chunk:
         """Report each trajectory's id and its id in the dataset to the `on_names` callback, and return `chunk`."""
         self._on_names(zip(chunk.trajectory_id.tolist(), chunk.source_id, strict=False))
@@ -280,6 +330,12 @@ def workload_files(config: WorkloadConfig, *, base_dir: Path) -> list[Path]:
                 *log_files(path),
                 *([facts] if facts else []),
                 *([tokenizer] if tokenizer.is_file() else []),
+            ]
+        case MixWorkload():
+            return [
+                file
+                for each in config.sources.values()
+                for file in workload_files(each.workload, base_dir=base_dir)
             ]
         case RequestTraceWorkload():
             return [base_dir / config.path]

@@ -31,7 +31,7 @@ from libra.policies.recovery import Recovery
 from libra.policies.registry import BUILT_IN, PolicyEntry, Role, find_policy
 from libra.system._usercode.digest import code_of
 from libra.system._usercode.loading import located
-from sim._calls.policy_faults import Checkpoint, Disturbing, EnoughSeen, Remaining, Watch
+from sim._calls.policy_faults import Checkpoint, Disturbing, EnoughSeen, Watch, remaining
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig
 from sim.runner.simulation import simulate
@@ -261,7 +261,7 @@ class _Check:
         watch = Watch(resolved, checkpoint or Checkpoint(0), resumes=resumes)
         world = build_world(resolved)
         if resumes:
-            world = replace(world, workload=Remaining(world.workload, self._checkpoint))
+            world = replace(world, workload=remaining(world.workload, self._checkpoint))
         problems: list[str] = []
         try:
             reason, _ = simulate(

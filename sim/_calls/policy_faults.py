@@ -14,7 +14,8 @@ from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.policies._state import load_states, save_states
 from libra.policies.recovery import Recovery, RecoveryConfig
-from libra.workloads._shaping.requeued import group_of
+from libra.workloads._mixing.parts import MixedSource
+from libra.workloads._shaping.groups import group_of
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.model.driver import SimDriver
 
@@ -163,7 +164,15 @@ def _unordered(stored: object) -> object:
     return {key: _unordered(value) for key, value in stored.items()}
 
 
-class Remaining:
+def remaining(workload: WorkloadSource, checkpoint: Checkpoint) -> WorkloadSource:
+    """Return a resumed run's workload."""
+    if isinstance(workload, MixedSource):
+        parts = {name: _Remaining(each, checkpoint) for name, each in workload.parts.items()}
+        return MixedSource(workload.config, parts)
+    return _Remaining(workload, checkpoint)
+
+
+class _Remaining:
     """A workload wrapper for a resumed run, which skips prompt groups finished before the checkpoint."""
 
     def __init__(self, workload: WorkloadSource, checkpoint: Checkpoint) -> None:

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from libra.config.resolved import Resolved
+from libra.workloads.mix import has_tasks
 from sim.model.config import SimConfig
 
 
@@ -12,7 +13,7 @@ def sim_config(resolved: Resolved) -> SimConfig:
     It applies to a job that the executor can run, to one that sets it, and to one whose tool calls may hang.
     """
     config: SimConfig = resolved.private["sim"]
-    is_real = resolved.experiment.workload.kind == "environment" or resolved.executor.playback
+    is_real = has_tasks(resolved.experiment.workload) or resolved.executor.playback
     is_set = "tool_timeout_s" in (resolved.document.tree.get("executor") or ())
     if config.tool_timeout_s is None and (is_real or is_set or config.faults.slow_tool.hang_fraction):
         return replace(config, tool_timeout_s=resolved.executor.tool_timeout_s)

@@ -13,6 +13,7 @@ from libra.core.ids import EndReason, Place, Supply
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.policies._user_code_checks import place_of
+from libra.workloads._mixing.rule import exhausted_sources
 from libra.workloads._shaping.epochs import LimitedSource
 from libra.workloads._shaping.groups import size_range
 from libra.workloads._shaping.shared_prefixes import SharedPrefixes
@@ -83,6 +84,7 @@ class RunCheck:
             batches: The number of trajectories in each train step.
         """
         found = [*self._batches(view, batches), *self._groups(), *self._prefixes(), *self._epochs(view)]
+        found += exhausted_sources(view)
         found += self._sizes.warnings() if self._sizes else []
         # Any other ending is reported as unfinished.
         if reason in (EndReason.COMPLETED, EndReason.STEPS_DONE):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Hashable, Sequence
 from statistics import fmean, stdev
 from typing import Any
 
-from executor.tasks.environments._data_source import data_source_of
+from executor.tasks.environments._data_source import source_of
 from executor.tasks.episodes import Episode
 from executor.tasks.outcomes import Penalized
 from libra.record._summary.sources import UNNAMED
@@ -20,7 +20,7 @@ def scores_of(episodes: Sequence[Episode], lowest_reward: float) -> dict[str, An
     played = [episode for episode in episodes if episode.finished or episode.error]
     unsolved = min([lowest_reward, *(episode.reward for episode in played if episode.finished)])
     scores = _scores(played, unsolved) | {"unsolved_reward": unsolved}
-    by_source = _grouped(played, lambda episode: data_source_of(episode.task) or UNNAMED)
+    by_source = _grouped(played, lambda episode: source_of(episode) or UNNAMED)
     if len(by_source) > 1:
         scores["sources"] = {name: _scores(by_source[name], unsolved) for name in sorted(by_source)}
     return scores

@@ -35,6 +35,9 @@ class Progress:
         is_ending: Whether the run has been told to end. Prompts that are dropped from then on stay
             unconsumed, because the ending itself may have failed their episodes.
         lowest_rewards: The lowest reward that each data source has earned, if that is below 0.
+        source_marks: In a mix, each source's own watermark. Of n sources, the one at index
+            i has the prompts i, i + n and so on.
+        source_trained: In a mix, the number of groups of each source that were trained on.
     """
 
     version: int = 0
@@ -42,26 +45,45 @@ class Progress:
     beyond: set[int] = field(default_factory=set)
     is_ending: bool = False
     lowest_rewards: dict[str, float] = field(default_factory=dict)
+    source_marks: list[int] = field(default_factory=list)
+    source_trained: list[int] = field(default_factory=list)
+
+    def begin_mix(self, num_sources: int) -> None:
+        """Count each of a mix's sources by itself, unless an earlier attempt already has."""
+        self.source_marks = self.source_marks or list(range(num_sources))
+        self.source_trained = self.source_trained or [0] * num_sources
 
     def is_done(self, number: int) -> bool:
         """Return whether prompt `number` has already been trained on or dropped."""
-        return number < self.watermark or number in self.beyond
+        marks = self.source_marks or [self.watermark]
+        return number < marks[number % len(marks)] or number in self.beyond
 
     def finish(self, numbers: Iterable[int]) -> None:
-        """Mark the given prompt indices as consumed."""
-        self.beyond.update(number for number in numbers if number >= self.watermark)
-        while self.watermark in self.beyond:
-            self.beyond.discard(self.watermark)
-            self.watermark += 1
+        """Mark the given prompt indices as trained on."""
+        for number in numbers:
+            self._consume(number)
+            if self.source_trained:
+                self.source_trained[number % len(self.source_trained)] += 1
+
+    def _consume(self, number: int) -> None:
+        if not self.is_done(number):
+            self.beyond.add(number)
+        marks = self.source_marks or [self.watermark]
+        while (mark := marks[number % len(marks)]) in self.beyond:
+            self.beyond.discard(mark)
+            marks[number % len(marks)] += len(marks)
+        self.watermark = min(marks)
 
     def drop(self, number: int) -> None:
         """Mark a prompt as consumed because its whole group was dropped, unless the run is ending."""
         if not self.is_ending:
-            self.finish([number])
+            self._consume(number)
 
     def to_plain(self) -> dict[str, Any]:
         """Return a JSON-serializable dict for a checkpoint."""
         prompts = {"watermark": self.watermark, "beyond": sorted(self.beyond)}
+        if self.source_marks:
+            prompts |= {"source_marks": [*self.source_marks], "source_trained": [*self.source_trained]}
         return {"version": self.version, **prompts, "lowest_rewards": dict(self.lowest_rewards)}
 
     @classmethod
@@ -71,11 +93,16 @@ class Progress:
             version, watermark = int(plain["version"]), int(plain["watermark"])
             beyond = {int(number) for number in plain["beyond"]}
             lowest = {name: float(each) for name, each in dict(plain.get("lowest_rewards", {})).items()}
+            marks, trained = (
+                list(map(int, plain.get(key, ()))) for key in ("source_marks", "source_trained")
+            )
         except (KeyError, OverflowError, TypeError, ValueError) as error:
             raise UserError(
                 f"{place}: not a checkpoint's progress ({error}); remove that checkpoint"
             ) from error
-        return cls(version, watermark, beyond, lowest_rewards=lowest)
+        return cls(
+            version, watermark, beyond, lowest_rewards=lowest, source_marks=marks, source_trained=trained
+        )
 
 
 CHECKPOINT_VERSION = 1

@@ -10,7 +10,7 @@ from executor.runtime.world.outages import now_s
 from executor.runtime.world.trials import Trials
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import Completion, GroupEnd, Reward
-from executor.tasks.environments._data_source import data_source_of
+from executor.tasks.environments._data_source import source_of
 from executor.tasks.environments._endings import ending_in
 from executor.tasks.environments._failures import failure_of
 from executor.tasks.environments.base import End
@@ -22,6 +22,7 @@ from executor.tasks.tools.queueing import SlotWaits
 class _GroupInput(NamedTuple):
     end: GroupEnd
     completion: Completion
+    source: str
 
 
 def group_input_of(episode: Episode, end: GroupEnd, own: float | None, tokens: ChatTokens) -> _GroupInput:
@@ -37,7 +38,7 @@ def group_input_of(episode: Episode, end: GroupEnd, own: float | None, tokens: C
     else:
         prompt = episode.tokens[: episode.turn_start] if end.task.messages else None
         completion = Completion.of(end.task, tokens.as_in_trl(token_ids, prompt), token_ids)
-    return _GroupInput(end, replace(completion, own=own))
+    return _GroupInput(end, replace(completion, own=own), source_of(episode))
 
 
 def reward_report(report: Report, reward: float) -> Report | Failure:
@@ -55,7 +56,7 @@ async def score_group(reports: Sequence[Report], state: Mapping[str, Any], trial
     If the call keeps failing, each answer is tried in a group of its own copies. Those that fail there are to
     blame, and the others are scored without them.
     """
-    source, results = data_source_of(reports[0].group_input.end.task), list[Report | Failure]()
+    source, results = reports[0].group_input.source, list[Report | Failure]()
 
     async def attempt() -> Failure | None:
         results[:] = await _call(reports, state)

@@ -5,7 +5,7 @@ from functools import partial
 
 from executor.runtime.world._stepping import NextTurn, Result, Stepper, tool_stage
 from executor.runtime.world.trials import Trials
-from executor.tasks.environments._data_source import data_source_of
+from executor.tasks.environments._data_source import source_of
 from executor.tasks.environments._failures import UNREPEATABLE
 from executor.tasks.episodes import Episode, TokenSequence
 from executor.tasks.outcomes import START, TURN, Cause, Failure, Report
@@ -23,7 +23,7 @@ class Retrying:
 
     async def launch(self, episode: Episode) -> Failure | None:
         """Start an opened episode."""
-        source = data_source_of(episode.task)
+        source = source_of(episode)
         if failure := await self._stepper.launch(episode):
             await self._open.vacate(episode)
             return await self._trials.examine(failure, source, partial(self._start_again, episode))
@@ -43,7 +43,7 @@ class Retrying:
             own = result.group_input.completion.own or 0.0 if result.group_input else result.reward
             replay = partial(self._try_turns, replace(episode, report=result))
             stages = TURN, *map(tool_stage, episode.tools)
-            self._trials.note_success(data_source_of(episode.task), stages, own, replay)
+            self._trials.note_success(source_of(episode), stages, own, replay)
         return result
 
     async def _examine(self, episode: Episode, failure: Failure, has_ended: bool) -> NextTurn | Report:
@@ -51,7 +51,7 @@ class Retrying:
         if failure.cause is Cause.UNKNOWN:
             await self._open.vacate(episode)
         retry = partial(self._play_again, episode, has_ended)
-        result = await self._trials.examine(failure, data_source_of(episode.task), retry)
+        result = await self._trials.examine(failure, source_of(episode), retry)
         if not isinstance(result, Failure):
             return result
         report = replace(report, failure=result)
@@ -62,7 +62,7 @@ class Retrying:
     async def _examine_later(self, episode: Episode, report: Report) -> Report:
         """Examine an ended episode's failure again, if another answer has worked since."""
         assert report.failure is not None
-        if not self._trials.has_controls(data_source_of(episode.task), report.failure.stage):
+        if not self._trials.has_controls(source_of(episode), report.failure.stage):
             return report
         try:
             result = await self._examine(episode, report.failure, has_ended=True)

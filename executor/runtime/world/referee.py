@@ -12,7 +12,7 @@ from executor.runtime.world._group_rewards import score_group
 from executor.runtime.world.outages import Outages
 from executor.runtime.world.trials import Trials
 from executor.tasks._rewards.groups import Schedule
-from executor.tasks.environments._data_source import data_source_of
+from executor.tasks.environments._data_source import source_of
 from executor.tasks.episodes import Episode, EpisodeStore
 from executor.tasks.outcomes import Penalized, Report, Rewarded, decide
 from libra.config._executor.overlong import OverlongConfig, has_masked_placeholder
@@ -45,7 +45,7 @@ class Referee:
     def settle(self, episode: Episode, report: Report, lowest_reward: float | None = None) -> None:
         """Give an episode its report, and its outcome if that needs no other episode or `lowest_reward` is set."""
         episode.settle(report, self._limit_reward, lowest_reward)
-        source = data_source_of(episode.task)
+        source = source_of(episode)
         if isinstance(episode.outcome, Penalized):
             self._on_penalty(episode.outcome)
         elif isinstance(episode.outcome, Rewarded) and episode.reward < self._lowest_rewards.get(source, 0.0):
@@ -78,9 +78,7 @@ class Referee:
             [lowest_reward, *(each.reward for each in known if isinstance(each, Rewarded | Penalized))]
         )
         for episode, report in zip(episodes, reports, strict=True):
-            self.settle(
-                episode, report, min(lowest, self._lowest_rewards.get(data_source_of(episode.task), 0.0))
-            )
+            self.settle(episode, report, min(lowest, self._lowest_rewards.get(source_of(episode), 0.0)))
 
 
 def lowest_reward_of(episodes: Sequence[Episode]) -> float:

@@ -3,12 +3,13 @@
 import asyncio
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from itertools import accumulate, repeat
 from typing import Any, NamedTuple
 
 from executor.runtime.store.checkpoints import Progress
 from executor.tasks.datasets.rows import Row
-from executor.tasks.environments._data_source import data_source_of
+from executor.tasks.environments._data_source import source_of
 from executor.tasks.environments.base import Task
 from executor.tasks.environments.playback import PlayedEpisode
 from executor.tasks.episodes import Episode, EpisodeStore
@@ -18,7 +19,9 @@ from libra.core.errors import UserError
 from libra.core.ids import REQUEUE_ID_STEP, ActionId, GroupId, PromptId, Supply, TrajectoryId
 from libra.core.ports import Emit
 from libra.core.streams import stream
+from libra.workloads._mixing.rule import Mixer
 from libra.workloads._shaping.prompt_columns import by_prompt, missing_column
+from libra.workloads.mix import in_source
 
 
 def fingerprint(tasks: Sequence[Task]) -> dict[str, Any]:
@@ -67,7 +70,7 @@ class TaskOrder:
     """
 
     def __init__(self, num_tasks: int, seed: int | None, max_prompts: int | None = None) -> None:
-        self._num_tasks = num_tasks
+        self.num_tasks = num_tasks
         self._seed = seed
         self._max_prompts = max_prompts
         self._epoch = -1
@@ -77,13 +80,31 @@ class TaskOrder:
         """Return the task index for the run's `number`th prompt, or None past `max_prompts`."""
         if self._max_prompts is not None and number >= self._max_prompts:
             return None
-        epoch, position = divmod(number, self._num_tasks)
+        epoch, position = divmod(number, self.num_tasks)
         if self._seed is None:
             return position
         if epoch != self._epoch:
-            order = stream(self._seed, "dataset.epoch", epoch).permutation(self._num_tasks)
+            order = stream(self._seed, "dataset.epoch", epoch).permutation(self.num_tasks)
             self._epoch, self._order = epoch, order
         return int(self._order[position])
+
+
+class MixOrder:
+    """The mapping from a mix's prompts to its tasks. Of n sources, the one at index i has the prompts i, i + n...
+
+    Args:
+        orders: The order of each source's own tasks, which follow each other in the mix's list of tasks.
+    """
+
+    def __init__(self, orders: Sequence[TaskOrder], mixer: Mixer) -> None:
+        self.orders, self.mixer = orders, mixer
+        self._first_tasks = [0, *accumulate(each.num_tasks for each in orders)]
+
+    def task_of(self, number: int) -> int | None:
+        """Return the task index for the prompt `number`, or None past its source's `max_prompts`."""
+        own_number, source = divmod(number, len(self.orders))
+        own = self.orders[source].task_of(own_number)
+        return None if own is None else self._first_tasks[source] + own
 
 
 class _Group(NamedTuple):
@@ -113,7 +134,7 @@ class TaskSource:
     def __init__(
         self,
         tasks: Sequence[Any],
-        order: TaskOrder,
+        order: TaskOrder | MixOrder,
         group_size: int,
         store: EpisodeStore,
         progress: Progress,
@@ -139,11 +160,18 @@ class TaskSource:
         self._emit = emit
         self._first_prompt = first_prompt
         self._on_too_long = on_too_long
-        self._too_long: set[int] = set()
-        self._next = 0
+        self._mixer = order.mixer if isinstance(order, MixOrder) else None
+        self._orders = order.orders if isinstance(order, MixOrder) else [order]
+        self._names = self._mixer.names if self._mixer else [""]
+        self._too_long = [set[int]() for _ in self._names]
+        self._next = list(range(len(self._names)))  # Each source's next prompt.
+        self._draws: Iterator[int] = repeat(0)
+        self._ran_out = ""
 
     def fetch(self, action_id: ActionId, action: FetchPrompts) -> None:
         """Emit whole groups until the requested number of trajectories is reached or the prompts run out."""
+        if self._mixer:
+            self._draws = self._mixer.draws(action.data_source)
         self._fetch(action_id, action.num_trajectories, 0)
 
     def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
@@ -165,8 +193,10 @@ class TaskSource:
                 return
             count, group = count + self._emit_group(group), None
         # A requeue must not report exhaustion: it may finish while the last fetch is still opening groups.
-        exhausted = wanted > 0 and self._order.task_of(self._next) is None
-        self._emit(ev.PromptsFetched(action_id, count, exhausted))
+        has_ended = bool(self._ran_out) if self._mixer else self._order.task_of(self._next[0]) is None
+        self._emit(
+            ev.PromptsFetched(action_id, count, wanted > 0 and has_ended, self._ran_out if wanted else "")
+        )
 
     async def _fetch_later(self, action_id: ActionId, wanted: int, count: int, group: _Group) -> None:
         await asyncio.wait(group.pending)
@@ -174,16 +204,19 @@ class TaskSource:
 
     def _open_next(self) -> _Group | None:
         """Open the next unfinished prompt group, or return None if the prompts have run out."""
-        while (index := self._order.task_of(number := self._next)) is not None:
-            self._next += 1
+        source = next(self._draws)
+        while (index := self._order.task_of(number := self._next[source])) is not None:
+            self._next[source] += len(self._next)
             if not self._progress.is_done(number):
                 return self._open(number, index)
+        self._ran_out = self._names[source]
         return None
 
     def _open(self, number: int, index: int) -> _Group:
         first = number * self._group_size + self._num_requeues[number] * REQUEUE_ID_STEP
+        source = self._names[number % len(self._names)]
         episodes = [
-            Episode(TrajectoryId(first + sample), GroupId(number), sample, self._tasks[index])
+            Episode(TrajectoryId(first + sample), GroupId(number), sample, self._tasks[index], source=source)
             for sample in range(self._group_size)
         ]
         opened = [self._first_prompt(episode) for episode in episodes]
@@ -209,18 +242,20 @@ class TaskSource:
                     self._group_size,
                     len(episode.tokens),
                     self._columns_of(prompt_id) if self._columns_of else "",
-                    data_source_of(task),
+                    source_of(episode),
                 )
             )
         return self._group_size
 
     def _skip(self, number: int, index: int) -> None:
-        self._progress.finish([number])
+        self._progress.drop(number)
         self._on_too_long(self._group_size)
-        self._too_long.add(index)
-        if len(self._too_long) == len(self._tasks):
-            raise UserError(
-                f"{self._store.max_model_len} leaves no room for an answer to any of the {len(self._tasks):,} "
-                "prompts; raise it",
-                key="heterogeneous_rollout.max_model_len",
-            )
+        source = number % len(self._names)
+        self._too_long[source].add(index)
+        if len(self._too_long[source]) == (count := self._orders[source].num_tasks):
+            with in_source(self._names[source]):
+                raise UserError(
+                    f"{self._store.max_model_len} leaves no room for an answer to any of the {count:,} prompts; "
+                    "raise it",
+                    key="heterogeneous_rollout.max_model_len",
+                )

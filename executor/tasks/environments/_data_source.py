@@ -4,7 +4,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from executor.tasks.environments.base import Task
+from executor.tasks.episodes import Episode
 from libra.workloads.formats.trace import SOURCE_COLUMNS
+
+
+def source_of(episode: Episode) -> str:
+    """Return the source of a mix that an episode is from, or else its task's data source."""
+    return episode.source or data_source_of(episode.task)
 
 
 def data_source_of(task: Task) -> str:

@@ -7,6 +7,7 @@ from libra.config._deriving.engines import derive_api_server, derive_kv_cache
 from libra.config._deriving.episodes import derive_episodes
 from libra.config._deriving.executor_block import executor_of, with_derived_settings
 from libra.config._deriving.memory import derive_memory, derive_trainer_costs
+from libra.config._deriving.mix import derive_mix_episodes
 from libra.config._deriving.policies import choose_policies, derive_planner
 from libra.config._deriving.trainer import derive_training_costs, runs_as_libra
 from libra.config._executor.block import ExecutorConfig
@@ -45,6 +46,8 @@ def configs_of(spec: Spec) -> tuple[ExperimentConfig, ExecutorConfig]:
         derive_kv_cache(spec, executor)
         derive_api_server(spec, executor)
         derive_episodes(spec, executor)
+        if spec.mix:
+            derive_mix_episodes(spec, spec.mix, executor)
     if spec.experiment.trainer.implementation == "libra":
         if not is_stored:
             derive_memory(spec, executor)

@@ -23,6 +23,7 @@ from libra.policies.guard import described
 from libra.policies.registry import PolicyEntry, Role, find_policy
 
 _PLANNER: Final = "global_resource_planner"
+_PREFETCH: Final = "prefetch_trajectories"
 _QUEUE: Final = "max_queue_length"
 
 
@@ -83,6 +84,8 @@ def _choose(role: Role, given: Any, experiment: ExperimentConfig, spec: Spec) ->
     spills = _QUEUE in declared and _QUEUE not in own and declared[_QUEUE].metadata.get("spills")
     for name in declared.keys() & SHARED_SETTINGS:
         own[name] = to_plain(getattr(experiment, name))
+    if spec.mix and _PREFETCH in declared and entry.policy.__module__.startswith("libra.policies."):
+        own.setdefault(_PREFETCH, experiment.n_samples)  # Waiting prompts delay the correction of the shares.
     if role == "admission" and AGE in declared and AHEAD not in declared:
         # A policy without `max_batches_ahead` reads the staleness limit as how far to generate ahead.
         own[AGE] = ceil(experiment.batches_ahead)

@@ -84,7 +84,7 @@ class RecordedSizes:
         return int((-(-self.groups // n_samples)).sum())
 
 
-def _played(spec: Spec) -> tuple[TurnTableWorkload | RunWorkload | None, tuple[str, ...]]:
+def played_table(spec: Spec) -> tuple[TurnTableWorkload | RunWorkload | None, tuple[str, ...]]:
     """Return the table or record that the job plays or is simulated with, if any, and its key path."""
     config, place = spec.experiment.workload, ("workload",)
     if isinstance(config, EnvironmentWorkload):
@@ -97,11 +97,17 @@ def read_table(spec: Spec) -> RecordedSizes | None:
 
     A record of requests with their own arrival times has no sizes. Raises UserError if the table is unreadable.
     """
-    (config, place), experiment = _played(spec), spec.experiment
+    experiment = spec.experiment
     follow = [experiment.n_samples, experiment.heterogeneous_rollout.max_model_len]
     follow += [experiment.batch_size, experiment.total_steps] if spec.train_gpus != 0 else []
     follow += [spec.executor.sampling.max_new_tokens] if spec.environment else []
-    if config is None or None not in follow:
+    return table_of(spec) if None in follow else None
+
+
+def table_of(spec: Spec) -> RecordedSizes | None:
+    """Return the sizes of the job's rollouts, if it has any. Raises UserError if the table is unreadable."""
+    config, place = played_table(spec)
+    if config is None:
         return None
     try:
         return _sizes(config, spec.document.folder_of((*place, "path")))
@@ -120,7 +126,7 @@ def _sizes(config: TurnTableWorkload | RunWorkload, folder: Path) -> RecordedSiz
 
 def derive_sizes(spec: Spec, table: RecordedSizes | None) -> None:
     """Set the group size, and for a job that trains the batch size and steps, to those of its rollouts."""
-    config, experiment = _played(spec)[0], spec.experiment
+    config, experiment = played_table(spec)[0], spec.experiment
     if table is None or config is None:
         _derive_steps_of_preset(spec)
         return
@@ -274,7 +280,7 @@ def contradictions(experiment: ExperimentConfig, source: WorkloadSource, folder:
 
 def derive_tokenizer(spec: Spec) -> None:
     """Use the model's tokenizer for a text log whose token counts would otherwise be estimated."""
-    config, place = _played(spec)
+    config, place = played_table(spec)
     if (
         spec.document.is_settled
         or not isinstance(config, TurnTableWorkload)

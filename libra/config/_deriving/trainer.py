@@ -94,6 +94,8 @@ def derive_training_costs(spec: Spec, executor: ExecutorConfig) -> None:
 
 def _trains_equal_groups(spec: Spec, executor: ExecutorConfig) -> bool:
     """Return whether a real run trains on the groups that the simulated workload marks as having equal rewards."""
+    if spec.mix:
+        return any(_trains_equal_groups(spec.source(name), executor) for name in spec.mix.sources)
     grpo, workload = executor.trainer.grpo, spec.environment
     has_binary_rewards = workload is not None and isinstance(workload.simulated, PresetWorkload)
     return (

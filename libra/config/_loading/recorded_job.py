@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from libra.config._models.hub_config import locate_model
 from libra.config._reading.short_keys import is_record
+from libra.config._reading.sources import workload_keys
 from libra.config._reading.tree import Document
 from libra.config.choices import FROM_RECORD
 from libra.config.unchecked import has_key
@@ -29,7 +30,7 @@ def fill_from_record(document: Document) -> None:
 
     Raises UserError if the record is unreadable.
     """
-    for key in ("workload", "workload.simulated"):
+    for key in (key + inner for key in workload_keys(document) for inner in ("", ".simulated")):
         workload = document.section(tuple(key.split("."))).tree
         if workload.get("kind") != "run" or not isinstance(workload.get("path"), str):
             continue

@@ -7,7 +7,7 @@ from libra.config._loading.adapter import follow_adapter
 from libra.config._loading.aliases import merge_mirrored, rename_aliases
 from libra.config._loading.profiles import with_profile
 from libra.config._loading.recorded_job import fill_from_record
-from libra.config._reading.short_keys import expand_short_keys
+from libra.config._reading.short_keys import expand_short_keys, names_task
 from libra.config._reading.tree import Document, Tree
 from libra.config._sizes import check_sizes
 from libra.config.choices import refuse_ambiguous_files
@@ -56,9 +56,10 @@ def tree_to_validate(document: Document) -> Tree:
 
 def is_real_job(document: Document) -> bool:
     """Return whether the config describes a job for the executor: it has a task, or a model or trainer for one."""
-    has_task = document.section(("workload",)).tree.get("kind") == "environment"
     block = document.section(("executor",)).tree
-    return has_task or any(block.get(key) is not None for key in ("model_path", "trainer", "weight_sync"))
+    return names_task(document) or any(
+        block.get(key) is not None for key in ("model_path", "trainer", "weight_sync")
+    )
 
 
 def name_of(document: Document) -> str:

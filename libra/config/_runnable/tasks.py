@@ -5,6 +5,7 @@ from libra.config.resolved import Resolved
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
 from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.mix import in_source
 
 
 def check_tasks(resolved: Resolved) -> None:
@@ -12,6 +13,12 @@ def check_tasks(resolved: Resolved) -> None:
 
     With `executor.playback`, which replays a simulated workload, the job needs trajectory lengths instead.
     """
+    for name, job in resolved.sources().items():
+        with in_source(name):
+            _check_task(job)
+
+
+def _check_task(resolved: Resolved) -> None:
     workload = resolved.experiment.workload
     if not resolved.executor.playback and not isinstance(workload, EnvironmentWorkload):
         raise UserError(
@@ -31,11 +38,14 @@ def check_tasks(resolved: Resolved) -> None:
 
 def require_data(resolved: Resolved) -> None:
     """Raise UserError if a new run would train on generated tasks that the job does not ask for."""
-    if resolved.spec.needs_data:
-        raise resolved.spec.error(
-            "workload.environment.data_path",
-            "is required; name the data set, or set workload.environment.num_tasks to train on generated tasks",
-        )
+    for name, job in resolved.sources().items():
+        if job.spec.needs_data:
+            with in_source(name):
+                raise job.spec.error(
+                    "workload.environment.data_path",
+                    "is required; name the data set, or set workload.environment.num_tasks to train on generated "
+                    "tasks",
+                )
 
 
 def check_has_trainer(resolved: Resolved) -> None:

@@ -6,6 +6,7 @@ from functools import reduce
 from typing import Any, Final
 
 from libra.config._reading.origin import Origin
+from libra.config._reading.sources import source_document, source_places
 from libra.config._reading.tree import Document, Tree
 from libra.config._spec.section import default_of
 from libra.config._spec.sections import ExecutorSpec, ExperimentSpec, InstanceSpec
@@ -25,6 +26,7 @@ from libra.config.validate import PRIVATE_BLOCKS, nearest_hint, validate
 from libra.core.errors import UserError, all_of
 from libra.system.slurm.config import SlurmConfig
 from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.mix import MixSource, MixWorkload, in_source
 from libra.workloads.preset import preset_names
 
 INSTANCES: Final = "heterogeneous_rollout.instances"
@@ -98,6 +100,21 @@ class Spec:
         return workload if isinstance(workload, EnvironmentWorkload) else None
 
     @property
+    def mix(self) -> MixWorkload | None:
+        """The workload, if it is a mix."""
+        workload = self.experiment.workload
+        return workload if isinstance(workload, MixWorkload) else None
+
+    def source(self, name: str) -> "Spec":
+        """Return a copy of the job in which a source of its mix is the only workload. May raise UserError."""
+        assert self.mix is not None
+        own = replace(self.copy(), document=source_document(self.document, name))
+        own.experiment.workload = self.mix.sources[name].workload
+        with in_source(name):
+            _set_task(own)
+        return own
+
+    @property
     def is_on_cpu(self) -> bool:
         """Whether CPU processes stand in for the GPUs."""
         return self.experiment.hardware_config == "CPU"
@@ -160,10 +177,14 @@ def parse(document: Document, blocks: Mapping[str, type[Any]], tree: Tree) -> Sp
     private = {name: found[name] for name in blocks if name != "executor"}
     spec = Spec(found[""], found["executor"], found["slurm"], None, private, document, "executor" in blocks)
     _check_trainer_size(spec)
-    # A stored simulation may have keys that no release checked.
-    if spec.environment and (spec.runs or not document.stored):
-        spec.task = _task(spec.environment.environment, spec)
+    _set_task(spec)
     return spec
+
+
+def _set_task(spec: Spec) -> None:
+    # A stored simulation may have keys that no release checked.
+    if spec.environment and (spec.runs or not spec.document.stored):
+        spec.task = _task(spec.environment.environment, spec)
 
 
 def _block(name: str, config: type[Any], tree: Tree, document: Document) -> Any:
@@ -171,6 +192,10 @@ def _block(name: str, config: type[Any], tree: Tree, document: Document) -> Any:
         return validate(config, {} if tree.get(name) is None else tree[name], document, (name,))
     shared = {key: value for key, value in tree.items() if key not in PRIVATE_BLOCKS}
     locate_files(shared, document)
+    for source in source_places(document):  # A workload's own checks do not know which source it is.
+        if "workload" in (given := tree["workload"]["sources"][source]):
+            with in_source(source):
+                validate(MixSource, {"workload": given["workload"]}, source_document(document, source))
     return validate(config, shared, document)
 
 

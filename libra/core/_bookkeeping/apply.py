@@ -40,6 +40,7 @@ def apply(state: ClusterState, action_id: ActionId, action: act.Action) -> None:
             _start_trajectory(state, action)
         case act.FetchPrompts():
             require(not state.is_fetch_pending and action.num_trajectories > 0, action)
+            require(not action.data_source or action.data_source in state.sources, action)
             state.fetching = state.is_fetch_pending = True
         case act.AbortTurn():
             trajectory = _live_trajectory(state, action.trajectory_id, action)
@@ -199,6 +200,7 @@ def _start_trajectory(state: ClusterState, action: act.StartTrajectory) -> None:
         state.num_groups_started += 1
         state.group_tally.touch(group)
     group.num_started += 1
+    state.add_active(group, 1)
     if state.max_environments:
         state.prepared.discard(action.trajectory_id)
         _require_environment_limit(state, action)

@@ -102,6 +102,7 @@ class Group:
 
     __slots__ = (
         "columns_json",
+        "data_source",
         "group_id",
         "live",
         "num_dropped",
@@ -114,7 +115,10 @@ class Group:
         "version_min",
     )
 
-    def __init__(self, group_id: GroupId, prompt_id: PromptId, size: int, columns_json: str = "") -> None:
+    def __init__(
+        self, group_id: GroupId, prompt_id: PromptId, size: int, columns_json: str = "", data_source: str = ""
+    ) -> None:
+        self.data_source = data_source
         self.columns_json = columns_json
         self.group_id = group_id
         self.prompt_id = prompt_id
@@ -149,6 +153,29 @@ class Group:
             if version >= 0 and (oldest < 0 or version < oldest):
                 oldest = version
         self.version_min = oldest
+
+
+class Source:
+    """The mutable state of one source of a mix, which policies read as a `SourceView`."""
+
+    __slots__ = (
+        "is_exhausted",
+        "max_in_flight",
+        "num_active",
+        "num_groups",
+        "num_groups_discarded",
+        "num_groups_trained",
+        "share",
+    )
+
+    def __init__(self, share: float, max_in_flight: int | None) -> None:
+        self.share = share
+        self.max_in_flight = max_in_flight
+        self.num_active = 0
+        self.num_groups = 0
+        self.num_groups_trained = 0
+        self.num_groups_discarded = 0
+        self.is_exhausted = False
 
 
 class Replica:

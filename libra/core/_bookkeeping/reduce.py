@@ -214,6 +214,8 @@ def reduce(state: ClusterState, now: float, event: ev.Event) -> None:  # noqa: C
         case ev.PromptsFetched():
             state.end_fetch(close(state, event.closes, ev.PromptsFetched))
             state.source_exhausted = state.source_exhausted or event.exhausted
+            if event.data_source:
+                state.sources[event.data_source].is_exhausted = True
         case ev.SourceExhausted():
             state.source_exhausted = True
         case ev.TurnFailed():
@@ -277,9 +279,11 @@ def _trajectory_arrived(state: ClusterState, event: ev.TrajectoryArrived) -> Non
     group = state.groups.get(event.group_id)
     if group is None:
         group = state.groups[event.group_id] = Group(
-            event.group_id, event.prompt_id, event.group_size, event.columns
+            event.group_id, event.prompt_id, event.group_size, event.columns, event.data_source
         )
         state.group_tally.touch(group)
+        if event.data_source in state.sources:
+            state.sources[event.data_source].num_groups += 1
     trajectory = Trajectory(
         event.trajectory_id, group, event.prompt_id, event.sample_index, event.prompt_tokens
     )
@@ -376,6 +380,7 @@ def _trajectory_finished(state: ClusterState, event: ev.TrajectoryFinished) -> N
     group = trajectory.group
     group.num_finished += 1
     state.group_tally.touch(group)
+    state.add_active(group, -1)
     trajectory.prompt_tokens += event.forked_tokens  # From here on, this is the training length.
     group.num_tokens += trajectory.prompt_tokens
     if event.awaits_reward:

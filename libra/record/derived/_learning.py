@@ -142,6 +142,8 @@ def has_fixed_lengths(config: Row) -> bool:
     This holds for replayed workloads and for the toy `cipher` task.
     """
     workload = _section(config, "workload")
+    if workload.get("kind") == "mix":
+        return all(map(has_fixed_lengths, _section(workload, "sources").values()))
     return workload.get("kind") != "environment" or _section(workload, "environment").get("kind") == "cipher"
 
 

@@ -61,7 +61,8 @@ def timed_waits(
     for first, stop in zip(first_turn[:-1].tolist(), first_turn[1:].tolist(), strict=True):
         if np.isnan(start_s[first]):
             continue
-        earlier, later = slice(first, stop - 1), np.arange(first + 1, stop)
+        earlier = slice(first, stop - 1)
+        later: Ints = np.arange(first + 1, stop, dtype=np.int64)
         gaps_s = start_s[later] - np.maximum.accumulate(end_s[earlier])
         if turns_back is None or turns_back[later].all():
             waits_s[earlier] = np.where(np.isnan(waits_s[earlier]), np.maximum(gaps_s, 0.0), waits_s[earlier])

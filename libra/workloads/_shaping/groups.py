@@ -304,3 +304,8 @@ def select_trajectories(chunk: Chunk, rows: Ints) -> Chunk:
         data_source=chunk.data_source and tuple(chunk.data_source[row] for row in picked),
         **agent_columns(chunk, turns),
     )
+
+
+def group_of(chunk: Chunk, group_id: int) -> Chunk:
+    """Extract one group from a batch of trajectories, as a separate batch."""
+    return select_trajectories(chunk, np.flatnonzero(chunk.group_id == group_id))

@@ -29,6 +29,7 @@ from libra.workloads._shaping.limits import chunks_of
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.formats._rollout_table import ROLLOUT_TABLE
 from libra.workloads.formats.trace import COLUMNS, REWARD_COLUMNS, SOURCE_COLUMNS, TASK_COLUMNS
+from libra.workloads.mix import MixWorkload, in_source, source_seed
 from libra.workloads.opening import WorkloadConfig
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import is_recorded_run, record_folder
@@ -94,6 +95,8 @@ def workload_columns(
     Raises:
         UserError: If the workload lacks one of the columns.
     """
+    if isinstance(config, MixWorkload):
+        return _mix_columns(config, names, seed, base_dir)
     if isinstance(config, EnvironmentWorkload) and config.simulated is not None:
         config = config.simulated
     if isinstance(config, PresetWorkload):
@@ -105,6 +108,14 @@ def workload_columns(
     elif isinstance(config, RunWorkload) and is_recorded_run(base_dir / config.path):
         prompt_ids, columns = _record_columns(record_folder(base_dir / config.path))
     return by_prompt(prompt_ids, {name: columns[_column(name, columns)] for name in names})
+
+
+def _mix_columns(mix: MixWorkload, names: Sequence[str], seed: int, base_dir: Path) -> Callable[[int], str]:
+    parts: list[Callable[[int], str]] = []
+    for name, source in mix.sources.items():
+        with in_source(name):
+            parts.append(workload_columns(source.workload, names, source_seed(seed, name), base_dir))
+    return lambda prompt_id: parts[prompt_id % len(parts)](prompt_id // len(parts))
 
 
 def _column(name: str, known: Collection[str]) -> str:

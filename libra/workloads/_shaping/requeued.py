@@ -7,15 +7,14 @@ group as recorded.
 from collections.abc import Container
 from dataclasses import replace
 
-import numpy as np
-
 from libra.core.ids import REQUEUE_ID_STEP
+from libra.workloads._mixing.parts import MixedSource, MixPart
+from libra.workloads._shaping.groups import group_of
 from libra.workloads._shaping.representative import RepresentativeSource
 from libra.workloads._shaping.thinning import ThinnedSource
 from libra.workloads.opening import NamingSource
-from libra.workloads.parquet import TRAJECTORY_COLUMNS, TURN_COLUMNS
 from libra.workloads.synthetic import SyntheticSource
-from libra.workloads.table import Chunk, WorkloadSource, agent_columns
+from libra.workloads.table import Chunk, WorkloadSource
 
 
 def sample_again(source: WorkloadSource, chunk: Chunk, group_id: int, draw: int) -> Chunk:
@@ -27,28 +26,15 @@ def sample_again(source: WorkloadSource, chunk: Chunk, group_id: int, draw: int)
         own_id = source.original_id(group_id)
     if isinstance(source, RepresentativeSource | ThinnedSource):
         source = source.trace
+    if isinstance(source, MixedSource):
+        source = list(source.parts.values())[group_id % len(source.parts)]
+    if isinstance(source, MixPart):
+        source, own_id = source.source, group_id // source.count
     if isinstance(source, SyntheticSource):
         drawn = group_of(source.redrawn(own_id, draw), own_id)
-        group = replace(
-            drawn, trajectory_id=group.trajectory_id, group_id=group.group_id, prefix=group.prefix
-        )
+        kept = ("trajectory_id", "group_id", "prompt_id", "prefix", "data_source")
+        group = replace(drawn, **{name: getattr(group, name) for name in kept})
     return replace(group, trajectory_id=group.trajectory_id + draw * REQUEUE_ID_STEP)
-
-
-def group_of(chunk: Chunk, group_id: int) -> Chunk:
-    """Extract one group from a batch of trajectories, as a separate batch."""
-    rows: list[int] = np.flatnonzero(chunk.group_id == group_id).tolist()
-    members = slice(rows[0], rows[-1] + 1)
-    first_turn = chunk.first_turn[members.start : members.stop + 1]
-    turns = slice(first_turn[0], first_turn[-1])
-    columns = {name: getattr(chunk, name)[members] for name in TRAJECTORY_COLUMNS}
-    columns |= {name: getattr(chunk, name)[turns] for name in TURN_COLUMNS}
-    columns["first_turn"] = first_turn - first_turn[0]
-    if chunk.forked_tokens is not None:
-        columns["forked_tokens"] = chunk.forked_tokens[members]
-    if chunk.data_source is not None:
-        columns["data_source"] = chunk.data_source[members]
-    return replace(chunk, **columns, **agent_columns(chunk, turns))
 
 
 class Resampler:

@@ -57,8 +57,8 @@ def forked_tokens(turns: Contexts, stated: Floats) -> Ints | None:
     """Return `Chunk.forked_tokens`. A trajectory's `stated` counts, by turn, hold unless all of them are NaN."""
     starts = turns.first_turn[:-1]
     is_stated = np.logical_or.reduceat(~np.isnan(stated), starts)
-    totals = [np.add.reduceat(each, starts) for each in (np.nan_to_num(stated), ended_tokens(turns))]
-    forked = np.where(is_stated, *totals).astype(np.int64)
+    given, found = (np.add.reduceat(each, starts) for each in (np.nan_to_num(stated), ended_tokens(turns)))
+    forked: Ints = np.where(is_stated, given, found).astype(np.int64)
     return forked if forked.any() else None
 
 

@@ -7,8 +7,8 @@ engines, so the controller never sees them.
 
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf, nan
 
@@ -73,6 +73,17 @@ class EvaluationPlan:
         ]
         return cls(samples, load.interval_steps, concurrency, max_open)
 
+    @classmethod
+    def of_sources(cls, plans: "Sequence[EvaluationPlan | None]") -> "EvaluationPlan | None":
+        """Join the plans of a mix's sources, with tasks numbered like the mix's groups. None if any is unknown."""
+        known = [each for each in plans if each is not None]
+        samples = [
+            replace(each, task=each.task * len(plans) + index)
+            for index, plan in enumerate(known)
+            for each in plan.samples
+        ]
+        return replace(known[0], samples=samples) if len(known) == len(plans) else None
+
 
 def _groups(source: WorkloadSource) -> Iterator[list[tuple[ChunkLists, int, int, float, int]]]:
     """Yield each GRPO group of the workload, as a list with one tuple per episode.
@@ -131,7 +142,7 @@ class SimEvaluator:
         clock: Clock,
         plan: EvaluationPlan,
         make_environment: Callable[[dict[int, Episode], Callable[[ev.Event], None]], SimEnvironment],
-        score_group: Callable[[Ended], None] | None = None,
+        score_group: Callable[[int, Ended], None] | None = None,
     ) -> None:
         self._score_group = score_group
         self._clock, self._plan = clock, plan
@@ -203,9 +214,10 @@ class SimEvaluator:
         if self._score_group is None or not current.playing:
             self._end(current)
         elif not current.num_unscored:  # As in the executor, all groups are scored after the last episode.
-            current.num_unscored = len({each.task for each in self._plan.samples})
-            for _ in range(current.num_unscored):
-                self._score_group(partial(self._on_group_scored, current))
+            tasks = dict.fromkeys(each.task for each in self._plan.samples)
+            current.num_unscored = len(tasks)
+            for task in tasks:
+                self._score_group(task, partial(self._on_group_scored, current))
 
     def _on_group_scored(self, evaluation: _Evaluation, waited_s: float) -> None:
         evaluation.num_unscored -= 1

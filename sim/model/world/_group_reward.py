@@ -12,15 +12,15 @@ from libra.core.ports import Emit
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from sim.model.clock import Clock, to_ticks
-from sim.model.world._slots import Ended, SlotQueues
+from sim.model.world._slots import Ended, Queues
 
 
-def score_group(clock: Clock, queues: SlotQueues | None, duration_t: int, ended: Ended) -> None:
+def score_group(clock: Clock, queues: Queues | None, duration_t: int, group_id: int, ended: Ended) -> None:
     """Simulate computing one group's reward, first waiting for a reward slot if `queues` is given."""
-    if queues is None:
+    if (own := queues and queues.of(group_id)) is None:
         clock.call_later(duration_t, partial(ended, 0.0))
     else:
-        queues.group_reward(duration_t, ended)
+        own.group_reward(duration_t, ended)
 
 
 class GroupReward:
@@ -42,7 +42,7 @@ class GroupReward:
         view: ClusterView,
         duration_s: float,
         record: Callable[[Step], None],
-        queues: SlotQueues | None = None,
+        queues: Queues | None = None,
     ) -> None:
         self._queues = queues
         self._clock = clock
@@ -70,7 +70,9 @@ class GroupReward:
             if group is None or group.num_finished + group.num_dropped == group.size:
                 rewards = self._rewards.pop(group_id)
                 if any(each in self._view.trajectories for each in rewards):  # All may have been dropped.
-                    score_group(self._clock, self._queues, self._duration_t, partial(self._score, rewards))
+                    score_group(
+                        self._clock, self._queues, self._duration_t, group_id, partial(self._score, rewards)
+                    )
 
     def _score(self, rewards: dict[TrajectoryId, float], waited_s: float) -> None:
         for trajectory_id, reward in rewards.items():

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from libra.workloads._job_load import EpisodeSlots
+from libra.workloads.mix import MixWorkload
 from sim.model.clock import Clock, to_seconds, to_ticks
 
 Ended: TypeAlias = Callable[[float], None]
@@ -66,6 +67,10 @@ class SlotQueues:
         self._node_of: dict[int, _Node] = {}  # By group id.
         self._uses: dict[int, _Job] = {}  # Each trajectory's latest tool call or reward.
         self._next_call_t = 0
+
+    def of(self, group_id: int) -> "SlotQueues | None":
+        """Return the queues in which a group waits."""
+        return self
 
     def start(self, trajectory_id: int, group_id: int, duration_t: int, ended: Ended) -> None:
         """Queue a sandbox start. Dropping the trajectory does not interrupt it."""
@@ -148,3 +153,19 @@ class SlotQueues:
             pool.num_free += 1
             while pool.num_free and pool.waiting:
                 self._advance(pool.waiting.popleft())
+
+
+class SourceQueues:
+    """The queues of a mix. Each source has its own, or shares the mix's with the others that have none."""
+
+    def __init__(self, clock: Clock, mix: MixWorkload, num_nodes: int) -> None:
+        shared = mix.slots and SlotQueues(clock, mix.slots, num_nodes)
+        own = [each.workload.slots for each in mix.sources.values()]
+        self._queues = [SlotQueues(clock, slots, num_nodes) if slots else shared for slots in own]
+
+    def of(self, group_id: int) -> SlotQueues | None:
+        """Return the queues in which a group waits, or None if its source has no limits."""
+        return self._queues[group_id % len(self._queues)]
+
+
+Queues: TypeAlias = SlotQueues | SourceQueues

@@ -9,7 +9,7 @@ from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajecto
 from libra.core.ids import ActionId, ToolStatus
 from libra.core.ports import Emit
 from sim.model.clock import ARRIVAL, TICKS_PER_S, Callbacks, Clock, to_ticks
-from sim.model.world._slots import SlotQueues
+from sim.model.world._slots import Queues, SlotQueues
 from sim.model.world.episodes import Episode
 
 
@@ -28,7 +28,7 @@ class SimEnvironment:
         episodes: dict[int, Episode],
         tool_timeout_s: float,
         emit: Emit,
-        queues: SlotQueues | None = None,
+        queues: Queues | None = None,
     ) -> None:
         self._queues = queues
         # Environments being prewarmed through a queue, each with its deferred start event, if any.
@@ -41,15 +41,19 @@ class SimEnvironment:
         self._ready_t: dict[int, int] = {}  # When each prewarmed, unused environment is ready.
         self.num_finished = 0
 
+    def _queues_of(self, episode: Episode) -> SlotQueues | None:
+        return None if self._queues is None else self._queues.of(episode.group_id)
+
     def prepare(self, action_id: ActionId, action: PrepareEnvironment) -> None:
         """Prewarm a trajectory's environment, and emit `EnvironmentPrepared` when it is ready."""
         prepared = ev.EnvironmentPrepared(action_id, action.trajectory_id)
         episode = self._episodes[action.trajectory_id]
         latency_t = to_ticks(episode.start_latency_s)
-        if self._queues is not None and self._queues.limits_starts and latency_t:
+        queues = self._queues_of(episode)
+        if queues is not None and queues.limits_starts and latency_t:
             self._preparing[action.trajectory_id] = None
             ended = partial(self._prepared, action_id, episode)
-            self._queues.start(episode.trajectory_id, episode.group_id, latency_t, ended)
+            queues.start(episode.trajectory_id, episode.group_id, latency_t, ended)
             return
         self._ready_t[action.trajectory_id] = self._clock.now + latency_t
         self._clock.call_later(latency_t, lambda: self._emit(prepared))
@@ -69,7 +73,7 @@ class SimEnvironment:
         """Start a trajectory, and emit `TrajectoryStarted` once its environment is ready."""
         started = ev.TrajectoryStarted(action_id, action.trajectory_id)
         episode = self._episodes[action.trajectory_id]
-        latency_s = episode.start_latency_s
+        latency_s, queues = episode.start_latency_s, self._queues_of(episode)
         if action.trajectory_id in self._preparing:
             self._preparing[action.trajectory_id] = started
         elif action.trajectory_id in self._ready_t:
@@ -78,9 +82,9 @@ class SimEnvironment:
                 self._clock.call_later(left_t, lambda: self._emit(started))
             else:
                 self._emit(started)
-        elif latency_s > 0 and self._queues is not None and self._queues.limits_starts:
+        elif latency_s > 0 and queues is not None and queues.limits_starts:
             ended = partial(self._started, action_id, episode)
-            self._queues.start(episode.trajectory_id, episode.group_id, to_ticks(latency_s), ended)
+            queues.start(episode.trajectory_id, episode.group_id, to_ticks(latency_s), ended)
         elif latency_s > 0:
             self._clock.call_later(to_ticks(latency_s), lambda: self._emit(started))
         else:
@@ -92,16 +96,17 @@ class SimEnvironment:
         episode = self._episodes.pop(action.trajectory_id, None)
         if episode is not None:  # A finished episode no longer has an environment.
             episode.dropped = True
-            if self._queues is not None:
-                self._queues.leave(episode.trajectory_id, episode.group_id)
+            if (queues := self._queues_of(episode)) is not None:
+                queues.leave(episode.trajectory_id, episode.group_id)
 
     def after_turn(self, episode: Episode, turn: int) -> None:
         """Run the tool call that follows a finished turn, or compute the reward after the last turn."""
         latency_s = episode.columns.tool_latency_s[episode.row + turn]
         if latency_s > self._timeout_s:
             latency_s = self._timeout_s
-        if self._queues is not None and latency_s > 0 and not episode.dropped:
-            run = self._queues.reward if turn + 1 == episode.num_turns else self._queues.call
+        queues = None if self._queues is None else self._queues.of(episode.group_id)
+        if queues is not None and latency_s > 0 and not episode.dropped:
+            run = queues.reward if turn + 1 == episode.num_turns else queues.call
             ended = partial(self._emit_result, episode, turn)
             run(episode.trajectory_id, episode.group_id, to_ticks(latency_s), ended)
             return
@@ -121,8 +126,8 @@ class SimEnvironment:
         if turn + 1 == episode.num_turns:
             del self._episodes[episode.trajectory_id]
             self.num_finished += 1
-            if self._queues is not None:
-                self._queues.leave(trajectory_id, episode.group_id)
+            if (queues := self._queues_of(episode)) is not None:
+                queues.leave(trajectory_id, episode.group_id)
             self._emit(
                 ev.TrajectoryFinished(
                     trajectory_id,

@@ -14,6 +14,7 @@ from libra.core.errors import UserError
 from libra.core.ids import TrajectoryId
 from libra.core.step import Step
 from libra.workloads._shaping.requeued import Resampler
+from libra.workloads.opening import mix_parts
 from libra.workloads.table import WorkloadSource
 from sim.model.world.episodes import Episode
 from sim.model.world.faults import ToolFaults
@@ -74,7 +75,7 @@ class EpisodeReplay:
         self.foresight = EpisodeForesight(self._episodes, tool_timeout_s)
         self._block_size, self._tool_faults = block_size, tool_faults
         self._resampler = Resampler(workload)
-        self._coming = self._iter_episodes(workload)
+        self._coming = [self._iter_episodes(each) for each in mix_parts(workload) or [workload]]
         self._requeued: dict[int, Opened] = {}
 
     def before(self, step: Step) -> None:
@@ -85,7 +86,9 @@ class EpisodeReplay:
         """
         match step.event:
             case ev.TrajectoryArrived() as arrived:
-                coming = self._requeued.pop(arrived.trajectory_id, None) or next(self._coming, None)
+                coming = self._requeued.pop(arrived.trajectory_id, None) or next(
+                    self._coming[arrived.group_id % len(self._coming)], None
+                )
                 if coming is None or coming[1] != replace(arrived, columns=""):
                     raise UserError(
                         f"{self._name}: trajectory {arrived.trajectory_id} is not in the workload as the run played "

@@ -77,15 +77,18 @@ class SimSource:
             )
             return
         count = 0
-        group_id = None
-        while self._refill():
-            arrival = self._arrivals[-1][1]
-            if count >= action.num_trajectories and arrival.group_id != group_id:
-                break
-            group_id = arrival.group_id
+        while count < action.num_trajectories and (size := self.send_group()):
+            count += size
+        self._emit(ev.PromptsFetched(action_id, count, self._exhausted and not self._arrivals))
+
+    def send_group(self) -> int:
+        """Emit the arrivals of the next group and return their number, which is 0 at the workload's end."""
+        count, group_id = 0, None
+        while self._refill() and group_id in (None, self._arrivals[-1][1].group_id):
+            group_id = self._arrivals[-1][1].group_id
             self._arrive(self._arrivals.pop())
             count += 1
-        self._emit(ev.PromptsFetched(action_id, count, self._exhausted and not self._arrivals))
+        return count
 
     def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
         """Emit arrivals for a new attempt at a group whose trajectories were dropped."""

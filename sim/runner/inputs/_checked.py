@@ -17,7 +17,8 @@ from libra.config.choices import is_chosen
 from libra.config.resolved import Resolved
 from libra.config.unchecked import has_key
 from libra.core.errors import UserError
-from libra.workloads.opening import trace_of, workload_warnings
+from libra.workloads.mix import about_source, in_source
+from libra.workloads.opening import sources_of, trace_of, workload_warnings
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import WorkloadSource
 from libra.workloads.turn_table import TurnTableSource
@@ -52,11 +53,16 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
+    warnings: list[str] = []
+    parts = {} if source is None else sources_of(source)
+    for name, job in resolved.sources().items():
+        with in_source(name):
+            _check_passes(job, parts.get(name))
+        found = workload_warnings(parts[name]) if name in parts else []
+        warnings += (about_source(each, name) for each in found)
     check_prompts_last(resolved)
-    _check_passes(resolved, source)
     broken = faults(resolved)
-    warnings = [] if source is None else contradictions(experiment, source, resolved.workload_folder)
-    warnings += [] if source is None else workload_warnings(source)
+    warnings[:0] = [] if source is None else contradictions(experiment, source, resolved.workload_folder)
     warnings += hosted_warnings(resolved)
     warnings += model_warnings(experiment)
     warnings += unused_draft(rollout.engine.speculation)

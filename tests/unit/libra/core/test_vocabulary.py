@@ -31,6 +31,7 @@ SEEN_WHEN_THEY_HAPPEN = {
     "group_size",
     "prompt_tokens",
     "start_latency_s",
+    "data_source",
 }
 
 

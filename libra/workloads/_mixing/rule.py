@@ -1,0 +1,89 @@
+"""Chooses the source of each prompt that a policy fetches from a mix, in the simulator and the executor alike.
+
+Under `kept`, the rule steers how many groups of each source are *live*: fetched, and not yet trained on or dropped.
+By Little's law, a source needs its share times the live time that one trained group costs it, which is long if it
+is slow or often dropped. It needs more while its trained groups are behind its share. The next prompt comes from the
+source that is furthest below that number.
+"""
+
+from collections.abc import Iterator, Sequence
+from math import inf
+from typing import Final
+
+import numpy as np
+
+from libra.core.streams import stream
+from libra.core.views import ClusterView
+from libra.workloads.mix import MixWorkload
+from libra.workloads.table import Floats
+
+_PRIOR_FRACTION: Final = 0.5
+"""How many trained groups the assumption that all sources are alike counts for, as a fraction of the live ones.
+
+With 3, slow sources start too late, and runs of 40 steps were 4 % slower than under `drawn`. With less, the shares
+vary more between batches.
+"""
+
+
+class Mixer:
+    """Draws the sources of a run's prompts.
+
+    Args:
+        total_groups: The groups that the job trains on, if it starts none beyond them. No source then gets more
+            than its share of those, so the last steps make up for any lead.
+        trained_before: The groups of each source that earlier attempts of a resumed run have trained on.
+    """
+
+    def __init__(
+        self,
+        mix: MixWorkload,
+        view: ClusterView,
+        seed: int,
+        total_groups: float = inf,
+        trained_before: Sequence[int] = (),
+    ) -> None:
+        self.names = list(mix.sources)
+        self._view, self._is_drawn = view, mix.shares == "drawn"
+        self._shares = np.array(list(mix.fractions.values()))
+        self._quotas = total_groups * self._shares
+        self._before = np.array(trained_before or [0] * len(self.names))
+        self._rng = stream(seed, "workload.mix", int(self._before.sum()))
+        self._live_sums = np.zeros(len(self.names))  # Over all draws so far, which serve as the clock.
+
+    def draws(self, source: str = "") -> Iterator[int]:
+        """Yield the source's index for each group of one `FetchPrompts`, which may name the `source`."""
+        views = [self._view.sources[name] for name in self.names]
+        live, trained, dropped = np.array(
+            [(each.num_groups, each.num_groups_trained, each.num_groups_discarded) for each in views],
+            dtype=float,
+        ).T
+        while True:
+            if source:
+                index = self.names.index(source)
+            elif self._is_drawn:
+                index = int(self._rng.choice(len(self.names), p=self._shares))
+            else:
+                index = self._furthest_behind(live, trained, dropped)
+            live[index] += 1
+            yield index
+
+    def _furthest_behind(self, live: Floats, trained: Floats, dropped: Floats) -> int:
+        shares, all_trained = self._shares, self._before + trained
+        self._live_sums += live
+        prior = _PRIOR_FRACTION * (live.sum() + 1) * shares
+        usual = (self._live_sums.sum() + 1) / (trained + prior).sum()
+        needed = shares * (self._live_sums + prior * usual) / (trained + prior)
+        wanted = (live.sum() + 1) * needed / needed.sum()
+        survival = (trained + prior) / (trained + dropped + prior)
+        shortfall = wanted - live + (shares * all_trained.sum() - all_trained) / survival
+        has_room = all_trained + live + 0.5 <= self._quotas
+        return int(np.where(has_room | ~has_room.any(), shortfall, -inf).argmax())
+
+
+def exhausted_sources(view: ClusterView) -> list[str]:
+    """Return a warning for the source of a mix that has run out of prompts, if any has."""
+    return [
+        f"the source {name} ran out of prompts, and no other takes its place; give it more, or lower its share"
+        for name, each in view.sources.items()
+        if each.is_exhausted
+    ]
