@@ -18,6 +18,10 @@ from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.cost.training._shared_prompts import Group
 from libra.workloads._job_load import EpisodeSlots
+from libra.workloads._mixing.rule import Mixer
+from libra.workloads.environment import prompt_limit
+from libra.workloads.mix import MixWorkload
+from libra.workloads.opening import mix_parts
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.model.bounds import Done, WorkColumns
 from sim.model.clock import Clock, to_seconds, to_ticks
@@ -27,8 +31,9 @@ from sim.model.time_limit import watch_time
 from sim.model.world._evaluation import EvaluationPlan, SimEvaluator
 from sim.model.world._group_reward import GroupReward, score_group
 from sim.model.world._merged_turns import merged
+from sim.model.world._mixed_prompts import MixedPrompts
 from sim.model.world._prompts import GroupPrompts
-from sim.model.world._slots import SlotQueues
+from sim.model.world._slots import Queues, SlotQueues, SourceQueues
 from sim.model.world.engines import SimEngines
 from sim.model.world.environment import SimEnvironment
 from sim.model.world.episodes import ChunkLists, Episode
@@ -71,6 +76,10 @@ class World:
             passed to `train_shared_s`.
         slots: The concurrency limits on tool calls and rewards, or None if unlimited.
         max_prompts: The number of groups after which the workload ends.
+        mix: The workload's config, if it is a mix.
+        mixer: Makes the rule that chooses the sources of a mix's prompts.
+        overlaps_calls: Whether an episode's agents may call the model at the same time. The executor serves
+            their calls one after another.
     """
 
     replicas: list[ReplicaPlan]
@@ -91,10 +100,15 @@ class World:
     slots: EpisodeSlots | None = None
     evaluation: EvaluationPlan | None = None
     max_prompts: int | None = None
+    mix: MixWorkload | None = None
+    mixer: Callable[[ClusterView], Mixer | None] = lambda view: None
+    overlaps_calls: bool = True
 
-    def slot_queues(self, clock: Clock) -> SlotQueues | None:
+    def slot_queues(self, clock: Clock) -> Queues | None:
         """Create the queues that enforce tool and reward concurrency limits, or return None if unlimited."""
         num_nodes = 1 if self.cluster is None else self.cluster.num_nodes
+        if self.mix is not None:
+            return SourceQueues(clock, self.mix, num_nodes)
         return None if self.slots is None else SlotQueues(clock, self.slots, num_nodes)
 
     def group_prompts(self, view: ClusterView) -> GroupPrompts:
@@ -199,19 +213,26 @@ class SimDriver:
         block_size = world.replicas[0].spec.block_size
         tool_faults = ToolFaults(config.faults.slow_tool, world.seed)
         self.work = WorkColumns(timeout_s)
-        self._source = SimSource(
-            clock,
-            world.workload,
-            episodes,
-            block_size,
-            tool_faults,
-            emit,
-            self._on_open,
-            controller.view.groups,
-            columns_of,
-            world.max_prompts,
-            merge if config.merged_turns else None,
-        )
+
+        def source(workload: WorkloadSource, max_prompts: int | None) -> SimSource:
+            return SimSource(
+                clock,
+                workload,
+                episodes,
+                block_size,
+                tool_faults,
+                emit,
+                self._on_open,
+                controller.view.groups,
+                columns_of,
+                max_prompts,
+                merge if config.merged_turns else None,
+            )
+
+        self._source: SimSource | MixedPrompts = source(world.workload, world.max_prompts)
+        if world.mix and (parts := mix_parts(world.workload)) and (mixer := world.mixer(controller.view)):
+            limits = [prompt_limit(each.workload) for each in world.mix.sources.values()]
+            self._source = MixedPrompts(list(map(source, parts, limits)), mixer, emit)
         self._faults = ReplicaFaults(clock, config.faults, world.seed, self.engines)
         self._events.ports = Ports(
             self._source,
@@ -223,6 +244,8 @@ class SimDriver:
         )
 
     def _on_open(self, chunk: Chunk, columns: ChunkLists) -> None:
+        if not self._world.overlaps_calls:
+            columns.overlap_s = []
         self.work.add(chunk, columns)
         self._prompts.add(chunk, columns)
 

@@ -68,7 +68,7 @@ class Extent:
     @cached_property
     def _sample(self) -> Sample | None:
         job = self._whole_job
-        if not self._has_own_workload:
+        if not self._has_own_workload or job.spec.mix:
             return None
         self._source = workload_of(job.experiment, job.workload_folder, redraws=True)
         return sample_of(job, self._source)

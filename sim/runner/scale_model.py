@@ -89,7 +89,7 @@ def _is_scalable(job: Resolved, world: World) -> bool:
     return (
         job.experiment.training
         and world.workload.supply is Supply.PULL
-        and (world.evaluation, world.max_prompts) == (None, None)
+        and (world.evaluation, world.max_prompts, world.mix) == (None, None, None)
         and job.private["sim"].faults == FaultConfig()
         and "planning" not in job.policies
         and not any(each.entry.is_own for each in job.policies.values())

@@ -4,6 +4,7 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from libra.config.schema import ExperimentConfig
+from libra.workloads.mix import MixWorkload
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload
 
@@ -23,6 +24,8 @@ def _simulated_workload(experiment: ExperimentConfig) -> tuple[Any, str]:
 def workload_source(experiment: ExperimentConfig) -> str:
     """Return a sentence naming the preset or file that provides the trajectory lengths."""
     workload, key = _simulated_workload(experiment)
+    if isinstance(workload, MixWorkload):
+        return f"those of the sources {', '.join(workload.sources)}"
     if isinstance(workload, PresetWorkload):
         return f"assumed from the preset {workload.preset}; give your own rollouts in {key}"
     return f"read from {workload.path}"

@@ -73,6 +73,9 @@ def reason_for_whole(job: Resolved) -> str:
         "it has faults": faults != FaultConfig(),
         "it may change its GPUs": "planning" in job.policies,
         "its lengths drift": isinstance(workload, PresetWorkload) and workload.drift is not None,
+        "a source of its mix may change, end or be evaluated": any(map(_varies, job.sources().values()))
+        if job.spec.mix
+        else False,
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
 
@@ -137,6 +140,12 @@ def _step_groups(experiment: ExperimentConfig) -> int:
 def _played(experiment: ExperimentConfig) -> object:
     workload = experiment.workload
     return workload.simulated if isinstance(workload, EnvironmentWorkload) else workload
+
+
+def _varies(source: Resolved) -> bool:
+    workload, played = source.experiment.workload, _played(source.experiment)
+    settings = (getattr(played, name, None) for name in ("drift", "num_epochs"))
+    return any(settings) or bool(prompt_limit(workload) or getattr(workload, "evaluation", None))
 
 
 def _epoch_groups(job: Resolved) -> float:
