@@ -1,6 +1,7 @@
 """The result of one run, as `run` and `report` print it."""
 
 from libra.record.reader import Run
+from libra.record.results._sources import source_rows
 from sim.results._data.conditions import costs_line
 from sim.results._explaining.summary import (
     bottleneck_lines,
@@ -9,6 +10,7 @@ from sim.results._explaining.summary import (
     metric_lines,
     run_warnings,
 )
+from sim.results.text import columns_of_text
 
 
 def print_run(record: Run, *, all_metrics: bool, hint: bool) -> None:
@@ -19,6 +21,8 @@ def print_run(record: Run, *, all_metrics: bool, hint: bool) -> None:
     """
     print(*conclusion_lines(record), "", sep="\n")
     print(*(metric_lines(record) if all_metrics else main_metric_lines(record)), sep="\n", flush=True)
+    if sources := source_rows(record):
+        print("", *columns_of_text(sources, left=1), sep="\n", flush=True)
     for line in bottleneck_lines(
         record, hint=hint
     ):  # Last, because its simulations may take as long as the run.

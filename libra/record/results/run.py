@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
 from libra.record._moves import moves
-from libra.record._summary.sources import BY_SOURCE, by_source
 from libra.record.frames import Frame
 from libra.record.reader import Run
 from libra.record.results._arguments import Colour, check_window, folder_of, refuse
 from libra.record.results._downtime import outages, weight_loads
 from libra.record.results._gpu_time import gpu_time_frame, gpu_time_unit
+from libra.record.results._sources import source_columns
 from libra.record.results._steps import decisions, stragglers
 
 if TYPE_CHECKING:
@@ -125,14 +125,19 @@ class RecordedRun:
 
     @property
     def sources(self) -> Frame:
-        """A table of each data source's sample fractions, staleness, drops, length and reward.
+        """A table of each data source's intended and trained share, staleness, drops, length and reward.
 
-        It is empty if the run has only one data source.
+        It is empty if the run has only one data source. Only a mix has intended shares.
         """
         import pandas as pd
 
-        columns = {metric: by_source(self.record.summary, metric) for metric in BY_SOURCE}
-        return pd.DataFrame(columns, dtype="float64").rename_axis("data_source")
+        return pd.DataFrame(source_columns(self.record), dtype="float64").rename_axis("data_source")
+
+    def plot_sources(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
+        """Plot the columns of `sources` as bars."""
+        from libra.record.results._plots.sources import plot_sources
+
+        return plot_sources(self.sources, ax=ax)
 
     def gpu_time(self) -> Frame:
         """Return a one-row table of GPU seconds, with a column for each activity."""

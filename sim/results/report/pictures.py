@@ -20,7 +20,7 @@ from sim.runner.endings import FINISHED
 MAX_CDF_FIGURES: Final = 4
 MAX_GPU_TIME_BARS: Final = 24
 
-Place: TypeAlias = Literal["differences", "gpu_time", "timelines", "figures", "regret", "learning"]
+Place: TypeAlias = Literal["differences", "gpu_time", "timelines", "figures", "regret", "learning", "sources"]
 _STEPS: Final = (
     "Each replica's requests over time, under the trainer's work. The black line is the trajectory that a step "
     "waited for, and it is dotted while no replica has it. A white row is a replica that sleeps or is not there."
@@ -52,6 +52,9 @@ def run_pictures(run: ShownRun, directory: Path) -> Iterator[Picture]:
         )
     if not run.gpu_time().empty:
         yield Picture("gpu_time", _GPU_TIME, run.plot_gpu_time(), "gpu_time")
+    if run.sources["trained_share"].count():
+        caption = "Dropped samples include those that a filter skipped. The rest is of trained samples."
+        yield Picture("sources", caption, run.plot_sources(), "sources")
     if run.is_full and len(run.turns):
         yield from _timelines([("", "", run)])
         yield Picture("latency_cdf", "Turn latency by TP size, and its tail.", run.plot_latency_cdf())

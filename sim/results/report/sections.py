@@ -7,6 +7,7 @@ from typing import Final
 
 from libra.record._summary.data_text import describe_data
 from libra.record.frames import step_times
+from libra.record.results._sources import source_rows
 from libra.system._secrets.removing import without_secrets
 from sim.results._data.conditions import setup_line
 from sim.results._explaining.explanation import featured, gpu_time_rows, movers
@@ -170,6 +171,10 @@ def run_sections(run: ShownRun, figures: Mapping[str, str] = _NO_FIGURES) -> Ite
         )
     if data := describe_data([run.record.summary]):
         yield page.statements({"Training data": f"{data}."})
+    if sources := source_rows(run.record):
+        yield page.section(
+            "Sources", page.scroll(markup(sources[0], sources[1:])), figures.get("sources", "")
+        )
     spent = gpu_time_rows(run.gpu_time())
     yield page.section(
         "Where the time went",
