@@ -68,7 +68,9 @@ def sweep(
     Args:
         experiment: The job, as in `run`. The axes of its `sweep` block stay. If it is the result of `search`,
             each axis of policies starts with `winner`, which keeps the winner's policy.
-        policies: The routers to compare, as a list or a mapping by name. They form the axis `policy`.
+        policies: The routers to compare, as a list or a mapping by name. They form the axis `policy`. A method
+            with several roles is one entry, such as `{"mine": {"admission": A, "training": B}}`, with the keys of
+            `run`. If it comes first, it is compared with the job as it is, which is named `default`.
         seeds: The number of seeds, or a list of them.
         baseline: The policy to compare the others with. The default is the first one given.
         metric: The metric to compare. `libra list metrics` has the names.

@@ -1,15 +1,18 @@
 """Builds a sweep's comparison table and its footnotes as text."""
 
-from collections.abc import Mapping
-from typing import Protocol
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from typing import Final, Protocol
 
 import numpy as np
 
 from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
-from sim.results._data.sweep_files import SweepFile, points_in_order
+from sim.results._data.sweep_files import CellKey, FailedCell, SweepFile, points_in_order
 from sim.results.labels import HEADLINE, difference, interval, label, number
 from sim.results.stats import DECIDED, MIN_BOOTSTRAP_PAIRS, PairedDifference, mean_interval
+
+_MAX_CAUSES: Final = 3
 
 
 class Sweep(Protocol):
@@ -27,6 +30,9 @@ class Sweep(Protocol):
     def metrics(self) -> list[str]: ...
     @property
     def frame(self) -> Frame: ...
+    @property
+    def failed(self) -> Sequence[FailedCell]: ...
+    def cell_name(self, key: CellKey) -> str: ...
     def differences(self, metric: str | None = None) -> list[PairedDifference]: ...
     def at(self, point: Mapping[str, str]) -> Frame: ...
 
@@ -67,7 +73,8 @@ def sweep_rows(sweep: Sweep) -> list[list[str]]:
             ]
         else:
             own += ["baseline" if sweep.file.baseline else "-", "", ""]
-        own.append(str(len(values)))
+        is_unpaired = row is not None and 0 < row.num_pairs < len(values)
+        own.append(f"{len(values)} ({row.num_pairs} paired)" if row and is_unpaired else str(len(values)))
         for metric in extra:
             mark = "*" if (metric, sweep.axis, tuple(point.values())) in marks else " "
             own.append(number(float(cells[metric].mean()) * label(metric).scale) + mark)
@@ -107,9 +114,14 @@ def verdict_notes(sweep: Sweep) -> list[str]:
     for verdict, caveat in dict.fromkeys((row.verdict, row.caveat) for row in rows if row.caveat):
         notes.append(f"{verdict}: no verdict on an arm and its baseline, because {caveat}")
     status = sweep.frame["status"].value_counts()
+    causes: dict[str, list[str]] = {}
+    for cell in sweep.failed:
+        causes.setdefault(cell.error.strip().partition("\n")[0], []).append(sweep.cell_name(cell.key))
     for word in ("failed", "missing"):
         if word in status:
             notes.append(f"{status[word]} of {len(sweep.frame)} cells {word}")
+    for cause, (first, *rest) in islice(causes.items(), _MAX_CAUSES):
+        notes.append(f"failed: {first}{f' and {len(rest)} more' * bool(rest)}: {cause}")
     for word in sorted(set(status.index) - {"finished", "failed", "missing"}):
         limit = " at sim.max_sim_s" if word == "time_limit" else ""
         notes.append(f"{status[word]} of {len(sweep.frame)} cells cut off{limit} ({word}), in no mean")

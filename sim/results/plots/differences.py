@@ -72,17 +72,18 @@ def plot_differences(
         text += f"\n{remark}" if remark else ""
         style = {"fontweight": "bold"} if decided else {"color": muted()}
         beside(ax, at, text, **style)
-    baselines = list(dict.fromkeys(row.baseline_point for row, *_ in shown))
-    label_rows(ax, range(len(shown)), [", ".join([row.point, *row.others.values()]) for row, *_ in shown])
+    against = [_baseline_of(row) for row, *_ in shown]
+    names = [", ".join([row.point, *row.others.values()]) for row, *_ in shown]
+    if is_mixed := len(set(against)) > 1:
+        names = [f"{each} against {row.baseline_point}" for each, (row, *_) in zip(names, shown, strict=True)]
+    label_rows(ax, range(len(shown)), names)
     ax.set_ylim(len(shown) - 0.4, -0.6)
     ax.axvline(0.0, color=ink(), linewidth=0.9, zorder=1)
     ax.grid(axis="x")
     better = direction(shown[0][0].metric)
     axis_label = f"difference in {name}{f' [{unit}]' if unit else ''}"
     ax.set_xlabel(axis_label if better == "neutral" else f"{axis_label}; {better} is better")
-    is_name = len(baselines) == 1 and len(baselines[0]) <= 20 and any(map(str.isalpha, baselines[0]))
-    against = baselines[0] if is_name else "the baseline"
-    ax.set_title(legible(f"Against {against}"))
+    ax.set_title(legible(f"Against {'the baseline of each axis' if is_mixed else against[0]}"))
     sample = "every seed gave the same run" if any(row.num_pairs > 1 for row, *_ in shown) else "one seed"
     has_interval = any(row.method != "none" for row, *_ in shown)
     note(
@@ -90,3 +91,12 @@ def plot_differences(
         "circle: mean, line: 95 % interval, dot: one seed" if has_interval else f"{sample}, so no interval",
     )
     return figure
+
+
+def _baseline_of(row: PairedDifference) -> str:
+    """Name a row's baseline, which shares the row's place on the other axes."""
+    name = row.baseline_point
+    if row.others or not any(map(str.isalpha, name)):
+        name = f"{row.axis.rpartition('.')[2]}={name}"
+    others = " and ".join(axis.rpartition(".")[2] for axis in row.others)
+    return f"{name}, at the same {others}" if others else name
