@@ -45,6 +45,7 @@ nav:
       - how-to/policies.md
       - how-to/benchmark.md
       - how-to/training.md
+      - how-to/mixes.md
       - how-to/slurm.md
       - how-to/calibrate.md
       - how-to/advice.md

@@ -17,6 +17,7 @@ from libra.config.resolved import to_plain
 from tools._derived_defaults import FOLLOW_THE_JOB, profile_defaults
 
 _TYPES = {str: "text", int: "integer", float: "number", bool: "boolean", type(None): "null"}
+_SOURCE_WORKLOAD = "workload.sources.ID.workload"  # It has the keys of `workload`.
 _SELECTORS = ("kind", "scheduler_type")
 """A section's heading gives these fields."""
 _LEAST_SHARED_ROWS = 3
@@ -74,7 +75,7 @@ def block(
             if isinstance(each, type) and dataclasses.is_dataclass(each)
         ]
         left_out = [key.removeprefix(f"{field.name}.") for key in without if key.startswith(f"{field.name}.")]
-        for member in members:
+        for member in members if below != _SOURCE_WORKLOAD else ():
             which = (
                 f" (`kind: {get_args(get_type_hints(member)['kind'])[0]}`)" if len(members) > 1 else remark
             )

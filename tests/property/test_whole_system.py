@@ -5,12 +5,14 @@ import shutil
 import pytest
 
 from executor.runtime.world import trainer
-from tests.support.whole_system.draw import draw
+from tests.support.whole_system.draw import draw, draw_mix, draw_scripts
+from tests.support.whole_system.job import plain_job
 from tests.support.whole_system.keys import NOT_DRAWN, scheduling_keys
-from tests.support.whole_system.play import play
+from tests.support.whole_system.play import play, play_cleanly
+from tests.support.whole_system.properties.folder import trained_batches
 
 
-def assert_seeds_pass(seeds, folder):
+def assert_seeds_pass(seeds, folder, draw=draw):
     num_refused = 0
     for seed in seeds:
         played = play(draw(seed), folder / str(seed))
@@ -31,6 +33,27 @@ def test_drawn_jobs_keep_every_property(tmp_path, first):
 @pytest.mark.parametrize("first", range(1000, 6000, 50))
 def test_many_more_drawn_jobs_keep_every_property(tmp_path, first):
     assert_seeds_pass(range(first, first + 50), tmp_path)
+
+
+@pytest.mark.parametrize(
+    "first", [0, 8, *(pytest.param(each, marks=pytest.mark.soak) for each in range(16, 400, 8))]
+)
+def test_drawn_mixes_keep_every_property(tmp_path, first):
+    assert_seeds_pass(range(first, first + 8), tmp_path, draw_mix)
+
+
+@pytest.mark.parametrize("shares", ["kept", "drawn"])
+def test_after_kills_each_source_of_a_mix_goes_on_where_it_was(tmp_path, shares):
+    settings = {"total_steps": 8, "max_head_offpolicyness": 1, "max_concurrent_rollouts": 8}
+    job = plain_job(draw_scripts(3, 40, 2), settings | {"executor.checkpoint.interval_steps": 1})
+    job.mix = {"shares": shares, "sources": {"early": {"share": 3}, "late": {}}}
+    job.faults = [(70, "kill"), (150, "kill"), (230, "kill")]
+    root = play_cleanly(job, tmp_path).executed.directory.parents[1]
+    assert len(list(root.glob("attempts/[0-9]*"))) == 4
+    trained = sorted(int(each) for step in trained_batches(root) for each in step)
+    early, late = ([each // 2 for each in trained if each % 2 == source] for source in (0, 1))
+    assert (early, late) == (list(range(len(early))), list(range(16 - len(early))))
+    assert shares == "drawn" or len(early) == 12
 
 
 def test_every_key_that_changes_scheduling_is_drawn_or_has_a_reason():

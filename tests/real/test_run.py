@@ -298,3 +298,36 @@ def test_a_task_with_tools_trains_resumes_and_says_why_its_episodes_ended(tmp_pa
         assert Counter(sample["ending"] for sample in samples) == row["endings"] == recorded
         print(f"\nstep {row['version']} of {task}: {row['endings']}")
     assert {ending for row in rows for ending in row["endings"]} == {"answer", "context"}
+
+
+def test_a_mix_of_two_tasks_trains_evaluates_by_source_and_resumes(tmp_path, model):
+    sums = {"kind": "arithmetic", "num_tasks": 16, "max_operand": 9, "max_turns": 2, "max_turn_tokens": 4}
+    sources = {
+        "cipher": {
+            "share": 3,
+            "workload": {"kind": "environment", "environment": {"kind": "cipher", "num_keys": 8}},
+        },
+        "sums": {"workload": {"kind": "environment", "environment": sums}},
+    }
+    settings = (
+        *(each for each in SMALL if "workload" not in each),
+        f"workload={json.dumps({'kind': 'mix', 'sources': sources})}",
+        "total_steps=8",
+        "heterogeneous_rollout.max_model_len=512",
+        "executor.trainer.max_seq_length_tokens=512",
+        "executor.evaluation={max_tasks: 4, interval_steps: 4}",
+    )
+    kill_after_step(Command("executor_cipher_cpu.yaml", model, tmp_path / "run", *settings), 5)
+    command = Command("executor_cipher_cpu.yaml", model, tmp_path / "run", *settings)
+    assert command.end() == 0, command.text()
+    rows = steps_of(command.out)
+    assert [row["version"] for row in rows] == list(range(1, 9))
+    trained = sorted(each for row in rows for each in row["prompts"])
+    assert trained == sorted([*range(0, 48, 2), *range(1, 16, 2)])
+    assert sum(row["sources"].get("cipher", {}).get("num_trajectories", 0) for row in rows) == 192
+    evaluations = [json.loads(line) for line in (command.out / "eval.jsonl").read_text().splitlines()]
+    assert [(row["version"], list(row["sources"])) for row in evaluations] == [
+        (version, list(sources)) for version in (0, 4, 8)
+    ]
+    assert len(attempts_of(command.out)) == 2
+    assert_replays(attempts_of(command.out)[-1])

@@ -8,7 +8,7 @@ import time
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from tests.support.whole_system.draw import draw
+from tests.support.whole_system.draw import draw, draw_mix
 from tests.support.whole_system.play import play
 
 
@@ -20,12 +20,13 @@ def main():
     parser.add_argument(
         "--keep", type=Path, help="keep the folders of failing jobs, or of a single job, here"
     )
+    parser.add_argument("--mix", action="store_true", help="make each job a mix of two sources")
     given, counts, failures = parser.parse_args(), Counter(), defaultdict(list)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
         for seed in range(given.first, given.first + given.count * given.step, given.step):
             folder = (given.keep or Path(temporary)).absolute() / f"seed-{seed}"
             shutil.rmtree(folder, ignore_errors=True)
-            played = play(draw(seed), folder)
+            played = play((draw_mix if given.mix else draw)(seed), folder)
             counts.update(
                 jobs=1, refused=bool(played.refusal), compared=played.job.must_agree and not played.refusal
             )

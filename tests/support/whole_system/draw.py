@@ -125,6 +125,21 @@ def draw(seed):
     return job
 
 
+def draw_mix(seed):
+    """Return the job of a seed, with its prompts divided between two sources."""
+    job, dice = draw(seed), _Dice(seed)
+    late = {"share": dice.deal("share", 0.5, 1, 3)}
+    if not job.get("start_ahead") and dice.one_in("limit in flight", 3):
+        late["max_in_flight"] = dice.pick(1, 2) * job.get("n_samples")
+    job.mix = {"shares": dice.deal("shares", "kept", "drawn"), "sources": {"early": {}, "late": late}}
+    if job.get("executor.evaluation.environment"):  # A mix has no such key.
+        job.get("executor").pop("evaluation")
+        job.get("start_ahead", {}).pop("evaluation_environments", None)
+    elif job.get("executor.evaluation"):
+        job.set({"executor.evaluation.max_tasks": 2})  # It applies to each source, and the smallest has two.
+    return job
+
+
 def draw_scripts(dice, num_prompts, group_size, *, has_actions=False, is_busy=False):
     """Return the scripts of an agent job.
 

@@ -67,6 +67,8 @@ class Job:
             drafts, which do not change the engines' speed.
         must_agree: Whether the simulator models all that the job does, so that both sides must agree.
         further_steps: By how many steps the user extends the finished run.
+        mix: If set, `write` makes the workload a mix of two copies of itself, with these further keys. The source
+            `early` has the first half of the scripts, and `late` the rest.
     """
 
     config: dict
@@ -80,6 +82,7 @@ class Job:
     must_agree: bool = False
     further_steps: int = 0
     seed: int = 0
+    mix: dict | None = None
 
     def get(self, key, default=None):
         """Return the value that the config gives a dotted key."""
@@ -131,13 +134,33 @@ class Job:
         model = write_full_model(folder, MODEL)
         self.set({"executor.model_path": str(model), "executor.engines.python": str(python)})
         (folder / "task.py").write_text(_TASK_FILE)
-        (folder / "turns.csv").write_text("\n".join([_COLUMNS, *self._rows()]) + "\n")
-        (folder / "job.yaml").write_text(json.dumps(self.config, indent=1))
+        self._write_table(folder / "turns.csv", range(len(self.scripts)))
+        config = self.config | ({"workload": self._write_mix(folder)} if self.mix else {})
+        (folder / "job.yaml").write_text(json.dumps(config, indent=1))
         return folder / "job.yaml"
 
-    def _rows(self):
-        for prompt, group in enumerate(self.scripts):
-            for sample, script in enumerate(group):
+    def source_of(self, prompt):
+        """Return the name of a prompt's data source."""
+        if self.mix:
+            return "early" if prompt < len(self.scripts) // 2 else "late"
+        return "rare" if prompt % 3 == 2 else "common"
+
+    def _write_mix(self, folder):
+        mix = copy.deepcopy(self.mix) | {"kind": "mix"}
+        for name, source in mix["sources"].items():
+            prompts = [each for each in range(len(self.scripts)) if self.source_of(each) == name]
+            self._write_table(folder / f"{name}.csv", prompts)
+            source["workload"] = own = copy.deepcopy(self.config["workload"])
+            own["environment"] |= {"first_task": prompts[0], "num_tasks": len(prompts)}
+            own["simulated"]["path"] = f"{name}.csv"
+        return mix
+
+    def _write_table(self, path, prompts):
+        path.write_text("\n".join([_COLUMNS, *self._rows(prompts)]) + "\n")
+
+    def _rows(self, prompts):
+        for prompt in prompts:
+            for sample, script in enumerate(group := self.scripts[prompt]):
                 context = 20 if self.is_long(prompt) else len(self.prompt_text(prompt))
                 for number, turn in enumerate(script.turns):
                     ids = prompt * len(group) + sample, prompt, number

@@ -54,7 +54,8 @@ class Played:
     def __str__(self):
         seed = self.job.seed
         lines = [f"seed {seed}: {what}: {details}" for what, details in self.broken.items()]
-        again = f"Repeat it with: python -m tests.support.whole_system {seed} --keep FOLDER"
+        job = f"{seed} --mix" if self.job.mix else seed
+        again = f"Repeat it with: python -m tests.support.whole_system {job} --keep FOLDER"
         return "\n".join([*lines, str(self.job), again])
 
 

@@ -1,5 +1,6 @@
 """A finished run has the right status, resumes only with more steps, and is deleted by `--fresh`."""
 
+import copy
 import shutil
 
 from executor.runtime.store.run_folder import RunFolder
@@ -25,7 +26,9 @@ def check_later_commands(scene, root, resolved):
     scene.require("is finished" in refusal(), "a finished run starts again")
     why = refusal(n_samples=config["n_samples"] + 1)
     scene.require(f"n_samples was {config['n_samples']}," in why, "a resume does not name a changed key", why)
-    why = refusal(workload=config["workload"] | {"environment": None})
+    workload = copy.deepcopy(config["workload"])
+    (workload["sources"]["late"]["workload"] if scene.job.mix else workload)["environment"] = None
+    why = refusal(workload=workload)
     scene.require("workload.environment was {" in why, "a resume does not name a removed section", why)
     why = refusal(executor=config["executor"] | {"model_path": f"/other/{MODEL}"})
     scene.require("model_path was" in why, "another model counts as a moved one", why)

@@ -6,7 +6,7 @@ from statistics import fmean
 
 from libra.record.derived.curves import read_curve
 from tests.support.whole_system import speeds
-from tests.support.whole_system.environment import held_out_reward, source_of
+from tests.support.whole_system.environment import held_out_reward
 
 _MAX_LOAD_WAIT_S = 2.0
 
@@ -44,13 +44,13 @@ def _due(job, loaded, last_version):
 
 def _check_row(scene, row):
     job = scene.job
+    num_tasks = job.get("executor.evaluation.max_tasks") * (2 if job.mix else 1)
     if not job.episode_faults and "refuses_long" not in scene.happened:  # The other engines may be down then.
         scene.require(not row["num_failed"], "an engine's fault leaves episodes out of an evaluation", row)
         scene.require(not row["num_too_long"], "an evaluation counts prompts as too long", row)
-        num_episodes = job.get("executor.evaluation.max_tasks") * job.get("executor.evaluation.n_samples", 1)
+        num_episodes = num_tasks * job.get("executor.evaluation.n_samples", 1)
         scene.require(sum(row["endings"].values()) == num_episodes, "an evaluation lacks episodes", row)
     if not row["num_too_long"]:
-        num_tasks = job.get("executor.evaluation.max_tasks")
         scene.require(row["num_tasks"] == num_tasks, "an evaluation leaves tasks out", row)
         solved = 1 - row["num_failed"] / (num_tasks * job.get("executor.evaluation.n_samples", 1))
         expected = solved * held_out_reward(row["version"]) + (1 - solved) * job.get(
@@ -74,7 +74,7 @@ def _check_against_books(scene, row):
     books, episodes = played[0][0], [each for _, each in played]
     num_turns = fmean(sum(map(bool, each.turns)) for each in episodes)
     scene.require_close(row["turns_mean"], num_turns, "turns_mean in eval.jsonl")
-    sources = Counter(map(source_of, {each.prompt for each in episodes}))
+    sources = Counter(map(scene.job.source_of, {each.prompt for each in episodes}))
     found = {name: each["num_tasks"] for name, each in row.get("sources", {}).items()}
     scene.require(found == (sources if len(sources) > 1 else {}), "sources in eval.jsonl is wrong", found)
     if not books.engine_faults:

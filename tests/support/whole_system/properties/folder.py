@@ -122,6 +122,9 @@ def _check_prompts(scene, trained, records):
             *trained
         )
         wanted = set(map(str, range(job.get("workload.max_prompts", 0))))
+        if job.mix:  # The source that ends first has had all its prompts.
+            of_sources = [{str(2 * int(each) + source) for each in wanted} for source in (0, 1)]
+            wanted = min(of_sources, key=lambda own: len(own - known)) | (known & set.union(*of_sources))
         scene.require(known == wanted, "a prompt is lost, or beyond max_prompts", sorted(known ^ wanted))
 
 
@@ -139,7 +142,10 @@ def _check_progress(scene, root, trained, records):
 
 def _done_prompts(checkpoint):
     progress = json.loads((checkpoint / "progress.json").read_text())
-    return {*range(progress["watermark"]), *progress["beyond"]}
+    marks = progress.get("source_marks", [progress["watermark"]])
+    return set(progress["beyond"]).union(
+        *(range(first, mark, len(marks)) for first, mark in enumerate(marks))
+    )
 
 
 def _check_only_attempt(scene, rows, record):
