@@ -156,7 +156,8 @@ def _turns_by_branch(
 def _calls(trace: Any) -> dict[int, Any]:
     """Return a trace's LLM calls, keyed by the index of the message node that each produced."""
     calls = items_of(value_at(trace, "calls"))
-    return {node: call for call in calls if isinstance(node := value_at(call, "node"), int)}
+    nodes = ((value_at(call, "node"), call) for call in calls)
+    return {int(node): call for node, call in nodes if isinstance(node, int | float) and node % 1 == 0}
 
 
 def _usage(call: Any) -> tuple[int, int] | None:
