@@ -556,11 +556,8 @@ class RealWorld:
         ports = [adapter(each, *shared) for each in parts_of(self._plan.environment).values()]
         for port in ports:
             port.stepper.shares_problems = self._folder.sampling.shares_problems
-        return (
-            MixedEnvironment(ports, self._plan.resolved.experiment.n_samples)
-            if self._plan.parts
-            else ports[0]
-        )
+        n_samples = self._plan.resolved.experiment.n_samples
+        return MixedEnvironment(ports, n_samples) if self._plan.parts else ports[0]
 
     def _new_status(self) -> Status:
         plan = self._plan
