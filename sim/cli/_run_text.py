@@ -23,9 +23,8 @@ def print_run(record: Run, *, all_metrics: bool, hint: bool) -> None:
     print(*(metric_lines(record) if all_metrics else main_metric_lines(record)), sep="\n", flush=True)
     if sources := source_rows(record):
         print("", *columns_of_text(sources, left=1), sep="\n", flush=True)
-    for line in bottleneck_lines(
-        record, hint=hint
-    ):  # Last, because its simulations may take as long as the run.
+    # This comes last, because its simulations may take as long as the run.
+    for line in bottleneck_lines(record, hint=hint):
         print("", line, sep="\n", flush=True)
 
 

@@ -90,7 +90,8 @@ class _PooledTrainer(SimTrainer):
             assert world.train_shared_s is not None
             return world.train_shared_s(groups, num_ranks, streamed, last) + park_s * last
 
-        plan = TrainerPlan(StepPrice(step_s, of_lengths), alone.publish_s, part_s, shared_s)
+        step_price = StepPrice(step_s, of_lengths)
+        plan = TrainerPlan(step_price, alone.publish_s, part_s, world.train_shared_s and shared_s)
         super().__init__(clock, plan, emit, prompts=prompts, view=view)
         self._acquire = acquire
 

@@ -59,7 +59,7 @@ class JudgedSweep(SweepData[RunT]):
             self._differences[chosen] = [self._with_final_verdict(row) for row in rows]
         return list(self._differences[chosen])
 
-    def _judgement(self, first: Arm, second: Arm, metric: str) -> Judgement:
+    def judgement(self, first: Arm, second: Arm, metric: str) -> Judgement:
         """Judge the variant `second` against `first` on the seeds that both have finished."""
         across, unequal = self._cost_range(first, second, metric), self.unequal_work(first, second, metric)
         pairs = [
@@ -74,7 +74,7 @@ class JudgedSweep(SweepData[RunT]):
         return [(mine[seed], theirs[seed]) for seed in self.file.seeds if seed in mine and seed in theirs]
 
     def _with_final_verdict(self, row: PairedDifference) -> PairedDifference:
-        found, across = self._judgement(*row.points, row.metric), self._cost_range(*row.points, row.metric)
+        found, across = self.judgement(*row.points, row.metric), self._cost_range(*row.points, row.metric)
         said = {"verdict": found.verdict, "caveat": found.caveat, "margin_percent": found.margin_percent}
         row = replace(row, **(found.statistics | said), data_difference=str(found.data) if found.data else "")
         if across is not None:
@@ -134,7 +134,7 @@ class JudgedSweep(SweepData[RunT]):
 
         The result is in percent. It is 0 if the variants use the same costs, as when only their policies differ.
         """
-        return self._judgement(first, second, self._metric(metric)).margin_percent
+        return self.judgement(first, second, self._metric(metric)).margin_percent
 
     def _cost_range(self, first: Arm, second: Arm, metric: str) -> CostRange | None:
         pairs = self._runs_by_seed(first, second)

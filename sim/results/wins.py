@@ -78,7 +78,7 @@ def _compare_both_ways(sweep: Sweep, row: PairedDifference) -> list[Duel]:
     arms = row.points[1], row.points[0]
     if not row.num_pairs or sweep.unequal_work(*arms, row.metric) or sweep.trains_on_other_data(*arms):
         return []
-    found = sweep._judgement(*row.points, row.metric)  # pyright: ignore[reportPrivateUsage]
+    found = sweep.judgement(*row.points, row.metric)
     percent, width = found.percent, (found.statistics["high_percent"] - found.statistics["low_percent"]) / 2
     outcome = outcome_of(found.verdict, percent, width)
     return [

@@ -66,16 +66,14 @@ def fewest_steps(experiment: ExperimentConfig, cycle: int = 0) -> int:
 def reason_for_whole(job: Resolved) -> str:
     """Return why the job's config rules out an estimate, or "" if it does not."""
     experiment, workload = job.experiment, _played(job.experiment)
-    faults = job.private["sim"].faults
+    faults, sources = job.private["sim"].faults, job.sources().values() if job.spec.mix else ()
     reasons = {
         "it trains nothing": not experiment.training,
         "it is short": experiment.total_steps <= 2 * fewest_steps(experiment),
         "it has faults": faults != FaultConfig(),
         "it may change its GPUs": "planning" in job.policies,
         "its lengths drift": isinstance(workload, PresetWorkload) and workload.drift is not None,
-        "a source of its mix may change, end or be evaluated": any(map(_varies, job.sources().values()))
-        if job.spec.mix
-        else False,
+        "a source of its mix may change, end or be evaluated": any(map(_varies, sources)),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
 
@@ -115,7 +113,7 @@ def sample_of(job: Resolved, source: WorkloadSource) -> Sample:
     size = max(_SAMPLE_GROUPS, _SAMPLE_STEPS * step_groups)
     if not isinstance(trace, SyntheticSource):
         size = max(size, _epoch_groups(job))
-    groups = first_groups(source, min(size, experiment.total_steps * step_groups))
+    groups = first_groups(source, int(min(size, experiment.total_steps * step_groups)))
     if groups is None:
         return Sample(None, 0, "it has no prompts")
     unfit = ""

@@ -55,9 +55,8 @@ class WorkersWhenWorthwhile:
         self._forgone_s += max(0.0, _saved_s(num_done, cores, cell_s) - _START_S)
         try:
             yield from LocalProcesses(cores).map(output, left)
-        except (
-            OSError
-        ):  # Workers cannot start here, as without /dev/shm. A simulation's errors are not raised.
+        except OSError:
+            # Workers cannot start here, as without /dev/shm. A simulation's errors are not raised.
             yield from LocalProcesses(1).map(output, left)
 
     def _repays(self, saved_s: float) -> bool:

@@ -99,10 +99,9 @@ def test_a_hint_takes_the_time_that_it_promises(placement):
     }
     hint = sim.run(job | placement).bottleneck
     assert "max_head_offpolicyness" in hint.settings
-    promised_s = float(re.search(r"simulated: ([\d,.]+) s instead", str(hint))[1].replace(",", ""))
-    assert sim.run(job | placement, set=dict(hint.settings)).summary["makespan_s"] == pytest.approx(
-        promised_s, rel=0.005
-    )
+    promised = float(re.search(r"simulated: ([\d.]+) minutes instead", str(hint))[1])
+    taken_s = sim.run(job | placement, set=dict(hint.settings)).summary["makespan_s"]
+    assert taken_s == pytest.approx(60 * promised, rel=0.005)
 
 
 @pytest.mark.parametrize("blocks", [{"sim": SimConfig}, REAL_RUN])

@@ -47,13 +47,20 @@ EXPERIMENT = {
     "max_head_offpolicyness": 4,
     "cost": {"profile": "generic"},
     "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 2}]},
-    "workload": {"kind": "preset", "preset": "dapo_math", "num_prompts": 14, "length_scale": 0.01},
+    "workload": {
+        "kind": "preset",
+        "preset": "dapo_math",
+        "num_prompts": 14,
+        "num_epochs": 1,
+        "length_scale": 0.01,
+    },
     "sim": {"debug": True},
 }
 ACTS = "tests.support.acting:Acts"
 PLAYBACK = (
     "executor.playback=true",
     "workload={kind: preset, preset: dapo_math, num_prompts: 14, length_scale: 0.004, max_new_tokens: 40}",
+    "workload.num_epochs=1",
     "heterogeneous_rollout.max_model_len=2048",
     "executor.trainer.max_seq_length_tokens=2048",
     "executor.sampling.max_new_tokens=64",
@@ -213,6 +220,6 @@ def test_a_data_sets_columns_reach_the_policy_and_a_simulation_of_the_run(tmp_pa
     rows = Run.open(run.outcome.attempt).trajectories
     assert set(rows[rows.place == "skipped"].prompt_id % 3) == {2}
     assert set(rows[rows.place == "trained"].prompt_id % 3) == {0, 1}
-    again = EXPERIMENT | {"workload": {"kind": "run", "path": str(run.outcome.attempt)}}
+    again = EXPERIMENT | {"workload": {"kind": "run", "path": str(run.outcome.attempt), "num_epochs": 1}}
     rows = sim.run(again, admission=(Acts, {"column": "info.level", "skip_above": 0})).trajectories
     assert set(rows[rows.place == "skipped"].prompt_id % 3) == {1}

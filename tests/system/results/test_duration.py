@@ -57,13 +57,17 @@ def table(tmp_path, lengths):
     "changes", [{}, DROPS, {"max_head_offpolicyness": 0}], ids=["waits", "drops", "on-policy"]
 )
 def test_an_estimate_has_the_whole_job_s_figures_from_a_part_of_its_steps(changes):
-    whole, found = summary(JOB | changes), summary(JOB | changes, estimate=True)
+    wholes, founds = (
+        pd.DataFrame([summary(JOB | changes, seed=seed, estimate=each) for seed in range(4)])
+        for each in (False, True)
+    )
+    assert wholes.job_hours.between(founds.job_hours_low, founds.job_hours_high).sum() >= 3
+    assert founds.num_train_steps.max() <= 64
+    whole, found = wholes.mean(), founds.mean()
     assert (whole["is_estimate"], found["is_estimate"]) == (0, 1)
-    assert found["num_train_steps"] <= 64
-    assert whole["job_hours"] == whole["makespan_s"] / 3600
-    assert found["job_hours_low"] < whole["job_hours"] < found["job_hours_high"]
+    assert whole["job_hours"] == pytest.approx(whole["makespan_s"] / 3600)
     for name in ("job_gpu_hours", "step_s", "trained_tokens_per_s", "trained_length_mean"):
-        assert found[name] == pytest.approx(whole[name], rel=0.06)
+        assert found[name] == pytest.approx(whole[name], rel=0.05)
     parts = ("step_rollout_wait_s", "step_publish_s", "step_resize_s", "step_train_s")
     assert sum(found[name] for name in parts) == pytest.approx(found["step_s"])
 

@@ -124,6 +124,9 @@ def hand_made():
 
 EXPECTED = {
     "makespan_s": 50.0,
+    **dict.fromkeys(
+        ("job_hours", "job_hours_low", "job_hours_high", "job_gpu_hours", "is_estimate"), math.nan
+    ),
     "schedule_bound_s": 45.0,
     "schedule_bound_gap": 5 / 45,
     "makespan_bound_s": 40.0,
@@ -151,9 +154,6 @@ EXPECTED = {
     },
     **dict.fromkeys(
         ("slot_wait_mean_s", "evaluation_s", "evaluation_hold_s", "evaluation_outside_s"), math.nan
-    ),
-    **dict.fromkeys(
-        ("job_hours", "job_hours_low", "job_hours_high", "job_gpu_hours", "is_estimate"), math.nan
     ),
     "train_busy_share": 10 / 50,
     "train_idle_share": 40 / 50,
