@@ -116,7 +116,10 @@ class Stages:
         )
         has_gain = not given.error and best.rates != given.rates
         fresh = self._seeds_of(found)
-        few = replace(self.fresh.first(NUM_SEEDS), num_steps=self.rounds[1].num_steps)
+        few = replace(
+            (fresh if self.fresh.may_stop else self.fresh).first(NUM_SEEDS),
+            num_steps=self.rounds[1].num_steps,
+        )
         ranking_runs = replace(fresh, num_steps=self.rounds[-1].num_steps)
         self.progress.begin("explaining the gain", _USUAL_EXPLAINING_RUNS * few.num_steps, is_logged=False)
         changes, found.across, (trainable, on_training) = together(
@@ -152,9 +155,16 @@ class Stages:
         self.progress.print_lines(closing_lines(found.content, self.directory), file=sys.stdout)
 
     def _seeds_of(self, found: Found) -> FreshSeeds:
-        """Return the seeds that the winner was confirmed on, or the first of them if they were not asked for."""
+        """Return the seeds that the winner was confirmed on, or the first of them if they were not asked for.
+
+        One is enough if the seeds agree, and an estimate gives it an interval of its own.
+        """
+        both = found.given, found.winner.confirmed
         count = len(found.winner.confirmed.trials)
-        return self.fresh.first(min(count, _MOST_CHOICE_SEEDS) if self.fresh.may_stop else count)
+        if not self.fresh.may_stop:
+            return self.fresh.first(count)
+        is_steady = all(each.is_steady and each.measurements[0].is_estimate for each in both)
+        return self.fresh.first(1 if is_steady else min(count, _MOST_CHOICE_SEEDS))
 
     def _winner(self, raced: Raced, given: Confirmed) -> Choice:
         setup, best = raced.standings.ranking()[0], raced.confirmed

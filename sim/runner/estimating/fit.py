@@ -58,6 +58,8 @@ def fit_steps(ends_s: Floats, *, cycle: int, period: int, total_steps: int) -> F
     period = min(period, len(steps_s))
     steps_s = np.convolve(steps_s, np.full(period, 1 / period), "valid")
     count, half = len(steps_s), len(steps_s) // 2
+    if cycle == 2 and half > 2:  # Short and long steps then alternate, which cancels in an even number.
+        half -= half % 2
     step_s = float(_weights(count, cycle) @ steps_s)
     if not (half and step_s):
         return Fit(start_steps, start_s, step_s, 1.0 if step_s else 0.0)
