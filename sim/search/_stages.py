@@ -116,10 +116,8 @@ class Stages:
         )
         has_gain = not given.error and best.rates != given.rates
         fresh = self._seeds_of(found)
-        few = replace(
-            (fresh if self.fresh.may_stop else self.fresh).first(NUM_SEEDS),
-            num_steps=self.rounds[1].num_steps,
-        )
+        few = (fresh if self.fresh.may_stop else self.fresh).first(NUM_SEEDS)
+        few = replace(few, num_steps=self.rounds[1].num_steps)
         ranking_runs = replace(fresh, num_steps=self.rounds[-1].num_steps)
         self.progress.begin("explaining the gain", _USUAL_EXPLAINING_RUNS * few.num_steps, is_logged=False)
         changes, found.across, (trainable, on_training) = together(

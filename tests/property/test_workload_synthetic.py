@@ -14,7 +14,7 @@ from libra.workloads.synthetic import Drift, PresetWorkload, SyntheticSource
 from libra.workloads.table import Chunk
 from tests.support.examples import examples
 
-OTHERS = ("source_id", "prefix", "tool_names", "forked_tokens", "data_source")
+OTHERS = ("source_id", "prefix", "tool_names", "forked_tokens", "data_source", "turns_back", "overlap_s")
 ARRAYS = [name for name in Chunk.__dataclass_fields__ if name not in OTHERS]
 
 

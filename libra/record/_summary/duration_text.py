@@ -27,9 +27,9 @@ def describe_duration(runs: Sequence[Metrics], work: str) -> str:
     return f"{text} (estimated from {steps:,.0f} steps; 95 %: {interval})"
 
 
-def describe_hours(hours: float) -> str:
-    """Format a duration, such as "40 s", "12.5 minutes" or "2.46 hours"."""
-    scale, unit = _unit(hours)
+def describe_hours(hours: float, beside: float | None = None) -> str:
+    """Format a duration, such as "40 s" or "2.46 hours". `beside` a shorter one, it takes the unit of that."""
+    scale, unit = _unit(hours if beside is None else min(hours, beside))
     return f"{_rounded(hours * scale)} {unit}"
 
 

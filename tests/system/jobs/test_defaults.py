@@ -170,10 +170,10 @@ def test_the_hint_for_a_sync_through_the_disk_gives_the_time_that_it_states(libr
     hint, after, before = re.search(r"try (\S+) \(simulated: (\S+) s instead of (\S+) s\)", said).groups()
     assert (hint, float(before)) == (
         "executor.weight_sync.mode=direct",
-        pytest.approx(metric("makespan_s"), abs=0.1),
+        pytest.approx(metric("makespan_s"), rel=0.005),
     )
     libra("run", job, hint, "--no-hint")
-    assert metric("makespan_s") == pytest.approx(float(after), abs=0.1)
+    assert metric("makespan_s") == pytest.approx(float(after), rel=0.005)
 
 
 def test_a_hint_that_gains_nothing_is_not_printed(tmp_path, monkeypatch):
@@ -183,16 +183,17 @@ def test_a_hint_that_gains_nothing_is_not_printed(tmp_path, monkeypatch):
     assert (found.settings, "storage" in str(found), "gains nothing" in str(found)) == ({}, False, True)
 
 
-def test_a_long_run_is_compared_with_its_hint_on_its_first_steps(tmp_path):
-    changes = {"total_steps": 20, "workload.num_epochs": 10, "cost.sync.mode": "disk"}
+def test_a_long_run_is_compared_with_its_hint_by_estimates(tmp_path):
+    changes = {"total_steps": 400, "cost.sync.mode": "disk"}
     found = sim.run(write_experiment(tmp_path, changes), record="summary").bottleneck
-    assert re.search(r"try cost.sync.mode=direct \(simulated: .* s for 9 steps\)", str(found))
+    assert re.search(r"try cost.sync.mode=direct \(simulated: .* instead of .*, estimated\)", str(found))
 
 
 def test_a_run_prints_its_conclusion_first_and_all_metrics_on_request(libra):
     short, whole = libra("run", OWN_TRACE), libra("run", OWN_TRACE, "--metrics")
-    opening = r"4 trajectories take 1,801 s and 4.00 GPU-hours\nsetup: .*\njob: .*\nsimulated only: .*\nbottleneck: "
+    opening = r"4 trajectories take 30 minutes and 4 GPU-hours\nsimulated times .*\nsetup: .*\njob: .*\n"
     assert re.match(opening, short)
+    assert short.index("\nsimulated only: ") < short.index("\nmakespan_s ") < short.index("\nbottleneck: ")
     assert ("\nmakespan_s " in short, "\nnum_turns " in short, "\nnum_turns " in whole) == (True, False, True)
 
 

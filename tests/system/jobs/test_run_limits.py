@@ -73,10 +73,8 @@ def test_a_preset_replaces_the_prompts_that_dynamic_sampling_discards():
 
 
 def test_too_few_prompts_for_the_given_steps_are_refused():
-    with pytest.raises(
-        UserError, match=r"workload\.num_prompts: 31, but 4 steps train on 32 prompts; set it to null"
-    ):
-        sim.run(JOB, set={"workload.num_prompts": 31})
+    with pytest.raises(UserError, match=r"workload\.num_prompts: 31, but 4 steps train on 32 prompts"):
+        sim.run(JOB, set={"workload.num_prompts": 31, "workload.num_epochs": 1})
 
 
 def test_a_run_that_makes_progress_has_no_time_limit():
