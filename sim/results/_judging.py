@@ -115,7 +115,11 @@ def _statistics(pairs: Pairs, metric: str) -> dict[str, Any]:
     """Return the paired difference, with the interval of the estimates if that is narrower than that of the seeds."""
     baseline, variant = (np.array([pair[side].metrics[metric] for pair in pairs]) for side in (0, 1))
     found = difference_of_pairs(baseline, variant, direction(metric))
-    if metric not in ESTIMATED or not pairs or not all(each.is_estimate for pair in pairs for each in pair):
+    if (
+        metric not in ESTIMATED
+        or not pairs
+        or not all(each.sampling_error for pair in pairs for each in pair)
+    ):
         return found
     # Both played the same trajectories, so taking their errors as independent overstates the interval.
     error = fmean(hypot(first.sampling_error, second.sampling_error) for first, second in pairs) / sqrt(

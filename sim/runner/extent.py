@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
+from math import nan
 from typing import Final
 
 from libra.config._workload import workload_of
@@ -120,7 +121,10 @@ class Extent:
             figures |= self._estimator.figures(simulated)
         elif reason.value in FINISHED:
             outside_s = simulated["evaluation_outside_s"]
-            figures |= job_figures(self._whole_job.experiment, simulated["makespan_s"], outside_s)
+            steps_s = simulated["makespan_s"]
+            error = self._estimator.error_of_whole() if self._estimator and self.stops_early else nan
+            ends_s = [steps_s * (1 - error), steps_s * (1 + error)]
+            figures |= job_figures(self._whole_job.experiment, steps_s, outside_s, ends_s)
         return figures | self._model.figures(figures) if self._model.share < 1 else figures
 
 

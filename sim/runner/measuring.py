@@ -7,6 +7,7 @@ The others call `measure`, which does both in a temporary folder.
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from math import isfinite, nan
 from pathlib import Path
 from typing import Any, Final
 
@@ -67,8 +68,9 @@ class Measurement:
 
     @property
     def sampling_error(self) -> float:
-        """The half-width of the estimate's 95 % interval as a fraction, or 0 if the job was simulated whole."""
-        return self.metrics["job_hours_high"] / self.metrics["job_hours"] - 1 if self.is_estimate else 0.0
+        """The half-width of the 95 % interval of the job's duration as a fraction, or 0 if it has none."""
+        high = self.metrics.get("job_hours_high", nan)
+        return high / self.metrics["job_hours"] - 1 if isfinite(high) else 0.0
 
 
 def usual_scale(experiment: ExperimentConfig, model_batch: int = _MODEL_BATCH) -> int:

@@ -153,16 +153,9 @@ class Stages:
         self.progress.print_lines(closing_lines(found.content, self.directory), file=sys.stdout)
 
     def _seeds_of(self, found: Found) -> FreshSeeds:
-        """Return the seeds that the winner was confirmed on, or the first of them if they were not asked for.
-
-        One is enough if the seeds agree, and an estimate gives it an interval of its own.
-        """
-        both = found.given, found.winner.confirmed
+        """Return the seeds that the winner was confirmed on, or the first of them if they were not asked for."""
         count = len(found.winner.confirmed.trials)
-        if not self.fresh.may_stop:
-            return self.fresh.first(count)
-        is_steady = all(each.is_steady and each.measurements[0].is_estimate for each in both)
-        return self.fresh.first(1 if is_steady else min(count, _MOST_CHOICE_SEEDS))
+        return self.fresh.first(min(count, _MOST_CHOICE_SEEDS) if self.fresh.may_stop else count)
 
     def _winner(self, raced: Raced, given: Confirmed) -> Choice:
         setup, best = raced.standings.ranking()[0], raced.confirmed

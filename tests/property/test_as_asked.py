@@ -94,13 +94,13 @@ def test_split_groups_play_each_trajectory_once(tmp_path):
 
 
 def test_groups_that_are_kept_as_recorded_are_said_to_change_the_batch(tmp_path):
-    result = run(tmp_path, recorded_groups(tmp_path, regroup=False))
+    result = run(tmp_path, recorded_groups(tmp_path, regroup=False, num_epochs=1))
     assert "2 of 2 steps trained on 16 to 32 trajectories, not on batch_size=8" in result.warnings[0]
     assert result.warnings[1] == "n_samples is 4, but the workload was played in its own groups of 16"
 
 
 def test_a_short_last_step_is_pointed_out(tmp_path):
-    (line,) = run(tmp_path, {"batch_size": 6}).warnings
+    (line,) = run(tmp_path, {"batch_size": 6, "workload.num_epochs": 1}).warnings
     assert line == "1 of 2 steps trained on 2 trajectories, not on batch_size=6, because the prompts ran out"
 
 

@@ -24,7 +24,7 @@ METRICS: Final[dict[str, Metric]] = {
         "lower",
         "Duration of the whole job, with all its steps and evaluations; finished simulations only.",
     ),
-    "job_hours_low": Metric("h", "neutral", "Lower end of its 95 % interval, if it is an estimate."),
+    "job_hours_low": Metric("h", "neutral", "Lower end of its 95 % interval, if an estimate was asked for."),
     "job_hours_high": Metric("h", "neutral", "Upper end of that interval."),
     "job_gpu_hours": Metric("GPU-h", "lower", "The cluster's GPUs times job_hours."),
     "is_estimate": Metric(

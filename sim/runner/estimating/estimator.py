@@ -1,6 +1,6 @@
 """Watches a simulation's train steps, and estimates the whole job as soon as they allow it."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from math import hypot, nan
 from typing import Final
@@ -66,9 +66,11 @@ class Estimator:
 
     def on_step(self, step: Step) -> None:
         """Note the end of a train step, and estimate the job if that is possible now."""
-        if type(step.event) is not TrainStepFinished or self._is_over:
+        if type(step.event) is not TrainStepFinished or self.fit or self.problem:
             return
         self._ends_s.append(step.now_s)
+        if self._is_over:
+            return
         version, groups = self._view.trainer.version, self._view.groups.values()
         oldest = min((each.version_min for each in groups if each.version_min >= 0), default=version)
         # A sample that is left after a step stays at least until the next one.
@@ -81,8 +83,14 @@ class Estimator:
         elif self._is_due(count):
             self._try_to_settle(count)
         if self.fit or self.problem:
-            self._is_over = True
             self._on_ready()
+
+    def error_of_whole(self) -> float:
+        """Return by what fraction the job may differ on another seed, after all its steps, or NaN if unknown."""
+        count = len(self._ends_s)
+        if count < max(self._experiment.total_steps, fewest_steps(self._experiment, self._cycle)):
+            return nan
+        return min(1.0, self._fitted().error)
 
     def _is_due(self, count: int) -> bool:
         fewest = fewest_steps(self._experiment, self._cycle)
@@ -122,7 +130,7 @@ class Estimator:
             fit.total_s(total_steps, max(0.0, 1 + each)) for each in (0, -fit.error, fit.error)
         )
         figures = job_figures(self._experiment, steps_s, outside_s, ends_s)
-        return figures | {"num_train_steps": float(len(self._ends_s))}
+        return figures | {"is_estimate": 1.0, "num_train_steps": float(len(self._ends_s))}
 
     def figures(self, simulated: Mapping[str, float]) -> dict[str, float]:
         """Return the metrics that describe the whole job, given those of the simulated steps."""
@@ -145,21 +153,21 @@ class Estimator:
 
 
 def job_figures(
-    experiment: ExperimentConfig, steps_s: float, outside_s: float, ends_s: list[float] | None = None
+    experiment: ExperimentConfig, steps_s: float, outside_s: float, ends_s: Sequence[float]
 ) -> dict[str, float]:
     """Return the metrics of a job's duration.
 
     Args:
         steps_s: The time from the job's start to the end of its last step.
         outside_s: The time of the evaluations before and after that, or NaN if there are none.
-        ends_s: The ends of the interval of `steps_s`, if it is an estimate.
+        ends_s: The ends of the interval of `steps_s`, which are NaN if it has none.
     """
     outside_s = float(np.nan_to_num(outside_s))
-    hours, low, high = ((each + outside_s) / 3600 for each in (steps_s, *(ends_s or (nan, nan))))
+    hours, low, high = ((each + outside_s) / 3600 for each in (steps_s, *ends_s))
     return {
         "job_hours": hours,
         "job_hours_low": low,
         "job_hours_high": high,
         "job_gpu_hours": hours * experiment.cluster.num_gpus,
-        "is_estimate": float(ends_s is not None),
+        "is_estimate": 0.0,
     }

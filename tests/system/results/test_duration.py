@@ -226,3 +226,11 @@ def test_a_pair_of_setups_has_one_gain_and_one_margin_in_every_command(tmp_path)
         _, gain_percent, margin_percent = reported[row.point]
         assert row.low_percent < gain_percent < row.high_percent
         assert row.margin_percent == margin_percent > 0
+
+
+def test_a_job_that_ends_before_its_estimate_has_an_interval_for_other_seeds(monkeypatch):
+    monkeypatch.setattr("sim.runner.estimating.estimator._NARROW", 0.0)
+    found, *others = (summary(JOB | {"total_steps": 60}, seed=seed, estimate=True) for seed in range(4))
+    assert (found["is_estimate"], found["num_train_steps"]) == (0, 60)
+    assert found["job_hours_high"] < 1.2 * found["job_hours"]
+    assert all(found["job_hours_low"] < each["job_hours"] < found["job_hours_high"] for each in others)

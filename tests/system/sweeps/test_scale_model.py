@@ -66,3 +66,13 @@ def test_a_scale_model_says_what_it_is_and_keeps_no_events():
     assert "this is a scale model with 25 %" in str(sim.run(JOB, set={"sim.scale": 4}, record="summary"))
     with pytest.raises(UserError, match=r"sim\.scale: a scale model has no events"):
         sim.run(JOB, set={"sim.scale": 4})
+
+
+def test_a_large_search_confirms_a_clear_gain_on_one_seed_and_all_replicas(tmp_path):
+    job = JOB | {"total_steps": 40, "max_concurrent_rollouts": 16, "seed": 0}
+    found = sim.search(job, candidates=2, steps=4, choices=False, jobs=1, out=tmp_path / "search")
+    winner = found.choices.loc["winner"]
+    assert (winner["num_seeds"], winner["is_estimate"]) == (1, True)
+    assert winner["low_percent"] > winner["gain_percent"] / 2 > 0
+    exact = sim.run(found.directory / "best.yaml", seed=3, estimate=True, record="summary")
+    assert exact.summary["trained_tokens_per_s"] == winner["tokens_per_s"]
