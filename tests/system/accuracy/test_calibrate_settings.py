@@ -11,7 +11,7 @@ import sim
 from libra.config.document import load_document
 from libra.config.schema import ExperimentConfig
 from sim.cli.main import main
-from sim.results._explaining import reruns
+from sim.results._explaining import hints, reruns
 from sim.search.setups import MECHANISMS
 from sim.validation import calibrate_run as module
 from sim.validation.validate import validate
@@ -321,5 +321,6 @@ def test_a_hint_that_leaves_the_fitted_sizes_says_so(fitted, tmp_path):
         json.dumps(alike(tmp_path, 16, 64, base_config=str(fitted / "costs.yaml")))
     )
     result = sim.run(tmp_path / "job.yaml")
-    assert reruns.simulated(result.record, {})[1] == ""
-    assert "outside the sizes" in reruns.simulated(result.record, {"max_concurrent_rollouts": 4})[1]
+    same, smaller = (reruns.rerun(result.record, each) for each in ({}, {"max_concurrent_rollouts": 4}))
+    assert hints._remarks(result.record, same) == []
+    assert hints._remarks(result.record, smaller) == ["outside the sizes that the costs were fitted to"]

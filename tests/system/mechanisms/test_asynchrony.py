@@ -261,7 +261,7 @@ def test_a_row_that_failed_or_was_cut_off_has_no_figures_and_the_others_stay(cho
         ({"ahead": [3], "ages": [1]}, "ahead=.*no value is both within a staleness bound"),
         (
             {"set": {"workload.num_prompts": 20, "workload.num_epochs": 1}},
-            "workload.num_epochs: gives 5 batches, and 2 ahead need 8",
+            "20, but 12 steps train on 48",
         ),
         ({"set": {"train_gpus": 0}}, "train_gpus: 0, so no sample has an age"),
     ],

@@ -112,12 +112,13 @@ def test_every_plot_draws_on_the_callers_axes(sweep, moving):
         if name.startswith("plot_") and name != "plot_curve"  # That needs a setting; see tests/system/study.
         for plot in [getattr(result, name)]
     ]
-    assert len(plots) == 13
+    assert len(plots) == 14
     for name, plot in plots:
         figure = Figure(figsize=(12, 6))
         mine, other = figure.subplots(1, 2)
         assert plot(ax=mine) is figure, name
-        assert (mine.has_data(), other.has_data(), figure.legends) == (True, False, []), name
+        has_data = name != "plot_sources"  # This run has one source, which the plot says in words.
+        assert (mine.has_data(), other.has_data(), figure.legends) == (has_data, False, []), name
         assert png_bytes(figure)
     with pytest.raises(UserError, match="give one matplotlib Axes, or 2 of them"):
         sweep.plot_steps(ax=Figure().subplots(3))
