@@ -61,13 +61,14 @@ class JudgedSweep(SweepData[RunT]):
 
     def judgement(self, first: Arm, second: Arm, metric: str) -> Judgement:
         """Judge the variant `second` against `first` on the seeds that both have finished."""
+        metric = self._metric(metric)
         across, unequal = self._cost_range(first, second, metric), self.unequal_work(first, second, metric)
         pairs = [
             (Measurement.of(mine), Measurement.of(theirs))
             for mine, theirs in self._runs_by_seed(first, second)
         ]
         ends = across and (across.low_percent, across.high_percent)
-        return judge(pairs, self._metric(metric), range_percent=ends, unequal_work=unequal)
+        return judge(pairs, metric, range_percent=ends, unequal_work=unequal)
 
     def _runs_by_seed(self, first: Arm, second: Arm) -> list[tuple[Run, Run]]:
         mine, theirs = (self._arms.get(self._arm_key(point), {}) for point in (first, second))
@@ -134,7 +135,7 @@ class JudgedSweep(SweepData[RunT]):
 
         The result is in percent. It is 0 if the variants use the same costs, as when only their policies differ.
         """
-        return self.judgement(first, second, self._metric(metric)).margin_percent
+        return self.judgement(first, second, metric).margin_percent
 
     def _cost_range(self, first: Arm, second: Arm, metric: str) -> CostRange | None:
         pairs = self._runs_by_seed(first, second)

@@ -68,7 +68,7 @@ def wrong_calls(result):
         required = [each.name for each in parameters if each.default is each.empty]
         right = {key: RIGHT[key] for key in required if key in RIGHT}
         for each in parameters:
-            if each.annotation is not bool:  # Any value is true or false.
+            if each.annotation not in (bool, "bool"):  # Any value is true or false.
                 values = WRONG[1:] if each.name == "out" else WRONG  # Any text names a folder.
                 yield from ((method, right | {each.name: value}) for value in values)
 
