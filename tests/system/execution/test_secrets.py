@@ -153,7 +153,9 @@ def test_an_agent_that_prints_a_variable_leaves_it_in_a_private_log():
 
 
 def test_an_error_that_quotes_the_secret_is_stored_without_it():
-    run = train(TASKS["reward_kwargs"] | {"reward_function": "with_secrets.py:refused"})
+    run = train(
+        TASKS["reward_kwargs"] | {"reward_function": "with_secrets.py:refused"}, "executor.outage_limit_s=1"
+    )
     assert "wrong key <removed>" in f"{run.outcome.error} {run.said}"
     assert_private("run")
 

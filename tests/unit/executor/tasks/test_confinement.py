@@ -260,7 +260,7 @@ def test_without_namespaces_no_code_runs_even_if_the_checks_are_skipped(outside)
         )
         script = scripted.in_turns(call("python", code=code))
         sets = ("executor.sampling.max_new_tokens=400", "policies.recovery.failure_window=4")
-        run = scripted.train(outside, {"kind": "code_agent"}, script, *sets)
+        run = scripted.train(outside, {"kind": "code_agent"}, script, *sets, "executor.outage_limit_s=1")
         server.setblocking(False)
         with pytest.raises(BlockingIOError):
             server.accept()
