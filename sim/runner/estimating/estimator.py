@@ -16,7 +16,7 @@ from sim.runner.estimating.sample import Sample, fewest_steps, period_of
 
 _NARROW: Final = 0.09
 """The half-width of the interval at which an estimate is reliable, as a fraction."""
-_USUAL_STEPS: Final = 64
+_USUAL_STEPS: Final = 56
 _USABLE: Final = 0.25
 """From `_USUAL_STEPS` on, an interval of this half-width is accepted, because more steps narrow it only slowly."""
 _CHECK_STEPS: Final = 4

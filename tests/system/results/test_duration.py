@@ -62,7 +62,7 @@ def test_an_estimate_has_the_whole_job_s_figures_from_a_part_of_its_steps(change
         for each in (False, True)
     )
     assert wholes.job_hours.between(founds.job_hours_low, founds.job_hours_high).sum() >= 3
-    assert founds.num_train_steps.max() <= 64
+    assert founds.num_train_steps.max() <= 56
     whole, found = wholes.mean(), founds.mean()
     assert (whole["is_estimate"], found["is_estimate"]) == (0, 1)
     assert whole["job_hours"] == pytest.approx(whole["makespan_s"] / 3600)
