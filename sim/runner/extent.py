@@ -18,7 +18,7 @@ from sim.model.driver import SimDriver, World
 from sim.runner.endings import FINISHED
 from sim.runner.estimating.estimator import Estimator, job_figures
 from sim.runner.estimating.fit import Fit
-from sim.runner.estimating.sample import Sample, reason_for_whole, representative, sample_of
+from sim.runner.estimating.sample import SHORT, Sample, reason_for_whole, representative, sample_of
 from sim.runner.scale_model import scale_model
 
 SCALE_NOTE: Final = "this is a scale model"
@@ -38,6 +38,7 @@ class Extent:
         job: The job to give to the controller.
         world: The backend to simulate.
         stops_early: Whether the simulation ends as soon as it has an estimate.
+        needs_steps: Whether its metrics depend on calls of `on_step`.
 
     Raises:
         UserError: If a scale model is to be recorded in full. Its events are not the job's.
@@ -60,6 +61,8 @@ class Extent:
         self.stops_early = (
             config.estimate and not self._why_whole
         ) or 0 < num_steps < job.experiment.total_steps
+        self._has_interval = config.estimate and not num_steps and self._why_whole in ("", SHORT)
+        self.needs_steps = self.stops_early or self._has_interval
         self._estimator: Estimator | None = None
         if self.stops_early and self._model.share == 1 and self._sample and self._sample.groups:
             self.world = replace(
@@ -81,13 +84,13 @@ class Extent:
         def on_ready() -> None:
             if self.stops_early:
                 driver.stop(EndReason.INTERRUPTED if estimator.problem else EndReason.ESTIMATED)
-            elif estimator.fit and on_estimate:
+            elif estimator.fit and on_estimate and not self._why_whole:
                 on_estimate(
                     describe_duration([estimator.duration()], f"{experiment.total_steps:,} train steps")
                 )
 
         estimator = Estimator(experiment, driver.view, lambda: self._sample, on_ready, self._num_steps)
-        if self.stops_early or (on_estimate and not reason_for_whole(self._whole_job)):
+        if self.needs_steps or (on_estimate and not reason_for_whole(self._whole_job)):
             self._estimator = estimator
 
     def on_step(self, step: Step) -> None:
@@ -122,7 +125,7 @@ class Extent:
         elif reason.value in FINISHED:
             outside_s = simulated["evaluation_outside_s"]
             steps_s = simulated["makespan_s"]
-            error = self._estimator.error_of_whole() if self._estimator and self.stops_early else nan
+            error = self._estimator.error_of_whole() if self._estimator and self._has_interval else nan
             ends_s = [steps_s * (1 - error), steps_s * (1 + error)]
             figures |= job_figures(self._whole_job.experiment, steps_s, outside_s, ends_s)
         return figures | self._model.figures(figures) if self._model.share < 1 else figures

@@ -129,7 +129,7 @@ def simulate(
             record = both(record, log.on_step)
         if _replans(resolved):
             record = both(record, plan_monitor.on_step)
-        record = both(record, extent.on_step if extent.stops_early or on_estimate else None)
+        record = both(record, extent.on_step if extent.needs_steps or on_estimate else None)
         driver = make_driver(extent.job, world, record, on_progress, learnt)
         extent.begin(driver, on_estimate)
         check_reachable(driver.controller.policies)

@@ -66,7 +66,7 @@ class Estimator:
 
     def on_step(self, step: Step) -> None:
         """Note the end of a train step, and estimate the job if that is possible now."""
-        if type(step.event) is not TrainStepFinished or self.fit or self.problem:
+        if type(step.event) is not TrainStepFinished:
             return
         self._ends_s.append(step.now_s)
         if self._is_over:
@@ -83,6 +83,7 @@ class Estimator:
         elif self._is_due(count):
             self._try_to_settle(count)
         if self.fit or self.problem:
+            self._is_over = True
             self._on_ready()
 
     def error_of_whole(self) -> float:

@@ -20,6 +20,8 @@ from libra.workloads.table import Chunk, WorkloadSource
 from sim.model.config import FaultConfig
 from sim.runner._run_checks import history_readers
 
+SHORT: Final = "it is short"
+
 _FEWEST_CYCLES: Final = 3
 _FEWEST_STEPS: Final = 5
 _FEWEST_GROUPS: Final = 128
@@ -69,11 +71,11 @@ def reason_for_whole(job: Resolved) -> str:
     faults, sources = job.private["sim"].faults, job.sources().values() if job.spec.mix else ()
     reasons = {
         "it trains nothing": not experiment.training,
-        "it is short": experiment.total_steps <= 2 * fewest_steps(experiment),
         "it has faults": faults != FaultConfig(),
         "it may change its GPUs": "planning" in job.policies,
         "its lengths drift": isinstance(workload, PresetWorkload) and workload.drift is not None,
         "a source of its mix may change, end or be evaluated": any(map(_varies, sources)),
+        SHORT: experiment.total_steps <= 2 * fewest_steps(experiment),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
 

@@ -228,6 +228,12 @@ def test_a_pair_of_setups_has_one_gain_and_one_margin_in_every_command(tmp_path)
         assert row.margin_percent == margin_percent > 0
 
 
+def test_a_short_job_has_an_interval_if_it_has_the_steps_for_one():
+    few, enough = (summary(JOB | {"total_steps": steps}, estimate=True) for steps in (8, 24))
+    assert (few["is_estimate"], enough["is_estimate"], np.isnan(few["job_hours_high"])) == (0, 0, True)
+    assert enough["job_hours_low"] < enough["job_hours"] < enough["job_hours_high"]
+
+
 def test_a_job_that_ends_before_its_estimate_has_an_interval_for_other_seeds(monkeypatch):
     monkeypatch.setattr("sim.runner.estimating.estimator._NARROW", 0.0)
     found, *others = (summary(JOB | {"total_steps": 60}, seed=seed, estimate=True) for seed in range(4))
