@@ -15,6 +15,8 @@ from libra.core._layouts import AttentionDp
 from libra.core.actions import StartReplica
 from libra.core.errors import UserError
 from libra.core.ids import ActionId, NodeId, ReplicaId, WeightVersion
+from libra.cost.hardware import Model
+from libra.cost.serving.kv_cache import CacheGroups, KvCache
 
 
 class Life:
@@ -25,8 +27,11 @@ class Life:
         turns: The turns in flight, in submission order.
     """
 
-    def __init__(self, plan: ReplicaPlan, max_num_seqs: int, dp: int = 1) -> None:
+    def __init__(
+        self, plan: ReplicaPlan, max_num_seqs: int, dp: int = 1, groups: CacheGroups | None = None
+    ) -> None:
         """Create the state of a stopped replica. `max_num_seqs` applies to each of the `dp` attention ranks."""
+        self._groups = groups
         self.plan = plan
         self.max_num_seqs = dp * max_num_seqs
         self.dp = dp
@@ -45,7 +50,7 @@ class Life:
         self.watch: asyncio.Task[Any] | None = None  # The health check task, also in `tasks`.
         self.hold: asyncio.Task[Any] | None = None  # The latest task that pinned the weight version.
         self.max_model_len = 0
-        self.kv_capacity_tokens = -1
+        self.cache = KvCache(-1)  # Until the engine reports its cache.
 
     def check_start(self, action: StartReplica) -> None:
         """Raise `UserError` if the replica is running or starting, or if `action` changes its TP size or node."""
@@ -62,7 +67,7 @@ class Life:
         if self.going is not None:
             await asyncio.wait({self.going})
 
-    def begin(self, replica: RealReplica, model: ModelInfo) -> None:
+    def begin(self, replica: RealReplica, model: ModelInfo, num_draft_tokens: int) -> None:
         """Attach a newly started, healthy engine and reset the per-engine state."""
         self.replica, self.sleeps, self.paused_for = replica, False, None
         self.loading = asyncio.Lock()
@@ -70,7 +75,7 @@ class Life:
         self.ranks = RankBalancer(self.dp)
         self.tasks = set()
         self.max_model_len = model.max_model_len
-        self.kv_capacity_tokens = model.kv_capacity_tokens
+        self.cache = model.cache.cache(self._groups, num_draft_tokens) if model.cache else KvCache(-1)
 
     def add_task(self, task: "asyncio.Task[Any]") -> None:
         """Register a task to cancel when the replica goes down."""
@@ -86,9 +91,12 @@ class Life:
             self.plan.tp,
             self.plan.node_id,
             self.replica.version,
-            self.kv_capacity_tokens,
+            self.cache.capacity_tokens,
             self.max_num_seqs,
             self.max_model_len,
+            self.cache.state_tokens,
+            self.cache.window_tokens,
+            self.cache.window_fraction,
         )
 
     def end(self) -> tuple[list[Turn], list[ActionId]]:
@@ -113,6 +121,7 @@ class Lives(dict[ReplicaId, Life]):
         plans: The initial replicas.
         gpus: The GPU indices that replicas may use on each node, empty on CPU.
         launches_more: Whether additional replicas can be started.
+        model: The architecture of the served model, if it is known.
 
     Attributes:
         allowed: The current value of `gpus`, which changes as GPUs move between training and rollout
@@ -127,7 +136,9 @@ class Lives(dict[ReplicaId, Life]):
         *,
         launches_more: bool,
         attention_dp: AttentionDp = (),
+        model: Model | None = None,
     ) -> None:
+        self._model = model
         self._max_num_seqs = max_num_seqs
         self._ranks = dict(attention_dp)
         super().__init__((plan.replica_id, self._new_replica_state(plan)) for plan in plans)
@@ -135,7 +146,8 @@ class Lives(dict[ReplicaId, Life]):
         self._launches_more = launches_more
 
     def _new_replica_state(self, plan: ReplicaPlan) -> Life:
-        return Life(plan, self._max_num_seqs, self._ranks.get(plan.tp, 1))
+        groups = CacheGroups(self._model, plan.tp) if self._model else None
+        return Life(plan, self._max_num_seqs, self._ranks.get(plan.tp, 1), groups)
 
     def begin_start(self, action: StartReplica) -> Life:
         """Mark a replica as starting and assign it free GPUs. Raises `UserError` if it cannot start."""

@@ -32,6 +32,7 @@ from libra.core import events as ev
 from libra.core._layouts import AttentionDp, layout_name
 from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId, WeightVersion
+from libra.cost.hardware import Model
 
 
 class VllmEngines:
@@ -71,9 +72,15 @@ class VllmEngines:
         kv_folder: Path | None = None,
         gpus: Sequence[range] = (),
         attention_dp: AttentionDp = (),
+        model: Model | None = None,
     ) -> None:
         self._lives = Lives(
-            plans, gpus, engine.max_num_seqs, launches_more=launcher.launches_more, attention_dp=attention_dp
+            plans,
+            gpus,
+            engine.max_num_seqs,
+            launches_more=launcher.launches_more,
+            attention_dp=attention_dp,
+            model=model,
         )
         self._launcher = launcher
         self._all_started: asyncio.Barrier | None = None
@@ -365,7 +372,7 @@ class VllmEngines:
         return replica, model
 
     def _serve(self, life: Life, replica: RealReplica, model: ModelInfo, action_id: ActionId) -> None:
-        life.begin(replica, model)
+        life.begin(replica, model, self._engine.speculation.most_draft_tokens)
         replica.attempts.passes_elsewhere = partial(self._passes_elsewhere, life)
         life.watch = self._tasks.spawn(self._watch(life, replica))
         life.add_task(life.watch)

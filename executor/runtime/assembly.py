@@ -216,6 +216,7 @@ class RealWorld:
             config=config.engines,
             engine=experiment.heterogeneous_rollout.engine,
             attention_dp=experiment.heterogeneous_rollout.attention_dp,
+            model=experiment.model,
             partial_rollout=experiment.partial_rollout,
             load_deadline_s=config.weight_sync.deadline_s,
             session=session,

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from executor.engines._http.cache_report import CacheReport
 from executor.verl._job import Job
 from executor.verl._link import Answered, Called, Ended, GroupArrived, Key, Message, Reply, Route
 from executor.verl._record import fallback_warning, mark_fallback, say
@@ -36,6 +37,7 @@ from libra.core.ids import (
     Supply,
     ToolStatus,
 )
+from libra.cost.serving.kv_cache import CacheGroups
 from libra.policies.recovery import Recovery
 from libra.record._journal import step_line
 
@@ -265,7 +267,7 @@ class Driver:
         for server in [each for each in self._serving if each not in poll.servers]:
             self._remove_server(server)
         for server in [each for each in poll.servers if each not in self._serving]:
-            self._add_server(server, poll.kv_capacity_tokens.get(server, -1))
+            self._add_server(server, poll.caches.get(server))
         if poll.metrics and self._samples:
             rows = [
                 (self._serving[server], each.num_running, each.num_waiting, each.kv_used_fraction)
@@ -273,20 +275,27 @@ class Driver:
             ]
             self._emit(ev.MetricsSampled(*zip(*rows, strict=True)))
 
-    def _add_server(self, server: str, kv_tokens: int) -> None:
+    def _add_server(self, server: str, report: CacheReport | None) -> None:
         if server not in self._servers:
             self._servers.append(server)
         replica_id = self._serving[server] = ReplicaId(self._servers.index(server))
         rollout = self._experiment.heterogeneous_rollout
         tp = rollout.instances[0].num_gpus
         node_id: Any = replica_id * tp // self._experiment.cluster.gpus_per_node
-        if kv_tokens <= 0:
-            kv_tokens = self._experiment.rollout_costs()[tp].kv_capacity_tokens
+        groups = CacheGroups(self._experiment.model, tp)
+        if report is None:
+            pool_tokens = self._experiment.rollout_costs()[tp].kv_capacity_tokens
+            cache = groups.of_simulated(pool_tokens, self._experiment.block_tokens)
+        else:
+            cache = report.cache(groups, rollout.engine.speculation.most_draft_tokens)
         # Without routing, accept any length, because verl may send requests that Libra does not expect.
         sizes = (
-            kv_tokens,
+            cache.capacity_tokens,
             rollout.instances[0].dp * rollout.engine.max_num_seqs,
             rollout.max_model_len if self._does_route else _ANY_LENGTH,
+            cache.state_tokens,
+            cache.window_tokens,
+            cache.window_fraction,
         )
         self._emit(ev.ReplicaReady(NO_ACTION, replica_id, tp, node_id, self._version, *sizes))
 

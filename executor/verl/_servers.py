@@ -6,7 +6,8 @@ from contextlib import suppress
 from http.client import HTTPException
 from typing import Final, NamedTuple
 
-from executor.engines._http.client import EngineMetrics, kv_capacity_tokens, read_metrics
+from executor.engines._http.cache_report import CacheReport
+from executor.engines._http.client import EngineMetrics, read_cache, read_metrics
 
 _TIMEOUT_S: Final = 2.0
 _WITHOUT_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -17,7 +18,7 @@ class Poll(NamedTuple):
 
     servers: Sequence[str]
     metrics: dict[str, EngineMetrics]
-    kv_capacity_tokens: dict[str, int]
+    caches: dict[str, CacheReport | None]
 
 
 def poll(servers: Sequence[str], *, reads_counters: bool) -> Poll:
@@ -28,5 +29,5 @@ def poll(servers: Sequence[str], *, reads_counters: bool) -> Poll:
             with _WITHOUT_PROXY.open(f"http://{server}/metrics", timeout=_TIMEOUT_S) as response:
                 text = response.read().decode(errors="replace")
             found.metrics[server] = read_metrics(text)
-            found.kv_capacity_tokens[server] = kv_capacity_tokens(text)
+            found.caches[server] = read_cache(text)
     return found

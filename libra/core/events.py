@@ -418,6 +418,10 @@ class ReplicaReady:
     Attributes:
         closes: The id of the `StartReplica` or `WakeReplica`. It is `NO_ACTION` if the replica was up when
             the run began, or a GPU pool shared with other jobs woke it.
+        kv_capacity_tokens: The tokens that the KV cache holds if every attention layer keeps them.
+        kv_state_tokens: The part of that capacity that each sequence takes for its recurrent state.
+        kv_window_tokens: The model's sliding window, or 0.
+        kv_window_fraction: The fraction of a token's cache that is freed when the token leaves that window.
     """
 
     closes: ActionId
@@ -428,6 +432,9 @@ class ReplicaReady:
     kv_capacity_tokens: int
     max_num_seqs: int
     max_model_len: int
+    kv_state_tokens: int = 0
+    kv_window_tokens: int = 0
+    kv_window_fraction: float = 0.0
 
 
 @value

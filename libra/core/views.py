@@ -79,7 +79,17 @@ class ReplicaView(Protocol):
         ...
 
     @property
-    def kv_capacity_tokens(self) -> int: ...
+    def kv_capacity_tokens(self) -> int:
+        """The size of the KV cache, of which each sequence takes `kv_tokens`."""
+        ...
+
+    def kv_tokens(self, context_tokens: int) -> int:
+        """Return how much of `kv_capacity_tokens` a sequence with this context takes.
+
+        That is the context itself, unless the model has a sliding window or recurrent layers.
+        """
+        ...
+
     @property
     def max_num_seqs(self) -> int: ...
     @property

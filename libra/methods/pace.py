@@ -108,9 +108,8 @@ class PaceRouter:
             quarter_s = (steps_s[slow] - steps_s[fast]) / 4
             turn = min(movable, key=lambda each: abs(each[0] * token_s - quarter_s))
             after = [*turns[fast], turn]
-            fits = (
-                sum(size for size, _ in after) <= fast.kv_capacity_tokens and len(after) <= fast.max_num_seqs
-            )
+            kv_tokens = sum(fast.kv_tokens(int(size)) for size, _ in after)
+            fits = kv_tokens <= fast.kv_capacity_tokens and len(after) <= fast.max_num_seqs
             if not fits or self.progress.step_s(fast, after) > steps_s[slow] * (1 - self.tolerance / 8):
                 del steps_s[slow]
                 continue

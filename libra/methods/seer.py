@@ -84,23 +84,23 @@ class Seer:
             rank, trajectory_id = self.queue[0]
             t = view.trajectories.get(trajectory_id)
             if t is not None and t.place is api.Place.READY and rank == self.rank(t):
-                need = t.prompt_tokens + chunk
-                replica_id = self.select(t, need, view)
+                replica_id = self.select(t, t.prompt_tokens + chunk, view)
                 if replica_id is None:
                     return
+                need = view.replicas[replica_id].kv_tokens(t.prompt_tokens + chunk)
                 self.chunks[trajectory_id] = need
                 self.reserved[replica_id] += need
                 yield api.SubmitTurn(trajectory_id, t.turn, replica_id, t.prompt_tokens, 0, "a chunk", chunk)
             heappop(self.queue)
 
-    def select(self, t: api.TrajectoryView, need: int, view: api.ClusterView) -> api.ReplicaId | None:
-        """Return the replica for the next piece of a turn, or None if none has `need` KV tokens free.
+    def select(self, t: api.TrajectoryView, context: int, view: api.ClusterView) -> api.ReplicaId | None:
+        """Return the replica for the next piece of a turn, or None if none has room for `context` tokens.
 
         An empty replica accepts a piece of any size.
         """
         best, most, home = None, -math.inf, view.replicas.get(t.replica_id)
         for r in view.replicas_in(api.ReplicaStatus.READY):
-            reserved = self.reserved[r.replica_id]
+            reserved, need = self.reserved[r.replica_id], r.kv_tokens(context)
             free = r.kv_capacity_tokens - reserved
             score = free + _MOVE_THRESHOLD * need if r is home else free
             if score > most and r.num_turns < r.max_num_seqs and (free >= need or not reserved):

@@ -50,7 +50,7 @@ class KvAwareConfig(AdmissionConfig):
 
 @dataclass(slots=True)
 class _Account:
-    """The context length in tokens of each running and each paused trajectory on one replica."""
+    """The KV cache use in tokens of each running and each paused trajectory on one replica."""
 
     running: dict[TrajectoryId, int] = field(default_factory=dict[TrajectoryId, int])
     paused: dict[TrajectoryId, int] = field(default_factory=dict[TrajectoryId, int])
@@ -108,6 +108,9 @@ class KvBudget:
         account = self._accounts.get(home) or self._accounts.setdefault(home, _Account())
         self._homes[trajectory_id] = home
         tokens = trajectory.prompt_tokens + int(self._output)
+        # All replicas serve one model, so any of them can size a trajectory that has none.
+        if replica := view.replicas.get(home) or next(iter(view.replicas.values()), None):
+            tokens = replica.kv_tokens(tokens)
         if was_paused:
             account.pause(trajectory_id, tokens)
         else:

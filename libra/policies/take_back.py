@@ -265,4 +265,5 @@ def _has_capacity(left: Sequence[ReplicaView], ready: Sequence[ReplicaView], vie
     polled = sum([each.sampled.kv_used_fraction * each.kv_capacity_tokens for each in ready if each.sampled])
     if polled > room or view.count(Place.GENERATING) > sum([each.max_num_seqs for each in left]):
         return False
-    return sum([each.prompt_tokens for each in view.trajectories.values() if each.place in _ACTIVE]) <= room
+    contexts = [each.prompt_tokens for each in view.trajectories.values() if each.place in _ACTIVE]
+    return sum([ready[0].kv_tokens(each) for each in contexts]) <= room

@@ -103,6 +103,7 @@ HIDDEN |= {
     "error",
 }
 HIDDEN |= {"kv_capacity_tokens", "max_num_seqs", "max_model_len", "reason"}
+HIDDEN |= {"kv_state_tokens", "kv_window_tokens", "kv_window_fraction"}
 HIDDEN |= {"num_nodes", "gpus_per_node", "colocated"}
 """Fields that are the same in all stories, or follow from others."""
 

@@ -60,8 +60,8 @@ def recurrent_state(keys, tp):
     return shapes, [number % 4 != 3 for number in range(keys["num_hidden_layers"])]
 
 
-def count_blocks(keys, tp, cache_bytes):
-    """vLLM pads the pages and groups the layers. Only its configuration and the model's class are stand-ins."""
+def recurrent_layers(keys, tp):
+    """vLLM pads the pages of these layers. Only its configuration and the model's class are stand-ins."""
     from vllm.config import CacheConfig, VllmConfig
     from vllm.platforms.interface import Platform
     from vllm.v1 import kv_cache_interface as specs_of
@@ -96,10 +96,15 @@ def count_blocks(keys, tp, cache_bytes):
     state = specs_of.MambaSpec(
         block_size=4096, shapes=shapes, dtypes=dtypes, page_size_padded=cache.mamba_page_size_padded
     )
-    specs = {f"layers.{number}": state if recurs else attention for number, recurs in enumerate(layers)}
-    return cache_bytes // (
-        max(len(each.layer_names) for each in grouped(config, specs)) * attention.page_size_bytes
-    )
+    return config, {
+        f"layers.{number}": state if recurs else attention for number, recurs in enumerate(layers)
+    }
+
+
+def count_blocks(keys, tp, cache_bytes):
+    config, specs = recurrent_layers(keys, tp)
+    page_bytes = next(each for each in specs.values() if not hasattr(each, "shapes")).page_size_bytes
+    return cache_bytes // (max(len(each.layer_names) for each in grouped(config, specs)) * page_bytes)
 
 
 def grouped(config, specs):

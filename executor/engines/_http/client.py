@@ -19,6 +19,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 from pydantic_core import PydanticSerializationError, to_json
 
+from executor.engines._http.cache_report import CacheReport
 from executor.engines._http.features import (
     DERENDER,
     Features,
@@ -92,12 +93,21 @@ def _num_ranks(text: str) -> int:
     return max(1, sum(1 for _ in _samples(text, _FIELDS["kv_used_fraction"])))
 
 
-def kv_capacity_tokens(text: str) -> int:
-    """Return the KV cache capacity in tokens from a Prometheus metrics page, or -1 if it is not reported."""
+def read_cache(text: str) -> CacheReport | None:
+    """Return the KV cache that a Prometheus metrics page reports, if any."""
     for sample in _samples(text, "vllm:cache_config_info"):
+        labels, num_ranks = sample.labels, _num_ranks(text)
         with suppress(KeyError, ValueError):
-            return int(sample.labels["num_gpu_blocks"]) * int(sample.labels["block_size"])
-    return -1
+            pool = int(labels["num_gpu_blocks"]), int(labels["block_size"])
+            # vLLM sums the blocks over the ranks, but not these two.
+            with suppress(KeyError, ValueError):
+                size_tokens, num_seqs = (
+                    int(labels["kv_cache_size_tokens"]),
+                    float(labels["kv_cache_max_concurrency"]),
+                )
+                return CacheReport(*pool, num_ranks * size_tokens, num_ranks * num_seqs)
+            return CacheReport(*pool)
+    return None
 
 
 def _samples(text: str, *names: str) -> Iterator[Sample]:
@@ -383,13 +393,13 @@ class ModelInfo:
     """The model and limits that an engine reports.
 
     Attributes:
-        kv_capacity_tokens: -1 if not reported.
+        cache: None if not reported.
         num_ranks: The number of data-parallel ranks.
     """
 
     name: str
     max_model_len: int
-    kv_capacity_tokens: int
+    cache: CacheReport | None
     num_ranks: int = 1
 
 
@@ -446,7 +456,7 @@ class EngineClient:
             self._model = ModelInfo(
                 name=models[0]["id"],
                 max_model_len=int(models[0].get("max_model_len") or 0),
-                kv_capacity_tokens=kv_capacity_tokens(metrics),
+                cache=read_cache(metrics),
                 num_ranks=_num_ranks(metrics),
             )
         return self._model

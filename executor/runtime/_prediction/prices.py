@@ -110,8 +110,9 @@ class Prices:
         cost, engine = self._replica(tp), self._experiment.heterogeneous_rollout.engine
         context = turn.prompt_tokens + turn.output_tokens // 2
         num_running = max(1, min(round(num_beside), cost.attention_ranks * engine.max_num_seqs))
+        held_tokens = context + self._experiment.model.state_tokens(tp)
         # Turns that exceed the KV cache run in rotation.
-        batch = max(1, min(num_running, cost.kv_capacity_tokens // context))
+        batch = max(1, min(num_running, cost.kv_capacity_tokens // held_tokens))
         if cost.draft_steps:
             token_s = cost.draft_steps[min(batch, len(cost.draft_steps) - 1)].token_s(batch * context)
         else:

@@ -183,6 +183,9 @@ class Replica:
 
     __slots__ = (
         "kv_capacity_tokens",
+        "kv_state_tokens",
+        "kv_window_fraction",
+        "kv_window_tokens",
         "loading",
         "max_model_len",
         "max_num_seqs",
@@ -209,6 +212,9 @@ class Replica:
         self.weight_version: WeightVersion = WeightVersion(0)
         self.loading = False
         self.kv_capacity_tokens = 0
+        self.kv_state_tokens = 0
+        self.kv_window_tokens = 0
+        self.kv_window_fraction = 0.0
         self.max_num_seqs = 0
         self.max_model_len = 0
         self.num_turns = 0
@@ -217,6 +223,11 @@ class Replica:
         self.peer_resident = 0
         self.peer_turns = 0
         self.sampled: SampledMetrics | None = None
+
+    def kv_tokens(self, context_tokens: int) -> int:
+        """Return how much of `kv_capacity_tokens` a sequence with this context takes."""
+        freed = int(self.kv_window_fraction * max(0, context_tokens - self.kv_window_tokens))
+        return context_tokens - freed + self.kv_state_tokens
 
 
 class Trainer:

@@ -128,6 +128,9 @@ def replica_ready(state: ClusterState, event: ReplicaReady) -> None:
         raise InvariantViolation(4, f"replica {event.replica_id} starts with unpublished weights")
     state.set_version(replica, event.weight_version)
     replica.kv_capacity_tokens = event.kv_capacity_tokens
+    replica.kv_state_tokens = event.kv_state_tokens
+    replica.kv_window_tokens = event.kv_window_tokens
+    replica.kv_window_fraction = event.kv_window_fraction
     replica.max_num_seqs = event.max_num_seqs
     replica.max_model_len = event.max_model_len
     state.set_status(replica, ReplicaStatus.READY)

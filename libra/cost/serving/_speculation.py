@@ -212,6 +212,11 @@ class SpeculationConfig:
         given = (length for _, _, length in self.num_speculative_tokens_per_batch_size)
         return max(1, min(self.num_speculative_tokens, max(given, default=_MAX_AUTO_DRAFT_TOKENS)))
 
+    @property
+    def most_draft_tokens(self) -> int:
+        """The maximum draft length, or 0 if speculation is off."""
+        return self.longest if self.enabled else 0
+
     def accepted(self, length: int) -> float:
         """Return the mean accepted tokens per step at this draft length."""
         if self.is_trained and not self.acceptance.accepted_tokens:

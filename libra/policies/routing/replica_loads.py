@@ -27,7 +27,7 @@ import numpy.typing as npt
 
 from libra.core import events as ev
 from libra.core.ids import ReplicaId, ReplicaStatus, TrajectoryId
-from libra.core.views import ClusterView
+from libra.core.views import ClusterView, ReplicaView
 from libra.cost.serving.step_time import ReplicaCost
 
 Floats = npt.NDArray[np.float64]
@@ -79,6 +79,7 @@ class ReplicaLoads:
         self.ids: list[ReplicaId] = []
         self.index: dict[ReplicaId, int] = {}
         self._costs = costs
+        self._replicas: dict[int, ReplicaView] = {}  # Those that have been ready, by index.
         self._state: Floats = np.zeros((14, 0))
         self.all_open = True
         self._stale: set[int] = set()  # The indices whose step time must be recomputed.
@@ -139,6 +140,12 @@ class ReplicaLoads:
         for index in self._stale:
             cost, num = self._coefficients[index], self.num.item(index) + self._peers.item(index)
             self._held_tokens[index] = held = self.context_tokens.item(index) + self._peer_tokens.item(index)
+            if (replica := self._replicas.get(index)) is not None:
+                # With a sliding window or a recurrent state, a token's cache use depends on the context.
+                mean = max(1, int(held / num)) if num and held else max(1, replica.max_model_len)
+                self._per_capacity[index] = (
+                    replica.kv_tokens(mean) / mean / max(1, replica.kv_capacity_tokens)
+                )
             per_seq_limit = self._per_seq_limit.item(index)
             crowded = max(1.0, held * self._per_capacity.item(index), num * per_seq_limit)
             fixed_s = cost.decode_base_s + cost.decode_per_seq_s * num
@@ -216,7 +223,7 @@ class ReplicaLoads:
             ready = replica.status is ReplicaStatus.READY
             self.closed[index] = 0.0 if ready else np.inf
             if ready:
-                self._per_capacity[index] = 1.0 / max(1, replica.kv_capacity_tokens)
+                self._replicas[index] = replica
                 self._per_seq_limit[index] = 1.0 / max(1, replica.max_num_seqs)
         self.all_open = not self.closed.any()
         self._stale = set(range(len(self.ids)))

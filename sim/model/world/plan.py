@@ -6,6 +6,7 @@ from typing import Protocol, TypeAlias
 
 from libra.core.events import ReplicaReady
 from libra.core.ids import ActionId, NodeId, ReplicaId, WeightVersion
+from libra.cost.serving.kv_cache import KvCache
 from libra.cost.training._shared_prompts import Group
 from libra.cost.transitions import JoinTime
 from sim.model.engine.cost import CostTable
@@ -21,6 +22,7 @@ class ReplicaPlan:
         start_t: Ticks from starting to being ready.
         sleep_t: Ticks to free its GPUs for a colocated trainer.
         wake_t: Ticks to resume serving with new weights.
+        cache: The KV cache as policies see it. By default, it is the engine's blocks, with no state or window.
     """
 
     replica_id: ReplicaId
@@ -33,19 +35,24 @@ class ReplicaPlan:
     start_t: int
     sleep_t: int = 0
     wake_t: int = 0
+    cache: KvCache | None = None
 
     def ready(self, closes: ActionId, version: WeightVersion) -> ReplicaReady:
         """Build the `ReplicaReady` event that completes action `closes` with the given weight version."""
         spec = self.spec
+        cache = self.cache or KvCache(spec.num_blocks * spec.block_size)
         return ReplicaReady(
             closes,
             self.replica_id,
             self.tp,
             self.node_id,
             version,
-            spec.num_blocks * spec.block_size,
+            cache.capacity_tokens,
             spec.max_num_seqs,
             spec.max_model_len,
+            cache.state_tokens,
+            cache.window_tokens,
+            cache.window_fraction,
         )
 
 

@@ -182,7 +182,11 @@ def test_weights_are_received_under_their_names_and_stamped():
 def test_what_an_engine_is_and_counts():
     async def test(server: FakeServer, client: EngineClient) -> None:
         model = await client.model_info()
-        assert (model.name, model.max_model_len, model.kv_capacity_tokens) == ("fake", 4096, 65536)
+        assert (model.name, model.max_model_len, model.cache.cache(None).capacity_tokens) == (
+            "fake",
+            4096,
+            65536,
+        )
         server.engine.hold(1)
         tasks = [asyncio.create_task(client.generate(GenerateRequest(str(i), PROMPT, 100))) for i in range(3)]
         await spin(lambda: server.engine.num_generated == 2)

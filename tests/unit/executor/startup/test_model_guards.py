@@ -116,7 +116,7 @@ class Sides:
         return [np.full(len(sample.tokens), -4.0 if trial_adapter else -1.0) for sample in samples]
 
     async def model_info(self):
-        return ModelInfo("model", 4096, -1)
+        return ModelInfo("model", 4096, None)
 
     async def score(self, tokens):
         if self.error == "dead":
