@@ -22,7 +22,7 @@ _GROUPS_PER_REPLICA: Final = 16
 """The limit of verl's fully asynchronous mode on the groups in flight."""
 _SYNCS: Final = {None: (1, 1), "one_step": (2, 2), "fully_async": (2, 4), "areal": (4, 6)}
 """By rule, the weight syncs that are simulated before the timing starts, and those that are timed."""
-_OWN_TIMES: Final = ("step_s", "generation_s", "tokens_per_s")
+_OWN_TIMES: Final = ("step_s", "training_s")
 
 
 def facts_of(name: str, runs: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
@@ -89,15 +89,14 @@ class PublishedRun:
         lengths = steps.response_lengths(batch, group_size, facts["mean_response"], facts["max_response"])
         warm_up, timed = _SYNCS[facts.get("rule")]
         # Every batch has the same lengths, so that few steps give a steady time.
-        outputs = np.tile(lengths, warm_up + timed + int(facts.get("ahead", 1)) + 2)
+        outputs = np.tile(lengths, warm_up + timed + min(int(facts.get("ahead", 1)), timed) + 2)
         job |= _asynchrony(facts, job) | {"workload": turn_table(folder, prompt, outputs, group_size)}
         job["heterogeneous_rollout"]["scheduling"]["max_queue_length"] = job["max_concurrent_rollouts"]
         interval = job.get("sync_interval", 1)
         job["total_steps"] = interval * (warm_up + timed)
         job["policies"] = {"admission": {"beyond_last_step": True}}
         job["sim"]["max_sim_s"] = 10**6
-        measured_s = facts.get("step_s") or facts["batch"] * facts["mean_response"] / facts["tokens_per_s"]
-        return cls(job, measured_s, interval * timed)
+        return cls(job, facts["step_s"], interval * timed)
 
     def step_s(self, run: Any) -> float:
         """Return the steady time between two weight syncs in a simulation of the job."""

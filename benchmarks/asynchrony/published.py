@@ -1,10 +1,9 @@
-"""Simulate the speed-ups that verl publishes for its fully asynchronous mode.
+"""Simulate the speed-ups from asynchrony that verl, AReaL and slime publish.
 
-    python -m benchmarks.asynchrony.published [--publish]
+    python -m benchmarks.asynchrony.published [--publish | --fit]
 
-The source is docs/advance/fully_async.md of verl at 1dda039b9: Qwen2.5-Math-7B on 128 H20, with four updates between
-two weight syncs. A quarter of its GPUs and batch is simulated. It gives no lengths, so they are those of
-`benchmarks.published`, with a mean that matches its training time. The exit status is 1 if an error exceeds 10 %.
+The runs are in `benchmarks/data/asynchrony_ratios.yaml`. The exit status is 1 if the median error exceeds 15 %, or if
+the ranges cover fewer than four in five ratios. `--fit` prints the `host_per_step_s` of the frameworks' profiles.
 """
 
 import argparse
@@ -12,94 +11,170 @@ import logging
 import sys
 import tempfile
 import warnings
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Final
+from statistics import median
+from typing import Any, Final, NamedTuple
+
+import yaml
 
 import sim
-from benchmarks._results.store import SIMULATOR, Result, hashes, publish
-from benchmarks._results.wording import percent, signed
-from benchmarks.published import steps
-from benchmarks.published.rows import Row, turn_table
+from benchmarks._results.store import ROOT, SIMULATOR, Result, hashes, publish
+from benchmarks._results.wording import percent, signed, with_interval
+from benchmarks.asynchrony._published_runs import PublishedRun, facts_of
+from benchmarks.frameworks import advice_sources
+from benchmarks.frameworks.advice_fit import Predictor
+from libra._frameworks.fitted import COSTS
+from sim.results._cost_range import CostRange, Effect
 
-PUBLISHED_S: Final = {0.0: 231.34, 0.1: 171.3, 0.5: 150.63}
-"""Seconds between two weight syncs, by `staleness_threshold`."""
-MOST_ERROR: Final = 0.1
-_UPDATES: Final = 4
-_STEPS: Final = 32
-_WARM_UP_STEPS: Final = 12
-_MEAN_TOKENS: Final = 1100
-_PROMPT_TOKENS: Final = 100
-_JOB: Final = {
-    "framework": "verl",
-    "trainer": "FSDP2",
-    "model": "Qwen2.5-Math-7B",
-    "gpu": "H20",
-    "gpus": 32,
-    "placement": "split",
-    "batch": 512,
-    "mini_batch": 128,
-    "samples_per_prompt": 16,
-    "mean_response": _MEAN_TOKENS,
-    "max_response": 28672,
-    "rollout_tp": 4,
-    "reference_model": 0,
-    "old_logprob_pass": 0,
-    "staleness": 0,
-}
-_IN_FLIGHT: Final = 4 * 16 * 16
-"""Each of the four replicas has 16 groups."""
+DATA: Final = "benchmarks/data/asynchrony_ratios.yaml"
+MOST_ERROR: Final = 0.15
+LEAST_COVERED: Final = 0.8
+_FITTED_KEY: Final = "cost.rollout.host_per_step_s"
+_PROBE_S: Final = 0.01
 
 
-def simulated_s(threshold: float, folder: Path) -> float:
-    """Return the steady time between two weight syncs."""
-    job = steps.experiment_of(Row({key: str(value) for key, value in _JOB.items()}), folder)
-    ahead = _UPDATES * (1 + threshold) - 1
-    count, longest = job["batch_size"] * (_STEPS + int(ahead) + 3), int(_JOB["max_response"])
-    lengths = steps.response_lengths(count, job["n_samples"], _MEAN_TOKENS, longest)
-    job["workload"] = turn_table(folder, _PROMPT_TOKENS, lengths, job["n_samples"])
-    settings = {
-        "total_steps": _STEPS,
-        "sync_interval": _UPDATES,
-        "max_batches_ahead": ahead,
-        "max_head_offpolicyness": None,
-        "max_concurrent_rollouts": _IN_FLIGHT,
-        "heterogeneous_rollout.scheduling.max_queue_length": _IN_FLIGHT,
-        "trainer.logits_chunk_tokens": 1024,
-        "sim.max_sim_s": 10**6,
-    }
-    finished_s = sim.run(job, set=settings).train_steps["finished_s"].to_numpy()
-    return _UPDATES * float(finished_s[-1] - finished_s[_WARM_UP_STEPS - 1]) / (_STEPS - _WARM_UP_STEPS)
+class Ratio(NamedTuple):
+    """A published speed-up and its prediction.
+
+    Attributes:
+        unfitted: The prediction without the profile's `host_per_step_s`.
+    """
+
+    name: str
+    published: float
+    simulated: float
+    low: float
+    high: float
+    unfitted: float
+
+    @property
+    def error(self) -> float:
+        """The prediction's relative error."""
+        return self.simulated / self.published - 1
+
+    @property
+    def is_covered(self) -> bool:
+        """Whether the published speed-up lies in the predicted range."""
+        return self.low <= self.published <= self.high
+
+
+class _Arm(NamedTuple):
+    measured_s: float
+    simulated_s: float
+    unfitted_s: float
+    effects: list[Effect]
+
+
+def _arm(facts: Mapping[str, Any]) -> _Arm:
+    with tempfile.TemporaryDirectory() as folder:
+        published = PublishedRun.of(facts, Path(folder))
+        run, unfitted = sim.run(published.job), sim.run(published.job, set={_FITTED_KEY: 0})
+        return _Arm(
+            published.measured_s, published.step_s(run), published.step_s(unfitted), published.effects(run)
+        )
+
+
+def _simulated(data: Mapping[str, Any]) -> Iterator[Ratio]:
+    arms = {name: _arm(facts_of(name, data["runs"])) for name in data["runs"]}
+    for first, second, name in data["ratios"]:
+        baseline, arm = arms[first], arms[second]
+        ratio = baseline.simulated_s / arm.simulated_s
+        found = CostRange.of(ratio, baseline.effects, arm.effects, of_policy=True)
+        ends = 1 + found.low_percent / 100, 1 + found.high_percent / 100
+        yield Ratio(
+            name, baseline.measured_s / arm.measured_s, ratio, *ends, baseline.unfitted_s / arm.unfitted_s
+        )
+
+
+def _advised(data: Mapping[str, Any]) -> Iterator[Ratio]:
+    scripts = yaml.safe_load(advice_sources.DATA.read_text())
+    runs = {run.name: run for each in scripts["sources"] for run in advice_sources.runs_of(each, scripts)}
+    for first, second, name in data["advised"]:
+        with tempfile.TemporaryDirectory() as folder:
+            baseline, arm = (
+                Predictor(runs[each], Path(tempfile.mkdtemp(dir=folder))) for each in (first, second)
+            )
+            baseline_s, arm_s = (float(each.seconds(dict(COSTS))[0][0]) for each in (baseline, arm))
+        fastest, slowest = baseline.evidence.ratio_range(arm_s / baseline_s)
+        published = runs[first].measured_s["step"] / runs[second].measured_s["step"]
+        yield Ratio(name, published, baseline_s / arm_s, 1 / slowest, 1 / fastest, baseline_s / arm_s)
+
+
+def fitted_host_s(data: Mapping[str, Any]) -> dict[str, float]:
+    """Return each profile's `host_per_step_s`, by least squares on the relative errors of its baselines.
+
+    Where a run's training time is published, only the rest of its step counts.
+    """
+    points: dict[str, list[tuple[float, float]]] = {}
+    for name in dict.fromkeys(first for first, *_ in data["ratios"]):
+        facts = facts_of(name, data["runs"])
+        with tempfile.TemporaryDirectory() as folder:
+            published = PublishedRun.of(facts, Path(folder))
+            plain, probed = (sim.run(published.job, set={_FITTED_KEY: each}) for each in (0, _PROBE_S))
+        measured_s, simulated_s = published.measured_s, published.step_s(plain)
+        slope = (published.step_s(probed) - simulated_s) / _PROBE_S
+        if "training_s" in facts:
+            last = plain.train_steps.iloc[-1]
+            measured_s, simulated_s = (
+                measured_s - facts["training_s"],
+                simulated_s - (last.finished_s - last.started_s),
+            )
+        own = points.setdefault(published.job["cost"]["profile"], [])
+        own.append((slope / measured_s, 1 - simulated_s / measured_s))
+    return {name: sum(x * y for x, y in own) / sum(x * x for x, _ in own) for name, own in points.items()}
+
+
+def _result(ratios: list[Ratio]) -> Result:
+    rows = [
+        [
+            each.name,
+            f"{each.published:.2f}",
+            with_interval(each.simulated, each.low, each.high),
+            signed(each.error),
+            signed(each.unfitted / each.published - 1),
+        ]
+        for each in ratios
+    ]
+    head = ["Comparison", "Published", "Simulated (range)", "Error", "Error without the fitted time"]
+    scripts = ["benchmarks/asynchrony/published.py", "benchmarks/asynchrony/_published_runs.py"]
+    return Result(
+        "published_asynchrony",
+        command="python -m benchmarks.asynchrony.published",
+        hardware="The runs are others'. Libra simulates a half to a twelfth of the larger runs' GPUs and batches.",
+        inputs=hashes([DATA, *scripts, "benchmarks/published/steps.py", *SIMULATOR]),
+        differences=[f"`{DATA}` has each run's settings."],
+        values={
+            "error": percent(median(abs(each.error) for each in ratios)),
+            "unfitted_error": percent(median(abs(each.unfitted / each.published - 1) for each in ratios)),
+            "worst": signed(max((each.error for each in ratios), key=abs)),
+            "covered": f"{sum(each.is_covered for each in ratios)} of {len(ratios)}",
+            "too_low": str(sum(each.error < 0 for each in ratios)),
+        },
+        tables={"speedups": [head, *rows]},
+    )
 
 
 def main() -> int:
-    """Print each speed-up over a threshold of 0."""
+    """Print each published speed-up beside its prediction."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--publish", action="store_true", help="also replace the study's result file")
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument("--publish", action="store_true", help="also replace the study's result file")
+    choice.add_argument("--fit", action="store_true", help="only fit the profiles to the baselines")
     args = parser.parse_args()
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore")
-    with tempfile.TemporaryDirectory() as folder:
-        found_s = {threshold: simulated_s(threshold, Path(folder)) for threshold in PUBLISHED_S}
-    errors: list[float] = []
-    table = [["`staleness_threshold`", "Published speed-up", "Simulated", "Error"]]
-    for threshold in filter(None, PUBLISHED_S):
-        published, simulated = (times[0.0] / times[threshold] for times in (PUBLISHED_S, found_s))
-        errors.append(simulated / published - 1)
-        table.append([str(threshold), f"{published:.2f}", f"{simulated:.2f}", signed(errors[-1])])
-    worst = max(map(abs, errors))
-    result = Result(
-        "verl_asynchrony",
-        command="python -m benchmarks.asynchrony.published",
-        hardware="verl measured Qwen2.5-Math-7B on 128 H20. A quarter of those GPUs and of the batch is simulated.",
-        inputs=hashes(["benchmarks/asynchrony/published.py", "benchmarks/published/steps.py", *SIMULATOR]),
-        differences=["The arms differ in `max_batches_ahead`, and the baseline has a threshold of 0."],
-        values={"error": percent(worst)},
-        tables={"speedups": table},
-    )
-    print(result)
+    data = yaml.safe_load((ROOT / DATA).read_text())
+    if args.fit:
+        for profile, seconds in fitted_host_s(data).items():
+            print(f"{profile}: {_FITTED_KEY}: {seconds:.2g}")
+        return 0
+    ratios = [*_simulated(data), *_advised(data)]
+    print(result := _result(ratios))
     if args.publish:
         publish(result)
-    return int(worst > MOST_ERROR)
+    is_close = median(abs(each.error) for each in ratios) <= MOST_ERROR
+    return int(not is_close or sum(each.is_covered for each in ratios) < LEAST_COVERED * len(ratios))
 
 
 if __name__ == "__main__":

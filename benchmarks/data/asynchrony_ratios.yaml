@@ -1,55 +1,56 @@
 # Published runs with and without asynchrony, which `python -m benchmarks.asynchrony.published` scores. The figures are their
 # authors'. A run has the columns of benchmarks/published/README.md, or is `like` another, and has these further keys:
 #
-# step_s: the published time between two weight syncs. tokens_per_s: the published throughput, where there is no time.
+# step_s: the published time between two weight syncs.
+# training_s: the published time of the update and the log-probs.
 # scale: the GPUs and the batch are divided by this, which keeps each engine's load.
 # rule: how rollout runs ahead, with `ahead` as the framework's own number (docs/reference/asynchrony.md). None is on-policy.
 #
 # No source gives lengths. For verl, a job's mean response is the one at which the simulated training time of its
-# asynchronous run is the published one. For AReaL, it is assumed.
+# asynchronous run is the published one.
 runs:
   # docs/advance/fully_async.md of verl-project/verl at 1dda039b9, with the scripts beside that recipe.
   verl-128: {
-    framework: verl, trainer: FSDP2, model: Qwen2.5-Math-7B, gpu: H20, gpus: 128, placement: colocated, batch: 8192,
+    framework: verl 0.6, trainer: FSDP2, model: Qwen2.5-Math-7B, gpu: H20, gpus: 128, placement: colocated, batch: 8192,
     mini_batch: 512, samples_per_prompt: 16, mean_response: 1100, max_response: 28672, rollout_tp: 4, reference_model: 0,
-    scale: 8, step_s: 356.3, generation_s: 177.85}
+    scale: 8, step_s: 356.3, training_s: 167.73}
   verl-128-0: {like: verl-128, placement: split, old_logprob_pass: 0, rule: fully_async, ahead: 0, step_s: 231.34}
   verl-128-0.1: {like: verl-128-0, ahead: 0.1, step_s: 171.3}
   verl-128-0.3: {like: verl-128-0, ahead: 0.3, step_s: 146.11}
   verl-128-0.5: {like: verl-128-0, ahead: 0.5, step_s: 150.63}
-  verl-64: {like: verl-128, gpus: 64, step_s: 365.28, generation_s: 150.72}
+  verl-64: {like: verl-128, gpus: 64, step_s: 365.28, training_s: 203.67}
   verl-64-0.5: {like: verl-128-0.5, gpus: 64, step_s: 189.26}
-  verl-32: {like: verl-128, gpus: 32, scale: 4, step_s: 790.1, generation_s: 357.41}
+  verl-32: {like: verl-128, gpus: 32, scale: 4, step_s: 790.1, training_s: 377.51}
   verl-32-0.5: {like: verl-128-0.5, gpus: 32, scale: 4, step_s: 294.77}
   verl-30b: {
     like: verl-128, trainer: Megatron, model: Qwen3-30B-A3B, mini_batch: 2048, mean_response: 1150, max_response: 8192,
     train_tp: 2, train_cp: 2, train_ep: 8, reference_model: 1, gpu_memory_utilization: 0.7, enforce_eager: 1, scale: 4,
-    step_s: 497.89, generation_s: 348.05}
+    step_s: 497.89, training_s: 135.86}
   verl-30b-0.5: {
     like: verl-30b, placement: split, train_gpus: 32, old_logprob_pass: 0, rule: fully_async, ahead: 0.5, step_s: 282.75}
   # Its tool calls are not described, so it is simulated as single turns.
   retool: {
     like: verl-128, model: Qwen2.5-7B, gpus: 32, batch: 1024, mini_batch: 256, mean_response: 4000, max_response: 16384,
-    scale: 1, step_s: 375.47, generation_s: 228.03}
+    scale: 1, step_s: 375.47, training_s: 147.03}
   retool-1: {like: retool, placement: split, old_logprob_pass: 0, rule: fully_async, ahead: 1, step_s: 221.36}
   # docs/advance/one_step_off.md there. At this scale, Megatron's trainer has no room for the scripts' PP 2.
   fsdp: {
     like: verl-128, gpus: 16, batch: 6144, mini_batch: 384, samples_per_prompt: 12, mean_response: 1000,
-    max_response: 20480, rollout_tp: 2, scale: 2, step_s: 749, generation_s: 247}
+    max_response: 20480, rollout_tp: 2, scale: 2, step_s: 749, training_s: 374}
   fsdp-1: {like: fsdp, placement: split, train_gpus: 12, rule: one_step, step_s: 520}
   megatron: {
     like: fsdp, trainer: Megatron, train_tp: 2, batch: 8192, mini_batch: 512, samples_per_prompt: 16, mean_response: 1000,
-    max_response: 8192, step_s: 699, generation_s: 162}
+    max_response: 8192, step_s: 699, training_s: 463}
   megatron-1: {
     like: megatron, batch: 6144, mini_batch: 384, samples_per_prompt: 12, placement: split, train_gpus: 12, rule: one_step,
     step_s: 566}
   # Table 1 of arXiv 2505.24298, as hours over steps. The synchronous layouts are those of examples/configs in
   # inclusionAI/AReaL at v0.3.0, and the others those of its benchmark. The 14B model's are assumed.
   areal-1.5b: {
-    framework: AReaL, trainer: Megatron, model: DeepSeek-R1-Distill-Qwen-1.5B, gpu: H800, gpus: 128, placement: split,
-    batch: 8192, mini_batch: 2048, samples_per_prompt: 16, mean_response: 9000, max_response: 27648, train_pp: 2,
+    framework: AReaL 0.3, trainer: Megatron, model: DeepSeek-R1-Distill-Qwen-1.5B, gpu: H800, gpus: 128, placement: split,
+    batch: 8192, mini_batch: 2048, samples_per_prompt: 16, mean_response: 9170, max_response: 27648, train_pp: 2,
     rollout_tp: 1, reference_model: 0, old_logprob_pass: 0, recompute: full, scale: 8, step_s: 590}
-  areal-1.5b-8: {like: areal-1.5b, train_gpus: 32, old_logprob_pass: 1, rule: areal, ahead: 8, step_s: 213}
+  areal-4: {like: areal-1.5b, train_gpus: 32, old_logprob_pass: 1, rule: areal, ahead: 4, step_s: 213}
   areal-7b: {like: areal-1.5b, model: DeepSeek-R1-Distill-Qwen-7B, gpus: 192, gpu_memory_utilization: 0.7, scale: 12, step_s: 831}
   areal-7b-8: {like: areal-7b, train_gpus: 48, train_pp: 4, old_logprob_pass: 1, rule: areal, ahead: 8, step_s: 366}
   areal-14b: {like: areal-7b, model: Qwen2.5-14B, gpus: 256, train_tp: 2, train_pp: 4, rollout_tp: 4, scale: 8, step_s: 2196}
@@ -59,14 +60,13 @@ runs:
     step_s: 3066}
   areal-32b-4: {
     like: areal-32b, train_gpus: 96, train_tp: 2, train_pp: 8, old_logprob_pass: 1, rule: areal, ahead: 4, step_s: 1866}
-  # Its figure 5c. The limit of 8,192 tokens is from blog/AReaL_v0_3.md, and the GPUs are assumed to be those of table 1.
-  areal-0: {like: areal-1.5b, train_gpus: 32, mean_response: 4500, max_response: 8192, tokens_per_s: 128700}
-  areal-1: {like: areal-0, old_logprob_pass: 1, rule: areal, ahead: 1, tokens_per_s: 269300}
-  areal-2: {like: areal-1, ahead: 2, tokens_per_s: 356600}
-  areal-4: {like: areal-1, ahead: 4, tokens_per_s: 356600}
-  areal-8: {like: areal-1, ahead: 8, tokens_per_s: 371700}
-  areal-16: {like: areal-1, ahead: 16, tokens_per_s: 382400}
-  areal-any: {like: areal-1, ahead: 32, tokens_per_s: 396800}
+  # Its figure 5c has the 1.5B runs of table 1: two of its runs have the same ratio, and the same scores on four benchmarks.
+  # So the hours times the throughput give the mean length, which is assumed for the larger models too.
+  areal-1: {like: areal-4, ahead: 1, step_s: 282}
+  areal-2: {like: areal-4, ahead: 2, step_s: 213}
+  areal-8: {like: areal-4, ahead: 8, step_s: 204.3}
+  areal-16: {like: areal-4, ahead: 16, step_s: 198.6}
+  areal-any: {like: areal-4, ahead: 32, step_s: 191.4}
 # Each ratio is a baseline, a run, and its name.
 ratios:
 - [verl-32, verl-32-0.5, 'verl, 7B on 32 H20: fully asynchronous over colocated']
@@ -80,16 +80,15 @@ ratios:
 - [retool, retool-1, The same for ReTool on 32 H20]
 - [fsdp, fsdp-1, 'verl, 7B on 16 H20 with FSDP2: one step off over colocated']
 - [megatron, megatron-1, The same with Megatron]
-- [areal-1.5b, areal-1.5b-8, 'AReaL, 1.5B on 128 H800: asynchronous over synchronous']
-- [areal-7b, areal-7b-8, The same for 7B on 192]
+- [areal-7b, areal-7b-8, 'AReaL, 7B on 192 H800: asynchronous over synchronous']
 - [areal-14b, areal-14b-4, The same for 14B on 256]
 - [areal-32b, areal-32b-4, The same for 32B on 384]
-- [areal-0, areal-1, 'AReaL, 1.5B: a staleness of 1 over 0']
-- [areal-0, areal-2, The same with 2]
-- [areal-0, areal-4, The same with 4]
-- [areal-0, areal-8, The same with 8]
-- [areal-0, areal-16, The same with 16]
-- [areal-0, areal-any, The same without a limit]
+- [areal-1.5b, areal-1, 'AReaL, 1.5B on 128 H800: a staleness of 1 over synchronous']
+- [areal-1.5b, areal-2, The same with 2]
+- [areal-1.5b, areal-4, The same with 4]
+- [areal-1.5b, areal-8, The same with 8]
+- [areal-1.5b, areal-16, The same with 16]
+- [areal-1.5b, areal-any, The same without a limit]
 # These runs are in advice_runs.yaml, and `libra advise` predicts them.
 advised:
 - [v1-sync, v1-colocated, "verl's V1 trainer, 35B-A3B on 32 GPUs: asynchronous over synchronous, both colocated"]

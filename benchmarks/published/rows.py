@@ -14,7 +14,14 @@ from libra.core.errors import UserError
 from libra.system.tables.reader import read_table
 
 _T = TypeVar("_T", int, float, str)
-_PROFILES: Final = {"nemo": "nemo_rl", "verl": "verl", "slime": "slime", "vime": "slime", "miles": "slime"}
+_PROFILES: Final = {
+    "nemo": "nemo_rl",
+    "verl": "verl",
+    "slime": "slime",
+    "vime": "slime",
+    "miles": "slime",
+    "areal 0.3": "areal_0.3",
+}
 
 
 class Row:
@@ -64,6 +71,8 @@ class Row:
         framework = self.text("framework", "").lower()
         if version := re.fullmatch(r"nemo.* v?(\d+)\.(\d+)[.\d]*", framework):
             return "nemo_rl_0.8" if (int(version[1]), int(version[2])) >= (0, 8) else "nemo_rl"
+        if re.fullmatch(r"verl v?0\.[56][.\d]*", framework):
+            return "verl_0.6"
         return next((profile for name, profile in _PROFILES.items() if framework.startswith(name)), "generic")
 
 

@@ -126,7 +126,7 @@ def _trainer(row: Row, longest: int) -> dict[str, Any]:
     stage_gpus = row.count("train_gpus") // max(1, sizes["pp"])
     if "train_gpus" in row.assumed and sizes["ep"] > stage_gpus:
         sizes["ep"] = row.assumed["train_ep"] = stage_gpus
-    recompute = row.assume("recompute", "full" if row.profile == "verl" or is_sharded else "none")
+    recompute = row.assume("recompute", "full" if row.profile.startswith("verl") or is_sharded else "none")
     partly = re.fullmatch(r"(\d+) layers", recompute)
     row.assume("mini_batch", row.count("batch"))
     return {f"train_{key}_size": size for key, size in sizes.items()} | {

@@ -1,7 +1,7 @@
 """The `cost` section of an experiment config."""
 
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
 
 from libra.cost.migration import MigrationCostConfig
 from libra.cost.serving.sources import RolloutCostConfig
@@ -19,6 +19,11 @@ _SIZES: Final = (
 )
 
 
+_Profile: TypeAlias = Literal[
+    "areal_0.3", "generic", "libra", "nemo_rl", "nemo_rl_0.8", "slime", "verl", "verl_0.6"
+]
+
+
 @dataclass(frozen=True, slots=True)
 class CostConfig:
     """Settings of the cost models. `python -m sim list costs` shows the source of each default."""
@@ -28,7 +33,7 @@ class CostConfig:
     sync: SyncCostConfig = field(default_factory=SyncCostConfig)
     transition: TransitionCostConfig = field(default_factory=TransitionCostConfig)
     migration: MigrationCostConfig = field(default_factory=MigrationCostConfig)
-    profile: Literal["generic", "libra", "nemo_rl", "nemo_rl_0.8", "slime", "verl"] | None = None
+    profile: _Profile | None = None
     """The RL framework to simulate, which supplies defaults for settings that the job omits. The default is
     `libra`, the executor's own trainer and weight sync.
     """

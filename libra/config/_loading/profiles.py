@@ -11,6 +11,8 @@ VERSIONS: Final = {
     "nemo_rl": "fitted to NeMo RL 0.3 to 0.6",
     "nemo_rl_0.8": "checked against NeMo RL 0.8",
     "verl": "fitted to broadcasts of verl's commit 1dda039b, and to logs of other versions",
+    "verl_0.6": "fitted to on-policy steps of verl 0.5 and 0.6 on H20",
+    "areal_0.3": "fitted to on-policy steps of AReaL 0.3 on H800",
     "slime": "fitted to no version",
 }
 """The framework versions that each profile models. Other versions may be much faster or slower."""

@@ -34,7 +34,7 @@ nemo_rl_0.8:
   cost.train.compute.trainer_efficiency: 0.85
   cost.train.compute.moe_launch_s: 10.4e-3
   cost.train.fixed_s: 5.2
-verl:
+verl: &verl
   # The sync is fitted to nine of verl's published broadcasts, and the last three settings to its logs.
   trainer.implementation: generic
   trainer.reference_offload: true
@@ -47,6 +47,16 @@ verl:
   cost.train.compute.launch_s: 4.3e-3
   cost.train.fixed_s: 0.3
   cost.transition.sleep_weights_s_per_gib: 0.1
+verl_0.6:
+  # Before 0.11, vLLM launches a decode step as one CUDA graph for each layer. The added time is fitted to eight
+  # baselines in verl's documentation, by `python -m benchmarks.asynchrony.published --fit`.
+  <<: *verl
+  cost.rollout.host_per_step_s: 2.8e-3
+areal_0.3:
+  # The added time is fitted to four on-policy runs of AReaL's paper, by the same command. Its cause is unknown.
+  trainer.implementation: generic
+  cost.sync.mode: disk
+  cost.rollout.host_per_step_s: 15.0e-3
 slime:
   # From its design; nothing is fitted. Its SGLang engines overlap scheduling with the GPU, and are priced as vLLM.
   trainer.implementation: generic
