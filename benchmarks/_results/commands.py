@@ -39,7 +39,7 @@ STUDIES: Final = {
     "length_prediction": _resumable("benchmarks.studies length_prediction", _TURNS),
     "routers": Study(("benchmarks.accuracy.cmlfq_authors --publish",)),
     "verl_gains": Study(("benchmarks.frameworks.verl_gains --publish",)),
-    "verl_asynchrony": Study(("benchmarks.asynchrony.published --publish",)),
+    "published_asynchrony": Study(("benchmarks.asynchrony.published --publish",)),
     "advice": Study(("benchmarks.frameworks.advice_runs --publish",)),
     "engines": Study(("benchmarks.engines data/engines --publish",), ("data/engines",)),
     "published_steps": Study(

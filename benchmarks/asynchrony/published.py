@@ -80,7 +80,8 @@ def _simulated(data: Mapping[str, Any]) -> Iterator[Ratio]:
     for first, second, name in data["ratios"]:
         baseline, arm = arms[first], arms[second]
         ratio = baseline.simulated_s / arm.simulated_s
-        found = CostRange.of(ratio, baseline.effects, arm.effects, of_policy=True)
+        end = int("rule" not in facts_of(first, data["runs"]))
+        found = CostRange.of(ratio, baseline.effects, arm.effects, of_policy=True, favoured_end=end)
         ends = 1 + found.low_percent / 100, 1 + found.high_percent / 100
         yield Ratio(
             name, baseline.measured_s / arm.measured_s, ratio, *ends, baseline.unfitted_s / arm.unfitted_s
@@ -96,7 +97,7 @@ def _advised(data: Mapping[str, Any]) -> Iterator[Ratio]:
                 Predictor(runs[each], Path(tempfile.mkdtemp(dir=folder))) for each in (first, second)
             )
             baseline_s, arm_s = (float(each.seconds(dict(COSTS))[0][0]) for each in (baseline, arm))
-        fastest, slowest = baseline.evidence.ratio_range(arm_s / baseline_s)
+        fastest, slowest = baseline.evidence.ratio_range(arm_s / baseline_s, adds_asynchrony=True)
         published = runs[first].measured_s["step"] / runs[second].measured_s["step"]
         yield Ratio(name, published, baseline_s / arm_s, 1 / slowest, 1 / fastest, baseline_s / arm_s)
 
@@ -125,7 +126,7 @@ def fitted_host_s(data: Mapping[str, Any]) -> dict[str, float]:
     return {name: sum(x * y for x, y in own) / sum(x * x for x, _ in own) for name, own in points.items()}
 
 
-def _result(ratios: list[Ratio]) -> Result:
+def _result(ratios: list[Ratio], num_verl: int) -> Result:
     rows = [
         [
             each.name,
@@ -149,7 +150,7 @@ def _result(ratios: list[Ratio]) -> Result:
             "unfitted_error": percent(median(abs(each.unfitted / each.published - 1) for each in ratios)),
             "worst": signed(max((each.error for each in ratios), key=abs)),
             "covered": f"{sum(each.is_covered for each in ratios)} of {len(ratios)}",
-            "too_low": str(sum(each.error < 0 for each in ratios)),
+            "verl_error": percent(median(abs(each.error) for each in ratios[:num_verl])),
         },
         tables={"speedups": [head, *rows]},
     )
@@ -170,7 +171,10 @@ def main() -> int:
             print(f"{profile}: {_FITTED_KEY}: {seconds:.2g}")
         return 0
     ratios = [*_simulated(data), *_advised(data)]
-    print(result := _result(ratios))
+    num_verl = sum(
+        facts_of(first, data["runs"])["framework"].startswith("verl") for first, *_ in data["ratios"]
+    )
+    print(result := _result(ratios, num_verl))
     if args.publish:
         publish(result)
     is_close = median(abs(each.error) for each in ratios) <= MOST_ERROR

@@ -553,7 +553,8 @@ class RealWorld:
             schedule=self._schedule,
             overlong=config.overlong,
         )
-        shared = tokens, self.store, progress, self.driver.emit, self.driver.spawn
+        emit = self._emit_after_drain if self._plan.resolved.experiment.drain_interval else self.driver.emit
+        shared = tokens, self.store, progress, emit, self.driver.spawn
         ports = [adapter(each, *shared) for each in parts_of(self._plan.environment).values()]
         for port in ports:
             port.stepper.shares_problems = self._folder.sampling.shares_problems
@@ -629,6 +630,14 @@ class RealWorld:
         most = getattr(self._plan.resolved.policies["recovery"].config, "max_turn_failures", 1)
         trajectory = self.controller.view.trajectories.get(trajectory_id)
         return trajectory is not None and trajectory.num_failures + 1 >= most
+
+    def _emit_after_drain(self, event: ev.Event) -> None:
+        if self._evaluator:
+            self._evaluator.after_drain(
+                self._plan.resolved.experiment.drain_interval, partial(self.driver.emit, event)
+            )
+        else:
+            self.driver.emit(event)
 
     def _on_engine_event(self, event: ev.Event) -> None:
         if self._evaluator and isinstance(event, ev.WeightsLoaded):

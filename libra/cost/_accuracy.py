@@ -81,6 +81,11 @@ decode steps.
 _DP_ATTENTION_BILLIONS: Final = 671
 STEP_PERCENT: Final = 27.0
 """The percentage error of whole training steps on H100 and GB200, including the data used to fit profiles."""
+ASYNCHRONY_FACTOR: Final = 1.5
+"""The factor by which a gain over an on-policy job may exceed its prediction.
+
+It is about the 80th percentile in `benchmarks.asynchrony.published`, where no such gain is overestimated by a tenth.
+"""
 
 
 @dataclass(frozen=True, slots=True)

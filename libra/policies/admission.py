@@ -6,6 +6,7 @@
   which satisfies that staleness bound if groups are consumed oldest first. This is AReaL's rule (arXiv
   2505.24298), applied to whole groups: a started group is always completed, because the trainer may wait for
   it.
+- Drains: with a `drain_interval`, no batch of the next such period starts before its first weights are served.
 - Weight sync: without partial rollout, nothing starts from the publication of new weights until the last
   replica has loaded them.
 """
@@ -106,7 +107,10 @@ class Intake:
         per_step = self.groups_per_step
         due = (view.serving_version - view.first_version + 1) * per_step
         held = view.num_groups_started - view.num_groups_discarded
-        return max(0, due + groups_ahead(batches_ahead(self.config), per_step) - held)
+        ahead = groups_ahead(batches_ahead(self.config), per_step)
+        if interval := getattr(self.config, "drain_interval", 0):
+            ahead = min(ahead, (interval - 1 - view.serving_version % interval) * per_step)
+        return max(0, due + ahead - held)
 
     def groups_unconsumed(self, view: ClusterView) -> int:
         """Return the number of started groups that no train step has consumed yet.
@@ -195,6 +199,7 @@ class AdmissionConfig:
     max_head_offpolicyness: int = 4
     partial_rollout: bool = True
     max_batches_ahead: float | None = field(default=None, kw_only=True)
+    drain_interval: int = field(default=0, kw_only=True)
 
     def __post_init__(self) -> None:
         check_intake(self)

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from libra.cost._accuracy import ASYNCHRONY_FACTOR
 from libra.cost.hardware import Gpu, Model, catalogue_name
 
 Range = tuple[float, float]
@@ -93,11 +94,14 @@ class Evidence:
         high *= _UNMODELLED_FACTOR if any(not _ONLY_FASTER.match(each) for each in self.doubts) else 1
         return low * step_s, high * step_s
 
-    def ratio_range(self, ratio: float) -> Range:
+    def ratio_range(self, ratio: float, *, adds_asynchrony: bool = False) -> Range:
         """Return the prediction interval around a simulated ratio of two step times.
 
         If the job has unmodelled features, the interval also allows for 0.5 to 1.5 times the simulated
         change.
+
+        Args:
+            adds_asynchrony: Whether an asynchronous step is divided by an on-policy one, which lowers the low end.
         """
         low, high = (
             self.measured[1] if self.measured else (100 / (100 + self.margin), (100 + self.margin) / 100)
@@ -106,7 +110,10 @@ class Evidence:
             low, high = 1 / high, 1 / low
         scale = scale_of(ratio) if self.measured else 1.0
         ratios = (ratio**0.5, ratio**1.5) if self.doubts else (ratio,)
-        return low**scale * min(ratios), high**scale * max(ratios)
+        low = low**scale
+        if adds_asynchrony:
+            low = math.exp(-math.hypot(math.log(low), math.log(ASYNCHRONY_FACTOR)))
+        return low * min(ratios), high**scale * max(ratios)
 
 
 def scale_of(ratio: float) -> float:

@@ -185,16 +185,17 @@ class SimDriver:
         merge = partial(merged, max_turns=config.merged_turns, timeout_s=config.call_limit_s)
         # Merging turns already applies the timeout to each original call.
         timeout_s = inf if config.merged_turns else config.call_limit_s
-        self._environment = SimEnvironment(
-            clock, episodes, timeout_s, judge.emit if is_judged else emit, queues
-        )
+        self._evaluator = evaluator = _evaluator(clock, world, config)
+        from_episodes: Emit = judge.emit if is_judged else emit
+        if evaluator and world.evaluation and world.evaluation.drain_interval:
+            from_episodes = partial(evaluator.after_drain, from_episodes)
+        self._environment = SimEnvironment(clock, episodes, timeout_s, from_episodes, queues)
         self._cluster = world.cluster
         self._colocated, self._dedicated = world.colocated, world.dedicated_replicas
         self._train_layout = world.train_layout
         trainer = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s, world.train_shared_s)
         self._prompts = world.group_prompts(controller.view)
         self._trainer = SimTrainer(clock, trainer, emit, world.cluster, self._prompts, controller.view)
-        self._evaluator = evaluator = _evaluator(clock, world, config)
         self.engines = SimEngines(
             clock,
             config.engine,

@@ -8,7 +8,7 @@ from math import nan
 from statistics import fmean
 
 from libra.record.reader import Run
-from sim.results._cost_range import CostRange, Effect, differ_in_policy, effect_of
+from sim.results._cost_range import CostRange, Effect, asynchronous_end, differ_in_policy, effect_of
 from sim.sweeps._cost_sensitivity import Moved, key_of
 
 
@@ -31,8 +31,11 @@ def range_of_pairs(
     before, after = (fmean(run.summary[metric] for run in runs) for runs in zip(*pairs, strict=True))
     if not (before > 0 and after > 0):
         return None
-    of_policy = differ_in_policy(*(run.config for run in known[0]))
-    return CostRange.of(after / before, baseline, arm, of_policy=of_policy)
+    first, second = (run.config for run in known[0])
+    end = asynchronous_end(first, second, metric)
+    return CostRange.of(
+        after / before, baseline, arm, of_policy=differ_in_policy(first, second), favoured_end=end
+    )
 
 
 def _effects(runs: Sequence[Run], moved: Mapping[str, Sequence[Moved]], metric: str) -> list[Effect]:

@@ -36,6 +36,7 @@ class _Evaluation:
         self.played: dict[int, Episode] = {}
         self.failures: Counter[int] = Counter()
         self.holders: set[asyncio.Task[None]] = set()
+        self.afterwards: list[Callable[[], None]] = []
         self.over = asyncio.Event()
         self.problem = _NO_ENGINE
 
@@ -79,6 +80,14 @@ class Evaluator:
         """Record that training has begun to wait for the current evaluation, if any, to measure the delay."""
         if self._current is not None and self._current.wanted_at is None:
             self._current.wanted_at = asyncio.get_running_loop().time()
+
+    def after_drain(self, drain_interval: int, then: Callable[[], None]) -> None:
+        """Call `then`, but only after any evaluation that has the engines to itself because rollout has drained."""
+        if self._current is None or self._current.version % drain_interval:
+            then()
+        else:
+            self.note_wanted()
+            self._current.afterwards.append(then)
 
     def figures(self) -> dict[str, float]:
         """Return the seconds spent on evaluations after the initial one, and how long they blocked training."""
@@ -152,6 +161,8 @@ class Evaluator:
             if evaluation.problem:
                 self.last_problem = evaluation.problem
                 self._warn(f"the evaluation of step {evaluation.version} was abandoned: {evaluation.problem}")
+            for then in evaluation.afterwards:
+                then()
 
     async def _run_on_replica(self, evaluation: _Evaluation, replica: RealReplica) -> None:
         try:

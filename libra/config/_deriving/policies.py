@@ -80,6 +80,12 @@ def _choose(role: Role, given: Any, experiment: ExperimentConfig, spec: Spec) ->
             "stream_training",
             f"true, but the config of {entry.kind} has no field stream_training; add it there, or set this to false",
         )
+    if role == "admission" and experiment.drain_interval and "drain_interval" not in declared:
+        raise spec.error(
+            "drain_interval",
+            f"{experiment.drain_interval}, but the config of {entry.kind} has no field drain_interval; use another "
+            "admission policy, or set this to 0",
+        )
     _check_keys(own, entry, document)
     spills = _QUEUE in declared and _QUEUE not in own and declared[_QUEUE].metadata.get("spills")
     for name in declared.keys() & SHARED_SETTINGS:

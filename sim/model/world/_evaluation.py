@@ -53,12 +53,14 @@ class EvaluationPlan:
         samples: The episodes that every evaluation runs.
         concurrency: The maximum number of concurrent episodes per engine.
         max_open: The maximum number of open environments across all engines, or None for no limit.
+        drain_interval: The job's `drain_interval`.
     """
 
     samples: list[_Sample]
     interval_steps: int
     concurrency: int
     max_open: int | None = None
+    drain_interval: int = 0
 
     @classmethod
     def of(
@@ -176,6 +178,13 @@ class SimEvaluator:
             return
         self._mark_blocking()
         self._current.afterwards.append(then)
+
+    def after_drain(self, send: Callable[[ev.Event], None], event: ev.Event) -> None:
+        """Forward a training episode's event to `send`, but only after any evaluation of drained engines."""
+        if self._current is None or self._current.version % self._plan.drain_interval:
+            send(event)
+        else:
+            self.when_over(partial(send, event))
 
     def join(self, replica_id: ReplicaId, version: int) -> None:
         """Add an engine to the evaluation of weight version `version`, starting the evaluation if needed."""

@@ -272,6 +272,8 @@ def _policies(job, dice):
     admission = dict(dice.choice(PLAIN_ADMISSIONS if job.must_agree else admissions))
     if admission["kind"] == "over_provision" and not job.get("max_head_offpolicyness"):
         admission["surplus"] = "drop"  # Libra rejects carrying it over in an on-policy job.
+    if admission["kind"] in ("concurrency_and_staleness", "kv_aware") and dice.one_in("drains", 4):
+        job.set({"drain_interval": 2})
     if "RollPacker" in admission["kind"]:
         job.set({"max_concurrent_rollouts": 24})
     else:

@@ -5,7 +5,7 @@ from math import exp, hypot, log
 import pytest
 
 from libra.config._findings.uncertain_costs import UncertainCost
-from sim.results._cost_range import CostRange, Effect, effect_of
+from sim.results._cost_range import CostRange, Effect, asynchronous_end, effect_of
 
 
 def effect(name, *logs, factor=1.3, layout=""):
@@ -72,3 +72,20 @@ def test_two_tp_sizes_share_most_of_their_error():
 def test_a_policys_gain_has_a_least_width_even_if_no_cost_moves_it(ratio, spread):
     same = [effect("a", -0.2)]
     assert CostRange.of(ratio, same, same, of_policy=True).spread == pytest.approx(spread)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "metric", "ends"),
+    [
+        (0, 2, "trained_tokens_per_s", (1, 1.5)),
+        (0, 2, "step_s", (1 / 1.5, 1)),
+        (2, 0, "trained_tokens_per_s", (1 / 1.5, 1)),
+        (1, 2, "trained_tokens_per_s", (1, 1)),
+        (0, 2, "staleness_mean", (1, 1)),
+    ],
+)
+def test_a_range_against_an_on_policy_job_is_wider_where_it_favours_asynchrony(before, after, metric, ends):
+    end = asynchronous_end({"max_head_offpolicyness": before}, {"max_head_offpolicyness": after}, metric)
+    same = [effect("a", -0.2)]
+    found = CostRange.of(1.0, same, same, favoured_end=end)
+    assert (1 + found.low_percent / 100, 1 + found.high_percent / 100) == pytest.approx(ends)
