@@ -27,7 +27,7 @@ DEVICE ?= $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),gpu,cpu)
 .PHONY: test-emulated-oldest test-costs test-faults check lint types unit notebooks bench bench-timed docs soak soak-tests soak-newest soak-verl soak-codex clean
 
 quickstart: $(STAMPS)/base  ## install, and search for the fastest setup of SkyRL's R2E-Gym recipe
-	$(PY) -m sim search skyrl_r2e_gym --keep concurrency --no-choices --candidates 8 --seeds 3 --fresh
+	$(PY) -m sim search skyrl_r2e_gym --keep concurrency --no-choices --candidates 8 --seeds 1 --fresh
 	@echo
 	@echo "To use the libra command, run: source $(VENV)/bin/activate"
 	@echo "To search a job of your own, follow the tutorial: docs/start.md"

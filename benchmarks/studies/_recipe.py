@@ -1,64 +1,90 @@
-"""The search of `make quickstart` on SkyRL's R2E-Gym recipe, and its gain if the assumed workload is wrong."""
+"""SkyRL's R2E-Gym recipe beside its published time, and the gain that the search of `make quickstart` finds."""
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
 import sim
 from benchmarks._results.store import ROOT, SIMULATOR, Result, hashes
-from benchmarks._results.wording import span
-from sim.search._tables import changes_table, choices_table
+from benchmarks._results.wording import signed, span
+from sim.search._tables import changes_table
 
-_JOB: Final = "experiments/skyrl_r2e_gym.yaml"
+JOB: Final = "experiments/skyrl_r2e_gym.yaml"
+PUBLISHED_STEP_S: Final = 8.84 * 3600 / 40
 SEARCH_OPTIONS: Final[dict[str, Any]] = {
     "keep": ["concurrency"],
     "choices": False,
     "candidates": 8,
-    "seeds": 3,
+    "seeds": 1,
 }
-_WORKLOAD: Final = "workload.simulated"
+_GRAPHS: Final = {"heterogeneous_rollout.engine.enforce_eager": False}
 _VARIANTS: Final[dict[str, dict[str, Any]]] = {
-    "As assumed": {},
-    "Half the output": {f"{_WORKLOAD}.length_scale": 0.5},
-    "Twice the output": {f"{_WORKLOAD}.length_scale": 2},
-    "Tools take three times as long": {f"{_WORKLOAD}.drift": {"tool_latency_factor": 3, "over_groups": 1}},
-    "Tools print three times as much": {f"{_WORKLOAD}.drift": {"payload_factor": 3, "over_groups": 1}},
-    "The preset `r2e_gym`": {f"{_WORKLOAD}.preset": "r2e_gym"},
-    "16 steps instead of 6": {"total_steps": 16, f"{_WORKLOAD}.num_prompts": 2048},
+    "As the recipe": {},
+    "With CUDA graphs": _GRAPHS,
+    "With CUDA graphs, and without drains": _GRAPHS | {"drain_interval": 0},
 }
+_VARIANT_STEPS: Final = 8
 
 
-def _throughput(job: Path, settings: Mapping[str, Any]) -> float:
-    return sim.run(job, set=settings, record="summary").summary.to_dict()["trained_tokens_per_s"]
+def step_s(summary: Mapping[str, float]) -> float:
+    """Return a run's mean step with its evaluations, except the one before the first step, which the recipe lacks."""
+    return (3600 * summary["job_hours"] - summary["evaluation_outside_s"] / 2) / summary["num_train_steps"]
+
+
+def _summary(job: Path, settings: Mapping[str, Any]) -> Mapping[str, float]:
+    return sim.run(job, set=settings, record="summary").summary.to_dict()
+
+
+def _variants(jobs: tuple[Path, Path]) -> list[list[str]]:
+    rows = [["Both setups", "The recipe's step, s", "The winner's", "Ratio"]]
+    for name, settings in _VARIANTS.items():
+        given_s, winner_s = (
+            step_s(_summary(each, settings | {"total_steps": _VARIANT_STEPS})) for each in jobs
+        )
+        rows.append([name, f"{given_s:.0f}", f"{winner_s:.0f}", f"{given_s / winner_s:.2f}"])
+    return rows
 
 
 def recipe(folder: Path, jobs: int) -> Result:
-    """Search the recipe, and then simulate it and its winner on one seed of each other workload."""
-    found = sim.search(ROOT / _JOB, jobs=jobs, out=folder, **SEARCH_OPTIONS)
-    confirmation = found.confirmation
-    given, winner = confirmation["choices"][:2]
-    rates = {
-        name: (_throughput(ROOT / _JOB, settings), _throughput(found.job, settings))
-        for name, settings in _VARIANTS.items()
-    }
-    rows = [[name, f"{old:,.0f}", f"{new:,.0f}", f"{new / old:.2f}"] for name, (old, new) in rates.items()]
+    """Search the recipe, and then simulate all 40 steps of it and of its winner."""
+    found = sim.search(ROOT / JOB, jobs=jobs, out=folder, **SEARCH_OPTIONS)
+    confirmation, files = found.confirmation, (ROOT / JOB, found.job)
+    given, winner = (_summary(each, {}) for each in files)
+    ends = [1 + confirmation["cost_range"][each] / 100 for each in ("low_percent", "high_percent")]
+    (host_memory,) = re.findall(r"needs about ([\d,]+ GiB) of host memory", " ".join(confirmation["job"]))
+    whole = [
+        [name, f"{step_s(each):.0f}", f"{each['trained_tokens_per_s']:,.0f}", f"{each['staleness_mean']:.1f}"]
+        for name, each in (("The recipe, simulated", given), ("The winner, simulated", winner))
+    ]
+    workloads = confirmation["cost_range"]["workloads"]
     return Result(
         "recipe",
         command="python -m benchmarks.studies recipe",
         hardware="The job is Qwen3-32B on 40 H100. It is simulated, with Libra's own trainer in both setups.",
-        inputs=hashes([_JOB, "benchmarks/studies/_recipe.py", *SIMULATOR]),
-        differences=[f"The winner is {found.winner}."],
+        inputs=hashes([JOB, "benchmarks/studies/_recipe.py", *SIMULATOR]),
+        differences=[f"The winner is {found.winner}, and {confirmation['policies']}."],
         values={
-            "ratio": f"{winner['tokens_per_s'] / given['tokens_per_s']:.1f}",
-            "stressed": span(new / old for old, new in rates.values()),
-            "age_before": f"{given['staleness_mean']:.1f}",
-            "age_after": f"{winner['staleness_mean']:.1f}",
+            "published_s": f"{PUBLISHED_STEP_S:.0f} s",
+            "predicted_s": f"{step_s(given):.0f} s",
+            "error": signed(step_s(given) / PUBLISHED_STEP_S - 1),
+            "ratio": f"{step_s(given) / step_s(winner):.2f}",
+            "range": span(ends),
+            "host_memory": host_memory,
             "winner": found.winner,
             "verdict": confirmation["gain"],
         },
         tables={
-            "result": choices_table(confirmation["choices"]),
+            "result": [
+                ["Setup", "Step with evaluations, s", "Trained tokens/s", "Mean age, steps"],
+                ["The recipe, as published", f"{PUBLISHED_STEP_S:.0f}", "", ""],
+                *whole,
+            ],
             "changes": changes_table(confirmation["changes"]),
-            "stress": [["Workload", "Recipe, tokens/s", "Winner, tokens/s", "Ratio"], *rows],
+            "workloads": [
+                ["Workload", "Gain"],
+                *([name, signed(gain / 100)] for name, gain in workloads.items()),
+            ],
+            "variants": _variants(files),
         },
     )

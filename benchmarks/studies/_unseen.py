@@ -3,6 +3,7 @@
 from benchmarks._results.store import SIMULATOR, Result, hashes
 from benchmarks._results.wording import signed, span
 from benchmarks.accuracy._policy_gains import published_pairs
+from benchmarks.studies._recipe import JOB
 
 
 def unseen() -> Result:
@@ -28,7 +29,9 @@ def unseen() -> Result:
         "unseen",
         command="python -m benchmarks.studies unseen",
         hardware="llm-d's authors measured on 8 H200, and SkyRL's on 40 H100. Libra simulates one seed of each.",
-        inputs=hashes(["benchmarks/accuracy/_policy_gains.py", "benchmarks/studies/_unseen.py", *SIMULATOR]),
+        inputs=hashes(
+            ["benchmarks/accuracy/_policy_gains.py", "benchmarks/studies/_unseen.py", JOB, *SIMULATOR]
+        ),
         differences=["llm-d's runs differ in the router, and ThunderAgent's in the admission policy."],
         values={
             "llm_d_measured": span(measured for measured, _ in llm_d),

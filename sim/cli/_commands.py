@@ -6,7 +6,7 @@ from libra.system._command_line import Command, command_list
 
 FIRST_JOB: Final = "skyrl_r2e_gym"
 """The example with which the help, the README and `make quickstart` begin."""
-QUICKSTART: Final = f"{FIRST_JOB} --keep concurrency --no-choices --candidates 8 --seeds 3"
+QUICKSTART: Final = f"{FIRST_JOB} --keep concurrency --no-choices --candidates 8 --seeds 1"
 """The arguments of that first search."""
 
 _GROUPS: Final = {

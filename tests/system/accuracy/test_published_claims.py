@@ -7,6 +7,7 @@ import sim
 from benchmarks._results.store import ROOT
 from benchmarks.asynchrony import published
 from benchmarks.asynchrony._published_runs import PublishedRun, facts_of
+from benchmarks.studies._recipe import step_s
 from libra.cost.hardware import catalogue
 
 RECIPE_STEP_S = 8.84 * 3600 / 40
@@ -16,9 +17,7 @@ RUNS = yaml.safe_load((ROOT / published.DATA).read_text())
 @pytest.mark.parametrize("num_steps", [8, pytest.param(40, marks=pytest.mark.soak)])
 def test_the_readmes_job_takes_as_long_as_its_published_run(num_steps):
     summary = sim.run("skyrl_r2e_gym", set={"total_steps": num_steps}, record="summary").summary
-    # The recipe evaluates after its last step, but not before its first.
-    job_s = 3600 * summary["job_hours"] - summary["evaluation_outside_s"] / 2
-    assert job_s / num_steps == pytest.approx(RECIPE_STEP_S, rel=0.2)
+    assert step_s(summary) == pytest.approx(RECIPE_STEP_S, rel=0.2)
 
 
 @pytest.mark.parametrize(("baseline", "arm"), [("verl-128", "verl-128-0.5"), ("areal-1.5b", "areal-4")])
