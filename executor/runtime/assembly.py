@@ -634,7 +634,7 @@ class RealWorld:
     def _emit_after_drain(self, event: ev.Event) -> None:
         if self._evaluator:
             self._evaluator.after_drain(
-                self._plan.resolved.experiment.drain_interval, partial(self.driver.emit, event)
+                self._plan.resolved.experiment.drain_interval, self.driver.emit, event
             )
         else:
             self.driver.emit(event)

@@ -1,8 +1,11 @@
 """Helpers for two async RL limits: how far rollout may run ahead, and how stale trained tokens may be."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from math import floor
 from typing import Any, Final
+
+from libra.core.events import EnvironmentPrepared, Event, TrajectoryStarted
 
 AHEAD: Final = "max_batches_ahead"
 AGE: Final = "max_head_offpolicyness"
@@ -34,6 +37,13 @@ def groups_ahead(batches: float, groups_per_step: int) -> int:
     Floating-point error is tolerated, so 0.29 of 100 groups gives 29.
     """
     return floor(batches * groups_per_step + _ROUNDING_TOLERANCE)
+
+
+def after_hold(event: Event, held_s: float) -> Event:
+    """Return an event that an evaluation held back, with that time as a wait and not as the sandbox's start."""
+    if isinstance(event, TrajectoryStarted | EnvironmentPrepared):
+        return replace(event, waited_s=event.waited_s + held_s)
+    return event
 
 
 def describe_limits(ahead: float, age: int) -> str:

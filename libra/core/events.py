@@ -177,7 +177,8 @@ class TrajectoryStarted:
 
     Attributes:
         prompt_tokens: The first prompt's length if it was unknown on arrival, otherwise 0.
-        waited_s: The time that the startup was queued for a concurrency slot, unless it was prewarmed.
+        waited_s: The time that the startup was queued for a concurrency slot, unless it was prewarmed, plus
+            any wait for the evaluation at a `drain_interval`.
     """
 
     closes: ActionId

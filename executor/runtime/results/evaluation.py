@@ -17,6 +17,8 @@ from executor.engines.rollout import VllmEngines
 from executor.runtime.results.player import EpisodePlayer
 from executor.tasks.episodes import Episode
 from executor.tasks.outcomes import Cause, Dropped
+from libra.core._asynchrony import after_hold
+from libra.core.events import Event
 from libra.core.ids import ReplicaId, WeightVersion
 
 _MAX_TRIES: Final = 3
@@ -81,13 +83,15 @@ class Evaluator:
         if self._current is not None and self._current.wanted_at is None:
             self._current.wanted_at = asyncio.get_running_loop().time()
 
-    def after_drain(self, drain_interval: int, then: Callable[[], None]) -> None:
-        """Call `then`, but only after any evaluation that has the engines to itself because rollout has drained."""
+    def after_drain(self, drain_interval: int, send: Callable[[Event], None], event: Event) -> None:
+        """Forward a training episode's event to `send`, but only after any evaluation of drained engines."""
         if self._current is None or self._current.version % drain_interval:
-            then()
+            send(event)
         else:
             self.note_wanted()
-            self._current.afterwards.append(then)
+            now = asyncio.get_running_loop().time
+            since = now()
+            self._current.afterwards.append(lambda: send(after_hold(event, now() - since)))
 
     def figures(self) -> dict[str, float]:
         """Return the seconds spent on evaluations after the initial one, and how long they blocked training."""

@@ -7,7 +7,7 @@ flight, not with the run's length.
 from array import array
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from math import nan
+from math import isnan, nan
 from typing import Any, cast
 
 from libra.core import actions as ac
@@ -259,7 +259,8 @@ class Deriver:
         life = self._lives.get(event.trajectory_id)
         if life is not None:
             life.started_s = self.now_s
-            life.start_wait_s += event.waited_s
+            if isnan(life.prepared_s):  # A prewarmed sandbox's start ended before this wait.
+                life.start_wait_s += event.waited_s
             life.slot_wait_s += event.waited_s
             life.starting_s = self.now_s - life.asked_s - event.waited_s
             if event.prompt_tokens:

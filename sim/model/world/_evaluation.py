@@ -13,6 +13,7 @@ from functools import partial
 from math import inf, nan
 
 from libra.core import events as ev
+from libra.core._asynchrony import after_hold
 from libra.core.actions import DropTrajectory, StartTrajectory
 from libra.core.ids import NO_ACTION, DropReason, FailureKind, ReplicaId, TrajectoryId
 from libra.workloads._job_load import EvaluationLoad
@@ -184,7 +185,8 @@ class SimEvaluator:
         if self._current is None or self._current.version % self._plan.drain_interval:
             send(event)
         else:
-            self.when_over(partial(send, event))
+            since_t = self._clock.now
+            self.when_over(lambda: send(after_hold(event, to_seconds(self._clock.now - since_t))))
 
     def join(self, replica_id: ReplicaId, version: int) -> None:
         """Add an engine to the evaluation of weight version `version`, starting the evaluation if needed."""

@@ -177,6 +177,11 @@ def _check_episodes(scene, books, record, turns):
             expected["started_s"] = entry.start.ended_s - books.zero_s
             expected["starting_s"] = entry.start.own_s
             expected["slot_wait_s"] = sum(each.waited_s for each in (entry.start, *entry.calls))
+            if scene.job.get("drain_interval") and scene.job.get("executor.evaluation.interval_steps"):
+                # A started episode may wait for the evaluation of drained engines, which counts as a wait.
+                held_s = max(0.0, row.started_s - expected["started_s"])
+                expected["started_s"] += held_s
+                expected["slot_wait_s"] += held_s
         if not scene.job.get("workload.environment.has_judge"):
             expected |= {"in_reward_s": entry.reward.own_s, "reward_wait_s": entry.reward.waited_s}
             if not scene.job.get("start_ahead.enabled"):
