@@ -1,6 +1,6 @@
 """Draws jobs from a seed. Their lengths come from the presets that were fitted to recorded runs."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -133,6 +133,16 @@ def draw_job(seed: int, *, drifts: bool = False, steps: int = STEPS, extended: b
         settings["executor"] = {"model_path": f"Qwen/{model}", "sampling": {"max_new_tokens": 2048}}
         parts.append(f"{slots} slots")
     return Job(seed, drifts, "; ".join(parts), settings)
+
+
+def draw_growing_job(seed: int) -> Job:
+    """Return the drifting job of this seed, but with outputs that grow six to tenfold, as in long reasoning runs."""
+    job = draw_job(seed, drifts=True)
+    workload = job.settings["workload"]
+    usual = next(each.mean_tokens for each in _LENGTHS if each.preset == workload["preset"])
+    factor = int(np.random.default_rng(seed).integers(6, 11))
+    drift = {"from_mean_tokens": usual / factor, "to_mean_tokens": usual}
+    return replace(job, settings=job.settings | {"workload": workload | {"drift": drift}})
 
 
 def _drift(rng: np.random.Generator, lengths: _Lengths) -> Settings:
