@@ -314,6 +314,8 @@ class SolvePlan:
             concurrent calls.
         reward_share: The same for reward computation.
         trained_ratio: The tokens of all training sequences over `recent_context_tokens`.
+        checked_layout: A trainer layout, or empty. If given, nothing is searched. Instead this layout with
+            `wanted_rollout_tp` is simulated, and so is the current plan.
     """
 
     recent_prompt_tokens: tuple[int, ...]
@@ -332,6 +334,7 @@ class SolvePlan:
     start_share: float = 0.0
     reward_share: float = 0.0
     trained_ratio: float = 1.0
+    checked_layout: tuple[int, ...] = ()
 
 
 @value

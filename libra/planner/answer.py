@@ -13,7 +13,7 @@ from libra.core.errors import UserError
 from libra.core.ports import Solution
 from libra.cost.training.layout_search import Degrees
 from libra.planner._correction import with_correction
-from libra.planner.evaluation import Evaluation, solve_and_simulate
+from libra.planner.evaluation import Evaluation, check, solve_and_simulate
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
@@ -38,7 +38,7 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
             staleness bound imposes.
 
     Raises:
-        UserError: If no plan is feasible or the request has no trajectories.
+        UserError: If no plan is feasible, the request has no trajectories, or a plan cannot be checked.
     """
     sizes = TrajectorySizes(
         prompt_tokens=np.array(asked.recent_prompt_tokens, dtype=np.int64),
@@ -48,14 +48,15 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
         waits_s=np.array(asked.recent_waits_s, dtype=np.float64),
     ).with_shares(asked.start_share, asked.reward_share)
     sizes = sizes.with_trained_ratio(asked.trained_ratio)
-    *degrees, _, micro_batch_tokens = asked.train_layout
-    layout = layout_of(problem, Degrees(*degrees), micro_batch_tokens).with_numbers(asked.train_layout)
-    current = Plan(layout, tuple(sorted(asked.rollout_tp, reverse=True)), problem.model.attention_dp)
+    current = _plan_of(problem, asked.train_layout, asked.rollout_tp)
     kept_share = asked.kept_share or problem.kept_share
     if (asked.train_scale, asked.rollout_scale, kept_share) != (1.0, 1.0, problem.kept_share):
         scales = {"train_scale": asked.train_scale, "rollout_scale": asked.rollout_scale}
         corrected = replace(problem, **scales, kept_share=kept_share)
-        problem, evaluation = corrected, evaluation and with_correction(evaluation, problem, corrected)
+        problem, evaluation = corrected, evaluation and with_correction(evaluation, problem, corrected, current)
+    if asked.checked_layout:
+        plan = _plan_of(problem, asked.checked_layout, asked.wanted_rollout_tp)
+        return _checked(problem, sizes, plan, current, evaluation)
     if asked.wanted_rollout_tp:
         problem, evaluation = _with_wanted_split(problem, asked, current), None
     found, simulated = solve_and_simulate(problem, sizes, current, evaluation)
@@ -76,6 +77,23 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
         modelled_layout=modelled.train_layout,
         modelled_rollout_tp=modelled.rollout_tp,
         modelled_plan_s=simulated.step_under(found.plan),
+    )
+
+
+def _plan_of(problem: Problem, train_layout: tuple[int, ...], rollout_tp: tuple[int, ...]) -> Plan:
+    *degrees, _, micro_batch_tokens = train_layout
+    layout = layout_of(problem, Degrees(*degrees), micro_batch_tokens).with_numbers(train_layout)
+    return Plan(layout, tuple(sorted(rollout_tp, reverse=True)), problem.model.attention_dp)
+
+
+def _checked(
+    problem: Problem, sizes: TrajectorySizes, plan: Plan, current: Plan, evaluation: Evaluation | None
+) -> Solution:
+    """Return `plan` as the solution, with its simulated step time and that of the current plan."""
+    simulated = check(problem, sizes, (plan, current), evaluation)
+    return replace(
+        _solution(plan, predict(problem, plan, sizes), simulated.step_under(current), lower_bound_s=0.0),
+        step_s=simulated.step_under(plan),
     )
 
 

@@ -11,7 +11,7 @@ not depend on the machine's speed, and neither does the run.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import isfinite
+from math import ceil, isfinite
 from typing import Final, Protocol
 
 from libra.core.errors import UserError
@@ -23,6 +23,11 @@ from libra.planner.search import Solution, solve
 NUM_STEPS: Final = 24
 """The number of train steps to simulate per plan, including pipeline warm-up. With half as many, noise
 decides the outcome despite `min_gain_ratio` (docs/reference/planner.md).
+"""
+
+CHECK_TURNS: Final = 2_000_000
+"""The most agent turns for checking one plan against the current one, unless a search may simulate more. They
+take about 200 s, a third of a real run's limit for an answer.
 """
 
 
@@ -105,6 +110,30 @@ def simulated(
     if not isfinite(min(step_s)):
         raise UserError(f"no plan of {len(plans)} gets {num_steps} train steps done in simulation")
     return Simulated(plans, step_s)
+
+
+def check(
+    problem: Problem, sizes: TrajectorySizes, plans: tuple[Plan, Plan], evaluation: Evaluation | None
+) -> Simulated:
+    """Simulate a candidate and the current plan, which is the second of `plans`.
+
+    Raises:
+        UserError: If there is no simulator, the job is too large for it, or a plan cannot finish.
+    """
+    if evaluation is None:
+        raise UserError("this run has no simulator to check the plan")
+    turns = ceil(len(plans) * turns_of_a_plan(problem, sizes))
+    if turns > max(CHECK_TURNS, evaluation.max_turns):
+        raise UserError(
+            f"checking the plan takes {turns:,} simulated turns",
+            key="global_resource_planner.evaluate_turns",
+            fix="allow that many",
+        )
+    found = simulated(evaluation.evaluate, plans, sizes)
+    if not isfinite(max(found.step_s)):
+        slowest = found.plans[found.step_s.index(max(found.step_s))]
+        raise UserError(f"{slowest} does not get {NUM_STEPS} train steps done in simulation")
+    return found
 
 
 def solve_and_simulate(

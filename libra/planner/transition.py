@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from itertools import pairwise
 from typing import Final, Literal, TypeAlias, assert_never
 
 from libra.core.errors import UserError
@@ -225,8 +226,9 @@ class Schedule:
         self._end_s: list[float] = []
         self._freed_by: dict[int, int] = {}
         self._owned: list[tuple[float, int]] = []  # (time, change in the number of owned GPUs)
-        self._away_since_s: dict[int, float] = {}  # When each previously busy GPU stopped working.
-        self._lost_gpu_s = 0.0
+        self._serving: list[tuple[float, int]] = []  # (time, change in the number of GPUs that serve)
+        self._pauses: list[tuple[float, float]] = []  # When the trainer stops, and when it continues.
+        self._drained: set[PlacedReplica] = set()
 
     def add(self, change: Change, after: Iterable[int] = ()) -> int:
         """Add a step that waits for the steps in `after` and for its GPUs, and return its number."""
@@ -258,39 +260,40 @@ class Schedule:
         return self.add(Stop(replica), [*after, *stop_after])
 
     def _account_for(self, change: Change, begin_s: float) -> float:
-        """Return the expected duration of a change, and account for the GPU downtime that it causes."""
+        """Return the expected duration of a change, and note when it interrupts rollout or training."""
         match change:
             case Drain(replica):
                 drained = self._costs.drain(self._remaining_s.get(replica.replica_id, ()), replica.tp)
-                self._lost_gpu_s += drained.idle_gpu_s
-                self._start_downtime(replica.gpus, begin_s + drained.seconds)
+                self._serving.append((begin_s + drained.seconds - drained.idle_gpu_s / replica.tp, -replica.tp))
+                self._drained.add(replica)
                 return drained.seconds
             case Stop(replica):
-                self._start_downtime(replica.gpus, begin_s)
+                if replica not in self._drained:
+                    self._serving.append((begin_s, -replica.tp))
                 return self._costs.sleep_s(replica.tp, 2)
             case Start(replica):
                 duration_s = self._costs.start_s(replica.tp, warm=True)
-                self._end_downtime(replica.gpus, begin_s + duration_s)
+                self._serving.append((begin_s + duration_s, replica.tp))
                 return duration_s
             case Resize(before, after):
                 resize = self._costs.resize_by_plan(before.layout, after.layout)
-                self._lost_gpu_s += resize.stall_s * len(before.gpus)
-                self._end_downtime(after.gpus, begin_s + resize.total_s)
-                self._start_downtime(freed_by(change), begin_s + resize.total_s)
+                self._pauses.append((begin_s + resize.boot_s, begin_s + resize.total_s))
                 return resize.total_s
 
-    def _start_downtime(self, gpus: Iterable[int], at_s: float) -> None:
-        for gpu in gpus:
-            self._away_since_s.setdefault(gpu, at_s)
+    def stall_s(self, num_serving: int) -> float:
+        """Return the time that the run loses, given the number of GPUs that serve before the transition.
 
-    def _end_downtime(self, gpus: Iterable[int], at_s: float) -> None:
-        self._lost_gpu_s += sum(
-            at_s - self._away_since_s.pop(gpu) for gpu in gpus if gpu in self._away_since_s
-        )
-
-    def lost_gpu_s(self) -> float:
-        """Return the GPU-seconds of downtime of previously busy GPUs, up to the end of the transition."""
-        return self._lost_gpu_s + sum(self.duration_s - since_s for since_s in self._away_since_s.values())
+        Rollout and training wait for each other, so the side that is hindered more sets the loss. A paused
+        trainer counts in full, and rollout by the fraction of its GPUs that is missing.
+        """
+        pauses_s = [at_s for pause in self._pauses for at_s in pause]
+        times_s = sorted({0.0, self.duration_s, *pauses_s, *(at_s for at_s, _ in self._serving)})
+        lost_s = 0.0
+        for from_s, until_s in pairwise(times_s):
+            is_paused = any(begin_s <= from_s < end_s for begin_s, end_s in self._pauses)
+            missing = -sum(change for at_s, change in self._serving if at_s <= from_s)
+            lost_s += (until_s - from_s) * (1.0 if is_paused else max(0, missing) / num_serving)
+        return lost_s
 
     def peak_gpus(self, num_owned: int) -> int:
         """Return the peak number of GPUs in use during the transition, given `num_owned` at its start."""
@@ -328,7 +331,7 @@ class Transition:
     Attributes:
         strategy: The strategy actually used.
         duration_s: The expected duration if each step starts as early as possible.
-        lost_gpu_s: The idle GPU-seconds of previously busy GPUs, until they work again or the transition ends.
+        stall_s: The time that the run loses, because the trainer pauses or replicas are missing.
         peak_gpus: The maximum number of GPUs owned at once.
         touched: The replicas that stop, start or both.
         resizes_trainer: Whether the trainer's layout or GPUs change.
@@ -340,7 +343,7 @@ class Transition:
     after: Placement
     steps: tuple[Step, ...]
     duration_s: float
-    lost_gpu_s: float
+    stall_s: float
     peak_gpus: int
     touched: frozenset[ReplicaId]
     resizes_trainer: bool
@@ -375,7 +378,7 @@ def plan_transition(
         after,
         tuple(schedule.steps),
         schedule.duration_s,
-        schedule.lost_gpu_s(),
+        schedule.stall_s(current.plan.rollout_gpus),
         schedule.peak_gpus(current.num_gpus - len(current.idle)),
         frozenset(each.replica.replica_id for each in changes if not isinstance(each, Resize)),
         any(isinstance(each, Resize) for each in changes),

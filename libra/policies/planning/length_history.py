@@ -305,11 +305,15 @@ class LengthHistory:
         known = counted if 2 * len(counted) >= len(self._recent) else self._recent
         return _whole_groups(known, self._most / len(known))
 
-    def expected(self, view: ClusterView) -> History:
-        """Return a sample of recent trajectory sizes for `SolvePlan`, extrapolated up to the context limit."""
+    def expected(self, view: ClusterView, ahead_steps: float | None = None) -> History:
+        """Return a sample of recent trajectory sizes for `SolvePlan`, extrapolated up to the context limit.
+
+        Args:
+            ahead_steps: How far to forecast, if not as far as usual.
+        """
         positions, finished = zip(*self._unbiased_sample(), strict=True)
         prompts, contexts, outputs, turns, waits_s = zip(*finished, strict=True)
-        until = self._position + self._ahead_steps
+        until = self._position + (self._ahead_steps if ahead_steps is None else ahead_steps)
         factors, payload_factors, latency_factors = (
             {position: self._factor(trend, position, until) for position in set(positions)}
             for trend in (self._trend, self._payload_trend, self._latency_trend)
@@ -331,13 +335,13 @@ class LengthHistory:
     def _factor(self, trend: Trend, start: float, end: float) -> float:
         return trend.linear_factor(start, end) if self._is_linear else exp(trend.change(end - start))
 
-    def sizes(self, view: ClusterView) -> TrajectorySizes:
+    def sizes(self, view: ClusterView, ahead_steps: float | None = None) -> TrajectorySizes:
         """Return the extrapolated sample of recent trajectories as input for the step time model.
 
         Raises:
             UserError: If a length is invalid.
         """
-        sizes = TrajectorySizes(*(np.array(column) for column in self.expected(view)))
+        sizes = TrajectorySizes(*(np.array(column) for column in self.expected(view, ahead_steps)))
         return sizes.with_shares(*self.wait_shares).with_trained_ratio(self.trained_ratio)
 
 

@@ -3,12 +3,14 @@
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from math import inf
+from statistics import fmean
 from typing import Any, Final
 
 from libra.config._workload import kept_share
 from libra.config.choices import EVERY_KIND
 from libra.config.planning import plan_settings
 from libra.config.resolved import Resolved
+from libra.core.events import TrainStepFinished
 from libra.core.step import Step
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
@@ -64,16 +66,32 @@ class StepSimulator:
     def simulate_plan(
         self, plan: Plan, sizes: TrajectorySizes, num_steps: int, record: Callable[[Step], None] | None = None
     ) -> float:
-        """Simulate one plan's first steps, and return its steady step time, or infinity if it stalls."""
+        """Simulate one plan's first steps, and return its steady step time, or infinity if it stalls.
+
+        Dropping stale groups removes the long ones. So that no plan gains by dropping more, the time is that
+        for the tokens of a mean batch, as in the step time model.
+        """
         settings = {**self._settings, **plan_settings(plan), **_ENDLESS}
         resolved = self._resolved.vary(settings, "simulated plan", keeps=EVERY_KIND)
         workload = drawn_source(resolved, sizes, self._kept_share, num_steps)
         world = build_world(resolved, workload=workload)
         extent = Extent(resolved, world, num_steps=num_steps, has_own_workload=False, level="summary")
-        driver = make_driver(extent.job, extent.world, both(extent.on_step, record))
+        batch_tokens: list[int] = []
+
+        def on_step(step: Step) -> None:
+            extent.on_step(step)
+            if isinstance(step.event, TrainStepFinished):
+                batch_tokens.append(step.event.num_tokens)
+
+        driver = make_driver(extent.job, extent.world, both(on_step, record))
         extent.begin(driver, None)
         driver.run()
-        return extent.fit.step_s if extent.fit else inf
+        if extent.fit is None:
+            return inf
+        if resolved.experiment.policies.training.get("on_stale", "wait") == "wait":
+            return extent.fit.step_s
+        mean_tokens = extent.job.experiment.batch_size * float(sizes.trained_tokens.mean())
+        return extent.fit.step_s * mean_tokens / fmean(batch_tokens[extent.fit.start_steps :])
 
 
 def drawn_source(job: Resolved, sizes: TrajectorySizes, share_kept: float, num_steps: int) -> DrawnSource:
