@@ -15,27 +15,39 @@ from libra.planner.step_model import StepModel
 _NUM_SCALES: Final = 33
 
 
-def with_correction(
-    evaluation: Evaluation, before: Problem, after: Problem, measured: Plan | None = None
-) -> Evaluation:
-    """Wrap a simulation-based plan evaluator so that its step times are calibrated to the measured run.
+def with_train_scale(evaluation: Evaluation, factor: float) -> Evaluation:
+    """Wrap a plan evaluator so that it simulates training that takes `factor` times as long."""
 
-    Each simulated time is multiplied by the ratio of the analytic model's calibrated and uncalibrated
-    predictions. This is valid because the simulator and the model use the same costs.
+    def evaluate(
+        plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int, train_scale: float = 1.0
+    ) -> Sequence[float]:
+        return evaluation.evaluate(plans, sizes, num_steps, train_scale * factor)
+
+    return evaluation if factor == 1 else replace(evaluation, evaluate=evaluate)
+
+
+def with_correction(evaluation: Evaluation, before: Problem, after: Problem, measured: Plan) -> Evaluation:
+    """Wrap a plan evaluator so that its step times are calibrated to the measured run.
+
+    Training is simulated at its measured speed. For rollout, each simulated time is multiplied by the ratio of
+    the step time model's calibrated and uncalibrated predictions. A part of that calibration only repairs the
+    model's formulas, which the simulation does not use, and is left out.
 
     Args:
         before, after: The planning problem without and with the calibration.
-        measured: The plan on which the calibration was measured. It must be among the simulated ones. A part
-            of the calibration repairs the model's formulas, which the simulation does not use. That part is
-            found on this plan, and left out.
+        measured: The plan on which the calibration was measured. It must be among the simulated ones.
     """
+    simulate = with_train_scale(evaluation, after.train_scale / before.train_scale).evaluate
+    before = replace(before, train_scale=after.train_scale)
 
-    def evaluate(plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int) -> Sequence[float]:
-        simulated = dict(zip(plans, evaluation.evaluate(plans, sizes, num_steps), strict=True))
-        old, new = StepModel(before, sizes), StepModel(after, sizes)
-        if measured is not None and after.rollout_scale != before.rollout_scale:
-            scale = _explained_scale(old, measured, simulated[measured], after.rollout_scale / before.rollout_scale)
-            old = StepModel(replace(before, rollout_scale=scale * before.rollout_scale), sizes)
+    def evaluate(
+        plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int, train_scale: float = 1.0
+    ) -> Sequence[float]:
+        simulated = dict(zip(plans, simulate(plans, sizes, num_steps, train_scale), strict=True))
+        rollout_scale = after.rollout_scale / before.rollout_scale
+        explained = _explained_scale(StepModel(before, sizes), measured, simulated[measured], rollout_scale)
+        old = StepModel(replace(before, rollout_scale=explained * before.rollout_scale), sizes)
+        new = StepModel(after, sizes)
         return [simulated[plan] * new.predict(plan).step_s / old.predict(plan).step_s for plan in plans]
 
     return replace(evaluation, evaluate=evaluate)

@@ -37,11 +37,16 @@ class Evaluator(Protocol):
     The simulator implements it, and `libra` has no other knowledge of the simulator.
     """
 
-    def __call__(self, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int) -> Sequence[float]:
+    def __call__(
+        self, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int, train_scale: float = 1.0
+    ) -> Sequence[float]:
         """Simulate each plan for `num_steps` train steps and return its mean step time in seconds.
 
         All plans get the same trajectories, modelled on `sizes`, and the result is deterministic. A plan that
         cannot finish gets infinity.
+
+        Args:
+            train_scale: A factor on the time of training.
 
         Raises:
             UserError: If a plan cannot be simulated.

@@ -14,6 +14,7 @@ from benchmarks._results.store import SIMULATOR, hashes
 from benchmarks.studies.random_jobs.grid import placeholder
 from benchmarks.studies.random_jobs.jobs import STEPS, Job, Settings
 from benchmarks.studies.random_jobs.simulating import Steps, resolved_of, steps_of
+from libra.config._workload import with_mean_skipping
 from libra.config.planning import plan_settings, problem_of, workload_sizes
 from libra.core.errors import UserError
 from libra.planner.history import TrajectorySizes
@@ -59,7 +60,7 @@ def _row(job: Job, plan: Plan, fixed: Steps) -> dict[str, Any]:
 
 def stage_plans(job: Job) -> list[Plan]:
     """Return the distinct layouts that the planner chooses for the true lengths of each part of the run, in order."""
-    resolved = resolved_of(job, placeholder(job))
+    resolved = with_mean_skipping(resolved_of(job, placeholder(job)))
     batch_size = resolved.experiment.batch_size
     problem, sizes = problem_of(resolved), workload_sizes(resolved, STEPS * batch_size)
     firsts = np.linspace(0, STEPS - WINDOW_STEPS, _NUM_STAGES).astype(int) * batch_size
@@ -79,7 +80,7 @@ def wrong_plan(job: Job) -> Plan:
     for size in range(train_gpus, best.num_gpus):
         resolved = resolved_of(job, placeholder(job), {"global_resource_planner.force_train_gpus": size})
         try:
-            return solve(problem_of(resolved), workload_sizes(resolved)).plan
+            return solve(problem_of(with_mean_skipping(resolved)), workload_sizes(resolved)).plan
         except UserError:  # No trainer has this size.
             continue
     raise RuntimeError(f"{job.name} has no other split")

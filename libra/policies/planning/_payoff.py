@@ -115,8 +115,12 @@ class Payoff:
         if self._checked_at is not None and step - self._checked_at < self._config.plan_interval:
             return (DeclinePlan(f"{doubt}, and a plan was already simulated at step {self._checked_at}"),)
         self._checked_at, self._until_step = step, step + steps
+        asked = self._request(view, halfway)
+        # The measured speed of training is uncertain, so err on the side that favours the running plan.
+        against = 1 if offer.plan.train_gpus < offer.running.train_gpus else -1
         check = replace(
-            self._request(view, halfway),
+            asked,
+            train_scale=asked.train_scale * (1 + self._corrections.train_error) ** against,
             wanted_train_gpus=offer.plan.train_gpus,
             wanted_rollout_tp=offer.plan.rollout_tp,
             checked_layout=offer.event.train_layout,
