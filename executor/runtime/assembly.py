@@ -873,7 +873,7 @@ class RealWorld:
             if isinstance(closed, LoadWeights | PublishWeights | WakeReplica):
                 self._sync_failed(event.message)
             elif isinstance(closed, SolvePlan):
-                self.status.say(f"no plan was found: {event.message}")
+                self.status.say(f"the run keeps its layout, since no plan was found: {event.message}")
         self._check_policy_health(step)
         if self._history is not None:
             self._history.on_step(step)

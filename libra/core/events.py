@@ -67,8 +67,9 @@ class RunStarted:
 class PlanReady:
     """The planner has found the best trainer layout and rollout replica sizes, in reply to `SolvePlan`.
 
-    Times come from an analytical model. If the planner also simulated the best candidates, `step_s` and
-    `current_step_s` are simulated times. Without simulation, the `modelled_*` fields are empty or nan.
+    Times come from an analytical model. If the planner also simulated the best candidates, or the plan of
+    `checked_layout`, `step_s` and `current_step_s` are simulated times. The `modelled_*` fields are empty or
+    nan unless the best candidates were simulated.
 
     Attributes:
         rollout_tp: The TP size of each replica, largest first.

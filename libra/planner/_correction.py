@@ -56,5 +56,7 @@ def with_correction(evaluation: Evaluation, before: Problem, after: Problem, mea
 def _explained_scale(model: StepModel, plan: Plan, simulated_s: float, measured_scale: float) -> float:
     """Return the factor on rollout, between 1 and `measured_scale`, that brings the model closest to a simulation."""
     scales = np.sort(np.geomspace(1.0, measured_scale, _NUM_SCALES))
-    steps_s = model.step_s(scales * model.rollout(model.counts(plan.rollout_tp)[None]), model.train_s(plan.train))
+    steps_s = model.step_s(
+        scales * model.rollout(model.counts(plan.rollout_tp)[None]), model.train_s(plan.train)
+    )
     return float(scales[np.argmin(np.abs(steps_s - simulated_s))])

@@ -53,7 +53,10 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
     if (asked.train_scale, asked.rollout_scale, kept_share) != (1.0, 1.0, problem.kept_share):
         scales = {"train_scale": asked.train_scale, "rollout_scale": asked.rollout_scale}
         corrected = replace(problem, **scales, kept_share=kept_share)
-        problem, evaluation = corrected, evaluation and with_correction(evaluation, problem, corrected, current)
+        problem, evaluation = (
+            corrected,
+            evaluation and with_correction(evaluation, problem, corrected, current),
+        )
     if asked.checked_layout:
         plan = _plan_of(problem, asked.checked_layout, asked.wanted_rollout_tp)
         return _checked(problem, sizes, plan, current, evaluation)

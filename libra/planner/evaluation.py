@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from math import ceil, isfinite
 from typing import Final, Protocol
 
-from libra.core.errors import UserError
+from libra.core.errors import PolicyError, UserError
+from libra.core.invariants import InvariantViolation
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
@@ -123,7 +124,7 @@ def check(
     """Simulate a candidate and the current plan, which is the second of `plans`.
 
     Raises:
-        UserError: If there is no simulator, the job is too large for it, or a plan cannot finish.
+        UserError: If there is no simulator, the job is too large for it, or a simulation fails.
     """
     if evaluation is None:
         raise UserError("this run has no simulator to check the plan")
@@ -134,7 +135,13 @@ def check(
             key="global_resource_planner.evaluate_turns",
             fix="allow that many",
         )
-    found = simulated(evaluation.evaluate, plans, sizes)
+    try:
+        found = simulated(evaluation.evaluate, plans, sizes)
+    except (
+        PolicyError,
+        InvariantViolation,
+    ) as error:  # A policy may need more than the drawn trajectories have.
+        raise UserError(f"the simulation of {plans[0]} failed: {error}") from None
     if not isfinite(max(found.step_s)):
         slowest = found.plans[found.step_s.index(max(found.step_s))]
         raise UserError(f"{slowest} does not get {NUM_STEPS} train steps done in simulation")

@@ -264,7 +264,9 @@ class Schedule:
         match change:
             case Drain(replica):
                 drained = self._costs.drain(self._remaining_s.get(replica.replica_id, ()), replica.tp)
-                self._serving.append((begin_s + drained.seconds - drained.idle_gpu_s / replica.tp, -replica.tp))
+                self._serving.append(
+                    (begin_s + drained.seconds - drained.idle_gpu_s / replica.tp, -replica.tp)
+                )
                 self._drained.add(replica)
                 return drained.seconds
             case Stop(replica):

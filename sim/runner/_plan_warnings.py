@@ -1,9 +1,10 @@
 """Warns when a simulated run with replanning probably missed its best GPU layout."""
 
 from statistics import fmean
-from typing import Final
+from typing import Final, TypeAlias
 
 from libra.core import events as ev
+from libra.core.actions import SolvePlan
 from libra.core.step import Step
 
 _NOTABLE_LOSS: Final = 0.03
@@ -15,6 +16,8 @@ _NOTABLE_WAIT: Final = 0.02
 _MIN_BUSY_STEPS: Final = 10
 _CHECK: Final = "`python -m sim search` compares layouts by simulation"
 
+_Layout: TypeAlias = tuple[tuple[int, ...], tuple[int, ...]]
+
 
 class PlanDoubts:
     """Monitors the planner's predictions to detect a probably suboptimal GPU layout.
@@ -23,7 +26,12 @@ class PlanDoubts:
     """
 
     def __init__(self) -> None:
-        self._searched_s = self._lost_s = 0.0
+        self._searched_s = 0.0
+        self._found: list[tuple[_Layout, float, float]] = []
+        """Each plan that a search found, its predicted gain, and the time since the previous search."""
+        self._simulated: dict[_Layout, float] = {}
+        """The latest simulated gain of the plans that were checked. It limits their predicted gain."""
+        self._is_checking = False
         self._expected_s = self._ended_s = 0.0
         self._predicted_s = self._measured_s = 0.0
         self._num_steps = 0
@@ -34,9 +42,15 @@ class PlanDoubts:
     def on_step(self, step: Step) -> None:
         """Update the predicted and measured step times from one controller step."""
         match event := step.event:
+            case ev.PlanReady() if self._is_checking:
+                self._simulated[event.train_layout, event.rollout_tp] = (
+                    1 - event.step_s / event.current_step_s
+                )
             case ev.PlanReady():
-                gain = max(0.0, 1 - event.step_s / event.current_step_s)
-                self._lost_s += gain * (step.now_s - self._searched_s)
+                gain = 1 - event.step_s / event.current_step_s
+                self._found.append(
+                    ((event.train_layout, event.rollout_tp), gain, step.now_s - self._searched_s)
+                )
                 self._searched_s, self._expected_s = step.now_s, event.current_step_s
                 self._expected_wait = 1 - event.train_s / event.rollout_s if event.rollout_s else 0.0
             case ev.TrainerResized() | ev.ReplicaStopped():  # The prediction was for another layout.
@@ -50,14 +64,21 @@ class PlanDoubts:
                     self._num_steps += 1
                 self._ended_s = step.now_s
             case _:
-                pass
+                return
+        for action in step.actions:
+            if isinstance(action, SolvePlan):
+                self._is_checking = bool(action.checked_layout)
 
     def warnings(self) -> list[str]:
         """Return warnings that another GPU layout may be faster. Call this after the run ends."""
         found: list[str] = []
-        if self._lost_s > _NOTABLE_LOSS * self._ended_s:
+        lost_s = sum(
+            max(0.0, min(gain, self._simulated.get(plan, gain))) * span_s
+            for plan, gain, span_s in self._found
+        )
+        if lost_s > _NOTABLE_LOSS * self._ended_s:
             found.append(
-                f"the plans that the run found would have saved {100 * self._lost_s / self._ended_s:.0f} % of its "
+                f"the plans that the run found would have saved {100 * lost_s / self._ended_s:.0f} % of its "
                 f"time (predicted), had they been in force; see its table plans, and start from one. {_CHECK}"
             )
         error = self._predicted_s / self._measured_s - 1 if self._num_steps >= _MIN_STEPS else 0.0

@@ -7,7 +7,7 @@ from typing import Any, Final, TypeAlias
 from executor.runtime.world.solving import solve_apart
 from executor.system.clock import WallClock
 from libra.core.actions import SolvePlan
-from libra.core.errors import UserError
+from libra.core.errors import PolicyError, UserError
 from libra.core.events import ActionFailed
 from libra.core.ids import ActionId, FailureKind
 from libra.core.ports import Emit, Solution, Solve
@@ -20,6 +20,8 @@ Apart: TypeAlias = Callable[[Solve, SolvePlan], Awaitable[Solution]]
 
 class RealPlanner:
     """Runs the GPU allocation solver in the background and emits the result as an event.
+
+    A solver that fails or takes too long does not end the run, which then keeps its plan.
 
     Args:
         solve: The solver, or None if planning is disabled.
@@ -57,5 +59,7 @@ class RealPlanner:
             self._emit(ActionFailed(action_id, FailureKind.TIMEOUT, message))
         except UserError as error:
             self._emit(ActionFailed(action_id, FailureKind.REFUSED, str(error)))
+        except (PolicyError, OSError) as error:  # The solver's process crashed, or did not start.
+            self._emit(ActionFailed(action_id, FailureKind.ENGINE_ERROR, str(error)))
         else:
             self._emit(solution.event(action_id, self._clock.now_s() - started_s))

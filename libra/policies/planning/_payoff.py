@@ -52,7 +52,9 @@ class Offer:
 
 def stall_s(change: Transition, leaving: Drains) -> float:
     """Return the time that a change costs the run, including the contexts that it has to compute again."""
-    prefill_gpu_s = sum(waits.prefill_gpu_s for replica, waits in leaving.items() if replica in change.touched)
+    prefill_gpu_s = sum(
+        waits.prefill_gpu_s for replica, waits in leaving.items() if replica in change.touched
+    )
     return change.stall_s + prefill_gpu_s / change.after.plan.rollout_gpus
 
 
@@ -105,7 +107,8 @@ class Payoff:
         """
         steps, cost_s = self._steps_to_gain(offer, view), self._cost_s(2 * offer.stall_s)
         halfway = max(steps, self._config.plan_interval) / 2
-        gain_s, error_s = self._gain_s(offer, view, halfway), _MODEL_ERROR * offer.event.current_step_s
+        gain_s, train_error = self._gain_s(offer, view, halfway), self._corrections.train_error
+        error_s = (_MODEL_ERROR + train_error) * offer.event.current_step_s
         if (min(gain_s, offer.gain_s) - error_s) * steps > cost_s:
             return ()
         if (gain_s + error_s) * steps <= cost_s:
@@ -120,7 +123,7 @@ class Payoff:
         against = 1 if offer.plan.train_gpus < offer.running.train_gpus else -1
         check = replace(
             asked,
-            train_scale=asked.train_scale * (1 + self._corrections.train_error) ** against,
+            train_scale=asked.train_scale * (1 + train_error) ** against,
             wanted_train_gpus=offer.plan.train_gpus,
             wanted_rollout_tp=offer.plan.rollout_tp,
             checked_layout=offer.event.train_layout,
@@ -130,9 +133,12 @@ class Payoff:
     def _gain_s(self, offer: Offer, view: ClusterView, ahead_steps: float) -> float:
         """Return the gain per step for the lengths that the trend gives so many steps ahead."""
         now, later = (
-            StepModel(self._corrections.known, self._history.sizes(view, each)) for each in (None, ahead_steps)
+            StepModel(self._corrections.known, self._history.sizes(view, each))
+            for each in (None, ahead_steps)
         )
-        now_s, later_s = (each.predict(offer.running).step_s - each.predict(offer.plan).step_s for each in (now, later))
+        now_s, later_s = (
+            each.predict(offer.running).step_s - each.predict(offer.plan).step_s for each in (now, later)
+        )
         return offer.gain_s + later_s - now_s
 
     def _cost_s(self, estimate_s: float) -> float:
@@ -157,10 +163,14 @@ class Payoff:
         At that point the trainer is waiting for stragglers, so restarting it for a new plan costs least.
         """
         num_trained = view.trainer.version - view.first_version
-        return self._history.is_settled or num_trained >= _MOSTLY_KNOWN * self._corrections.known.cycle.num_steps
+        return (
+            self._history.is_settled or num_trained >= _MOSTLY_KNOWN * self._corrections.known.cycle.num_steps
+        )
 
 
 def _unless_repaid(gain_s: float, steps: int, cost_s: float, source: str) -> tuple[DeclinePlan, ...]:
     if gain_s * steps > cost_s:
         return ()
-    return (DeclinePlan(f"it gains {gain_s * steps:.1f} s in {steps} steps, and costs {cost_s:.1f} s ({source})"),)
+    return (
+        DeclinePlan(f"it gains {gain_s * steps:.1f} s in {steps} steps, and costs {cost_s:.1f} s ({source})"),
+    )

@@ -54,6 +54,7 @@ class _Finished(NamedTuple):
     output_tokens: int
     num_turns: int
     waits_s: float
+    sample_index: int
 
 
 @dataclass(slots=True)
@@ -263,7 +264,9 @@ class LengthHistory:
         group = self._groups.get(trajectory.group_id)
         if group is None:
             return
-        self._recent.append((group.position, _Finished(int(live[0]), *sizes, live[1])))
+        self._recent.append(
+            (group.position, _Finished(int(live[0]), *sizes, live[1], trajectory.sample_index))
+        )
         self._trained_tokens += trajectory.prompt_tokens
         self._context_tokens += context
         self._start_s += live[2]
@@ -312,7 +315,7 @@ class LengthHistory:
             ahead_steps: How far to forecast, if not as far as usual.
         """
         positions, finished = zip(*self._unbiased_sample(), strict=True)
-        prompts, contexts, outputs, turns, waits_s = zip(*finished, strict=True)
+        prompts, contexts, outputs, turns, waits_s, _ = zip(*finished, strict=True)
         until = self._position + (self._ahead_steps if ahead_steps is None else ahead_steps)
         factors, payload_factors, latency_factors = (
             {position: self._factor(trend, position, until) for position in set(positions)}
@@ -354,10 +357,14 @@ def _whole_groups(known: Iterable[tuple[float, _Finished]], share: float) -> lis
     """Sample a fraction of the groups, keeping each group's trajectories adjacent.
 
     Incomplete groups come last, so that the list can be cut into groups at multiples of the group size.
+    A group keeps the order in which it started. In the order of finishing, a simulated router that takes
+    turns would send the longest sample of every group to the same replica.
     """
     groups: dict[float, list[tuple[float, _Finished]]] = {}
     for each in known:
         groups.setdefault(each[0], []).append(each)
+    for group in groups.values():
+        group.sort(key=lambda each: each[1].sample_index)
     drawn = [group for number, group in enumerate(groups.values()) if number * GOLDEN % 1.0 < share]
     return [each for group in sorted(drawn, key=len, reverse=True) for each in group]
 

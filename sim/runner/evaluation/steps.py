@@ -52,7 +52,9 @@ class StepSimulator:
         self._resolved = resolved
         self._settings = {**(settings or {}), **FIXED_PLAN}
 
-    def __call__(self, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int, train_scale: float = 1.0) -> tuple[float, ...]:
+    def __call__(
+        self, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int, train_scale: float = 1.0
+    ) -> tuple[float, ...]:
         """Simulate each plan and return its steady step time in seconds, or infinity if it cannot finish.
 
         `sizes` is the trajectory history to resample, and `train_scale` a factor on the time of training.
@@ -64,7 +66,12 @@ class StepSimulator:
         return kept_share(self._resolved)
 
     def simulate_plan(
-        self, plan: Plan, sizes: TrajectorySizes, num_steps: int, record: Callable[[Step], None] | None = None, train_scale: float = 1.0
+        self,
+        plan: Plan,
+        sizes: TrajectorySizes,
+        num_steps: int,
+        record: Callable[[Step], None] | None = None,
+        train_scale: float = 1.0,
     ) -> float:
         """Simulate one plan's first steps, and return its steady step time, or infinity if it stalls.
 
@@ -73,7 +80,9 @@ class StepSimulator:
         """
         settings = {**self._settings, **plan_settings(plan), **_ENDLESS}
         if train_scale != 1:
-            settings["cost.train.time_factor"] = train_scale * self._resolved.experiment.cost.train.time_factor
+            settings["cost.train.time_factor"] = (
+                train_scale * self._resolved.experiment.cost.train.time_factor
+            )
         resolved = self._resolved.vary(settings, "simulated plan", keeps=EVERY_KIND)
         workload = drawn_source(resolved, sizes, self._kept_share, num_steps)
         world = build_world(resolved, workload=workload)

@@ -35,9 +35,7 @@ def story(transition: Transition) -> str:
                 what = f"{type(other).__name__.lower()} {other.replica}"
         lines.append((begin_s, ends[-1], what))
     told = [f"{begin_s:.0f}-{end_s:.0f} s {what}" for begin_s, end_s, what in sorted(lines)]
-    return "\n".join(
-        [*told, f"lost: {transition.lost_gpu_s:.0f} GPU-seconds; peak: {transition.peak_gpus} GPUs"]
-    )
+    return "\n".join([*told, f"stall: {transition.stall_s:.1f} s; peak: {transition.peak_gpus} GPUs"])
 
 
 def tells(transition: Transition, expected: str) -> None:
@@ -55,7 +53,7 @@ def test_diff_starts_beside_the_old_replicas_where_there_is_room():
         0-10 s start replica 3 (TP 2, node 0)
         10-17 s drain replica 1 (TP 4, node 1)
         17-21 s stop replica 1 (TP 4, node 1)
-        lost: 24 GPU-seconds; peak: 14 GPUs
+        stall: 0.0 s; peak: 14 GPUs
         """,
     )
     assert done.note == ""
@@ -71,7 +69,7 @@ def test_diff_takes_turns_on_the_same_gpus_where_there_is_none_and_says_so():
         10-17 s drain replica 0 (TP 4, node 0)
         17-21 s stop replica 0 (TP 4, node 0)
         21-31 s start replica 3 (TP 2, node 0)
-        lost: 64 GPU-seconds; peak: 16 GPUs
+        stall: 5.3 s; peak: 16 GPUs
         """,
     )
     assert done.note == "diff: 2 GPUs of new replicas are in use, so old ones stop first; spare ones avoid it"
@@ -106,7 +104,7 @@ def test_blue_green_drains_while_the_new_replicas_start():
         0-10 s start replica 2 (TP 2, node 0)
         0-10 s start replica 3 (TP 2, node 0)
         10-14 s stop replica 1 (TP 4, node 1)
-        lost: 36 GPU-seconds; peak: 14 GPUs
+        stall: 3.3 s; peak: 14 GPUs
         """,
     )
 
@@ -131,7 +129,7 @@ def test_restart_all_stops_everything_and_starts_everything():
         7-11 s stop replica 0 (TP 4, node 0)
         11-21 s start replica 0 (TP 4, node 0)
         11-21 s start replica 3 (TP 4, node 0)
-        lost: 148 GPU-seconds; peak: 16 GPUs
+        stall: 18.5 s; peak: 16 GPUs
         """,
     )
 
@@ -146,7 +144,7 @@ def test_cluster_swap_gives_gpus_of_rollout_to_the_trainer_last():
         15-25 s start replica 1 (TP 2, node 0)
         15-25 s start replica 2 (TP 2, node 0)
         25-31 s trainer: TP 4 x DP 2 -> TP 4 x DP 3
-        lost: 192 GPU-seconds; peak: 16 GPUs
+        stall: 26.0 s; peak: 16 GPUs
         """,
     )
 
@@ -159,7 +157,7 @@ def test_cluster_swap_takes_them_from_the_trainer_first():
         2-9 s drain replica 0 (TP 4, node 0)
         9-13 s stop replica 0 (TP 4, node 0)
         13-23 s start replica 1 (TP 8, node 0)
-        lost: 172 GPU-seconds; peak: 16 GPUs
+        stall: 18.0 s; peak: 16 GPUs
         """,
     )
 
@@ -178,7 +176,7 @@ def test_without_draining_old_replicas_stop_at_once():
         8-18 s start replica 1 (TP 2, node 0)
         8-18 s start replica 2 (TP 2, node 0)
         18-24 s trainer: TP 4 x DP 2 -> TP 4 x DP 3
-        lost: 176 GPU-seconds; peak: 16 GPUs
+        stall: 24.0 s; peak: 16 GPUs
         """,
     )
 
@@ -186,11 +184,11 @@ def test_without_draining_old_replicas_stop_at_once():
 def test_another_layout_of_the_trainer_touches_no_replica():
     """It restarts from a checkpoint: 3 s to write, 5 to boot, 3 to read, and all of its GPUs wait."""
     done = change(plan(8, 8, tp=4), plan(8, 8, tp=8), "diff")
-    tells(done, "0-11 s trainer: TP 4 x DP 2 -> TP 8 x DP 1\nlost: 88 GPU-seconds; peak: 16 GPUs")
+    tells(done, "0-11 s trainer: TP 4 x DP 2 -> TP 8 x DP 1\nstall: 11.0 s; peak: 16 GPUs")
     assert done.touched == frozenset()
     assert done.resizes_trainer
 
 
 def test_the_same_plan_takes_no_step():
     done = change(plan(8, 4, 4), plan(8, 4, 4), "cluster_swap")
-    assert (done.steps, done.duration_s, done.lost_gpu_s, done.resizes_trainer) == ((), 0.0, 0.0, False)
+    assert (done.steps, done.duration_s, done.stall_s, done.resizes_trainer) == ((), 0.0, 0.0, False)

@@ -78,8 +78,8 @@ def test_a_search_gives_gpus_to_the_side_that_was_measured_slower(simulates):
     )
     given = problem(num_nodes=2, max_head_offpolicyness=2)
 
-    def uncorrected(plans, sizes, num_steps):
-        return [predict(given, plan, sizes).step_s for plan in plans]
+    def uncorrected(plans, sizes, num_steps, train_scale=1.0):
+        return [predict(replace(given, train_scale=train_scale), plan, sizes).step_s for plan in plans]
 
     evaluation = Evaluation(uncorrected, 10**5, 0.05) if simulates else None
     slow_trainer, slow_rollout = (

@@ -10,7 +10,7 @@ from executor.runtime.world import planner
 from executor.runtime.world.planner import RealPlanner
 from executor.runtime.world.solving import solve_apart
 from libra.core.actions import SolvePlan
-from libra.core.errors import PolicyError, UserError
+from libra.core.errors import UserError
 from libra.core.events import ActionFailed, PlanReady
 from libra.core.ids import ActionId, FailureKind
 from tests.support import solvers
@@ -44,15 +44,15 @@ def test_the_solver_runs_in_another_process_and_may_print():
     assert broken == []
 
 
-def test_what_a_solver_refuses_is_an_answer_and_what_breaks_it_is_not():
+def test_a_solver_that_refuses_or_crashes_fails_the_search_and_not_the_run():
     (refused,), _ = answer_of(solvers.refuse)
     assert refused == ActionFailed(
         ActionId(5), FailureKind.REFUSED, "global_resource_planner.min_train_gpus: 9 of 8; use fewer"
     )
-    events, (broken,) = answer_of(solvers.fail)
-    assert events == []
-    assert type(broken) is PolicyError
-    assert "ZeroDivisionError: by nothing" in str(broken)
+    (crashed,), broken = answer_of(solvers.fail)
+    assert broken == []
+    assert crashed.kind is FailureKind.ENGINE_ERROR
+    assert "ZeroDivisionError: by nothing" in crashed.message
 
 
 def test_without_a_solver_the_answer_is_no():
