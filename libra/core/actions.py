@@ -316,6 +316,7 @@ class SolvePlan:
         trained_ratio: The tokens of all training sequences over `recent_context_tokens`.
         checked_layout: A trainer layout, or empty. If given, nothing is searched. Instead this layout with
             `wanted_rollout_tp` is simulated, and so is the current plan.
+        broadcast_scale: A correction factor for the time in which a direct weight sync blocks the trainer.
     """
 
     recent_prompt_tokens: tuple[int, ...]
@@ -335,6 +336,7 @@ class SolvePlan:
     reward_share: float = 0.0
     trained_ratio: float = 1.0
     checked_layout: tuple[int, ...] = ()
+    broadcast_scale: float = 1.0
 
 
 @value

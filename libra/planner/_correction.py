@@ -38,7 +38,7 @@ def with_correction(evaluation: Evaluation, before: Problem, after: Problem, mea
         measured: The plan on which the calibration was measured. It must be among the simulated ones.
     """
     simulate = with_train_scale(evaluation, after.train_scale / before.train_scale).evaluate
-    before = replace(before, train_scale=after.train_scale)
+    before = replace(before, train_scale=after.train_scale, broadcast_scale=after.broadcast_scale)
 
     def evaluate(
         plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int, train_scale: float = 1.0

@@ -49,10 +49,14 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
     ).with_shares(asked.start_share, asked.reward_share)
     sizes = sizes.with_trained_ratio(asked.trained_ratio)
     current = _plan_of(problem, asked.train_layout, asked.rollout_tp)
-    kept_share = asked.kept_share or problem.kept_share
-    if (asked.train_scale, asked.rollout_scale, kept_share) != (1.0, 1.0, problem.kept_share):
-        scales = {"train_scale": asked.train_scale, "rollout_scale": asked.rollout_scale}
-        corrected = replace(problem, **scales, kept_share=kept_share)
+    measured = {
+        "train_scale": asked.train_scale,
+        "rollout_scale": asked.rollout_scale,
+        "broadcast_scale": asked.broadcast_scale,
+        "kept_share": asked.kept_share or problem.kept_share,
+    }
+    if any(getattr(problem, name) != value for name, value in measured.items()):
+        corrected = replace(problem, **measured)
         problem, evaluation = (
             corrected,
             evaluation and with_correction(evaluation, problem, corrected, current),

@@ -5,6 +5,7 @@ All runs of a job have the same seed, trajectories and number of steps.
 
 import json
 from dataclasses import asdict, fields
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -98,10 +99,15 @@ def oracle_throughput(runs: list[Steps]) -> float:
 def _fixed_run(job: Job, plan: Plan, folder: Path) -> Steps:
     """Simulate the job under one layout, unless the folder has that run from the same simulator."""
     path = folder / f"{job.name}.json"
-    inputs = {"job": job.settings, "code": hashes(SIMULATOR)}
+    inputs = {"job": job.settings, "code": _code()}
     kept: dict[str, Any] = json.loads(path.read_text()) if path.exists() else {}
     runs: dict[str, Any] = kept["runs"] if kept.get("inputs") == inputs else {}
     if str(plan) not in runs:
         runs[str(plan)] = asdict(steps_of(resolved_of(job, plan_settings(plan), _WHOLE_RUN)))
         path.write_text(json.dumps({"inputs": inputs, "runs": runs}))
     return Steps(**runs[str(plan)])
+
+
+@cache
+def _code() -> dict[str, str]:
+    return hashes(SIMULATOR)

@@ -99,10 +99,10 @@ class _ChosenPlans(Replan):
 
     choose: ChooseSplit
 
-    def _plan_request(self, step: int, view: ClusterView) -> tuple[Action, ...]:
+    def _plan_request(self, step: int, view: ClusterView) -> SolvePlan | None:
         history = self._triggers.history
         if not len(history):
-            return ()
+            return None
         layout = view.trainer.layout
         current = Split(prod(layout[:4]), [each.tp for each in view.replicas.values() if each.wanted])
         columns = history.expected(view)
@@ -110,10 +110,10 @@ class _ChosenPlans(Replan):
             raise WrongAnswer(f"choose must take (self, {_PARAMETERS}) ({place_of(self.choose)})")
         chosen = self.choose(current, TrajectorySizes(*(np.array(column) for column in columns)), view)
         if chosen is None or chosen == current:
-            return ()
+            return None
         _check(self.choose, chosen, view)
         wanted = chosen.train_gpus, tuple(chosen.rollout_tp)
-        return (SolvePlan(*columns, layout, tuple(current.rollout_tp), "chosen", *wanted),)
+        return SolvePlan(*columns, layout, tuple(current.rollout_tp), "chosen", *wanted)
 
 
 def _check(choose: ChooseSplit, chosen: object, view: ClusterView) -> None:
