@@ -93,7 +93,7 @@ class SimConfig:
     """The simulated time after which the run is cut off. With null, it goes on while it makes progress."""
     solve_s: float = 1.0
     """The simulated duration of a plan search. The default suits 256 GPUs. Add about 100 s per million
-    `evaluate_turns`.
+    simulated turns, for `evaluate_turns` or to check a plan.
     """
     debug: bool = False
     """Whether to recompute all totals after every event and detect policies that modify the cluster view.

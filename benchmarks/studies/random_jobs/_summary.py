@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from benchmarks._results.store import SIMULATOR, Result, hashes
-from benchmarks._results.wording import percent, settings_of
+from benchmarks._results.wording import settings_of
 from benchmarks.studies.random_jobs.arms import _EVERYTHING, GOOD
 
 _CODE: Final = [
@@ -20,7 +20,6 @@ def summary(table: Any) -> Result:
         "Everything on, from that split": table["wrong_everything"],
     }
     rows = [[name, f"{each.median():.2f}", f"{each.min():.2f}"] for name, each in columns.items()]
-    recovery = table["wrong_everything"] / table["wrong_static"] - 1
     return Result(
         "random_jobs",
         command="python -m benchmarks.studies.random_jobs",
@@ -34,8 +33,6 @@ def summary(table: Any) -> Result:
             "wrong": f"{table['wrong_static'].median():.2f}",
             "recovered": f"{table['wrong_everything'].median():.2f}",
             "num_poor": str(int((table["everything"] < GOOD).sum())),
-            "num_harmed": str(int((recovery < 0).sum())),
-            "worst_harm": percent(min(0.0, recovery.min())),
         },
         tables={"arms": [["Throughput over the best static layout", "Median", "Worst"], *rows]},
     )

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from benchmarks.studies.random_jobs.grid import Grid, grid_of, placeholder, short_pace
+from benchmarks.studies.random_jobs.grid import Grid, grid_of, placeholder
 from benchmarks.studies.random_jobs.jobs import Job, Settings
 from benchmarks.studies.random_jobs.simulating import pace_of, resolved_of
 from libra.config.planning import configured_plan, plan_settings, with_initial_plan
@@ -54,7 +54,7 @@ def measure(job: Job, folder: Path) -> dict[str, Any]:
         "everything": throughput / best,
         "warning": "; ".join(warnings),
         "wrong_split": str(wrong),
-        "wrong_static": short_pace(job, wrong).throughput / grid.short[grid.best].throughput,
+        "wrong_static": pace_of(resolved_of(job, plan_settings(wrong))).throughput / best,
         "wrong_everything": recovered / best,
     }
 

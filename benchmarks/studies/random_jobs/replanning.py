@@ -1,6 +1,6 @@
 """Score replanning on drawn jobs, each against the same run with a fixed layout.
 
-    python -m benchmarks.studies.random_jobs.replanning [--first-seed N] [--jobs N] [--out runs/replanning] [--publish]
+    python -m benchmarks.studies.random_jobs.replanning [--first-seed N] [--jobs N] [--out FOLDER] [--publish]
 
 40 jobs drift, and start from the planner's layout for their first lengths. Six are steady, and start from a wrong
 split. Tune rules on other seeds than the reported ones. The exit status is 1 if a goal is missed.

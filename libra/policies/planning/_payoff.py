@@ -23,7 +23,9 @@ from libra.policies.planning.lending import Drains
 from libra.policies.planning.length_history import LengthHistory
 
 _MODEL_ERROR: Final = 0.12
-"""The fraction of a step by which the step time model may misjudge a gain (docs/studies/replanning.md)."""
+"""The fraction of a step by which the step time model may misjudge a gain. It is about the model's worst
+error over the splits of one cluster (docs/studies/replanning.md).
+"""
 _SIMULATION_ERROR: Final = 0.02
 """The same for a simulation of both plans on equal trajectories."""
 _MOSTLY_KNOWN: Final = 0.75

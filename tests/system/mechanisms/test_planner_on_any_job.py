@@ -8,15 +8,18 @@ import pytest
 import yaml
 
 import sim
+from benchmarks.studies.random_jobs import replanning
 from benchmarks.studies.random_jobs.__main__ import TABLE, drawn_jobs, goals
 from benchmarks.studies.random_jobs.grid import placeholder
 from benchmarks.studies.random_jobs.jobs import Job, draw_job
+from benchmarks.studies.random_jobs.pairs import oracle_throughput
 from benchmarks.studies.random_jobs.planned import planned_settings
-from benchmarks.studies.random_jobs.simulating import pace_of, resolved_of
+from benchmarks.studies.random_jobs.simulating import Steps, pace_of, resolved_of
 from libra.config._findings.planner_limits import _has_finer_costs
 from libra.config.planning import configured_plan, problem_of, with_initial_plan, workload_sizes
 from libra.planner.step_model import predict
 from sim.cli.main import main
+from sim.runner.evaluation.steps import FIXED_PLAN
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
@@ -95,7 +98,7 @@ def test_a_plan_whose_replica_was_refused_is_not_tried_again():
     job = draw_job(1015).settings | {"total_steps": 25, "train_gpus": 14, INSTANCES: [{"tp": 2}]}
     job |= {f"{PLANNER}.enabled": True, f"{PLANNER}.runtime_cluster_swap_enabled": True}
     job |= {f"{PLANNER}.runtime_reconfigure_training": True, "policies.admission.beyond_last_step": True}
-    # A change is cheap, and restarts no trainer.
+    job[f"{PLANNER}.force_runtime_reconfigure"] = True
     job["cost"] = {"profile": "generic", "transition": {"start_warm_s": 13.6}}
     run = sim.run({}, set=job | {f"{PLANNER}.initial_allocation_strategy": "configured"})
     assert (run.record.actions["type"] == "StartReplica").sum() <= 3
@@ -137,8 +140,9 @@ def test_a_kv_cache_that_overflows_is_counted(preset, staleness, batch_size, blo
     assert predicted_s(job) == pytest.approx(step_s, rel=0.12)
 
 
-def test_a_change_that_lost_is_undone_and_not_tried_again():
-    """Engines of TP 4 hold far fewer sequences than the planner believes, so no factor can mend its ranking."""
+def test_a_change_that_lost_is_undone_and_not_tried_again(monkeypatch):
+    """Engines of TP 4 hold far fewer sequences than the planner and its simulations believe, as real ones may."""
+    monkeypatch.setitem(FIXED_PLAN, "sim.max_num_seqs_by_tp", {4: 256})
     settings = SMALL | {
         "total_steps": 70,
         "max_head_offpolicyness": 1,
@@ -146,6 +150,7 @@ def test_a_change_that_lost_is_undone_and_not_tried_again():
         "workload.length_scale": 0.5,
         "sim.max_num_seqs_by_tp": {4: 8},
         PLANNER: {"enabled": True, "initial_allocation_strategy": "configured", "force_train_gpus": 4},
+        f"{PLANNER}.reconfiguration_cost_s": 30.0,
     }
     run = sim.run(CODE, set=settings)
     plans = run.plans.iloc[1:]
@@ -198,6 +203,20 @@ def test_the_published_study_has_the_jobs_that_the_generator_draws_and_meets_its
     assert not {job.name for job in drawn_jobs(develop=True)} & set(table["job"])
     missed = [result for result, is_met in goals(table) if not is_met]
     assert missed == [], "restate docs/reference/mechanisms.md"
+
+
+def test_the_paired_study_has_the_jobs_that_the_generator_draws_and_none_of_them_loses():
+    table, seed = pd.read_csv(replanning.TABLE), replanning.FIRST_REPORTED_SEED
+    jobs = replanning.wrong_jobs(seed) + replanning.drifting_jobs(seed)
+    assert table["description"].tolist() == [job.description for job in jobs]
+    assert table["replanning"].min() >= 0.98
+
+
+def test_the_oracle_takes_the_faster_run_of_each_window():
+    tokens = [100] * 20
+    early = Steps([*range(1, 11), *range(14, 51, 4)], tokens, 0)
+    late = Steps([*range(3, 31, 3), *range(32, 51, 2)], tokens, 0)
+    assert oracle_throughput([early, late]) == pytest.approx(2000 / (10 + 20))
 
 
 @pytest.mark.parametrize(("seed", "warns"), [(1014, True), (1000, False)])

@@ -1,5 +1,6 @@
 """Which plan is taken when the best ones are simulated, and how many that are."""
 
+from dataclasses import replace
 from math import inf, nan
 
 import pytest
@@ -91,6 +92,28 @@ def test_a_plan_that_comes_to_no_end_is_not_taken_and_if_all_do_that_is_said():
     assert taken(found(played)) == played.asked[1]
     with pytest.raises(UserError, match=f"no plan of 4 gets {NUM_STEPS} train steps done in simulation"):
         found(Played(inf, inf, inf, inf))
+
+
+def checked(evaluation, sizes=SIZES):
+    columns = ("prompt_tokens", "context_tokens", "output_tokens", "num_turns", "waits_s")
+    asked = SolvePlan(*(tuple(getattr(sizes, name).tolist()) for name in columns), *CURRENT, "test", 8, (4, 4))
+    return answer(PROBLEM, replace(asked, checked_layout=CURRENT[0]), evaluation)
+
+
+def test_a_check_simulates_one_plan_and_the_current_one_without_a_budget_for_searches():
+    played = Played(12.0, 10.0)
+    solution = checked(Evaluation(played, 0, 0.05))
+    assert played.asked == [taken(solution), CURRENT] == [(CURRENT[0], (4, 4)), CURRENT]
+    assert (solution.step_s, solution.current_step_s) == (12.0, 10.0)
+
+
+def test_a_check_that_cannot_be_made_says_why():
+    with pytest.raises(UserError, match="no simulator"):
+        checked(None)
+    with pytest.raises(UserError, match="does not get 24 train steps done"):
+        checked(Evaluation(Played(10.0, inf), 0, 0.05))
+    with pytest.raises(UserError, match=r"evaluate_turns: checking the plan takes [\d,]+ simulated turns"):
+        checked(Evaluation(Played(), 0, 0.05), replace(SIZES, num_turns=10**5 * SIZES.num_turns))
 
 
 def test_the_best_plans_differ_in_more_than_what_makes_no_difference():

@@ -144,7 +144,7 @@ def test_cluster_swap_gives_gpus_of_rollout_to_the_trainer_last():
         15-25 s start replica 1 (TP 2, node 0)
         15-25 s start replica 2 (TP 2, node 0)
         25-31 s trainer: TP 4 x DP 2 -> TP 4 x DP 3
-        stall: 26.0 s; peak: 16 GPUs
+        stall: 23.5 s; peak: 16 GPUs
         """,
     )
 
@@ -176,7 +176,7 @@ def test_without_draining_old_replicas_stop_at_once():
         8-18 s start replica 1 (TP 2, node 0)
         8-18 s start replica 2 (TP 2, node 0)
         18-24 s trainer: TP 4 x DP 2 -> TP 4 x DP 3
-        stall: 24.0 s; peak: 16 GPUs
+        stall: 21.5 s; peak: 16 GPUs
         """,
     )
 

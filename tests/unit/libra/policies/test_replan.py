@@ -52,7 +52,7 @@ def test_the_next_plan_may_use_its_gpus():
             {"reconfiguration_cost_s": 99.0, "plan_interval": 20, "plain_gain_ratio": 0.6},
             "it gains 20.0 s in 20 steps, and costs 99.0 s (predicted)",
         ),
-        ({"reconfiguration_cost_s": 99.0}, "it gains 96.0 s in 96 steps, and costs 99.0 s (predicted)"),
+        ({"reconfiguration_cost_s": 199.0}, "it gains 96.0 s in 96 steps, and costs 199.0 s (predicted)"),
         ({"runtime_manage_rollout_processes": False}, "runtime_manage_rollout_processes rules it out"),
         ({"runtime_rollout_reconfigure_strategy": "blue_green"}, "blue_green needs spare GPUs"),
     ],
@@ -61,7 +61,8 @@ def test_a_plan_is_declined_with_its_reason_and_nothing_else_happens(settings, r
     world = world_without_one(enabled=True, elastic_hybrid_planning_enabled=False, **settings)
     world.train()
     times = (1.0, 1.0, 0.5, 2.0, 0.5, 0.1)
-    mixed = (6, 2)  # With one TP size, the made-up turns' shares would add to the made-up gain.
+    # With one TP size, the made-up turns' shares would add to the made-up gain.
+    mixed = (6, 2) if "blue_green" in reason else (4, 2, 1)
     (declined,) = world.send(ev.PlanReady(world.one(act.SolvePlan), layout(sum(TRAINER)), mixed, *times))
     assert isinstance(declined, act.DeclinePlan)
     assert reason in declined.reason

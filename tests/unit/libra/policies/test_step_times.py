@@ -10,7 +10,7 @@ from libra.cost.training.layout import TrainLayout
 from libra.planner.answer import answer
 from libra.planner.evaluation import Evaluation
 from libra.planner.plan import Plan
-from libra.planner.step_model import predict
+from libra.planner.step_model import broadcast_s, predict
 from libra.policies.planning._step_times import StepTimes
 from tests.support.small_plans import history, problem
 from tests.unit.libra.policies.board import Board
@@ -51,6 +51,28 @@ def test_a_model_that_is_nearly_right_is_left_alone():
     steps = Steps(0)
     train_s, step_s = steps.predicted.train_s, steps.predicted.step_s
     assert steps.play(6, 1.1 * train_s, 0.9 * (step_s - train_s)) == steps.problem
+
+
+def test_steps_that_skip_more_or_fewer_groups_give_their_mean():
+    """The last five are short by chance, and their median is a quarter too low."""
+    steps, shares = Steps(2), [0.6, 0.9, 0.3, 0.75, 0.45, 0.6] * 4 + [0.75, 0.45, 0.9, 0.3, 0.45]
+    for share in shares:
+        found = steps.play(1, share * steps.predicted.train_s, 0.0)
+    assert found.train_scale == pytest.approx(0.6, rel=0.06)
+    assert 0.03 < steps.times.train_error < 0.15
+
+
+def test_a_broadcast_is_calibrated_apart_from_training():
+    steps = Steps(2)
+    sync = replace(steps.problem.sync, config=replace(steps.problem.sync.config, mode="direct"))
+    given = replace(steps.problem, sync=sync)
+    steps.times, blocked_s = StepTimes(given, PLAN.train), broadcast_s(given, PLAN.train)
+    train_s = 0.5 * (predict(given, PLAN, SIZES).train_s - blocked_s)
+    for _ in range(6):
+        steps.times.on_event(ev.WeightsLoaded(0, 0, 1, 0.0, 3 * blocked_s), steps.view)
+        found = steps.play(1, train_s, 3 * blocked_s)
+    assert (found.train_scale, found.broadcast_scale) == pytest.approx((0.5, 3.0), rel=0.01)
+    assert predict(found, PLAN, SIZES).train_s == pytest.approx(train_s + 3 * blocked_s, rel=0.01)
 
 
 def test_a_slow_first_step_and_a_checkpoint_do_not_count():

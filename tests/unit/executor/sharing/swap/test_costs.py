@@ -78,8 +78,8 @@ def test_the_second_decision_of_a_run_goes_by_the_restart_that_it_has_measured(t
     applied, declined, *_ = swaps.stored().entries
     (resized,) = events_of(run.outcome.attempt, ev.TrainerResized)
     assert applied.kind == "applied"
-    # The restart holds 1 GPU of 8.
-    assert declined.why.endswith(f"costs {(resized.finished_s - resized.started_s) / 8:.1f} s (predicted)")
+    # The way back stalls the run as long again.
+    assert declined.why.endswith(f"costs {2 * (resized.finished_s - resized.started_s):.1f} s (predicted)")
     assert replay(run.outcome.attempt).difference == ""
 
 
