@@ -71,7 +71,7 @@ def test_a_run_whose_simulations_fail_keeps_its_layout_and_says_so(monkeypatch):
         raise PolicyError("no such column")
 
     monkeypatch.setattr(StepSimulator, "__call__", fail)
-    run = sim.run(CAN_GAIN, set=ON | {"sim.max_sim_s": 1000}, record="summary")
+    run = sim.run(CAN_GAIN, set=ON)
     assert run.summary["num_plan_changes"] == 0
     assert run.plans["declined"].str.contains("failed: no such column").any()
 
