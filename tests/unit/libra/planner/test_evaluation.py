@@ -96,7 +96,9 @@ def test_a_plan_that_comes_to_no_end_is_not_taken_and_if_all_do_that_is_said():
 
 def checked(evaluation, sizes=SIZES):
     columns = ("prompt_tokens", "context_tokens", "output_tokens", "num_turns", "waits_s")
-    asked = SolvePlan(*(tuple(getattr(sizes, name).tolist()) for name in columns), *CURRENT, "test", 8, (4, 4))
+    asked = SolvePlan(
+        *(tuple(getattr(sizes, name).tolist()) for name in columns), *CURRENT, "test", 8, (4, 4)
+    )
     return answer(PROBLEM, replace(asked, checked_layout=CURRENT[0]), evaluation)
 
 
