@@ -45,11 +45,12 @@ Fewer groups than `_DRIFT_GROUPS` cannot show that.
 
 
 def period_of(experiment: ExperimentConfig) -> int:
-    """Return the number of steps after which a job's weight syncs and evaluations repeat."""
+    """Return the number of steps after which a job's weight syncs, drains and evaluations repeat."""
     workload = experiment.workload
     evaluation = workload.evaluation if isinstance(workload, EnvironmentWorkload) else None
     interval = evaluation.interval_steps if evaluation else 0
-    return lcm(experiment.sync_interval, interval if 0 < interval < experiment.total_steps else 1)
+    intervals = (each for each in (interval, experiment.drain_interval) if 0 < each < experiment.total_steps)
+    return lcm(experiment.sync_interval, *intervals)
 
 
 def fewest_steps(experiment: ExperimentConfig, cycle: int = 0) -> int:
