@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # install_locked.sh PYTHON LOCK [PIN...] -- install exactly these packages, and Libra, into PYTHON's environment.
-# install_locked.sh PYTHON --write -- write the lock files anew, keeping each version that is still allowed.
+# install_locked.sh PYTHON --write [--upgrade] -- write the lock files anew. Without --upgrade, allowed versions stay.
 #
 # uv installs several times as fast as pip. It does not read pip's settings, so a site's mirror is passed on here.
 set -euo pipefail
 python=$1
-UV_VERSION=0.14.0
+UV_VERSION=0.14.1
 
 setting() {  # pip's setting of this name; a variable wins over its files
   local variable
@@ -23,26 +23,17 @@ for link in $(setting find-links); do options+=(--find-links "$link"); done
 
 uv_pip() { "$python" -m uv pip "$1" "${options[@]}" "${@:2}"; }
 
-# PyPI's torch is a CUDA build of several GB. The CPU build comes from the site's own wheels, or else from PyTorch.
-with_cpu_torch() { uv_pip "$@" 2>/dev/null || uv_pip "$@" --torch-backend cpu; }
-
 write_locks() {
-  local common=(--no-annotate --no-header --python-version 3.11 pyproject.toml)
-  mkdir -p build
-  sed -n 's/^torch==.*/&+cpu/p' requirements/real-cpu.txt >build/cpu-torch.txt
-  # Triton takes a GB, and does nothing on a CPU.
-  with_cpu_torch compile "${common[@]}" --constraint build/cpu-torch.txt --extra executor requirements/real-cpu.txt \
-    --python-platform x86_64-manylinux_2_34 --no-emit-package triton --output-file requirements/real-cpu.lock >/dev/null
+  local common=(--no-annotate --no-header --python-version "$(<.python-version)" "$@" pyproject.toml)
+  uv_pip compile "${common[@]}" --extra executor requirements/real-cpu.txt \
+    --python-platform x86_64-manylinux_2_34 --output-file requirements/real-cpu.lock >/dev/null
   uv_pip compile "${common[@]}" --extra dev --extra notebooks --extra wandb --extra docs --universal \
     --constraint requirements/real-cpu.lock --output-file requirements/dev.lock >/dev/null
 }
 
 if [ "$2" = --write ]; then
-  write_locks
+  write_locks "${@:3}"
   exit
-fi
-if torch=$(grep '^torch==' "$2"); then
-  with_cpu_torch install --no-deps "$torch"
 fi
 uv_pip install --no-deps --requirement "$2" "${@:3}"
 uv_pip install --no-deps --editable .
