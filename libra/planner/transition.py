@@ -294,7 +294,10 @@ class Schedule:
         for from_s, until_s in pairwise(times_s):
             is_paused = any(begin_s <= from_s < end_s for begin_s, end_s in self._pauses)
             missing = -sum(change for at_s, change in self._serving if at_s <= from_s)
-            lost_s += (until_s - from_s) * (1.0 if is_paused else max(0, missing) / num_serving)
+            if is_paused:
+                lost_s += until_s - from_s
+            elif missing > 0:
+                lost_s += (until_s - from_s) * missing / num_serving
         return lost_s
 
     def peak_gpus(self, num_owned: int) -> int:
@@ -380,7 +383,7 @@ def plan_transition(
         after,
         tuple(schedule.steps),
         schedule.duration_s,
-        schedule.stall_s(current.plan.rollout_gpus),
+        schedule.stall_s(sum(replica.tp for replica in current.replicas)),
         schedule.peak_gpus(current.num_gpus - len(current.idle)),
         frozenset(each.replica.replica_id for each in changes if not isinstance(each, Resize)),
         any(isinstance(each, Resize) for each in changes),

@@ -22,7 +22,7 @@ def sweep(**block) -> dict:
 # What is changed in the experiment, where the complaint starts, what else it must say.
 MISTAKES = {
     "unknown key": ({"totl_steps": 3}, "tiny.yaml:24: totl_steps: ", "did you mean total_steps?"),
-    "unknown key, nothing near": ({"zzz": 3}, "tiny.yaml:24: zzz: ", "the nearest of 26 are "),
+    "unknown key, nothing near": ({"zzz": 3}, "tiny.yaml:24: zzz: ", "the nearest of 27 are "),
     "nested key": (
         {"heterogeneous_rollout.max_modellen": 9},
         "tiny.yaml:20: heterogeneous_rollout.max_modellen: ",
