@@ -7,12 +7,10 @@ import posixpath
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from benchmarks._results.store import FOLDER, ROOT, Result, markdown
 from libra.core._names import alternatives
-
-_Item = TypeVar("_Item")
 
 VALUE: Final = re.compile(r"<!--=([\w.]+)-->(?:(?!<!--).)*<!--=-->")
 BLOCK: Final = re.compile(r"<!-- (table|method) (\S+) -->")
@@ -87,7 +85,7 @@ def _with_values(line: str, results: Mapping[str, Result]) -> str:
     return VALUE.sub(lambda mark: f"<!--={mark[1]}-->{_found(mark[1], values)}<!--=-->", line)
 
 
-def _found(key: str, known: Mapping[str, _Item]) -> _Item:
+def _found[ItemT](key: str, known: Mapping[str, ItemT]) -> ItemT:
     if key not in known:
         raise PageError(f"no study has the result {key}; {alternatives(key, known)}")
     return known[key]

@@ -10,7 +10,7 @@ be. The build lies in `.compiled/`, and `libra.system.compiled` says when it is 
 Compiled code must behave as its source, to the bit. Where mypyc does not see to that, the source is refused:
 
 - `/` of two integers becomes a division of two floats, off by a bit where one is above 2^53.
-- `sum` over a generator adds floats one by one, where Python from 3.12 on compensates.
+- `sum` over a generator adds floats one by one, where Python compensates for rounding.
 - `raise ... from` loses the cause.
 - A frozen dataclass cannot be unpickled.
 - Whatever mypyc warns of.

@@ -5,7 +5,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
@@ -13,7 +13,6 @@ import pandas as pd
 from libra.core.errors import UserError
 from libra.system.tables.reader import read_table
 
-_T = TypeVar("_T", int, float, str)
 _PROFILES: Final = {
     "nemo": "nemo_rl",
     "verl": "verl",
@@ -58,7 +57,7 @@ class Row:
             raise UserError(f"{self.place}: {key} is {self.text(key)}; give 1 or more")
         return value
 
-    def assume(self, key: str, value: _T) -> _T:
+    def assume[T: (int, float, str)](self, key: str, value: T) -> T:
         """Return a cell as the type of `value`, which fills it if it is blank."""
         if key not in self._cells:
             self._cells[key] = str(value)

@@ -41,7 +41,7 @@ from libra.system.locks import take_lock
 
 _DISK_GIB: Final = 1.0
 """The disk space needed for the self-test's runs and compiler caches."""
-_OLDEST_PYTHON: Final = (3, 11)
+_OLDEST_PYTHON: Final = (3, 12)
 _ONE_NODE: Final = "there is one node; to test several, give a job with more, and --submit"
 
 

@@ -180,7 +180,6 @@ class ExecutorDriver:
         self._wake.clear()
         with contextlib.suppress(TimeoutError):
             left_s = max(0.0, max_run_s - self._clock.now_s())
-            # Before Python 3.12, `wait_for` loses a cancellation that coincides with an event.
             async with asyncio.timeout(min(STALL_CHECK_S, left_s)):
                 await self._wake.wait()
         return self._wake.is_set()

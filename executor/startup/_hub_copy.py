@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from executor.runtime.store.run_folder import HUB_CACHE
 from executor.startup._checks.mounts import mount_of
@@ -18,8 +17,6 @@ from executor.trainer._models.shape import shard_names, small_files
 from libra.config._models.hub_config import cached_snapshot, looking_first_in
 from libra.cost.model_config import is_hub_id
 from libra.system import atomic
-
-_Plan = TypeVar("_Plan", bound=RunPlan)
 
 
 def copies_first(root: Path | None) -> AbstractContextManager[None]:
@@ -32,7 +29,7 @@ def needs_copy(plan: RunPlan, root: Path) -> bool:
     return bool(plan.repo_id) and _is_host_local(plan.model_path, root)
 
 
-def with_shared_model(plan: _Plan, root: Path, say: Callable[[str], None]) -> _Plan:
+def with_shared_model[PlanT: RunPlan](plan: PlanT, root: Path, say: Callable[[str], None]) -> PlanT:
     """Copy host-local Hub model files into run folder `root`, and return a plan that uses the copy.
 
     Raises:

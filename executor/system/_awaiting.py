@@ -2,14 +2,11 @@
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import TypeVar
-
-_Answer = TypeVar("_Answer")
 
 
-async def await_all(calls: Iterable[Awaitable[_Answer]]) -> list[_Answer]:
+async def await_all[AnswerT](calls: Iterable[Awaitable[AnswerT]]) -> list[AnswerT]:
     """Await all calls concurrently and return their results, raising the first error only after all end."""
-    answers: list[_Answer] = []
+    answers: list[AnswerT] = []
     for each in await asyncio.gather(*calls, return_exceptions=True):
         if isinstance(each, BaseException):
             raise each
@@ -17,7 +14,7 @@ async def await_all(calls: Iterable[Awaitable[_Answer]]) -> list[_Answer]:
     return answers
 
 
-async def unless_set(event: asyncio.Event, work: Awaitable[_Answer]) -> _Answer | None:
+async def unless_set[AnswerT](event: asyncio.Event, work: Awaitable[AnswerT]) -> AnswerT | None:
     """Await `work` and return its result, or cancel it and return None as soon as `event` is set."""
     working, waiting = asyncio.ensure_future(work), asyncio.ensure_future(event.wait())
     try:

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from libra.core import events as ev
 from libra.core.actions import SetTimer
@@ -65,10 +65,9 @@ class WallClockPort:
 
 
 _SLICES: Final = 10
-_T = TypeVar("_T")
 
 
-async def unless_silent(answer: Coroutine[Any, Any, _T], silence_s: float) -> _T:
+async def unless_silent[T](answer: Coroutine[Any, Any, T], silence_s: float) -> T:
     """Await `answer` and return its result, or raise TimeoutError after `silence_s` seconds.
 
     The timeout is split into ten consecutive waits. A stall of this process, such as a blocked event loop or

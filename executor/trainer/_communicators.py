@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -18,7 +18,6 @@ _ABORTED: Final = "the transfer was aborted"
 _MIN_CHUNK_BYTES: Final = 2**18
 _MAX_CHUNKS: Final = 64
 _DISTRIBUTED: Any = torch.distributed
-_T = TypeVar("_T")
 
 
 class Abortable:
@@ -99,12 +98,12 @@ class GlooCommunicator:
         threading.Thread(target=self._groups.clear, daemon=True, name="close-gloo").start()
 
 
-def join_unless(is_aborted: Callable[[], bool], join: Callable[[], _T]) -> _T:
+def join_unless[T](is_aborted: Callable[[], bool], join: Callable[[], T]) -> T:
     """Call `join` and return its result, or raise RuntimeError as soon as `is_aborted` returns true.
 
     A rendezvous cannot be interrupted, so `join` runs in a thread that is abandoned on abort.
     """
-    joined: Future[_T] = Future()
+    joined: Future[T] = Future()
 
     def run() -> None:
         try:

@@ -1,18 +1,17 @@
 """Grouping of tensors into buckets for weight sync, matching vLLM's packed NCCL transfer."""
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
-_T = TypeVar("_T")
 BUCKET_BYTES: Final = 2**28
 
 
-def buckets(items: Iterable[_T], size_of: Callable[[_T], int], bucket_bytes: int) -> Iterator[list[_T]]:
+def buckets[T](items: Iterable[T], size_of: Callable[[T], int], bucket_bytes: int) -> Iterator[list[T]]:
     """Group items into buckets, each ending with the item that takes it past `bucket_bytes`.
 
     A limit of 0 gives one item per bucket.
     """
-    bucket: list[_T] = []
+    bucket: list[T] = []
     size = 0
     for item in items:
         bucket.append(item)

@@ -11,7 +11,7 @@ import json
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 import aiohttp
 import numpy as np
@@ -26,7 +26,6 @@ from libra.core.errors import UserError
 _POLL_S = 0.25
 _HEARTBEAT_INTERVAL_S = 2.0
 _DEATH_WAIT_S = 5.0
-_T = TypeVar("_T")
 
 
 class TrainerLost(UserError):
@@ -299,7 +298,7 @@ class TrainerClient:
             raise _CommandFailed(f"trainer: {name} failed: {message}; see {self.logs}")
         return data
 
-    async def _unless_dead(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def _unless_dead[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work`, raising TrainerLost if the trainer dies first."""
         if self._died is None:
             return await work

@@ -4,19 +4,15 @@ from collections.abc import Callable
 from difflib import get_close_matches
 from functools import wraps
 from inspect import signature
-from typing import ParamSpec, TypeVar
 
 from libra.core.errors import UserError, worded_for_python
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class UnknownArgument(UserError, TypeError):
     """An error for an argument that a function does not accept. It is also a `TypeError`."""
 
 
-def explains_keywords(function: Callable[P, R]) -> Callable[P, R]:
+def explains_keywords[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function to reject unexpected arguments with a "did you mean" hint.
 
     The function's own errors are reworded to mention Python arguments instead of CLI flags.

@@ -40,8 +40,7 @@ class Word(StrEnum):
     """A string enum whose members use the fast built-in `str` hash.
 
     `Enum.__hash__` is written in Python, and lookups by state are among the controller's most frequent
-    operations. In Python 3.11, accessing a member on its enum also costs as much as two calls, so hot paths
-    keep members in constants.
+    operations. Hot paths also keep members in constants, which saves a lookup on the enum.
     """
 
     __hash__ = str.__hash__

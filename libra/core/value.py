@@ -7,12 +7,10 @@ slotted dataclass with a plain `__init__`. Assigning to a field is still a pyrig
 """
 
 from dataclasses import dataclass
-from typing import TypeVar, dataclass_transform
-
-T = TypeVar("T")
+from typing import dataclass_transform
 
 
 @dataclass_transform(frozen_default=True)
-def value(cls: type[T]) -> type[T]:
+def value[T](cls: type[T]) -> type[T]:
     """Turn a class into a slotted dataclass that only the type checker treats as frozen."""
     return dataclass(slots=True)(cls)

@@ -73,7 +73,7 @@ def error_hint(error: BaseException, policy: object) -> str:
     # Identify the class by its module name, because the CLI checks a file before it imports numpy.
     if type(error.obj).__module__ == "numpy.random._generator":
         return "; rng is a numpy Generator, with methods such as integers, choice and random"
-    # From Python 3.13, a failed attribute write also sets `obj`, and would be mistaken for a misspelt name.
+    # A failed attribute write also sets `obj`, and would be mistaken for a misspelt name.
     if _VIEW_ERROR_PATTERN.match(str(error)) and "no __dict__" in str(error):
         return _READ_ONLY_HINT
     if isinstance(error.obj, int) and any(

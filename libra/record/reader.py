@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cached_property
 from math import nan
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -39,7 +39,6 @@ if TYPE_CHECKING:  # pandas is imported lazily, so that showing only a summary d
     import pandas as pd
 
 
-_T = TypeVar("_T")
 _MAX_OPEN_RETRIES: Final = 2
 
 REQUIRED_KEYS: Final = (
@@ -98,7 +97,7 @@ class Run:
             )
         return directory / name
 
-    def _open_with_retry(self, name: str, opener: Callable[[Path], _T]) -> _T:
+    def _open_with_retry[T](self, name: str, opener: Callable[[Path], T]) -> T:
         """Open one of this run's files, retrying in case the run's directory moves during the call."""
         for _ in range(_MAX_OPEN_RETRIES):
             with suppress(UserError, FileNotFoundError):

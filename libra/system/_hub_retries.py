@@ -2,16 +2,14 @@
 
 import time
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
-
-_Result = TypeVar("_Result")
+from typing import Any, Final
 
 _PAUSES_S: Final = (1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
 _LONGEST_PAUSE_S: Final = 300.0
 """The longest `Retry-After` that is obeyed. The Hub counts requests in windows of five minutes."""
 
 
-def retried(request: Callable[[], _Result]) -> _Result:
+def retried[ResultT](request: Callable[[], ResultT]) -> ResultT:
     """Return the result of `request`, which is repeated after a 429 or a 5xx. Its last error propagates."""
     for pause_s in _PAUSES_S:
         try:

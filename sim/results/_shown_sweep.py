@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -26,10 +26,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-ShownRunT = TypeVar("ShownRunT", bound=ShownRun, covariant=True)
 
-
-class ShownSweep(ExplainedSweep[ShownRunT]):
+class ShownSweep[ShownRunT: ShownRun](ExplainedSweep[ShownRunT]):
     """A sweep's results with the tables and plots that its report needs."""
 
     def _open_run(self, folder: Path) -> ShownRunT:

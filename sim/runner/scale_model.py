@@ -8,7 +8,7 @@ and counts are the model's.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import gcd
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from libra.config._workload import trains_every_group
 from libra.config.choices import EVERY_KIND
@@ -35,7 +35,6 @@ _MAX_MISMATCH: Final = 0.02
 """How far the shares of the batch and of each kind of replica may differ, as a fraction."""
 
 _RATES: Final = ("trained_tokens_per_s", "train_tokens_per_s", "output_tokens_per_s", "trajectories_per_h")
-_Item = TypeVar("_Item")
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +165,7 @@ def _with_whole_trainer(world: World, cluster: Cluster, kept: Sequence[ReplicaPl
         ranks_each = layout[3] // num_ranks
         layout = (_gpus(own) // num_ranks, 1, 1, num_ranks, 1, 1, *layout[6:])
 
-    def whole(items: Sequence[_Item]) -> list[_Item]:
+    def whole[ItemT](items: Sequence[ItemT]) -> list[ItemT]:
         count = round(len(items) / share)
         return [items[i * len(items) // count] for i in range(count)]
 

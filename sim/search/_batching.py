@@ -8,11 +8,7 @@ call.
 import threading
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar, copy_context
-from typing import Any, Final, NamedTuple, TypeVar, overload
-
-_First = TypeVar("_First")
-_Second = TypeVar("_Second")
-_Third = TypeVar("_Third")
+from typing import Any, Final, NamedTuple, overload
 
 
 class _Request(NamedTuple):
@@ -74,7 +70,7 @@ class _Part:
 _CURRENT: Final[ContextVar[_Part | None]] = ContextVar("part", default=None)
 
 
-def in_next_batch(run: Callable[[Sequence[_First]], None], items: Sequence[_First]) -> None:
+def in_next_batch[FirstT](run: Callable[[Sequence[FirstT]], None], items: Sequence[FirstT]) -> None:
     """Call `run(items)`, merging the items of concurrent callers into one batch.
 
     Only functions that `together` runs, and that pass the same `run`, share a batch.
@@ -91,13 +87,15 @@ def _submit(requests: Sequence[_Request]) -> None:
 
 
 @overload
-def together(first: Callable[[], _First], second: Callable[[], _Second], /) -> tuple[_First, _Second]: ...
+def together[FirstT, SecondT](
+    first: Callable[[], FirstT], second: Callable[[], SecondT], /
+) -> tuple[FirstT, SecondT]: ...
 @overload
-def together(
-    first: Callable[[], _First], second: Callable[[], _Second], third: Callable[[], _Third], /
-) -> tuple[_First, _Second, _Third]: ...
+def together[FirstT, SecondT, ThirdT](
+    first: Callable[[], FirstT], second: Callable[[], SecondT], third: Callable[[], ThirdT], /
+) -> tuple[FirstT, SecondT, ThirdT]: ...
 @overload
-def together(*calls: Callable[[], _First]) -> tuple[_First, ...]: ...
+def together[FirstT](*calls: Callable[[], FirstT]) -> tuple[FirstT, ...]: ...
 def together(*calls: Callable[[], Any]) -> tuple[Any, ...]:
     """Run independent functions so that their simulations share batches, and return their results.
 

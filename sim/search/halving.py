@@ -11,7 +11,7 @@ depend on the number of workers, so every backend finds the same winner.
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import ceil, sqrt
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from libra.core.errors import UserError
 from sim.runner.measuring import Measurement
@@ -43,18 +43,15 @@ class _Placed(Protocol):
     def colocated(self) -> bool: ...
 
 
-_Setup = TypeVar("_Setup", bound=_Placed)
-
-
-class _Space(Protocol[_Setup]):
+class _Space[SetupT: _Placed](Protocol):
     """The search space interface, implemented by `sim.search.space.Space` and for other frameworks."""
 
-    def first(self, count: int) -> list[_Setup]: ...
-    def neighbours(self, setup: _Setup) -> Iterator[tuple[str, _Setup]]: ...
-    def allows(self, setup: _Setup) -> bool: ...
-    def settings(self, setup: _Setup) -> dict[str, Any]: ...
-    def plain(self, setup: _Setup) -> _Setup: ...
-    def other_syncs(self, setup: _Setup) -> list[_Setup]: ...
+    def first(self, count: int) -> list[SetupT]: ...
+    def neighbours(self, setup: SetupT) -> Iterator[tuple[str, SetupT]]: ...
+    def allows(self, setup: SetupT) -> bool: ...
+    def settings(self, setup: SetupT) -> dict[str, Any]: ...
+    def plain(self, setup: SetupT) -> SetupT: ...
+    def other_syncs(self, setup: SetupT) -> list[SetupT]: ...
 
 
 class _Trials(Protocol):
@@ -92,33 +89,33 @@ def fresh_seeds(rounds: Sequence[Round], count: int) -> list[int]:
 
 
 @dataclass(slots=True)
-class Standings(Generic[_Setup]):
+class Standings[SetupT: _Placed]:
     """The measurements of every setup tried in a search, one per round that it reached.
 
     Attributes:
         preferred: A setup to rank first even if another is slightly faster.
     """
 
-    measured: dict[_Setup, list[Measurement]] = field(default_factory=dict)
-    preferred: _Setup | None = None
+    measured: dict[SetupT, list[Measurement]] = field(default_factory=dict)
+    preferred: SetupT | None = None
 
-    def score(self, setup: _Setup) -> float:
+    def score(self, setup: SetupT) -> float:
         """Return a setup's trained tokens per second over its last two rounds."""
         return throughput(self.measured[setup][-2:])
 
-    def ranking(self) -> list[_Setup]:
+    def ranking(self) -> list[SetupT]:
         """Return the setups that did not fail, best first: by round reached, then by throughput."""
         working = [setup for setup in self.measured if self.score(setup)]
         working.sort(key=lambda setup: (-len(self.measured[setup]), -self.score(setup)))
         return sorted(working, key=lambda setup: setup != self.preferred)
 
-    def distinct(self) -> list[_Setup]:
+    def distinct(self) -> list[SetupT]:
         """Return the ranking without setups whose throughputs duplicate a better-ranked setup's.
 
         Duplicates arise when an optimization never takes effect.
         """
         seen: set[tuple[float, ...]] = set()
-        found: list[_Setup] = []
+        found: list[SetupT] = []
         for setup in self.ranking():
             rates = tuple(throughput([each]) for each in self.measured[setup])
             if rates not in seen:
@@ -126,7 +123,7 @@ class Standings(Generic[_Setup]):
             seen.update(rates[: end + 1] for end in range(len(rates)))
         return found
 
-    def advancing(self, count: int) -> list[_Setup]:
+    def advancing(self, count: int) -> list[SetupT]:
         """Return up to `count` setups from the latest round to promote to the next.
 
         Raises:
@@ -148,15 +145,15 @@ class Standings(Generic[_Setup]):
         return list(dict.fromkeys([leader, other_placement if is_near else leader, *latest]))[:count]
 
 
-def search(
-    space: _Space[_Setup],
+def search[SetupT: _Placed](
+    space: _Space[SetupT],
     trials: _Trials,
     rounds: Sequence[Round],
     *,
-    also: Sequence[_Setup] = (),
-    on_batch: Callable[[int, Standings[_Setup]], None] = lambda number, standings: None,
+    also: Sequence[SetupT] = (),
+    on_batch: Callable[[int, Standings[SetupT]], None] = lambda number, standings: None,
     is_brief: bool = False,
-) -> Standings[_Setup]:
+) -> Standings[SetupT]:
     """Run successive halving and return the standings, with the winner ranked first.
 
     Args:
@@ -167,9 +164,9 @@ def search(
     Raises:
         UserError: If no setup can run.
     """
-    standings: Standings[_Setup] = Standings()
+    standings: Standings[SetupT] = Standings()
 
-    def run(setups: Sequence[_Setup], this: Round) -> None:
+    def run(setups: Sequence[SetupT], this: Round) -> None:
         on_batch(rounds.index(this), standings)
         batch = [Trial(str(setup), space.settings(setup), this.num_steps, this.seed) for setup in setups]
         for setup, measurement in zip(setups, trials.run(batch), strict=True):
@@ -210,7 +207,9 @@ def search(
     return standings
 
 
-def climb(space: _Space[_Setup], trials: _Trials, standings: Standings[_Setup], this: Round) -> None:
+def climb[SetupT: _Placed](
+    space: _Space[SetupT], trials: _Trials, standings: Standings[SetupT], this: Round
+) -> None:
     """Hill-climb after a one-round search: simulate the best setup's neighbours until none is faster."""
     while True:
         neighbours = (setup for _, setup in space.neighbours(standings.advancing(1)[0]))
@@ -224,9 +223,9 @@ def climb(space: _Space[_Setup], trials: _Trials, standings: Standings[_Setup], 
         )
 
 
-def _next_wave(
-    space: _Space[_Setup], standings: Standings[_Setup], gains: dict[str, float], size: int, *, repeats: bool
-) -> dict[_Setup, tuple[str, _Setup]]:
+def _next_wave[SetupT: _Placed](
+    space: _Space[SetupT], standings: Standings[SetupT], gains: dict[str, float], size: int, *, repeats: bool
+) -> dict[SetupT, tuple[str, SetupT]]:
     """Pick up to `size` promising new setups, each one change away from a tried setup.
 
     Args:
@@ -242,7 +241,7 @@ def _next_wave(
         for change, setup in space.neighbours(parent)
         if setup not in standings.measured and (repeats or change not in gains)
     ]
-    wave: dict[_Setup, tuple[str, _Setup]] = {}
+    wave: dict[SetupT, tuple[str, SetupT]] = {}
     for _, change, parent, setup in sorted(options, key=lambda option: -option[0]):
         is_new = setup not in wave and all(change != other for other, _ in wave.values())
         if len(wave) < size and is_new and space.allows(setup):

@@ -4,7 +4,6 @@ A world is put to the tests by a subclass of `World`; nothing else here or in th
 """
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from libra.core import actions as act
 from libra.core import events as ev
@@ -21,8 +20,6 @@ from libra.core.ids import (
 )
 from libra.core.ports import Ports, dispatch
 from tests.contract import script
-
-E = TypeVar("E")
 
 
 class World:
@@ -87,7 +84,7 @@ class World:
         dispatch(self.ports, action_id, action)
         return action_id
 
-    def of(self, kind: type[E]) -> list[E]:
+    def of[E](self, kind: type[E]) -> list[E]:
         """Events of a type."""
         return [event for event in self.events if type(event) is kind]
 
@@ -100,7 +97,7 @@ class World:
         self.run_until(lambda: bool(self.closing(action_id)))
         return self.closing(action_id)[0]
 
-    def first(self, kind: type[E], trajectory_id: int) -> E:
+    def first[E](self, kind: type[E], trajectory_id: int) -> E:
         """Wait for an event of a type about a trajectory."""
 
         def found() -> list[E]:

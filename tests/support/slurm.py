@@ -7,7 +7,6 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
 
@@ -16,10 +15,9 @@ from libra.system.slurm.commands import ask
 
 ROOT = Path(__file__).resolve().parents[2]
 NODES = ("node1", "node2", "node3", "node4")
-_T = TypeVar("_T")
 
 
-def until(found: Callable[[], _T], limit_s: float = 300.0, why: Callable[[], str] = str) -> _T:
+def until[T](found: Callable[[], T], limit_s: float = 300.0, why: Callable[[], str] = str) -> T:
     """The first true result of `found`."""
     deadline = time.monotonic() + limit_s
     while not (result := found()):

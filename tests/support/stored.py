@@ -20,8 +20,7 @@ def versions_with(archive: str) -> list[str]:
 def unpack(version: str, archive: str, folder: Path) -> None:
     """Extract a fixture into an existing folder."""
     with tarfile.open(FIXTURES / version / f"{archive}.tar.xz") as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
-        tar.extractall(folder)
+        tar.extractall(folder, filter="data")
 
 
 def resumed_job(file: str, folder: str, *sets: str) -> Resolved:

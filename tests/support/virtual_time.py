@@ -41,7 +41,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.in_threads -= self.waits_for_threads
 
     async def shutdown_default_executor(self, timeout=None):
-        """From Python 3.12 on, this has a deadline, to which the clock would jump while the threads end."""
+        """Drop the deadline, to which the clock would jump while the threads end."""
         await super().shutdown_default_executor()
 
     def jump(self, seconds: float) -> None:

@@ -2,12 +2,11 @@
 
 from dataclasses import dataclass, replace
 from math import ceil
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 import numpy as np
 
 Settings: TypeAlias = dict[str, Any]
-_T = TypeVar("_T")
 
 STEPS: Final = 100
 _GROUP_SIZE: Final = 8
@@ -157,5 +156,5 @@ def _drift(rng: np.random.Generator, lengths: _Lengths) -> Settings:
     return _pick(rng, tuple(drifts))
 
 
-def _pick(rng: np.random.Generator, choices: tuple[_T, ...]) -> _T:
+def _pick[T](rng: np.random.Generator, choices: tuple[T, ...]) -> T:
     return choices[int(rng.integers(len(choices)))]

@@ -9,14 +9,13 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias
 
 from executor.runtime.world.outages import Outages, now_s
 from executor.tasks.environments._faults import DECLARED, INFRASTRUCTURE, STALLED
 from executor.tasks.outcomes import START, TURN, Cause, Failure
 from libra.core._endings import Ending
 
-_T = TypeVar("_T")
 Replay: TypeAlias = Callable[[], Awaitable[object]]
 """Plays an episode again without a model. It returns a `Failure` if that fails."""
 
@@ -88,9 +87,9 @@ class Trials:
             else:
                 self._controls[source, stage] = _Controls(example)
 
-    async def examine(
-        self, failure: Failure, source: str, retry: Callable[[], Awaitable[_T | Failure]]
-    ) -> _T | Failure:
+    async def examine[T](
+        self, failure: Failure, source: str, retry: Callable[[], Awaitable[T | Failure]]
+    ) -> T | Failure:
         """Retry a failed episode, waiting out any outage. Return its result, or its failure with the cause.
 
         The cause stays unknown if no episode of its data source has worked yet.

@@ -5,7 +5,7 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments._hosting import HostsPrograms
@@ -18,8 +18,6 @@ from executor.tasks.environments._lifetime import (
 )
 from executor.tasks.environments.base import Environment, Observation
 from libra.core.streams import stream
-
-_T = TypeVar("_T")
 
 
 class Trial:
@@ -57,10 +55,10 @@ class Trial:
         finally:
             await self._open.close_all()
 
-    def run(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    def run[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run `work` in a new event loop, and then close the environment."""
 
-        async def closing() -> _T:
+        async def closing() -> T:
             IS_TRIAL.set(True)
             try:
                 return await work()

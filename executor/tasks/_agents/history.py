@@ -5,15 +5,13 @@ Calls are matched by comparing messages, without tokenizing them.
 
 import json
 from collections.abc import Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from executor.tasks._agents.protocols.protocol import ChatMessage, decoded, split_thought
 from libra.workloads.formats import messages as logs
 
-T = TypeVar("T")
 
-
-class Node(Generic[T]):
+class Node[T]:
     """A node in a prefix tree of chat messages.
 
     Attributes:
@@ -49,7 +47,7 @@ def _canonical(message: ChatMessage) -> ChatMessage:
     return ChatMessage(message.role, text.strip(), calls, (thought or message.reasoning).strip())
 
 
-class History(Generic[T]):
+class History[T]:
     """Prefix trees of the messages in an agent's model calls.
 
     Each tool list has its own tree, because tools come first in the prompt.

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from executor.tasks.datasets.copies import refuse_copies
 from executor.tasks.datasets.files import data_files, read_rows
@@ -20,15 +20,13 @@ from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.names import folded
 
-T = TypeVar("T")
-
 _TOTAL: Final = re.compile(r"(?:(?:grand |sub-? ?)?totals?|summe|gesamt|合计|总计|合計)\s*:?", re.IGNORECASE)
 _SKIP: Final = Key("workload.environment.skip_bad_rows")
 _NUMBER: Final = re.compile(r"[-+(]?[\d.,' ]+[%)]?")
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded(Generic[T]):
+class Loaded[T]:
     """The items loaded from a dataset, with statistics on skipped rows.
 
     Attributes:
@@ -56,7 +54,7 @@ class Loaded(Generic[T]):
         )
 
 
-def load(
+def load[T](
     path: str | Path,
     make: Callable[[Row], T],
     *,
@@ -76,7 +74,7 @@ def load(
     return collect(str(path), rows, make, key=key, skip_bad_rows=skip_bad_rows)
 
 
-def collect(
+def collect[T](
     name: str,
     rows: Iterable[tuple[str, Row | BadRow]],
     make: Callable[[Row], T],

@@ -15,13 +15,12 @@ import threading
 import time
 import types
 from collections.abc import Callable, Generator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from executor.system import _progress
 from executor.tasks.tools.queueing import WorkLimit
 from executor.tasks.tools.result import CallFailed
 
-_T = TypeVar("_T")
 _ALARM_INTERVAL_S: Final = 1.0
 _MAX_ALARM_S: Final = 1e8
 _MIN_BLOCKING_S: Final = 1.0
@@ -48,7 +47,7 @@ def _interrupt(*_: Any) -> None:
     raise _Interrupt
 
 
-def _with_alarm(what: str, limit_s: float, function: Callable[..., _T], *arguments: Any) -> _T:
+def _with_alarm[T](what: str, limit_s: float, function: Callable[..., T], *arguments: Any) -> T:
     """Call the function, and raise `_Interrupt` in it after `limit_s` and every second from then on.
 
     The timeout works only on the main thread.
@@ -71,7 +70,7 @@ def _with_alarm(what: str, limit_s: float, function: Callable[..., _T], *argumen
         stage.close()
 
 
-def call_in_time(what: str, limit_s: float, function: Callable[..., _T], *arguments: Any) -> _T:
+def call_in_time[T](what: str, limit_s: float, function: Callable[..., T], *arguments: Any) -> T:
     """Call a synchronous function, and interrupt it after `limit_s` seconds.
 
     Raises:

@@ -7,7 +7,7 @@ of the weights. The model learns nothing.
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
@@ -28,7 +28,6 @@ _KEY: Final = "executor.playback"
 _NUM_TOKEN_IDS: Final = 256
 """The number of token ids to draw from, small enough that every tokenizer has them."""
 _REWARD_STEP: Final = 1e-3
-_T = TypeVar("_T")
 
 
 @dataclass(slots=True)
@@ -109,9 +108,9 @@ class PlayedEpisode:
         is_whole = back > 0 and context - prefix <= ROUNDING_TOKENS
         return self.turn - max(1, back), context if is_whole else prefix, is_whole
 
-    async def _after(
-        self, work: Callable[[int, int, float], Awaitable[None]], seconds: float, value: _T
-    ) -> _T:
+    async def _after[T](
+        self, work: Callable[[int, int, float], Awaitable[None]], seconds: float, value: T
+    ) -> T:
         await work(self._group_id, id(self), seconds)
         return value
 

@@ -3,14 +3,13 @@
 import functools
 import os
 from collections.abc import Callable
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import torch
 import torch.distributed as dist
 import torch.nn.functional as functional
 from torch import Tensor
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 _EAGER_CPU_CHUNKS: Final = 8
 """The number of chunks to split logits into in eager mode, where each operation makes a float32 copy."""
 _EAGER_GPU_CHUNKS: Final = 32
@@ -21,7 +20,7 @@ def is_compiling() -> bool:
     return "1" not in (os.environ.get("TORCH_COMPILE_DISABLE"), os.environ.get("TORCHDYNAMO_DISABLE"))
 
 
-def fused(function: _F) -> _F:
+def fused[F: Callable[..., Any]](function: F) -> F:
     """Wrap a function so that `torch.compile` compiles it on its first GPU call.
 
     Dimension 0 (tokens) of each positional argument is dynamic, to avoid recompilation.
@@ -37,7 +36,7 @@ def fused(function: _F) -> _F:
             torch._dynamo.maybe_mark_dynamic(tensor, 0)
         return compiled()(*tensors, **settings)
 
-    return cast(_F, call)
+    return cast(F, call)
 
 
 @fused

@@ -3,18 +3,16 @@
 import dataclasses
 from collections.abc import Mapping
 from copy import copy
-from typing import Any, ClassVar, Final, Generic, Optional, Self, TypeVar, cast, get_args, get_type_hints
+from typing import Any, ClassVar, Final, Optional, Self, cast, get_args, get_type_hints
 
 from libra.config._reading.tree import Document, KeyPath
 from libra.config.validate import construct
 from libra.core.errors import UserError, all_of
 
-C = TypeVar("C")
-
 _UNSET: Final = object()
 
 
-class Section(Generic[C]):
+class Section[C]:
     """The keys of the config class `C` that are set, without that class's defaults and range checks.
 
     A subclass accepts every key of `C`, with its type there. It declares only the keys that Libra derives or

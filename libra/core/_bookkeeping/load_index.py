@@ -5,12 +5,8 @@ the lowest load. Ties go to the replica that has had its load the longest, which
 favoring the lowest id.
 """
 
-from typing import Generic, TypeVar
 
-K = TypeVar("K")
-
-
-class LoadIndex(Generic[K]):
+class LoadIndex[K]:
     """A bucket queue that maps keys to non-negative integer loads and finds the least loaded key."""
 
     __slots__ = ("_floor", "_levels", "_load")
@@ -60,7 +56,7 @@ class LoadIndex(Generic[K]):
         return next(iter(levels[floor])), floor
 
 
-def index_of(indexes: dict[int, LoadIndex[K]], degree: int) -> LoadIndex[K]:
+def index_of[K](indexes: dict[int, LoadIndex[K]], degree: int) -> LoadIndex[K]:
     """Return the load index for the TP size `degree`, creating it if needed."""
     index = indexes.get(degree)
     if index is None:
@@ -68,7 +64,7 @@ def index_of(indexes: dict[int, LoadIndex[K]], degree: int) -> LoadIndex[K]:
     return index
 
 
-def least_of(indexes: dict[int, LoadIndex[K]], degree: int | None) -> tuple[K, int] | None:
+def least_of[K](indexes: dict[int, LoadIndex[K]], degree: int | None) -> tuple[K, int] | None:
     """Return the least loaded key and its load for the TP size `degree`, or for all sizes if None."""
     if degree is not None:
         index = indexes.get(degree)

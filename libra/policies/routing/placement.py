@@ -8,7 +8,7 @@ which bounds its cost and keeps later arrivals from overtaking.
 from collections.abc import Callable, Iterable, Iterator
 from heapq import heappop, heappush
 from numbers import Integral
-from typing import Any, Final, Generic, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, cast
 
 from libra.core import events as ev
 from libra.core.actions import Action, MigrateTrajectory, SubmitTurn
@@ -16,10 +16,8 @@ from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, TrajectoryView
 from libra.policies._user_code_checks import WrongAnswer, check_callable
 
-T = TypeVar("T")
 
-
-class WaitingLine(Generic[T]):
+class WaitingLine[T]:
     """A priority queue ordered by rank, then by arrival, with O(log n) insertion and removal."""
 
     __slots__ = ("_number", "heap")

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from libra.system._secrets.finding import (
     SHORTEST_SECRET,
@@ -15,7 +15,6 @@ from libra.system._secrets.finding import (
     secrets_in_setting,
 )
 
-_Value = TypeVar("_Value")
 _Path = tuple[str, ...]
 
 REMOVED: Final = "<removed>"
@@ -25,9 +24,9 @@ _of_jobs: frozenset[str] = frozenset()
 """The secrets of the jobs that this process has read."""
 
 
-def without_secrets(
-    value: _Value, *, also: Iterable[str] = (), under: re.Pattern[str] | None = None
-) -> _Value:
+def without_secrets[ValueT](
+    value: ValueT, *, also: Iterable[str] = (), under: re.Pattern[str] | None = None
+) -> ValueT:
     """Return a config or a text with each secret replaced by `REMOVED`. `value` itself is not changed.
 
     A config loses the values that `finding` recognizes, wherever it repeats them. A text loses those of the
@@ -41,7 +40,7 @@ def without_secrets(
     found = _of_jobs if is_text else secrets_in(value)
     everywhere = frozenset({*also, *filter(is_distinctive, found), *secrets_in_environment()})
     if is_text:
-        return cast(_Value, WELL_KNOWN.sub(REMOVED, _without(str(value), everywhere)))
+        return cast(ValueT, WELL_KNOWN.sub(REMOVED, _without(str(value), everywhere)))
     if not (found or everywhere or under):
         return value
 

@@ -4,12 +4,10 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from numbers import Real
-from typing import Final, TypeVar
+from typing import Final
 
 from libra.core.errors import UserError
 from libra.system.slurm import commands
-
-_Answer = TypeVar("_Answer")
 
 ENDED_STATES: Final = frozenset(
     "BOOT_FAIL CANCELLED COMPLETED DEADLINE FAILED NODE_FAIL OUT_OF_MEMORY PREEMPTED TIMEOUT".split()  # noqa: SIM905
@@ -33,7 +31,9 @@ def require_slurm() -> None:
         )
 
 
-def poll(ask: Callable[[], _Answer], goes_on: str, timeout_s: float | None = None) -> Iterator[_Answer]:
+def poll[AnswerT](
+    ask: Callable[[], AnswerT], goes_on: str, timeout_s: float | None = None
+) -> Iterator[AnswerT]:
     """Call `ask` repeatedly at growing intervals and yield its results.
 
     The iterator never ends by itself.

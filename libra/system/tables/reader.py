@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from functools import cache, cached_property
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -32,7 +32,6 @@ RowFilter = Callable[[Cells], npt.NDArray[np.bool_]]
 _Batch = tuple[dict[str, Any], Ints]
 """A batch of rows, as Arrow arrays by column name plus the row numbers."""
 
-_T = TypeVar("_T")
 _BATCH_ROWS: Final = 4096
 
 
@@ -209,7 +208,7 @@ class TableFile:
                     arrays[ours] = to_array([value_at(record, path) for record in records])
             yield arrays, numbers
 
-    def _readable(self, records: Generator[tuple[int, _T | Unreadable]]) -> Generator[tuple[int, _T]]:
+    def _readable[T](self, records: Generator[tuple[int, T | Unreadable]]) -> Generator[tuple[int, T]]:
         with closing(records):
             for number, record in records:
                 if isinstance(record, Unreadable):

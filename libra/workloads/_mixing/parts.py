@@ -6,7 +6,6 @@ sees the same groups under the same ids, and a resumed run knows each source's p
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import TypeVar
 
 import numpy as np
 
@@ -14,8 +13,6 @@ from libra.core.ids import Supply
 from libra.workloads._shaping.groups import group_of
 from libra.workloads.mix import MixWorkload
 from libra.workloads.table import Chunk, Ints, WorkloadSource
-
-_Ids = TypeVar("_Ids", int, Ints)
 
 
 class MixPart:
@@ -45,10 +42,10 @@ class MixPart:
             data_source=(self.name,) * chunk.num_trajectories,
         )
 
-    def _group_id(self, own: _Ids) -> _Ids:
+    def _group_id[IdsT: (int, Ints)](self, own: IdsT) -> IdsT:
         return own * self.count + self._index
 
-    def _trajectory_id(self, own: _Ids) -> _Ids:
+    def _trajectory_id[IdsT: (int, Ints)](self, own: IdsT) -> IdsT:
         return self._group_id(own // self._n_samples) * self._n_samples + own % self._n_samples
 
 

@@ -12,7 +12,7 @@ from itertools import product
 from math import nan
 from numbers import Integral
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import pandas as pd
 
@@ -42,10 +42,8 @@ from sim.results._naming import Arm, meant_metric, points_of
 from sim.runner.endings import FINISHED
 from sim.sweeps.config import CELLS
 
-RunT = TypeVar("RunT", bound=RecordedRun, covariant=True)
 
-
-class SweepData(ABC, Generic[RunT]):
+class SweepData[RunT: RecordedRun](ABC):
     """The runs and metrics stored in the directory of a finished or partial sweep."""
 
     def __init__(self, directory: Path | str) -> None:

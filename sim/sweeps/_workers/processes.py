@@ -74,7 +74,7 @@ def worker_pool(
     try:
         yield pool
     except BaseException:
-        # There is no public API for either before Python 3.14.
+        # `terminate_workers` waits for neither the workers nor the thread that manages them.
         workers = list((pool._processes or {}).values())
         manager: Any = pool._executor_manager_thread
         pool.shutdown(wait=False, cancel_futures=True)

@@ -85,12 +85,12 @@ def test_a_lock_file_meets_the_requirements(lock, extras, file):
             assert pinned.get(canonicalize_name(need.name), "") in need.specifier, f"{need}: run `make lock`"
 
 
-def test_the_lock_files_agree_name_no_registry_and_bring_no_cuda():
+def test_the_lock_files_agree_name_no_registry_and_only_the_engines_bring_torch():
     dev, real = pins("dev.lock"), pins("real-cpu.lock")
     assert {name for name in dev.keys() & real.keys() if dev[name] != real[name]} == set()
-    assert real["torch"].endswith("+cpu")
+    assert not [name for name in dev if name.startswith(("torch", "nvidia", "cuda", "triton"))]
     for name in ("dev.lock", "real-cpu.lock"):
-        assert not re.search(r"(?m)://|^-|^(nvidia|cuda|triton)", (ROOT / "requirements" / name).read_text())
+        assert not re.search(r"(?m)://|^-", (ROOT / "requirements" / name).read_text())
 
 
 def test_without_the_engines_packages_make_test_runs_the_rest_and_says_so(tmp_path):

@@ -39,7 +39,7 @@ _QUERY: Final = (
 
 
 class _Index(sqlite3.Connection):
-    """An SQLite connection that closes when garbage-collected, since Python 3.13+ warns otherwise."""
+    """An SQLite connection that closes when garbage-collected, since Python warns otherwise."""
 
     def __del__(self) -> None:
         with suppress(sqlite3.Error):  # It may never have opened.

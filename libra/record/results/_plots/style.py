@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from functools import wraps
 from io import BytesIO
 from itertools import cycle
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 
 import matplotlib as mpl
 import numpy as np
@@ -28,9 +28,6 @@ from libra.record.results._arguments import refuse
 from libra.record.results._plots import inline, room
 from libra.record.results._plots.crowding import Labels, labels_of
 from libra.record.results._plots.fonts import DEFAULT_FAMILY, legible, restore_characters, use_fallback_fonts
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 PALETTE: Final = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#D55E00", "#56B4E9", "#000000", "#8C6D1F")
 """The colour-blind-safe palette of M. Okabe and K. Ito, "Color Universal Design" (2008). Ochre replaces its
@@ -97,7 +94,7 @@ class Chart(Figure):
         return png_bytes(self)
 
 
-def styled(draw: Callable[P, R]) -> Callable[P, R]:
+def styled[**P, R](draw: Callable[P, R]) -> Callable[P, R]:
     """Decorate a plot function to apply Libra's style and wrap long texts to fit the figure."""
 
     @wraps(draw)
@@ -114,7 +111,7 @@ def styled(draw: Callable[P, R]) -> Callable[P, R]:
     return drawn
 
 
-def house_style(write: Callable[P, R]) -> Callable[P, R]:
+def house_style[**P, R](write: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function to ignore the user's rcParams, so that its files look the same for everyone."""
 
     @wraps(write)

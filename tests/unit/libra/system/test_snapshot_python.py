@@ -25,7 +25,7 @@ def test_copied_code_is_refused_with_both_versions(tmp_path):
     (tmp_path / "saved.pickle").write_bytes(pickle.dumps(snapshot.saved(0)))
     for load in (snapshot.copies, lambda: load_saved(tmp_path / "saved.pickle")):
         with pytest.raises(
-            UserError, match=r"limit: was saved by Python 3\.2, and this is Python 3\.\d+; use"
+            UserError, match=r"limit: was saved by Python 3\.2, and this is Python 3\.\d+; run"
         ):
             load()
 
@@ -40,7 +40,8 @@ def test_a_module_is_still_imported_unless_it_has_changed_in_memory(module):
         changed.restore()
 
 
-def test_a_snapshot_without_a_version_loads(module):
+def test_copied_code_without_a_version_is_refused(module):
     fields = asdict(capture({"limit": module.limit}))
     del fields["python"]
-    assert Snapshot(**fields).copies()[0]() == 64
+    with pytest.raises(UserError, match="was saved by an unknown version of Python"):
+        Snapshot(**fields).copies()

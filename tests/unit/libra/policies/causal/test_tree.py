@@ -210,8 +210,7 @@ def test_memory_stays_below_what_is_said():
         tracemalloc.stop()
         gc.enable()
     assert known.num_prompts == 20
-    least = 0.25 if sys.version_info < (3, 12) else 0.15  # The same trees are smaller on newer Pythons.
-    assert least * config.max_bytes < used < config.max_bytes
+    assert 0.15 * config.max_bytes < used < config.max_bytes
     assert TreeConfig().max_bytes < 180e6
 
 
