@@ -11,6 +11,7 @@ import json
 import pkgutil
 import re
 from contextlib import suppress
+from enum import EnumType
 from pathlib import Path
 
 from libra.config._reading.examples import shipped_experiments
@@ -64,6 +65,8 @@ def parameters_of(name):
         found = pkgutil.resolve_name(name)
     except (ImportError, AttributeError):
         raise LookupError(name) from None
+    if isinstance(found, EnumType):  # Its parameters are Python's, and differ between versions.
+        return ""
     with suppress(TypeError, ValueError):  # It is not callable, or is built in.
         return " ".join(
             "*" * (each.kind is each.KEYWORD_ONLY) + each.name + "=" * (each.default is not each.empty)

@@ -174,6 +174,7 @@ def install():
     cuda.get_device_name, cuda.max_memory_allocated = lambda _: "meta", lambda: 0
     cuda.mem_get_info = lambda: (60 * 2**30, 80 * 2**30)
     cuda.get_device_capability = lambda *_: (9, 0)
+    cuda.is_current_stream_capturing = lambda: False
     cuda.init = cuda.set_device = cuda.synchronize = cuda.manual_seed = cuda.empty_cache = nothing
     cuda.set_per_process_memory_fraction = nothing
     cuda.check_error = cuda.nvtx.range_push = cuda.nvtx.range_pop = nothing
