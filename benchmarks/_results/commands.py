@@ -52,6 +52,7 @@ STUDIES: Final = {
     "published_methods": Study(("benchmarks.accuracy.papers --out {out} --publish",)),
     "paper": _resumable("benchmarks.studies.paper"),
     "benchmark": Study(("benchmarks.quality.suite write --out {out} --jobs {jobs}",)),
+    "replanning": _resumable("benchmarks.studies.random_jobs.replanning"),
     "static_split": _resumable("benchmarks.studies.mechanisms"),
     "random_jobs": _resumable("benchmarks.studies.random_jobs"),
 }

@@ -12,6 +12,7 @@ from benchmarks.quality.suite import shipped_outcomes
 from benchmarks.studies import _cpu_runs
 from benchmarks.studies.mechanisms import _summary as mechanisms
 from benchmarks.studies.random_jobs import _summary as random_jobs
+from benchmarks.studies.random_jobs import replanning
 from sim._benchmark import shipped
 from sim._benchmark.result import BenchmarkResult
 
@@ -19,6 +20,7 @@ STUDIES = ROOT / "benchmarks/studies"
 SUMMARIES = {
     "static_split": lambda: mechanisms.summary(pd.read_csv(STUDIES / "mechanisms/throughput.csv")),
     "random_jobs": lambda: random_jobs.summary(pd.read_csv(STUDIES / "random_jobs/ratios.csv")),
+    "replanning": lambda: replanning.summary(pd.read_csv(replanning.TABLE)),
     "ranking": lambda: _cpu_runs.ranking(Path(), 1),
     "learning": lambda: _cpu_runs.learning(Path(), 1),
     "benchmark": lambda: suite.summary(

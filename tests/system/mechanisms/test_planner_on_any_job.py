@@ -8,6 +8,7 @@ import pytest
 import yaml
 
 import sim
+from benchmarks.studies.random_jobs import replanning
 from benchmarks.studies.random_jobs.__main__ import TABLE, drawn_jobs, goals
 from benchmarks.studies.random_jobs.grid import placeholder
 from benchmarks.studies.random_jobs.jobs import Job, draw_job
@@ -202,6 +203,13 @@ def test_the_published_study_has_the_jobs_that_the_generator_draws_and_meets_its
     assert not {job.name for job in drawn_jobs(develop=True)} & set(table["job"])
     missed = [result for result, is_met in goals(table) if not is_met]
     assert missed == [], "restate docs/reference/mechanisms.md"
+
+
+def test_the_paired_study_has_the_jobs_that_the_generator_draws_and_none_of_them_loses():
+    table, seed = pd.read_csv(replanning.TABLE), replanning.FIRST_REPORTED_SEED
+    jobs = replanning.wrong_jobs(seed) + replanning.drifting_jobs(seed)
+    assert table["description"].tolist() == [job.description for job in jobs]
+    assert table["replanning"].min() >= 0.98
 
 
 def test_the_oracle_takes_the_faster_run_of_each_window():
