@@ -23,7 +23,8 @@ from unittest import mock
 
 import sim
 from benchmarks._results.command import add_jobs, status_of
-from sim.search import SearchResult, _searching
+from sim.search import _searching
+from sim.search._result import SearchResult
 from sim.search._stages import Stages
 
 _GOAL: Final = 0.98
