@@ -4,6 +4,8 @@ import os
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
+from hypothesis.internal.constants_ast import Constants
 
 IS_SOAK = bool(os.environ.get("LIBRA_SOAK"))
 
@@ -36,3 +38,7 @@ def load_profile() -> None:
         suppress_health_check=[HealthCheck.too_slow],
     )
     settings.load_profile("libra")
+    if not IS_SOAK:
+        # Hypothesis also draws the constants of our loaded modules, so examples would depend on the tests before.
+        assert providers._get_local_constants
+        providers._get_local_constants = Constants
