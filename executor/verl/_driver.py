@@ -183,7 +183,7 @@ class Driver:
         if not server:
             return
         if server not in self._serving:
-            self._add_server(server, -1)
+            self._add_server(server, None)
         sample.is_watched = True
         self._emit(ev.TurnPlaced(sample.trajectory_id, self._serving[server]))
 

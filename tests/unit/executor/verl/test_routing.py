@@ -352,3 +352,12 @@ def test_a_fault_in_watching_a_call_ends_the_record_and_not_the_call(tmp_path):
     job = Job(tmp_path / "out")
     assert asyncio.run(main()) == "an answer without the fields of verl's"
     assert ["AttributeError" in each for each in job.failures] == [True]
+
+
+def test_a_server_that_was_never_polled_joins_the_record_with_its_first_request(tmp_path):
+    """A job that is only recorded polls no server."""
+    job = Job(tmp_path / "out")
+    job.driver.exchange("worker", [GroupArrived("g", 0, 1, 0), Called(("g", 0), 5, "unpolled")])
+    run = job.record()
+    assert run.manifest["warnings"] == []
+    assert (run.events["type"] == "ReplicaReady").sum() == len(job.servers) + 1
