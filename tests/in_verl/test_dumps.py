@@ -34,7 +34,7 @@ def test_steps_groups_and_rollouts_are_verl_s_own(model, tmp_path):
     assert logged["step"].tolist() == [1, 2, 3, 3, 4, 5]
     assert len(list((tmp_path / "dump/validation").iterdir())) >= 3
 
-    workload = TurnTableWorkload(path="dump", tokenizer=str(model))
+    workload = TurnTableWorkload(path="dump", tokenizer=str(model), order="file")
     source = TurnTableSource(workload, seed=0, n_samples=jobs.GROUP_SIZE, base_dir=tmp_path, trained_groups=1)
     (chunk,) = drain(source)
     batch = jobs.NUM_PROMPTS * jobs.GROUP_SIZE

@@ -27,7 +27,7 @@ def trained(folder, settings):
             command, env=os.environ | {"HF_HUB_OFFLINE": "1"}, capture_output=True, text=True
         )
         assert done.returncode == status, done.stderr[-3000:]
-    workload = TurnTableWorkload(path="output", tokenizer=str(model))
+    workload = TurnTableWorkload(path="output", tokenizer=str(model), order="file")
     source = TurnTableSource(workload, seed=0, n_samples=4, base_dir=folder, trained_groups=1)
     return source, json.loads((folder / "generated.json").read_text())
 
