@@ -29,7 +29,7 @@ DEVICE ?= $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),gpu,cpu)
 
 .PHONY: quickstart install install-real install-engines install-gpu install-system lock compiled uncompiled train train-cpu train-gpu
 .PHONY: test test-all test-rest test-fast test-essential test-real test-engines test-slurm test-newest test-emulated test-compiled
-.PHONY: test-emulated-oldest test-costs test-faults check lint types unit notebooks bench bench-timed docs soak soak-tests soak-newest soak-verl soak-codex clean
+.PHONY: test-emulated-oldest test-costs test-faults check lint types unit notebooks bench bench-timed docs soak soak-tests soak-newest soak-verl soak-verl-oldest soak-codex clean
 
 quickstart: $(STAMPS)/base  ## install, and search for the fastest setup of SkyRL's R2E-Gym recipe
 	$(PY) -m sim search skyrl_r2e_gym --keep concurrency --no-choices --candidates 8 --seeds 1 --fresh
@@ -187,10 +187,16 @@ bench-timed: $(STAMPS)/dev uncompiled  ## the speed gates that compare CPU times
 	$(PY) -m benchmarks.speed.routing --gate
 
 # Agent and RL frameworks conflict with vLLM's packages, so their tests get environments of their own.
-.venv-agents/.installed .venv-frameworks/.installed .venv-trl/.installed: .venv-%/.installed: requirements/%.txt
-	$(PYTHON) -m venv $(@D)
+.venv-agents/.installed .venv-frameworks/.installed .venv-trl/.installed: .venv-%/.installed: requirements/%.txt | .venv-%/bin/python
 	$(@D)/bin/python -m pip install --quiet --requirement $<
 	@touch $@
+
+.venv-trl/bin/python:
+	$(PYTHON) -m venv .venv-trl
+
+# Neither verl nor the pinned verifiers supports Python 3.14, so these environments get conda-forge's 3.12.
+$(foreach name,agents frameworks verl verl-oldest,.venv-$(name)/bin/python):
+	micromamba create --quiet --yes --prefix "$(CURDIR)/$(@:/bin/python=)" --channel conda-forge python=3.12 pip
 
 # The newest releases, whatever pyproject.toml allows, in front of the packages of .venv. When a newer one passes, raise
 # its bound there. tests/real/test_vllm_range.py fetches the newest vLLM in the same way.
@@ -202,20 +208,22 @@ soak-newest: $(STAMPS)/dev $(STAMPS)/real  ## the FSDP backend's tests on the ne
 	LIBRA_SOAK=1 .venv-newest/bin/python -m pytest -p no:nbmake -rsfE $(ARGS) \
 	  $(addprefix tests/real/test_,fsdp.py fsdp_devices.py first_steps.py)
 
-# verl stands in front of the packages of .venv, whose CPU builds its own pins would replace. Its wheel has a package
-# `tests`, which would hide ours.
-.venv-verl/.installed: requirements/verl.txt | $(STAMPS)/dev $(STAMPS)/real
-	$(PY) -m venv --without-pip $(@D)
-	cd $(@D)/lib/python*/site-packages && echo $(CURDIR)/$(VENV)/lib/python*/site-packages > borrowed.pth
-	$(@D)/bin/python -m pip install --quiet --no-compile --no-deps --requirement $<
+# Libra is installed as docs/how-to/verl.md says. verl's wheel has a package `tests`, which would hide ours.
+.venv-verl/.installed .venv-verl-oldest/.installed: .venv-%/.installed: requirements/%.txt | .venv-%/bin/python
+	$(@D)/bin/python -m pip install --quiet --no-compile --requirement $<
+	$(@D)/bin/python -m pip install --quiet --no-compile --ignore-requires-python --editable '.[verl,tests]'
 	rm -rf $(@D)/lib/python*/site-packages/tests
 	@touch $@
 
-# Ray and verl listen on all interfaces, so they get a network namespace with only loopback.
-soak-verl: .venv-verl/.installed  ## verl's own trainer through Libra on CPU engines, in .venv-verl; needs unshare and ip
+VERL_VENV := .venv-verl
+# Ray and verl listen on all interfaces, so they get a network namespace with only loopback. The engines run in .venv.
+soak-verl: $(STAMPS)/real $(VERL_VENV)/.installed  ## verl's own trainer through Libra on CPU engines; needs micromamba, unshare and ip
 	LIBRA_SOAK=1 unshare --map-root-user --net sh -ec 'ip link set lo up; exec "$$@"' sh \
-	  .venv-verl/bin/python -m pytest -p no:nbmake -rsfEP $(ARGS) tests/in_verl
+	  $(VERL_VENV)/bin/python -m pytest -p no:nbmake -rsfEP $(ARGS) tests/in_verl
 	$(PY) -m benchmarks.frameworks.verl_calls --gate
+
+soak-verl-oldest:  ## the same on the oldest supported verl, in .venv-verl-oldest
+	$(MAKE) soak-verl VERL_VENV=.venv-verl-oldest
 
 CODEX_VERSION = 0.177.4
 .venv-codex/.installed:
@@ -230,7 +238,7 @@ soak-codex: .venv-codex/.installed  ## the Codex CLI as an agent, from npm into 
 soak-tests: .venv-agents/.installed .venv-frameworks/.installed .venv-trl/.installed  ## all tests with their repeats, and property tests with their full number of random examples
 	+@LIBRA_SOAK=1 tools/stages.sh "make soak-tests:600" uncompiled test-fast test-real notebooks test-compiled uncompiled
 
-soak: $(STAMPS)/dev soak-tests soak-newest soak-verl soak-codex test-emulated test-emulated-oldest bench-timed  ## the long runs: seeds, scale, every experiment with its replay
+soak: $(STAMPS)/dev soak-tests soak-newest soak-verl soak-verl-oldest soak-codex test-emulated test-emulated-oldest bench-timed  ## the long runs: seeds, scale, every experiment with its replay
 	$(PY) -m benchmarks.speed.engine_script 0 20000
 	$(PY) -m benchmarks.speed.scale --case steps100,gpus1008 --reps 1
 	$(PY) -m benchmarks.speed.sweep --cells 40
@@ -254,4 +262,4 @@ soak: $(STAMPS)/dev soak-tests soak-newest soak-verl soak-codex test-emulated te
 	else echo "no $(DATA): the trace experiments are left out"; fi
 
 clean:
-	rm -rf $(VENV) $(GPU_VENV) .venv-gpu-oldest .venv-agents .venv-frameworks .venv-trl .venv-newest .venv-verl .venv-codex runs build .compiled *.egg-info .pytest_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(GPU_VENV) .venv-gpu-oldest .venv-agents .venv-frameworks .venv-trl .venv-newest .venv-verl .venv-verl-oldest .venv-codex runs build .compiled *.egg-info .pytest_cache .ruff_cache .hypothesis

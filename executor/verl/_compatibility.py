@@ -19,7 +19,7 @@ VerlSettings: TypeAlias = Mapping[str, Any] | Callable[[str], Any]
 """verl's configuration, or a function that returns its value at a key path."""
 
 PLACE: Final = "hydra.callbacks.libra"
-TESTED_VERSIONS: Final = ("0.9.1",)
+TESTED_VERSIONS: Final = ("0.9.1", "0.10.0")
 _ROLLOUT: Final = "actor_rollout_ref.rollout"
 MANAGER_KEY: Final = f"{_ROLLOUT}.agent.agent_loop_manager_class"
 _PROGRAM: Final = "verl.trainer.main_ppo"

@@ -16,6 +16,8 @@ import pandas as pd
 from executor.testing.tiny_model import make_tiny_model
 
 HERE = Path(__file__).resolve().parent
+ENGINE_PYTHON = HERE.parents[2] / ".venv/bin/python"
+"""verl's environment has no vLLM, whose CPU build needs another torch."""
 ADDRESSES = ("127.0.0.1:18701", "127.0.0.1:18702")
 TOOL_S = 0.2
 TOOL_CALL = f'<tool_call>{{"name": "wait", "arguments": {{"seconds": {TOOL_S}}}}}</tool_call>'
@@ -84,7 +86,7 @@ def engines(folder):
     """Two vLLM engines on a tiny model, whose folder this yields. Its answers have about 100 tokens."""
     model = make_tiny_model(folder / "model", words=WORDS)
     command = [
-        sys.executable,
+        str(ENGINE_PYTHON),
         "-m",
         "executor.engines.cpu_server",
         "--model",
@@ -122,9 +124,10 @@ def command(folder, model, *settings):
         algorithm.adv_estimator=grpo data.train_files=rows.parquet data.val_files=rows.parquet
         data.train_batch_size={NUM_PROMPTS} data.max_prompt_length=512 data.max_response_length={RESPONSE_TOKENS}
         data.dataloader_num_workers=0 actor_rollout_ref.model.path={model}
-        actor_rollout_ref.model.use_remove_padding=false
+        actor_rollout_ref.model.use_remove_padding=false actor_rollout_ref.model.use_fused_kernels=false
         +actor_rollout_ref.model.override_config.attn_implementation=sdpa
         {actor}.strategy=fsdp2 {actor}.ppo_mini_batch_size={NUM_PROMPTS} {actor}.ppo_micro_batch_size_per_gpu=2
+        {actor}.use_dynamic_bsz=false
         {actor}.use_torch_compile=false {actor}.fsdp_config.use_torch_compile=false {actor}.optim.lr=1e-4
         +{actor}.fsdp_config.mixed_precision={{param_dtype:fp32}}
         {rollout}.name=vllm {rollout}.n={GROUP_SIZE} {rollout}.tensor_model_parallel_size=1

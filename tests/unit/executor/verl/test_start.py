@@ -117,16 +117,16 @@ def test_a_wrong_setting_stops_the_job_with_one_line(capsys, changed, settings, 
 
 
 def test_an_untested_version_is_recorded_with_a_warning_but_not_routed(capsys, verl):
-    verl["verl"].__version__ = "0.10.0.dev"
-    assert "not been tested with verl 0.10.0.dev; install verl==0.9.1" in refusal(capsys, policy="srpt")
+    verl["verl"].__version__ = "0.11.0.dev"
+    assert "not been tested with verl 0.11.0.dev; install verl==0.10.0" in refusal(capsys, policy="srpt")
     del verl["verl.workers.rollout.router"].GlobalRequestLoadBalancer
     assert MANAGER_KEY in start()[1]
-    assert "WARNING: verl 0.10.0.dev has the hooks" in capsys.readouterr().err
+    assert "WARNING: verl 0.11.0.dev has the hooks" in capsys.readouterr().err
 
 
 def test_a_missing_hook_stops_the_job(capsys, verl):
     del verl["verl.workers.rollout.llm_server"].LLMServerClient._acquire_server
-    assert re.search("lacks the hook .*_acquire_server.*; install verl==0.9.1", refusal(capsys))
+    assert re.search("lacks the hook .*_acquire_server.*; install verl==0.10.0", refusal(capsys))
 
 
 @pytest.mark.parametrize(
@@ -251,7 +251,8 @@ def test_a_function_that_gives_verls_settings_plans_the_same_job():
     assert by_key == whole
 
 
-def test_the_extra_and_the_soak_pin_the_tested_version():
+def test_the_extra_and_the_soak_pin_the_tested_versions():
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    assert extras["verl"] == [f"verl=={version}" for version in TESTED_VERSIONS]
-    assert extras["verl"][0] in (ROOT / "requirements/verl.txt").read_text().splitlines()
+    assert extras["verl"] == [f"verl>={TESTED_VERSIONS[0]},<={TESTED_VERSIONS[-1]}"]
+    for name, version in zip(("verl-oldest", "verl"), TESTED_VERSIONS, strict=True):
+        assert f"verl=={version}" in (ROOT / f"requirements/{name}.txt").read_text().splitlines()
