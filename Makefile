@@ -225,7 +225,7 @@ soak-verl: $(STAMPS)/real $(VERL_VENV)/.installed  ## verl's own trainer through
 soak-verl-oldest:  ## the same on the oldest supported verl, in .venv-verl-oldest
 	$(MAKE) soak-verl VERL_VENV=.venv-verl-oldest
 
-CODEX_VERSION = 0.177.4
+CODEX_VERSION = 0.182.0
 .venv-codex/.installed:
 	npm install --no-audit --no-fund --prefix $(@D) @openai/codex@$(CODEX_VERSION)
 	@touch $@

@@ -1,5 +1,5 @@
 # A tiny model trains on a `verifiers` environment, on a CPU:
-#   python -m venv .venv-agents && .venv-agents/bin/pip install -r requirements/agents.txt
+#   python3.12 -m venv .venv-agents && .venv-agents/bin/pip install -r requirements/agents.txt
 #   .venv-agents/bin/python examples/verifiers_env/agent.py runs/find_color.jsonl
 #   python -m executor.testing.tiny_model runs/models/agent --initializer-range 0.1 --words examples/agent/words.txt
 #   python -m executor run examples/verifiers_env/experiment.yaml

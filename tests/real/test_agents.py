@@ -83,7 +83,7 @@ def test_a_framework_trains_unmodified(tmp_path, name, python):
     tiny = make_tiny_model(tmp_path / "tiny", initializer_range=0.1, words=words)
     sets = (f"{AGENT}.function={FRAMEWORKS}/with_{name}.py:run", f"{AGENT}.interpreter_path={python}")
     if name == "openai_agents":  # It raises on an answer that was cut off, so most answers must fit.
-        sets += ("executor.engines.tool_call_parser=hermes", "executor.sampling.max_new_tokens=10")
+        sets += ("executor.engines.tool_call_parser=hermes", "executor.sampling.max_new_tokens=20")
     steps = train(tiny, tmp_path / "run", *SHORT, *sets, f"{AGENT}.cwd_path={tmp_path}")
     assert len(steps) == 3
     assert all(row["figures"]["updated"] for row in steps)

@@ -17,7 +17,9 @@ litellm.telemetry = False
 
 def run(row, base_url, api_key):
     given = {"api_base": base_url, "api_key": api_key}
-    model = LitellmModel(model_name="openai/policy", model_kwargs=given, cost_tracking="ignore_errors")
+    model = LitellmModel(
+        model_name="openai/policy", model_kwargs=given, cost_tracking="ignore_errors", context_window=32_768
+    )
     with tempfile.TemporaryDirectory() as folder:
         shell = LocalEnvironment(cwd=folder)
         agent = DefaultAgent(
