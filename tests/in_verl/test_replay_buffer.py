@@ -82,7 +82,7 @@ def batches_of_verl(monkeypatch, lives_s, ahead, threshold, strategy):
     return batches, oldest
 
 
-def batches_of_libra(lives_s, ahead, threshold, strategy):
+def batches_of_libra(path, lives_s, ahead, threshold, strategy):
     numbers = range(len(lives_s))
     table = {
         "trajectory_id": numbers,
@@ -90,7 +90,10 @@ def batches_of_libra(lives_s, ahead, threshold, strategy):
         "turn": 0,
         "prompt_tokens": 8,
         "output_tokens": 1,
+        "tool_name": "reward",
+        "tool_latency_ms": [1e3 * each for each in lives_s],  # In seconds, they would look like a wrong unit.
     }
+    pd.DataFrame(table).to_parquet(path)
     job = {
         "model_arch_config": "Qwen3-0.6B",
         "hardware_config": "A800",
@@ -98,10 +101,11 @@ def batches_of_libra(lives_s, ahead, threshold, strategy):
         "train_gpus": 1,
         "trainer": {"logits_chunk_tokens": 4096},
         "heterogeneous_rollout": {"instances": [{"tp": 1}]},
-        "workload": pd.DataFrame(table | {"tool_name": "reward", "tool_latency_s": lives_s}),
+        "workload": {"kind": "turns", "path": str(path), "order": "file"},
         "batch_size": GROUPS,
         "n_samples": 1,
         "total_steps": STEPS,
+        "policies.admission.beyond_last_step": True,
         "max_batches_ahead": ahead,
         "max_head_offpolicyness": None if threshold is None else threshold - 1,
         "policies.training.on_stale": "wait" if strategy == "wait" else "drop_finished",
@@ -114,14 +118,14 @@ def batches_of_libra(lives_s, ahead, threshold, strategy):
 
 @pytest.mark.parametrize("strategy", ["drop", "wait"])
 @pytest.mark.parametrize("seed", range(60))
-def test_the_batches_are_the_same(monkeypatch, seed, strategy):
+def test_the_batches_are_the_same(monkeypatch, tmp_path, seed, strategy):
     rng = random.Random(seed)
     ahead = rng.choice([0.5, 1, 1, 1.5, 2])
     threshold = rng.choice([None, 8, *(int(ahead + 0.5) + more for more in (1, 1, 2))])
     scale_s = rng.choice([0.5, 2, 5]) * TRAIN_S
     lives_s = [scale_s * rng.lognormvariate(0, 1) for _ in range(NUM_PROMPTS)]
     expected, oldest = batches_of_verl(monkeypatch, lives_s, ahead, threshold, strategy)
-    found = batches_of_libra(lives_s, ahead, threshold, strategy)
+    found = batches_of_libra(tmp_path / "turns.parquet", lives_s, ahead, threshold, strategy)
     if threshold is not None and oldest >= threshold:
         # verl waits only for the next step, so it can be left with more old groups than a step takes.
         assert (strategy, ahead > 1) == ("wait", True)
