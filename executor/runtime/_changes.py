@@ -4,7 +4,7 @@
 model or prompts. It stores a warning for permitted changes that affect rewards, loss or learning rate.
 
 If the evaluation's tasks or settings change, later results form a new curve (a series of comparable scores).
-`run.json` stores the last attempt's `inputs`, and the settings of the `curves`.
+`run.json` stores the last attempt's `inputs` and `python`, and the settings of the `curves`.
 """
 
 import json
@@ -35,10 +35,11 @@ from executor.trainer.checkpoint_facts import MODEL_FILES
 from libra.config.resolved import hash_tree
 from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
-from libra.migrations.hashes import differs
+from libra.migrations.hashes import differs, is_comparable
 from libra.migrations.run_folder import EARLIER_CONFIG, sampling_of
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived.curves import EVAL_FILE, read_curve
+from libra.system._usercode.snapshot import PYTHON
 from libra.workloads.mix import under_source
 
 _ENVIRONMENT: Final = "workload.environment."
@@ -112,7 +113,7 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
     if plan.splits.held_out is not None:
         warnings += _choose_curve(_evaluation(plan, entry, now.model), curves, folder)
     digests = _reward_digests(plan) or known.get("rewards")
-    folder.store({"rewards": digests, "inputs": now._asdict(), "curves": curves}, warnings)
+    folder.store({"rewards": digests, "inputs": now._asdict(), "curves": curves, "python": PYTHON}, warnings)
     return [f"warning: {each}" for each in (*of_data, *warnings)]
 
 
@@ -269,7 +270,15 @@ def _earlier_config(known: _Values) -> _Values:
 
 def _inputs_before(known: _Values, entry: EnvironmentEntry | None, checkpoint: Path | None) -> _Inputs:
     if known.get("inputs"):
-        return _Inputs(*(known["inputs"][name] for name in _Inputs._fields))
+        inputs = _Inputs(*(known["inputs"][name] for name in _Inputs._fields))
+        if known.get("python") == PYTHON or not any(
+            name.startswith("the code in ") for name in inputs.training
+        ):
+            return inputs
+        # Hashes of loaded code differ between versions of Python, so the hashes of its source files decide.
+        return inputs._replace(
+            training={name: each for name, each in inputs.training.items() if not is_comparable(each)}
+        )
     if not known.get("done") and checkpoint is None:
         return _Inputs({}, {}, {})
     config = _earlier_config(known)

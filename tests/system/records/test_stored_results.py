@@ -162,7 +162,7 @@ def test_a_training_run_opens_and_resumes_without_taking_the_upgrade_for_an_edit
     ("file", "before", "after", "named"),
     [
         ("own_router.py", "UserError, 1", "UserError, 2", "the routing policy changed"),
-        ("own_levels.py", "% 1000", "% 999", "the environment Levels changed"),
+        ("own_levels.py", "% 1000", "% 999", "the code in own_levels.py changed"),
     ],
 )
 def test_an_edit_during_the_upgrade_is_noticed(stored, tmp_path, file, before, after, named):

@@ -203,5 +203,7 @@ def test_no_data_and_no_room_are_the_users_to_mend(run_dir, tmp_path):
     with pytest.raises(UserError, match="holds neither"):
         open_result(tmp_path).report()
     (tmp_path / "file").write_text("")
-    with pytest.raises(UserError, match=r"cannot be written .*give another --out"):
+    with pytest.raises(UserError, match="is a file, but a report is a folder; give another --out"):
         open_result(run_dir).report(tmp_path / "file")
+    with pytest.raises(UserError, match=r"cannot be written .*give another --out"):
+        open_result(run_dir).report(tmp_path / "file" / "below")

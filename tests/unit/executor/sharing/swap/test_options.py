@@ -64,12 +64,12 @@ ROWS = [
     ("spare", "GRP_ROLLOUT_RECONFIGURE_STRATEGY", "blue_green", "drains at once", False, True),
     ("spare", "GRP_ROLLOUT_RECONFIGURE_STRATEGY", "restart_all", "stopped", [1, 2], [0, 1, 2]),
     ("tight", "GRP_ROLLOUT_RECONFIGURE_STRATEGY", "prewarm", "stopped", [1, 2], [0, 1, 2]),
-    ("free", "GRP_RECONFIGURE_TRAINING", "0", "restarts", True, False),
+    ("free", "GRP_RECONFIGURE_TRAINING", "0", "proposes another trainer", True, False),
     ("free", "min_gain_ratio", "0.99", "declined", "", "least gain"),
     ("free", "reconfiguration_cost_s", "1000000", "declined", "", "costs 1000000.0 s"),
     ("planned", "allowed_rollout_tp", "[1]", "last tps", {4}, {1}),
     ("planned", "allocation_granularity_gpus", "3", "train gpus", 4, 3),
-    ("pinned", "fixed_train_gpus", "3", "train gpus", 4, 3),
+    ("pinned", "fixed_train_gpus", "3", "proposed train gpus", {4}, {3}),
     ("dry", "initial_allocation_strategy", "grp", "first", "2 + 2:2:1:1", "4 + 4"),
     ("dry", "GRP_INTERVAL", "2", "steps between searches", {1}, {2}),
     ("dry", "plan_interval", "3", "steps between searches", {1}, {3}),
@@ -86,15 +86,17 @@ def facts_of(run) -> dict:
     plans, sizes = record.plans, sorted((r.tp for r in view.replicas.values() if r.wanted), reverse=True)
     names = [re.match("[A-Z][a-z]+", type(action).__name__)[0] for action in actions_of(attempt)]
     steps = list(record.steps())
-    searches = [s.event.version for s in steps if any(isinstance(a, act.SolvePlan) for a in s.actions)]
+    solving = [s.event for s in steps if any(isinstance(a, act.SolvePlan) for a in s.actions)]
+    searches = [event.version for event in solving if not isinstance(event, ev.PlanReady)]  # That is a check.
     declined = re.search(r"runtime_\w+|least gain|costs [\d.]+ s|$", "".join(plans.declined.dropna()[:1]))
     return {
         "first": f"{plans.train_gpus[0]} + {plans.rollout_tp[0]}",
         "last": f"{sum(view.trainer.node_gpus)} + {':'.join(map(str, sizes))}",
         "last tps": set(sizes),
         "train gpus": sum(view.trainer.node_gpus),
+        "proposed train gpus": set(plans.train_gpus[1:].dropna()),
         "train tp": run.world.restarts.config.train_tp_size,
-        "restarts": "shut down" in run.trainer.calls,
+        "proposes another trainer": plans.train_gpus.nunique() > 1,
         "declined": declined[0],
         "order": " ".join(name for name, _ in groupby(names)),
         "drains at once": any(
