@@ -1,7 +1,6 @@
 """The public definitions of the project's modules, read from the source without importing it."""
 
 import ast
-import copy
 import re
 from collections.abc import Mapping
 from functools import cache
@@ -60,12 +59,9 @@ def _with_private_base(node: ast.stmt, imported: Mapping[str, str]) -> ast.stmt:
     name, _, argument = ast.unparse(node.bases[0]).removesuffix("]").partition("[")
     if not imported.get(name, "").startswith("sim.results._"):
         return node
-    base = copy.copy(definitions(imported[name])[name])
-    assert isinstance(base, ast.ClassDef)
-    base.type_params = []
-    source = re.sub(r"\b\w*RunT\b", argument, ast.unparse(base))
+    source = re.sub(r"\b\w*RunT\b", argument, ast.unparse(definitions(imported[name])[name]))
     whole = ast.parse(source).body[0]
     assert isinstance(whole, ast.ClassDef)
     whole.name, whole.body = node.name, [*whole.body, *node.body]
-    whole.bases = [each for each in whole.bases if ast.unparse(each) != "ABC"]
+    whole.bases = [each for each in whole.bases if not ast.unparse(each).startswith(("ABC", "Generic"))]
     return whole

@@ -72,9 +72,9 @@ def random_job(rng: random.Random) -> tuple[str, dict[str, Any]]:
 
 def scores_of(job: dict[str, Any], seeds: range) -> list[Score]:
     """Estimate a job on each seed, and compare that with its truth."""
-    whole = [sim.run(job, seed=seed, record="summary").summary for seed in TRUTH_SEEDS]
+    whole = [sim.run(job, seed=seed, record="summary").summary.to_dict() for seed in TRUTH_SEEDS]
     hours, rate = (fmean(each[name] for each in whole) for name in ("job_hours", "trained_tokens_per_s"))
-    estimates = (sim.run(job, seed=seed, record="summary", estimate=True).summary for seed in seeds)
+    estimates = (sim.run(job, seed=seed, record="summary", estimate=True).summary.to_dict() for seed in seeds)
     return [
         Score(
             each["job_hours"] / hours - 1,

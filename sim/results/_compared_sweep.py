@@ -14,14 +14,13 @@ from libra.record._summary.data_text import Metrics
 from libra.record.frames import Frame
 from libra.record.reader import Run
 from libra.record.results._arguments import refuse
-from libra.record.results.run import RecordedRun
 from sim.results._cost_range import ONLY_SEEDS, CostRange
 from sim.results._cost_sensitivity import range_of_pairs
 from sim.results._data.conditions import (
     largest_error,
 )
 from sim.results._data.job_differences import own_roles, policy_section
-from sim.results._data.sweep import SweepData
+from sim.results._data.sweep import RunT, SweepData
 from sim.results._data.sweep_files import (
     CellKey,
 )
@@ -35,7 +34,7 @@ from sim.runner.measuring import Measurement
 from sim.sweeps._cost_sensitivity import Moved, read_moved
 
 
-class JudgedSweep[RunT: RecordedRun](SweepData[RunT]):
+class JudgedSweep(SweepData[RunT]):
     """A sweep's results, with statistical comparisons of each variant against the baseline."""
 
     def __init__(self, directory: Path | str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 
@@ -26,8 +26,10 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+ShownRunT = TypeVar("ShownRunT", bound=ShownRun, covariant=True)
 
-class ShownSweep[ShownRunT: ShownRun](ExplainedSweep[ShownRunT]):
+
+class ShownSweep(ExplainedSweep[ShownRunT]):
     """A sweep's results with the tables and plots that its report needs."""
 
     def _open_run(self, folder: Path) -> ShownRunT:

@@ -240,7 +240,7 @@ def fit_relative(features: Floats, seconds: Floats, known_s: Floats | None = Non
     rows = features / seconds[:, None]
     scale = rows.max(axis=0)
     scale[scale == 0.0] = 1.0
-    solved: tuple[Floats, float] = nnls(rows / scale, 1.0 - known / seconds)  # pyright: ignore[reportUnknownVariableType]
+    solved: tuple[Floats, object] = nnls(rows / scale, 1.0 - known / seconds)  # pyright: ignore[reportUnknownVariableType]
     coefficients = solved[0] / scale
     errors = rows @ coefficients + known / seconds - 1.0
     return Fit(tuple(coefficients.tolist()), tuple(errors.tolist()))

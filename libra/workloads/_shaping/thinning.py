@@ -26,7 +26,7 @@ class ThinnedSource:
         if (batch := self._next_batch()) is None:
             return None
         group = np.unique(batch.group_id, return_inverse=True)[1]
-        tokens = np.bincount(group, np.add.reduceat(batch.output_tokens, batch.first_turn[:-1]))
+        tokens = np.bincount(group, np.add.reduceat(batch.output_tokens, batch.first_turn[:-1])).astype(float)
         count = max(1, round(self._kept * len(tokens) / self._whole))
         self._num_batches += 1
         if self._keeps_slowest and count > 1:

@@ -12,7 +12,7 @@ from itertools import product
 from math import nan
 from numbers import Integral
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import pandas as pd
 
@@ -42,8 +42,10 @@ from sim.results._naming import Arm, meant_metric, points_of
 from sim.runner.endings import FINISHED
 from sim.sweeps.config import CELLS
 
+RunT = TypeVar("RunT", bound=RecordedRun, covariant=True)
 
-class SweepData[RunT: RecordedRun](ABC):
+
+class SweepData(ABC, Generic[RunT]):  # noqa: UP046 - its variance would be inferred as invariant
     """The runs and metrics stored in the directory of a finished or partial sweep."""
 
     def __init__(self, directory: Path | str) -> None:

@@ -1,9 +1,6 @@
 """A Triton kernel that fuses a residual add with RMSNorm."""
 
-# Triton's `kernel[grid]` is unknown to pyright where Triton is not installed.
-# pyright: reportIndexIssue=false
-
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 import triton
@@ -33,7 +30,7 @@ class _AddNorm(torch.autograd.Function):
         ctx.eps, ctx.adds = eps, branch is not None
         width, normed = len(weight), torch.empty_like(stream)
         total = torch.empty_like(stream) if ctx.adds else stream
-        _add_norm_kernel[(stream.numel() // width,)](
+        cast(Any, _add_norm_kernel)[(stream.numel() // width,)](
             stream, branch, weight, total, normed, eps, width, triton.next_power_of_2(width), ctx.adds
         )
         ctx.save_for_backward(total, weight)
@@ -48,7 +45,7 @@ class _AddNorm(torch.autograd.Function):
         d_stream = torch.empty_like(total)
         d_weights = total.new_empty(min(count, _PROGRAMS), width, dtype=torch.float32)
         tensors = (total, weight, d_total, d_normed, d_stream, d_weights)
-        _add_norm_backward_kernel[(len(d_weights),)](
+        cast(Any, _add_norm_backward_kernel)[(len(d_weights),)](
             *tensors, count, ctx.eps, width, triton.next_power_of_2(width), num_warps=8
         )
         return d_stream, d_stream if ctx.adds else None, d_weights.sum(0).to(weight.dtype), None
@@ -71,7 +68,7 @@ def _add_norm_kernel(
     at = tl.program_id(0).to(tl.int64) * width + columns
     x = tl.load(stream + at, live, 0.0).to(tl.float32)
     if adds:  # Normalize the rounded sum, because that is what the backward pass reads.
-        rounded = (x + tl.load(branch + at, live, 0.0).to(tl.float32)).to(total.dtype.element_ty)
+        rounded = (x + tl.load(branch + at, live, 0.0).to(tl.float32)).to(total.dtype.element_ty)  # pyright: ignore
         tl.store(total + at, rounded, live)
         x = rounded.to(tl.float32)
     scale = tl.load(weight + columns, live, 0.0).to(tl.float32)

@@ -1,11 +1,9 @@
 """A Triton kernel that applies RMSNorm and RoPE to query and key heads."""
 
-# Without Triton installed, pyright does not understand `kernel[grid]`.
-# pyright: reportIndexIssue=false
 # Pyright also cannot correlate two branches on the same compile-time constant.
 # pyright: reportPossiblyUnboundVariable=false, reportOperatorIssue=false
 
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 import triton
@@ -83,11 +81,11 @@ def _launch(
     taken = heads.shape[1] // kv_heads
     # With fewer programs, there are fewer partial weight gradients to sum.
     steps = 2 * taken if backward else 1
-    programs = triton.cdiv(count * kv_heads * taken, _ROWS * steps)
+    programs: Any = triton.cdiv(count * kv_heads * taken, _ROWS * steps)
     d_weights = heads.new_empty(programs, size, dtype=torch.float32) if backward and has_norm else None
     tensors = (qkv, heads, d_qkv, weight, d_weights, cos, sin)
     sizes = (first, taken, kv_heads, per_group, size, _ROWS, steps)
-    _heads_kernel[(programs,)](*tensors, count, eps, *sizes, has_norm, backward)
+    cast(Any, _heads_kernel)[(programs,)](*tensors, count, eps, *sizes, has_norm, backward)
     return None if d_weights is None or weight is None else d_weights.sum(0).to(weight.dtype)
 
 

@@ -1,9 +1,6 @@
 """SwiGLU in Triton."""
 
-# Without Triton installed, pyright does not understand `kernel[grid]`.
-# pyright: reportIndexIssue=false
-
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 import triton
@@ -38,7 +35,9 @@ class _SwiGlu(torch.autograd.Function):
 def _launch(gate_up: Tensor, output: Tensor, d_gate_up: Tensor | None) -> None:
     count, width = output.shape
     grid = (triton.cdiv(count, _ROWS), triton.cdiv(width, _COLUMNS))
-    _swiglu_kernel[grid](gate_up, output, d_gate_up, count, width, _ROWS, _COLUMNS, d_gate_up is not None)
+    cast(Any, _swiglu_kernel)[grid](
+        gate_up, output, d_gate_up, count, width, _ROWS, _COLUMNS, d_gate_up is not None
+    )
 
 
 @triton.jit(do_not_specialize=["count"])
