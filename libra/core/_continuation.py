@@ -103,14 +103,14 @@ class Continuation:
         """
         if not self.reach_tokens:
             return 0
-        cut = len(self._text(()).rstrip(_REPLACEMENT_CHAR))
+        cut, shown = self._searched_length(), len(self._text(()).rstrip(_REPLACEMENT_CHAR))
         for count in range(1, min(len(token_ids), self.reach_tokens) + 1):
             text = self._text(token_ids[:count])
             if text.endswith(_REPLACEMENT_CHAR):  # The engine also waits for the rest of the character.
                 continue
             if self._has_stop_after(cut, text):
                 return count
-            if not any(text[cut:] in stop for stop in self.stop):
+            if not any(text[shown:] in stop for stop in self.stop):
                 return 0
         return None if len(token_ids) < self.reach_tokens else 0
 
@@ -122,7 +122,17 @@ class Continuation:
         """
         if not (self.reach_tokens and self._text(()).endswith(_REPLACEMENT_CHAR)):
             return True
-        return self._has_stop_after(len(self._text(()).rstrip(_REPLACEMENT_CHAR)), self._text(token_ids))
+        return self._has_stop_after(self._searched_length(), self._text(token_ids))
+
+    def _searched_length(self) -> int:
+        """Return how much of `_text(())` earlier requests have searched for stop strings.
+
+        The engine holds back all of a token that ends inside a character.
+        """
+        for held in range(min(self.num_generated, self.reach_tokens)):
+            if not (text := self._text((), held)).endswith(_REPLACEMENT_CHAR):
+                return len(text)
+        return 0
 
     def _has_stop_after(self, cut: int, text: str) -> bool:
         """Return whether a stop string ends after index `cut` of `text`, where this request's output begins.
@@ -135,8 +145,9 @@ class Continuation:
         before = self.context[len(self.context) - self.num_generated :]
         return self.is_quoted is not None and self.is_quoted([*before, *token_ids])
 
-    def _text(self, token_ids: Sequence[int]) -> str:
-        """Decode `token_ids`, preceded by the tail of the turn's output from earlier requests."""
+    def _text(self, token_ids: Sequence[int], held: int = 0) -> str:
+        """Decode `token_ids`, after the tail of the turn's earlier output without its last `held` tokens."""
         start = len(self.context) - min(self.num_generated, self.reach_tokens)
         before = self.context[start - 1 : start]  # Some tokenizers drop a leading space.
-        return self.decode([*before, *self.context[start:], *token_ids])[len(self.decode(before)) :]
+        earlier = self.context[start : len(self.context) - held]
+        return self.decode([*before, *earlier, *token_ids])[len(self.decode(before)) :]

@@ -123,7 +123,7 @@ class Pace:
             cycle_s: The expected duration of a batch's longest trajectory.
         """
         with np.errstate(divide="ignore", invalid="ignore"):
-            ratio: Floats = np.nan_to_num(train_s / cycle_s)
+            ratio: Floats = np.fmax(train_s / cycle_s, 0.0)  # 0 / 0 counts as 0.
         # T / C = t / c(t) rises with t, so it gives t, and that gives c.
         share = np.interp(ratio, _TRAIN_SHARES / self._cycles, _TRAIN_SHARES)
         cycles = np.interp(share, _TRAIN_SHARES, self._cycles)

@@ -49,6 +49,7 @@ def generate(script, context, max_tokens, stop):
     limit=st.integers(1, 100),
     seed=st.integers(0, 99),
 )
+@example(words=[[10, 7]], stop=["a"], limit=2, seed=1)
 @example(words=[[6, 7], [0]], stop=["ab"], limit=9, seed=1)
 @example(words=[[3], [1], [0]], stop=[" ab"], limit=9, seed=1)
 def test_the_rules_end_a_cut_turn_where_the_engine_ends_a_whole_one(words, stop, limit, seed):

@@ -78,6 +78,7 @@ def resolved(job):
         return resolve(mapping_document(job), {"sim": SimConfig})
     except UserError as error:
         assume("no placement fits" not in str(error))
+        assume("sync_interval: 2, but colocated" not in str(error))  # Only colocation fits.
         raise
 
 

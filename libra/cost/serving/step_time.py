@@ -290,13 +290,15 @@ class ReplicaCost:
     def decode_fixed_s(self, batch: int) -> float:
         """Return the part of a pure decode step's time that is independent of context length."""
         beyond = batch - self.compute_bound_batch
+        read_s, routed_s = self.experts_read_s(batch) if batch else 0.0, self.experts_per_seq_s * batch
         fixed_s = (
             self.decode_base_s
             + self.decode_per_seq_s * self.padded(batch)
-            + (max(self.experts_read_s(batch), self.experts_per_seq_s * batch) if batch else 0.0)
+            + (routed_s if routed_s > read_s else read_s)
             + (self.compute_per_seq_s * beyond if beyond > 0 else 0.0)
         )
-        return max(fixed_s, self.least_per_seq_s * batch)
+        least_s = self.least_per_seq_s * batch
+        return least_s if least_s > fixed_s else fixed_s
 
     def decode_s(self, batch: int, context_tokens: int) -> float:
         """Return the GPU time of a pure decode step with `context_tokens` in total and an unfragmented KV cache."""

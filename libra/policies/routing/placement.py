@@ -123,7 +123,7 @@ class Placement:
 
     def on_event(self, event: ev.Event, view: ClusterView) -> Iterable[Action]:
         """Submit the turn that this event made ready, or else retry queued turns if capacity may be free."""
-        ready = became_ready(event, view)
+        ready = None if type(event) is ev.TurnFinished else became_ready(event, view)  # Saves a call a turn.
         if ready is not None:
             return self.offer(ready, view)
         if not self._waiting.heap:
