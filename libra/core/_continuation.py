@@ -103,7 +103,9 @@ class Continuation:
         """
         if not self.reach_tokens:
             return 0
-        cut, shown = self._searched_length(), len(self._text(()).rstrip(_REPLACEMENT_CHAR))
+        earlier = self._text(())
+        shown = len(earlier.rstrip(_REPLACEMENT_CHAR))
+        cut = shown if shown == len(earlier) else self._searched_length()
         for count in range(1, min(len(token_ids), self.reach_tokens) + 1):
             text = self._text(token_ids[:count])
             if text.endswith(_REPLACEMENT_CHAR):  # The engine also waits for the rest of the character.
@@ -125,11 +127,11 @@ class Continuation:
         return self._has_stop_after(self._searched_length(), self._text(token_ids))
 
     def _searched_length(self) -> int:
-        """Return how much of `_text(())` earlier requests have searched for stop strings.
+        """Return how much of `_text(())` earlier requests searched, if it ends inside a character.
 
-        The engine holds back all of a token that ends inside a character.
+        The engine holds back the whole of such a token.
         """
-        for held in range(min(self.num_generated, self.reach_tokens)):
+        for held in range(1, min(self.num_generated, self.reach_tokens)):
             if not (text := self._text((), held)).endswith(_REPLACEMENT_CHAR):
                 return len(text)
         return 0
