@@ -8,20 +8,17 @@ the goal on either.
 """
 
 import argparse
-import contextlib
-import io
 import logging
 import random
 import sys
-import tempfile
-import warnings
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from statistics import fmean
 from typing import Any, Final
 
 import sim
-from benchmarks._results.command import add_jobs, status_of
+from benchmarks._results.command import status_of
+from benchmarks.quality._searches import parse_drawn_jobs, quiet_folder
 from libra.core.errors import UserError
 
 _GOAL: Final = 0.99
@@ -81,13 +78,8 @@ def _rate(job: Any, seeds: Sequence[int]) -> float:
 
 def measure(number: int) -> tuple[str, list[float]]:
     """Return a job's winner, and its throughput over the job's on the fresh and on the unseen seeds."""
-    warnings.simplefilter("ignore")
-    job, said = _job(number), io.StringIO()
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        contextlib.redirect_stdout(said),
-        contextlib.redirect_stderr(said),
-    ):
+    job = _job(number)
+    with quiet_folder() as folder:
         found = sim.search(job, out=folder, jobs=1, candidates=4, seeds=len(_UNSEEN_SEEDS), choices=False)
         both = (found.confirmation["seeds"], _UNSEEN_SEEDS)
         return found.winner, [_rate(found.job, seeds) / _rate(job, seeds) for seeds in both]
@@ -96,19 +88,11 @@ def measure(number: int) -> tuple[str, list[float]]:
 def main() -> int:
     """Command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.quality.search_given", description=__doc__)
-    add_jobs(parser)
-    parser.add_argument("--count", type=int, default=20, metavar="N", help="how many jobs (default: 20)")
-    parser.add_argument(
-        "--first", type=int, default=0, metavar="N", help="the first job's number (default: 0)"
-    )
-    args = parser.parse_args()
-    if args.count < 1:
-        parser.error("give a --count of 1 or more")
+    numbers, jobs = parse_drawn_jobs(parser, count=20)
     logging.disable(logging.WARNING)
     ratios: list[list[float]] = []
-    numbers = range(args.first, args.first + args.count)
-    with ProcessPoolExecutor(args.jobs) as pool:
-        for number, (winner, own) in enumerate(pool.map(measure, numbers), args.first):
+    with ProcessPoolExecutor(jobs) as pool:
+        for number, (winner, own) in enumerate(pool.map(measure, numbers), numbers.start):
             print(f"job {number}: {own[0]:.3f} fresh, {own[1]:.3f} unseen; {winner}", flush=True)
             ratios.append(own)
     fresh, unseen = map(min, zip(*ratios, strict=True))

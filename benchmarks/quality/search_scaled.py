@@ -7,14 +7,10 @@ neither search saw. The exit status is 1 if a scale model's winner misses the go
 """
 
 import argparse
-import contextlib
-import io
 import logging
 import random
 import sys
-import tempfile
 import time
-import warnings
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from statistics import fmean
@@ -22,7 +18,8 @@ from typing import Any, Final, NamedTuple
 from unittest import mock
 
 import sim
-from benchmarks._results.command import add_jobs, status_of
+from benchmarks._results.command import status_of
+from benchmarks.quality._searches import parse_drawn_jobs, quiet_folder
 from sim.search import _searching
 from sim.search._result import SearchResult
 from sim.search._stages import Stages
@@ -72,16 +69,11 @@ def _rate(found: _Found) -> float:
 
 def measure(number: int) -> tuple[float, str]:
     """Return the throughput of a job's winner on a scale model over that of its exact winner, and a description."""
-    warnings.simplefilter("ignore")
-    job, said = _job(number), io.StringIO()
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        contextlib.redirect_stdout(said),
-        contextlib.redirect_stderr(said),
-    ):
-        scaled = _until_winner(job, Path(folder, "scaled"))
+    job = _job(number)
+    with quiet_folder() as folder:
+        scaled = _until_winner(job, folder / "scaled")
         with mock.patch.object(_searching, "usual_scale", return_value=1):
-            exact = _until_winner(job, Path(folder, "exact"))
+            exact = _until_winner(job, folder / "exact")
         winners = list(dict.fromkeys(each.result.winner for each in (scaled, exact)))
         ratio = _rate(scaled) / _rate(exact) if len(winners) > 1 else 1.0
     return ratio, f"{scaled.cpu_s:.0f} against {exact.cpu_s:.0f} CPU s; {' against '.join(winners)}"
@@ -90,19 +82,11 @@ def measure(number: int) -> tuple[float, str]:
 def main() -> int:
     """Command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.quality.search_scaled", description=__doc__)
-    add_jobs(parser)
-    parser.add_argument("--count", type=int, default=4, metavar="N", help="how many jobs (default: 4)")
-    parser.add_argument(
-        "--first", type=int, default=0, metavar="N", help="the first job's number (default: 0)"
-    )
-    args = parser.parse_args()
-    if args.count < 1:
-        parser.error("give a --count of 1 or more")
+    numbers, jobs = parse_drawn_jobs(parser, count=4)
     logging.disable(logging.WARNING)
     ratios: list[float] = []
-    numbers = range(args.first, args.first + args.count)
-    with ProcessPoolExecutor(args.jobs) as pool:
-        for number, (ratio, text) in enumerate(pool.map(measure, numbers), args.first):
+    with ProcessPoolExecutor(jobs) as pool:
+        for number, (ratio, text) in enumerate(pool.map(measure, numbers), numbers.start):
             print(f"job {number}: {ratio:.3f}; {text}", flush=True)
             ratios.append(ratio)
     print(f"the worst winner has {min(ratios):.3f} of the throughput of the exact search's (goal: {_GOAL})")
