@@ -5,9 +5,10 @@ native code. To cover those, workload readers declare their files (`sim.sweeps.g
 in a policy's settings count as read. `untracked.py` detects code that may have other inputs.
 
 Imported modules are not tracked here, since they are hashed as code. A Python file that user code reads or
-runs by path is tracked.
+runs by path is tracked. Nor is what the garbage collector's finalizers open, since they belong to earlier code.
 """
 
+import gc
 import hashlib
 import os
 import sys
@@ -74,6 +75,7 @@ class Reads:
 
 
 _current: ContextVar[Reads | None] = ContextVar("reads", default=None)
+_is_collecting: ContextVar[bool] = ContextVar("is_collecting", default=False)
 
 
 @contextmanager
@@ -110,12 +112,17 @@ def _sha256(path: str) -> str:
 @cache
 def _install_hook() -> None:
     sys.addaudithook(_on_audit)
+    gc.callbacks.append(lambda phase, _: _is_collecting.set(phase == "start"))
 
 
 def _on_audit(event: str, arguments: tuple[Any, ...]) -> None:
     if event != "open" or (reads := _current.get()) is None or isinstance(arguments[0], int):
         return
-    path = os.path.abspath(os.fsdecode(arguments[0]))
+    name = os.fsdecode(arguments[0])
+    # Python tries each entry of `sys.path` that is no folder as an archive.
+    if _is_collecting.get() or name in sys.path:
+        return
+    path = os.path.abspath(name)
     if path.endswith((".py", ".pyc")):
         if not _is_run_by_path():
             return

@@ -86,9 +86,7 @@ def source_digests(names: Iterable[str], *more_folders: Path) -> dict[str, str |
 
 @cache
 def _non_user_folders() -> list[Path]:
-    # Python searches this archive for modules and package metadata, even if it does not exist.
-    zipped_stdlib = _STDLIB.with_name(f"python{sys.version_info.major}{sys.version_info.minor}.zip")
-    return [_STDLIB, zipped_stdlib, *(ROOT / name for name in PACKAGES)]
+    return [_STDLIB, *(ROOT / name for name in PACKAGES)]
 
 
 def _files_of(module: str, folders: Iterable[Path]) -> Iterator[Path]:

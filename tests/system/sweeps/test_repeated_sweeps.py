@@ -188,7 +188,7 @@ def change_a_digit(path):
 def test_a_cell_with_any_damaged_file_is_simulated_again(damage, simulated, capsys):
     table = sim.sweep("tiny.yaml", out="out").frame
     cell = Path("out/cells/seed=1")
-    whole = files_below(cell)
+    whole, host = files_below(cell), (cell / "host.json").read_text()
     assert {"manifest.json", "host.json", "summary.json", "events.parquet"} < whole.keys()
     for name in whole.keys() - ({"host.json"} if damage is change_a_digit else set()):  # It has the hashes.
         simulated.clear()
@@ -197,6 +197,7 @@ def test_a_cell_with_any_damaged_file_is_simulated_again(damage, simulated, caps
         assert main(SWEEP) == 0
         assert simulated == [cell.name]
         assert "is damaged, so 1 of the cells go to out/earlier" in capsys.readouterr().err
+        assert (cell / "host.json").read_text() == host
         assert files_below(cell) == whole
         assert before <= stored_contents()
     pd.testing.assert_frame_equal(sim.reopen("out").frame, table)
