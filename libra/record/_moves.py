@@ -7,6 +7,8 @@ from libra.record.frames import Frame
 
 _CAUSES: Final = ["AbortTurn", "EvictTrajectory", "MigrateTrajectory"]
 _COLUMNS: Final = ["t_s", "trajectory_id", "source", "target", "policy", "reason"]
+MOVE_COLUMNS: Final = ["type", "replica_id", *_COLUMNS]
+"""The columns of `actions` that `moves` reads."""
 
 
 def moves(actions: Frame) -> Frame:
@@ -15,7 +17,7 @@ def moves(actions: Frame) -> Frame:
     If an abort, eviction or migration action directly preceded the submission, the row has that action's
     policy and reason. Otherwise it has the submission's.
     """
-    steering = actions.loc[actions["type"].isin(["SubmitTurn", *_CAUSES]), ["type", "replica_id", *_COLUMNS]]
+    steering = actions.loc[actions["type"].isin(["SubmitTurn", *_CAUSES]), MOVE_COLUMNS]
     steering = steering.astype({"type": object, "policy": object, "reason": object})
     before = steering.groupby("trajectory_id")[["type", "policy", "reason"]].shift()
     has_cause = before["type"].isin(_CAUSES)

@@ -4,8 +4,9 @@
 A run of 100,000 turns has half a million events, so no Python object is created per event.
 """
 
+import io
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -18,6 +19,8 @@ from libra.record.frames import Frame
 
 _compute: Any = pyarrow.compute  # Its functions are generated, so they have no type hints.
 _TEXT: Final = pa.large_string()
+_BLOCK_EVENTS: Final = 20_000
+"""The events that are joined at a time. Joining all would hold several copies of a file of over 100 MB."""
 _PHASE_RANKS: Final = {"M": 0, "e": 1, "C": 3, "s": 3, "f": 4}
 """The sort rank of each trace event phase, which breaks ties between equal timestamps.
 
@@ -80,14 +83,28 @@ def microseconds(seconds: Any) -> npt.NDArray[np.float64]:
     return np.round(np.asarray(seconds, np.float64) * 1e6, 3)
 
 
-def as_json(parts: Iterable[Entries]) -> str:
+def as_json(parts: Iterable[Entries]) -> bytes:
     """Serialize trace events to JSON, sorted by time so that identical runs give identical output."""
     parts = list(parts)
-    texts = pa.concat_arrays([each.texts for each in parts])
     keys = [np.concatenate([each.ranks for each in parts]), np.concatenate([each.times_us for each in parts])]
-    as_list = pa.LargeListArray.from_arrays([0, len(texts)], texts.take(np.lexsort(keys)))
-    ordered = _compute.binary_join(as_list, pa.scalar(",\n", _TEXT))[0].as_py()
-    return f'{{"displayTimeUnit":"ms","traceEvents":[\n{ordered}\n]}}\n'
+    order, out = np.lexsort(keys), io.BytesIO()
+    out.write(b'{"displayTimeUnit":"ms","traceEvents":[\n')
+    for first in range(0, len(order), _BLOCK_EVENTS):
+        block = _taken(parts, order[first : first + _BLOCK_EVENTS])
+        as_list = pa.LargeListArray.from_arrays([0, len(block)], block)
+        out.write(b",\n" if first else b"")
+        out.write(_compute.binary_join(as_list, pa.scalar(",\n", _TEXT))[0].as_buffer())
+    out.write(b"\n]}\n")
+    return out.getvalue()
+
+
+def _taken(parts: Sequence[Entries], rows: npt.NDArray[np.intp]) -> pa.Array:
+    """Return these rows of the parts' texts. Arrow's own `take` would first copy all parts into one array."""
+    firsts = np.cumsum([0, *(len(each.texts) for each in parts)])
+    ascending = np.sort(rows)
+    pieces = np.split(ascending, np.searchsorted(ascending, firsts[1:-1]))
+    taken = [each.texts.take(own - first) for each, own, first in zip(parts, pieces, firsts, strict=False)]
+    return pa.concat_arrays(taken).take(np.searchsorted(ascending, rows))
 
 
 def _member_fragments(fields: Mapping[str, Any]) -> list[Any]:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cached_property
 from math import nan
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -207,12 +207,16 @@ class Run:
     @cached_property
     def event_times(self) -> pd.DataFrame:
         """The columns `type`, `t_s`, `replica_id`, `started_s` and `finished_s` of `events`, which load faster."""
-        return self._wide("events", EVENTS, ("type", "t_s", "replica_id", "started_s", "finished_s"))
+        return self.columns("events", ("type", "t_s", "replica_id", "started_s", "finished_s"))
 
     @cached_property
     def actions(self) -> pd.DataFrame:
         """One row per action that a policy issued, with a column per field. Integers are nullable."""
         return self._wide("actions", ACTIONS)
+
+    def columns(self, table: Literal["events", "actions"], names: Sequence[str]) -> pd.DataFrame:
+        """Read some columns of `events` or `actions`. Unlike the whole table, they are not kept in memory."""
+        return self._wide(table, EVENTS if table == "events" else ACTIONS, names)
 
     @cached_property
     def turns(self) -> pd.DataFrame:

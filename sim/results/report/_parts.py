@@ -8,7 +8,7 @@ from libra.core.errors import UserError
 from libra.record.reader import Run
 from libra.record.results._plots.style import fix_layout, house_style, png_bytes, svg_bytes
 from libra.record.results._steps import stragglers
-from libra.record.timeline import trace_json
+from libra.record.timeline import ACTION_COLUMNS, EVENT_COLUMNS, trace_json
 from sim.results.labels import number
 from sim.results.report import page
 from sim.results.report.files import PAGE, TIMELINE, write_files
@@ -56,7 +56,7 @@ def stragglers_table(title: str, run: Run) -> str:
 def traces(runs: Mapping[str, Run]) -> dict[str, bytes]:
     """Return the runs' Perfetto traces by file name, skipping summary-only and very large runs."""
     return {
-        name: trace_json(run, run.events, run.actions).encode()
+        name: trace_json(run, run.columns("events", EVENT_COLUMNS), run.columns("actions", ACTION_COLUMNS))
         for name, run in runs.items()
         if _is_full(run) and len(run.turns) <= MAX_TIMELINE_TURNS
     }

@@ -15,7 +15,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from libra.record._moves import moves
+from libra.record._moves import MOVE_COLUMNS, moves
 from libra.record.frames import Frame
 from libra.record.reader import Run
 from libra.record.results._arguments import check_window
@@ -97,7 +97,7 @@ def _rows_of(runs: Sequence[Run], edges: Floats) -> list[list[Row]]:
 
 
 def _moves_of(run: Run) -> Frame:
-    found = moves(run.actions)
+    found = moves(run.columns("actions", MOVE_COLUMNS))
     return found.assign(reason=without_numbers(found["reason"].astype(str)))
 
 

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from libra.record.reader import Run
-from libra.record.timeline import FIRST_REPLICA_PID, TRAINER_PID, trace_json
+from libra.record.timeline import ACTION_COLUMNS, EVENT_COLUMNS, FIRST_REPLICA_PID, TRAINER_PID, trace_json
 from libra.record.writer import RunWriter
 from tests.support.shorthands import timeline_entries
 
@@ -82,9 +82,17 @@ def test_tracks(entries, run):
     assert sum(e["name"].startswith("publish ") for e in spans) == len(run.train_steps)
 
 
+def test_its_columns_and_small_blocks_give_the_trace_of_the_whole_tables(run, monkeypatch):
+    whole = trace_json(run, run.events, run.actions)
+    monkeypatch.setattr("libra.record._trace_events._BLOCK_EVENTS", 7)
+    assert (
+        trace_json(run, run.columns("events", EVENT_COLUMNS), run.columns("actions", ACTION_COLUMNS)) == whole
+    )
+
+
 def test_file_is_strict_json_and_reproducible(run, tmp_path):
     for name in ("a", "b"):
-        (tmp_path / f"{name}.json").write_text(trace_json(run, run.events))
+        (tmp_path / f"{name}.json").write_bytes(trace_json(run, run.events))
     text = (tmp_path / "a.json").read_text()
     assert text == (tmp_path / "b.json").read_text()
     json.loads(text, parse_constant=lambda token: pytest.fail(f"{token} is not JSON"))
