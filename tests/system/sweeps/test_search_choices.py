@@ -11,6 +11,7 @@ import sim
 from libra.core.errors import UserError
 from sim.search import _progress
 from sim.search._answer import closing_lines
+from sim.search._confirming import Confirmed
 from sim.search._files import _write_with_backup
 from sim.search._tables import best_choices
 from sim.search.space import Space
@@ -195,3 +196,37 @@ def test_if_none_can_the_search_says_so_first_and_writes_nothing(tmp_path, refus
     said = refused("search", job, "--keep", "colocate")
     assert said.startswith("no setup can hold the job's longest context: ")
     assert "75,776, but the cache of a replica of TP 1 holds" in said
+
+
+def test_a_smaller_cluster_that_a_rough_run_rules_out_is_not_simulated_exactly(tmp_path):
+    job = {
+        "hardware_config": "H100",
+        "model_arch_config": "Qwen3-0.6B",
+        "cluster": {"num_nodes": 1, "gpus_per_node": 2},
+        "workload": {"kind": "preset", "preset": "tau_dialogue", "length_scale": 0.2},
+        "batch_size": 8,
+        "n_samples": 4,
+        "total_steps": 2,
+    }
+    rate = Confirmed.rate.fget
+
+    def exact_runs_on_one_gpu(name, rough_factor):
+        def scaled(self):
+            is_smaller = self.source.given.experiment.cluster.num_gpus == 1
+            return rate(self) * (rough_factor if is_smaller and self.source.is_rough else 1)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Confirmed, "rate", property(scaled))
+            patch.setattr("sim.search._choices.Chooser._screen_cluster", lambda *_: "")
+            patch.setattr("sim.search._choices._AHEAD", {})
+            patch.setattr("sim.search._choices._PROMISING_SHARE", 0.2)
+            sim.search(job, out=tmp_path / name, candidates=2, seeds=1, static=True, jobs=1)
+        configs = [
+            json.loads(each.read_text())["config"] for each in (tmp_path / name).rglob("manifest.json")
+        ]
+        return sum(
+            each["cluster"]["gpus_per_node"] == 1 and not each["sim"]["merged_turns"] for each in configs
+        )
+
+    assert exact_runs_on_one_gpu("slow", 0.1) == 0
+    assert exact_runs_on_one_gpu("promising", 1.0) > 0

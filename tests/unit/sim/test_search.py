@@ -8,10 +8,12 @@ from unittest.mock import patch
 import pytest
 
 from libra.config.document import apply_sets, load_document
+from libra.workloads.synthetic import PresetWorkload
 from sim.runner.measuring import Measurement
 from sim.search import _budget
 from sim.search._same_data import SameData
 from sim.search._simplest import prefer_simplest
+from sim.search._workload_variants import workload_variants
 from sim.search.halving import fresh_seeds, rounds_of, search
 from sim.search.setups import COST_ROUTER, KV_AWARE, LENDING, PACE, START_AHEAD, STREAMING
 from sim.search.space import Space
@@ -244,3 +246,22 @@ def test_an_agent_with_large_batches_is_ranked_on_fewer_steps(batch_size, stalen
     space = SimpleNamespace(given=SimpleNamespace(experiment=experiment), trial_steps=200)
     with patch.object(_budget, "_mean_turns", return_value=20.0):
         assert _budget.default_steps(space) == num_steps
+
+
+@pytest.mark.parametrize(
+    ("tool", "start", "starts_ahead", "varied"),
+    [
+        (0.001, 0.001, False, {"lengths"}),
+        (0.01, 0.001, False, {"lengths", "tool times"}),
+        (0.001, 0.01, False, {"lengths", "start times"}),
+        (0.001, 0.001, True, {"lengths", "start times"}),
+    ],
+)
+def test_a_time_is_varied_only_if_it_may_matter_to_one_setup(tool, start, starts_ahead, varied):
+    job = SimpleNamespace(
+        workload=PresetWorkload(preset="terminal_agent"), start_ahead=SimpleNamespace(enabled=starts_ahead)
+    )
+    runs = [
+        (job, {"straggler_tool_share": a, "straggler_start_share": b}) for a, b in ((0, 0), (tool, start))
+    ]
+    assert {name.partition(" ")[2] for name in workload_variants(runs)} == varied
