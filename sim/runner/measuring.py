@@ -62,9 +62,14 @@ class Measurement:
         return is_estimate(self.metrics)
 
     @property
+    def scale_note(self) -> str:
+        """The note that gives the size of the scale model, or "" if all replicas were simulated."""
+        return next((note for note in self.manifest.get("notes", ()) if note.startswith(SCALE_NOTE)), "")
+
+    @property
     def is_scaled(self) -> bool:
         """Whether a scale model was simulated."""
-        return any(note.startswith(SCALE_NOTE) for note in self.manifest.get("notes", ()))
+        return bool(self.scale_note)
 
     @property
     def sampling_error(self) -> float:

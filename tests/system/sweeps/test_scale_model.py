@@ -4,6 +4,10 @@ import pytest
 
 import sim
 from libra.core.errors import UserError
+from sim.runner.extent import SCALE_NOTE
+from sim.runner.measuring import Measurement
+from sim.search import _racing
+from sim.search.halving import Standings
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
@@ -76,3 +80,44 @@ def test_a_large_search_confirms_a_clear_gain_on_one_seed_and_all_replicas(tmp_p
     assert winner["low_percent"] > winner["gain_percent"] / 2 > 0
     exact = sim.run(found.directory / "best.yaml", seed=3, estimate=True, record="summary")
     assert exact.summary["trained_tokens_per_s"] == winner["tokens_per_s"]
+
+
+def measured(rate, share):
+    notes = [f"{SCALE_NOTE} with {share} % of the replicas"]
+    return Measurement({"trained_tokens_per_s": rate, "makespan_s": 1.0}, manifest={"notes": notes})
+
+
+@pytest.mark.parametrize(("inflation", "rival"), [(0.95, None), (1.05, None), (1.1, "larger model")])
+def test_a_finalist_on_another_model_is_a_rival_if_the_leaders_error_exceeds_its_lead(inflation, rival):
+    standings = Standings(
+        {
+            "leader": 2 * [measured(100, 25)],
+            "same model": 2 * [measured(99, 25)],
+            "larger model": 2 * [measured(95, 50)],
+            "no finalist": [measured(99, 50)],
+        }
+    )
+    assert _racing.rival_of(standings, inflation) == rival
+
+
+def test_a_rival_that_is_faster_on_all_replicas_wins(tmp_path, monkeypatch):
+    job, best = JOB | {"total_steps": 2, "max_concurrent_rollouts": 16}, []
+    ranked = _racing.Race.ranked
+
+    def with_the_slowest_first(self, checked):
+        standings = ranked(self, checked)
+        best.append(standings.ranking()[0])
+        standings.preferred = min(standings.measured, key=standings.score)
+        assert standings.score(standings.preferred) < 0.9 * standings.score(best[0])
+        return standings
+
+    monkeypatch.setattr(_racing.Race, "ranked", with_the_slowest_first)
+    monkeypatch.setattr(_racing, "rival_of", lambda *_: best[0])
+    monkeypatch.setattr("sim.search._stages.Stages.explain", lambda *_: None)
+    found = sim.search(
+        job, candidates=3, seeds=2, static=True, choices=False, jobs=1, out=tmp_path / "search"
+    )
+    assert found.winner == str(best[0])
+    exact = [sim.run(found.job, seed=seed, record="summary").summary for seed in found.confirmation["seeds"]]
+    mean = sum(each["trained_tokens_per_s"] for each in exact) / 2
+    assert found.choices.loc["winner", "tokens_per_s"] == pytest.approx(mean)
