@@ -1,1 +1,0 @@
-"""Helpers that implement the simulator's Python API."""
