@@ -148,7 +148,7 @@ COMPILED_SOAK := tests/unit/libra/policies tests/contract tests/property \
   $(addprefix tests/system/,project/test_compiled.py records/test_determinism.py records/test_tampering.py)
 
 test-compiled: $(STAMPS)/dev compiled  ## the same engines, stories, replays and bytes from compiled modules; in soak, their speed
-	$(PYTEST) $(if $(LIBRA_SOAK),,--tier quick) tests/unit/libra/core tests/unit/sim/model/engine tests/golden \
+	$(PYTEST) $(if $(LIBRA_SOAK),,--tier quick) tests/unit/libra/core tests/unit/sim/engine tests/golden \
 	  $(addprefix tests/system/,policies/test_policy_defects.py policies/test_stalls.py records/test_stored_formats.py) \
 	  tests/system/project/test_compiled_results.py $(if $(LIBRA_SOAK),$(COMPILED_SOAK),tests/property/test_engine_identity.py)
 	$(if $(LIBRA_SOAK),$(PY) -m benchmarks.speed.compiled --gate)

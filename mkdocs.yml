@@ -6,7 +6,7 @@ strict: true
 use_directory_urls: false
 not_in_nav: /repository/*/**/README.md
 extra_css: [assets/site.css]
-hooks: [tools/_site.py]
+hooks: [tools/site_hooks.py]
 validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
 
 theme:

@@ -15,12 +15,12 @@ import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from benchmarks._results.command import add_jobs, status_of
-from benchmarks._results.commands import STUDIES, Study
-from benchmarks._results.moved import moved_figures
-from benchmarks._results.store import FOLDER, ROOT, SIMULATOR, changed_inputs, hashes, read_results
-from libra.core._names import alternatives, listed
+from benchmarks.publishing.command import add_jobs, status_of
+from benchmarks.publishing.commands import STUDIES, Study
+from benchmarks.publishing.moved import moved_figures
+from benchmarks.publishing.store import FOLDER, ROOT, SIMULATOR, changed_inputs, hashes, read_results
 from libra.core.errors import UserError
+from libra.core.names import alternatives, listed
 
 
 def publish_changed(studies: Mapping[str, Study], out: Path, jobs: int, root: Path = ROOT) -> int:

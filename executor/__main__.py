@@ -3,7 +3,7 @@
 import sys
 
 from executor.cli.main import main
-from libra.system._fast_startup import calm_blas
+from libra.system.fast_startup import calm_blas
 
 if __name__ == "__main__":  # The trainer's spawned subprocesses import this module again.
     calm_blas()

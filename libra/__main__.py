@@ -7,8 +7,8 @@ import os
 import sys
 from importlib import import_module
 
-from libra.system._fast_startup import start_quickly
-from libra.system._usercode.shadowing import ROOT, is_shadowed, module_command
+from libra.system.fast_startup import start_quickly
+from libra.usercode.shadowing import ROOT, is_shadowed, module_command
 
 
 def main() -> int:
@@ -23,7 +23,7 @@ def main() -> int:
     start_quickly()
     sys.path[:0] = folders
     if sys.argv[1:2] == ["record"]:
-        return import_module("executor.cli._recording").main(sys.argv[2:])
+        return import_module("executor.cli.recording").main(sys.argv[2:])
     return import_module("sim.cli.main").main(prog="libra")
 
 

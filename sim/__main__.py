@@ -2,7 +2,7 @@
 
 import sys
 
-from libra.system._fast_startup import start_quickly
+from libra.system.fast_startup import start_quickly
 from sim.cli.main import main
 
 if __name__ == "__main__":

@@ -8,8 +8,8 @@ import tempfile
 
 import pytest
 
-from libra.config._sources.env import is_looked_at
-from sim.sweeps._workers import processes
+from libra.job.sources.env import is_looked_at
+from sim.sweeps.workers import processes
 from tests.support.examples import IS_SOAK, load_profile
 
 pytest_plugins = ["tests.support.tiers"]

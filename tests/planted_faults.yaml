@@ -15,7 +15,7 @@ loan_payback:
   old: '(now_s - best_s) * ttl_steps >'
   new: '(now_s - best_s) >'
 free_resize:
-  file: sim/model/world/trainer.py
+  file: sim/backend/trainer.py
   old: 'self._clock.call_later(to_ticks(stall_s), done)'
   new: 'self._clock.call_later(0, done)'
   tests: [tests/system/mechanisms/test_streaming.py]
@@ -24,26 +24,26 @@ narrow_interval:
   old: 'stdtrit(count - 1, '
   new: 'stdtrit(count, '
 shorter_samples:
-  file: sim/results/_verdicts.py
+  file: sim/results/verdicts.py
   old: 'return abs(self.length) > LENGTH_TOLERANCE or'
   new: 'return self.length > LENGTH_TOLERANCE or'
 last_checkpoint:
-  file: executor/runtime/store/checkpoints.py
+  file: executor/storage/checkpoints.py
   old: 'return version == self._last_step or ('
   new: 'return ('
-  tests: [tests/unit/executor/runtime/store/test_run_folder.py]
+  tests: [tests/unit/executor/storage/test_run_folder.py]
 rloo_baseline:
-  file: executor/trainer/_algorithms/advantages.py
+  file: executor/trainer/algorithms/advantages.py
   old: '/ (len(rewards) - 1)'
   new: '/ len(rewards)'
   tests: [tests/unit/executor/trainer/test_advantage_formulas.py]
 ppo_clip:
-  file: executor/trainer/_algorithms/losses.py
+  file: executor/trainer/algorithms/losses.py
   old: 'return -torch.minimum(plain, clipped)'
   new: 'return -torch.maximum(plain, clipped)'
   tests: [tests/unit/executor/trainer/test_loss_formulas.py]
 importance_weight:
-  file: executor/trainer/_common/loss.py
+  file: executor/trainer/common/loss.py
   old: 'bounded_exp(before - rollout)'
   new: 'bounded_exp(rollout - before)'
   tests: [tests/unit/executor/trainer/test_loss_formulas.py]
@@ -59,7 +59,7 @@ context_cut:
   old: 'max_context_tokens - turns.prompt_tokens)'
   new: 'max_context_tokens + turns.prompt_tokens)'
 history_position:
-  file: libra/policies/planning/length_history.py
+  file: libra/policies/replanning/length_history.py
   old: '.size / self._batch_size'
   new: '.size * self._batch_size'
 model_variant:
@@ -68,52 +68,52 @@ model_variant:
   new: 'if ending in _VARIANTS or stem in catalogue("models")'
   tests: [tests/unit/libra/cost/test_hardware.py]
 pipeline_gpu_time:
-  file: libra/record/fleet_runs/figures.py
+  file: libra/record/fleet_runs/metrics.py
   old: 'gpu_s.items() if name == seat.name'
   new: 'gpu_s.items() if name != seat.name'
   tests: [tests/unit/sim/fleet/test_accounts.py]
 forgotten_progress:
-  file: libra/policies/causal/group_progress.py
+  file: libra/policies/prediction/group_progress.py
   old: "pop(trajectory_id, None)\n        if known is None:"
   new: "pop(trajectory_id, None)\n        if known is not None:"
 driver_elsewhere:
-  file: libra/record/results/_attempts.py
+  file: libra/results/attempts.py
   old: 'time.time() - state["heartbeat_at"]'
   new: 'time.time() + state["heartbeat_at"]'
 priced_int4:
-  file: sim/advice/_preparing.py
+  file: sim/advice/preparing.py
   old: 'weight_dtype == "int4"'
   new: 'weight_dtype != "int4"'
   tests: ["tests/system/advice/test_large_recipes.py::test_int4_weights_are_named_as_unpriced_unless_they_are_experts"]
 prefix_variables:
-  file: sim/advice/_readers/syntax/shell.py
+  file: sim/advice/readers/syntax/shell.py
   old: 'if own is not before.get(key)'
   new: 'if own is before.get(key)'
 accepted_drafts:
-  file: sim/model/engine/_acceptance.py
+  file: sim/engine/acceptance.py
   old: 'np.minimum(positions + offset, last)'
   new: 'np.minimum(positions - offset, last)'
 zero_time_limit:
-  file: sim/model/config.py
+  file: sim/backend/config.py
   old: 'and self.max_sim_s <= 0:'
   new: 'and self.max_sim_s < 0:'
-  tests: [tests/unit/sim/model/test_sim_limits.py]
+  tests: [tests/unit/sim/backend/test_sim_limits.py]
 failure_slope:
   file: sim/validation/route_accuracy/bayes.py
   old: 'failure_lengthens) / generator.var_log_rest'
   new: 'failure_lengthens) * generator.var_log_rest'
 unshared_context:
-  file: sim/model/bounds/makespan.py
+  file: sim/backend/bounds/makespan.py
   old: 'per_unshared_s * (context - self.shared)'
   new: 'per_unshared_s * (context + self.shared)'
-  tests: [tests/unit/sim/model/test_work_prices.py]
+  tests: [tests/unit/sim/backend/test_work_prices.py]
 parked_tokens:
   file: executor/engines/vllm_plugins/kv_connector.py
   old: 'note.num_tokens <= num_computed_tokens'
   new: 'note.num_tokens > num_computed_tokens'
   tests: [tests/real/test_kv_transfer.py]
 prompt_factors:
-  file: executor/engines/vllm_plugins/_draft_pool.py
+  file: executor/engines/vllm_plugins/draft_pool.py
   old: 'factors[0] * np.repeat'
   new: 'factors[0] + np.repeat'
   tests: ["tests/real/test_draft_pool.py::test_each_draft_is_the_one_that_a_search_of_all_chunks_finds"]
@@ -121,9 +121,9 @@ folder_version:
   file: libra/migrations/run_folder.py
   old: 'if (known.get(_VERSION) or 1) == 1:'
   new: 'if (known.get(_VERSION) or 1) != 1:'
-  tests: [tests/unit/executor/runtime/store/test_run_folder.py]
+  tests: [tests/unit/executor/storage/test_run_folder.py]
 skipped_call:
-  file: executor/tasks/_agents/proxy.py
+  file: executor/tasks/agents/proxy.py
   old: 'elif body is not None:'
   new: 'elif body is None:'
   tests: [tests/unit/executor/cli/test_record.py]
@@ -132,7 +132,7 @@ shared_prompt_length:
   old: '(prompt - prompt % self._rounded(1), ['
   new: '(prompt + prompt % self._rounded(1), ['
 joined_shards:
-  file: executor/trainer/_models/mapping.py
+  file: executor/trainer/models/mapping.py
   old: 'parts[0] if rule.split is None else'
   new: 'parts[0] if rule.split is not None else'
 planned_split:

@@ -15,9 +15,9 @@ import griffe2md
 import mdformat
 
 from libra.api import PUBLIC
-from tools._api_stub import stub
-from tools._definitions import ROOT, definitions
-from tools._policy_reference import MARK, reference
+from tools.api_stub import stub
+from tools.definitions import ROOT, definitions
+from tools.policy_reference import MARK, reference
 
 PAGE = ROOT / "docs" / "reference" / "api.md"
 STUB = ROOT / "libra" / "api" / "__init__.pyi"

@@ -14,10 +14,10 @@ from unittest.mock import patch
 from executor.config import resolve_for_executor
 from executor.fleet.plan import make_fleet_plan, resolve_real_fleet
 from executor.startup.plan import make_plan
-from libra.config._reading.tree import Document
-from libra.config._runnable.vllm import Installed
 from libra.config.document import apply_sets
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
+from libra.job.runnable.vllm import Installed
 from tools.config_tables import table
 
 _PLANNER: Final = "global_resource_planner"

@@ -13,8 +13,8 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import yaml
 
-from libra.config.resolved import to_plain
-from tools._derived_defaults import FOLLOW_THE_JOB, profile_defaults
+from libra.job.resolved import to_plain
+from tools.derived_defaults import FOLLOW_THE_JOB, profile_defaults
 
 _TYPES = {str: "text", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 _SOURCE_WORKLOAD = "workload.sources.ID.workload"  # It has the keys of `workload`.

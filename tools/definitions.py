@@ -7,6 +7,7 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
+_PACKAGES = ("libra.", "sim.", "executor.")
 
 
 def members(body: list[ast.stmt]) -> dict[str, ast.stmt]:
@@ -32,13 +33,13 @@ def _file_of(module: str) -> str:
 
 @cache
 def definitions(module: str) -> dict[str, ast.stmt]:
-    """Return the public definitions of one of the project's modules, and those that it exports from private ones."""
+    """Return the public definitions of one of the project's modules, and those that it re-exports."""
     body = ast.parse((ROOT / _file_of(module)).read_bytes()).body
     body += [each for node in body if isinstance(node, ast.If) for each in node.body]  # lazy imports
     exported = {
         alias.name: definitions(node.module)[alias.name]
         for node in body
-        if isinstance(node, ast.ImportFrom) and node.module and "._" in node.module
+        if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith(_PACKAGES)
         for alias in node.names
         if alias.asname == alias.name and alias.name in definitions(node.module)
     }
@@ -48,16 +49,16 @@ def definitions(module: str) -> dict[str, ast.stmt]:
         if isinstance(node, ast.ImportFrom)
         for alias in node.names
     }
-    own = {name: _with_private_base(node, imported) for name, node in members(body).items()}
+    own = {name: _with_base(node, imported) for name, node in members(body).items()}
     return exported | own
 
 
-def _with_private_base(node: ast.stmt, imported: Mapping[str, str]) -> ast.stmt:
-    """Return a result's class with the members of its private base. imported: the module of each name."""
+def _with_base(node: ast.stmt, imported: Mapping[str, str]) -> ast.stmt:
+    """Return a result's class with the members of its base. imported: the module of each name."""
     if not (isinstance(node, ast.ClassDef) and len(node.bases) == 1):
         return node
     name, _, argument = ast.unparse(node.bases[0]).removesuffix("]").partition("[")
-    if not imported.get(name, "").startswith("sim.results._"):
+    if not imported.get(name, "").startswith("sim.results."):
         return node
     source = re.sub(r"\b\w*RunT\b", argument, ast.unparse(definitions(imported[name])[name]))
     whole = ast.parse(source).body[0]

@@ -3,9 +3,9 @@
 from functools import cache
 from typing import Any, Final
 
-from libra.config._key_tree import dotted, leaves
 from libra.config.document import mapping_document
-from libra.config.resolve import resolve
+from libra.config.key_tree import dotted, leaves
+from libra.job.resolve import resolve
 
 FOLLOW_THE_JOB: Final = frozenset(
     {

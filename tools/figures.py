@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from benchmarks._results.store import FOLDER, ROOT, Result, markdown
-from libra.core._names import alternatives
+from benchmarks.publishing.store import FOLDER, ROOT, Result, markdown
+from libra.core.names import alternatives
 
 VALUE: Final = re.compile(r"<!--=([\w.]+)-->(?:(?!<!--).)*<!--=-->")
 BLOCK: Final = re.compile(r"<!-- (table|method) (\S+) -->")

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterable, Iterator
 
-from executor.runtime._changes import _EVALUATION_KEYS, _TRAINING_KEYS
-from executor.runtime.store._identity import CHANGEABLE
-from libra.config._findings.key_effects import UNPRICED
-from libra.config._loading.aliases import ALIASES, MIRRORED
+from executor.runtime.changes import _EVALUATION_KEYS, _TRAINING_KEYS
+from executor.storage.identity import CHANGEABLE
+from libra.job.findings.key_effects import UNPRICED
+from libra.job.loading.aliases import ALIASES, MIRRORED
 from tools.config_tables import listed, table
 
 

@@ -8,10 +8,10 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from benchmarks._results.store import read_results
-from libra.record.results._plots.style import png_bytes
-from tools._examples import ROOT, follow, section
-from tools._search_picture import draw
+from benchmarks.publishing.store import read_results
+from libra.results.plots.style import png_bytes
+from tools.examples import ROOT, follow, section
+from tools.search_picture import draw
 
 _EXAMPLES: Final = (
     ("docs/how-to/policies.md", ["Move a long response"], "steps.png", "steps.png"),

@@ -6,8 +6,8 @@ from typing import Any, Final
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from benchmarks._results.store import Result
-from libra.record.results._plots import style
+from benchmarks.publishing.store import Result
+from libra.results.plots import style
 
 _CAUSE: Final = "replicas 2 x TP 4 instead of 4 x TP 2"
 _LABELS: Final = {

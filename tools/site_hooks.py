@@ -15,9 +15,9 @@ from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
-from benchmarks._results.store import read_results
-from libra.system._experimental import EXPERIMENTAL
-from tools._figures import PageError, filled
+from benchmarks.publishing.store import read_results
+from libra.system.experimental import EXPERIMENTAL
+from tools.figures import PageError, filled
 
 _ROOT: Final = Path(__file__).resolve().parents[1]
 _OUTSIDE: Final = "repository/"

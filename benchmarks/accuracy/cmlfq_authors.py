@@ -20,12 +20,12 @@ from typing import Any, Final, NamedTuple
 import pandas as pd
 
 import sim
-from benchmarks._results.cmlfq import summary
-from benchmarks._results.store import publish
+from benchmarks.publishing.cmlfq import summary
+from benchmarks.publishing.store import publish
 from libra.config.document import apply_sets, load_document
-from libra.config.resolve import resolve
+from libra.job.resolve import resolve
+from sim.backend.config import SimConfig
 from sim.cli.main import main as libra
-from sim.model.config import SimConfig
 
 FOLDER: Final = Path(__file__).resolve().parents[2] / "experiments/cmlfq_authors"
 

@@ -26,7 +26,7 @@ from libra.workloads.check import drain
 from libra.workloads.opening import TurnTableWorkload, open_workload
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload
-from sim._benchmark.suite import BASELINE, read_references
+from sim.benchmarking.suite import BASELINE, read_references
 
 TOLERANCE: Final = 0.07
 _NEEDS_REWARDS: Final = ("greso",)

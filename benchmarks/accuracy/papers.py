@@ -18,11 +18,11 @@ from typing import Final
 import pandas as pd
 
 import sim
-from benchmarks._results.command import status_of
-from benchmarks._results.papers import Gain, scores, summary
-from benchmarks._results.store import claim_folder, publish
+from benchmarks.publishing.command import status_of
+from benchmarks.publishing.papers import Gain, scores, summary
+from benchmarks.publishing.store import claim_folder, publish
 from libra.core.errors import UserError
-from sim.results._data.job_differences import job_difference
+from sim.results.data.job_differences import job_difference
 from sim.results.sweep import SweepResult
 
 FOLDER: Final = Path(__file__).resolve().parents[2] / "experiments" / "papers"

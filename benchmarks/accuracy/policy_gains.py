@@ -17,18 +17,18 @@ import numpy as np
 import pandas as pd
 
 import sim
-from benchmarks._results.store import ROOT
 from benchmarks.accuracy import cmlfq_authors
-from benchmarks.studies import _recipe
+from benchmarks.publishing.store import ROOT
+from benchmarks.studies import recipe
 from libra.api import Placement
-from libra.config._findings.uncertain_costs import moves_of
-from libra.config._reading.tree import Document
 from libra.config.document import load_document
-from libra.config.resolve import resolve
+from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
+from libra.job.findings.uncertain_costs import moves_of
+from libra.job.resolve import resolve
 from libra.workloads.preset import Distribution
-from sim.model.config import SimConfig
-from sim.results._cost_range import CostRange, effect_of
+from sim.backend.config import SimConfig
+from sim.results.cost_range import CostRange, effect_of
 
 _FACTORS: Final = "cost.rollout.step_time_factors"
 _LOOP_BASELINE: Final = "least_connections"
@@ -186,12 +186,12 @@ def _llm_d(name: str) -> Generator[Pair]:
 
 
 def _thunder() -> Pair:
-    job = load_document(ROOT / _recipe.JOB).tree | {"total_steps": _THUNDER_SIMULATED_STEPS}
+    job = load_document(ROOT / recipe.JOB).tree | {"total_steps": _THUNDER_SIMULATED_STEPS}
 
     def seconds(settings: dict[str, Any]) -> dict[str, float]:
         kinds = ("concurrency_and_staleness", "kv_aware")
         runs = {kind: sim.run(job, set={"policies.admission.kind": kind, **settings}) for kind in kinds}
-        return {kind: _recipe.step_s(run.summary.to_dict()) for kind, run in runs.items()}
+        return {kind: recipe.step_s(run.summary.to_dict()) for kind, run in runs.items()}
 
     before, after = (hours * 3600 / _THUNDER_STEPS for hours in _THUNDER_HOURS)
     return Pair("ThunderAgent", job, (before, after), seconds)

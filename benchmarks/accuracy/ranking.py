@@ -26,14 +26,14 @@ import psutil
 
 import executor
 import sim
-from benchmarks._results import store
-from benchmarks.studies._cpu_runs import ranking_table
+from benchmarks.publishing import store
+from benchmarks.studies.cpu_runs import ranking_table
 from executor.testing.tiny_model import make_tiny_model
 from libra.core.errors import ResultWarning, UserError
 from libra.record.host import cpu_count
 from libra.record.reader import Run
 from libra.system import atomic
-from sim._benchmark.suite import BASELINE, read_references
+from sim.benchmarking.suite import BASELINE, read_references
 from sim.validation.calibrate_run import calibrate_run
 from tests.support.preloaded import server, sitecustomize
 

@@ -32,9 +32,9 @@ from benchmarks.agents import agent
 from benchmarks.execution.driver import Load, endpoints
 from executor.runtime.assembly import RealWorld
 from executor.runtime.attempt import Parts, execute
-from executor.runtime.store.run_folder import RunFolder
-from executor.tasks._prompts.chat import ChatTokens, import_tokenizers_only
+from executor.storage.run_folder import RunFolder
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.prompts.chat import ChatTokens, import_tokenizers_only
 from executor.tasks.tools.result import ToolResult
 from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import Sample, StepResult, TrainBatch

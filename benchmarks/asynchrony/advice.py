@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final
 
 import sim
-from sim.advice._preparing import prepare
-from sim.advice._request import Request, read_inputs
+from sim.advice.preparing import prepare
+from sim.advice.request import Request, read_inputs
 
 STEPS: Final = 24
 MOST_ERROR: Final = 0.15

@@ -14,11 +14,11 @@ from math import ceil
 from typing import Any, Final
 
 import sim
-from libra.config.planning import configured_plan, problem_of, with_mean_skipping, workload_sizes
+from libra.job.planning import configured_plan, problem_of, with_mean_skipping, workload_sizes
 from libra.planner.sharing import SharedModel
 from libra.planner.step_model import StepModel
-from sim._benchmark.suite import read_scenarios
-from sim._calls.job_check import given_job
+from sim.api.job_check import given_job
+from sim.benchmarking.suite import read_scenarios
 
 STEPS: Final = 32
 MOST_ERROR: Final = 0.15

@@ -19,13 +19,13 @@ from typing import Any, Final, NamedTuple
 import yaml
 
 import sim
-from benchmarks._results.store import ROOT, SIMULATOR, Result, hashes, publish
-from benchmarks._results.wording import percent, signed, with_interval
-from benchmarks.asynchrony._published_runs import PublishedRun, facts_of
+from benchmarks.asynchrony.published_runs import PublishedRun, facts_of
 from benchmarks.frameworks import advice_sources
 from benchmarks.frameworks.advice_fit import Predictor
-from libra._frameworks.fitted import COSTS
-from sim.results._cost_range import CostRange, Effect
+from benchmarks.publishing.store import ROOT, SIMULATOR, Result, hashes, publish
+from benchmarks.publishing.wording import percent, signed, with_interval
+from libra.frameworks.fitted import COSTS
+from sim.results.cost_range import CostRange, Effect
 
 DATA: Final = "benchmarks/data/asynchrony_ratios.yaml"
 MOST_ERROR: Final = 0.15
@@ -138,7 +138,7 @@ def _result(ratios: list[Ratio], num_verl: int) -> Result:
         for each in ratios
     ]
     head = ["Comparison", "Published", "Simulated (range)", "Error", "Error without the fitted time"]
-    scripts = ["benchmarks/asynchrony/published.py", "benchmarks/asynchrony/_published_runs.py"]
+    scripts = ["benchmarks/asynchrony/published.py", "benchmarks/asynchrony/published_runs.py"]
     return Result(
         "published_asynchrony",
         command="python -m benchmarks.asynchrony.published",

@@ -10,11 +10,11 @@ import numpy as np
 import sim
 from benchmarks.published import steps
 from benchmarks.published.rows import Row, turn_table
-from libra.config._findings.uncertain_costs import moves_of, notable_costs
-from libra.config._reading.tree import Document
-from libra.config.resolve import resolve
-from sim.model.config import SimConfig
-from sim.results._cost_range import Effect, effect_of
+from libra.config.reading.tree import Document
+from libra.job.findings.uncertain_costs import moves_of, notable_costs
+from libra.job.resolve import resolve
+from sim.backend.config import SimConfig
+from sim.results.cost_range import Effect, effect_of
 
 _UPDATES: Final = 4
 """The updates between two weight syncs in all of verl's fully asynchronous runs."""

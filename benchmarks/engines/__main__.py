@@ -12,10 +12,10 @@ from typing import Any, Final
 
 import pandas as pd
 
-from benchmarks._results.store import SIMULATOR, Result, Table, hashes, publish
 from benchmarks.engines import closed_loop, decode_steps
-from libra.config._findings.margins import error_of
+from benchmarks.publishing.store import SIMULATOR, Result, Table, hashes, publish
 from libra.core.errors import UserError
+from libra.job.findings.margins import error_of
 
 _MOST_MEDIAN: Final = {"dense": 7, "moe": 10, "dp": 10}
 _KINDS: Final = {

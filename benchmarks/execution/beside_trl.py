@@ -23,7 +23,7 @@ from executor.tasks.builtin.lookup import Lookup
 from libra.config.tasks.generated import COLORS, LookupConfig
 from libra.record.derived.curves import read_curve
 
-_SIDES: Final = Path(__file__).with_name("_beside_trl_sides.py")
+_SIDES: Final = Path(__file__).with_name("beside_trl_sides.py")
 _TARGET: Final = 0.8
 _SETTINGS: Final = {
     "max_steps": 16, "per_device_train_batch_size": 8, "gradient_accumulation_steps": 4, "num_generations": 8,

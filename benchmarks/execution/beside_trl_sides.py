@@ -1,5 +1,5 @@
 # pyright: reportMissingImports=false
-"""One side of `beside_trl.py`: `python _beside_trl_sides.py libra|trl FOLDER`. TRL's imports no Libra."""
+"""One side of `beside_trl.py`: `python beside_trl_sides.py libra|trl FOLDER`. TRL's imports no Libra."""
 
 import json
 import re

@@ -30,7 +30,7 @@ import numpy as np
 from benchmarks.execution.driver import Load, endpoints
 from executor.runtime.assembly import RealWorld
 from executor.runtime.attempt import Parts, execute
-from executor.runtime.store.run_folder import RunFolder
+from executor.storage.run_folder import RunFolder
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.tools.result import ToolResult
 from executor.trainer.batch import StepResult, TrainBatch

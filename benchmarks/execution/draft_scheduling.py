@@ -1,4 +1,4 @@
-"""Time what drafts add to the work of vLLM's scheduler, for the shares in `libra.cost.serving._speculation`.
+"""Time what drafts add to the work of vLLM's scheduler, for the shares in `libra.cost.serving.speculation`.
 
     python -m benchmarks.execution.draft_scheduling
 

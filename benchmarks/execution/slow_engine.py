@@ -18,7 +18,7 @@ import psutil
 import yaml
 
 from benchmarks.accuracy import ranking
-from executor.runtime.store.run_state import RunState
+from executor.storage.run_state import RunState
 from executor.testing.tiny_model import make_tiny_model
 from sim.validation.calibrate_run import calibrate_run
 

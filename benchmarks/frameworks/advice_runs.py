@@ -25,13 +25,13 @@ import numpy as np
 import yaml
 
 import sim
-from benchmarks._results.store import ROOT, SIMULATOR, Result, hashes, publish
-from benchmarks._results.wording import percent, signed, span
 from benchmarks.frameworks.advice_fit import Predictor, Response, Surrogate, response_of
 from benchmarks.frameworks.advice_sources import DATA, STAGES, Run, runs_of
-from libra.core._names import listed
+from benchmarks.publishing.store import ROOT, SIMULATOR, Result, hashes, publish
+from benchmarks.publishing.wording import percent, signed, span
+from libra.core.names import listed
 from libra.workloads.table import Floats
-from sim.advice._intervals import LEAST_GAIN, LEAST_TP_GAIN, Evidence, Range, scale_of
+from sim.advice.intervals import LEAST_GAIN, LEAST_TP_GAIN, Evidence, Range, scale_of
 
 _DIFFERENT: Final = 1.1
 """Beyond this ratio, two runs count as different. Generation varies by about 15 % between equal setups."""
@@ -228,7 +228,7 @@ def _result(scores: Scores) -> Result:
         "advice",
         command="python -m benchmarks.frameworks.advice_runs",
         hardware=f"It simulates published runs from {len(by_source)} sources, each on the GPUs that it used.",
-        inputs=hashes([data, *scripts, "libra/_frameworks", "sim/advice", *SIMULATOR]),
+        inputs=hashes([data, *scripts, "libra/frameworks", "sim/advice", *SIMULATOR]),
         values={
             "step_error": percent(_median_error(steps) / 100),
             "step_error_by_source": percent(median(map(_median_error, by_source.values())) / 100),

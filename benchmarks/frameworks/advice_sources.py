@@ -23,10 +23,10 @@ from typing import Any, Final
 
 import yaml
 
-from libra._frameworks.job import Job
-from libra._frameworks.settings import ENTRY, Settings
-from sim.advice._readers.source import Source
-from sim.advice._request import Request, read_inputs
+from libra.frameworks.job import Job
+from libra.frameworks.settings import ENTRY, Settings
+from sim.advice.readers.source import Source
+from sim.advice.request import Request, read_inputs
 
 DATA: Final = Path(__file__).parents[1] / "data" / "advice_runs.yaml"
 STAGES: Final = ("step", "generation", "log-probs", "reference", "update", "critic")

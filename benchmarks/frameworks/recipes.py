@@ -19,8 +19,8 @@ from typing import Any, Final
 import pandas as pd
 
 from libra.core.errors import UserError
-from sim.advice._preparing import Prepared, prepare
-from sim.advice._request import Request, read_inputs
+from sim.advice.preparing import Prepared, prepare
+from sim.advice.request import Request, read_inputs
 
 LEAST_SHARE: Final = 0.9
 _DEPARTURES: Final = re.compile(

@@ -20,12 +20,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from executor.verl._driver import Driver
-from executor.verl._job import plan_job
-from executor.verl._link import GroupArrived, Link, Message, Reply, Route
-from executor.verl._record import Attempt
-from executor.verl._servers import Poll
-from executor.verl._turns import Engines, Sample, Turn
+from executor.verl.driver import Driver
+from executor.verl.job import plan_job
+from executor.verl.link import GroupArrived, Link, Message, Reply, Route
+from executor.verl.record import Attempt
+from executor.verl.servers import Poll
+from executor.verl.turns import Engines, Sample, Turn
 from libra import api
 
 MAX_CALL_MS: Final = 1.0

@@ -21,9 +21,9 @@ from typing import Any, Final
 from unittest import mock
 
 from executor.verl import Libra
-from libra._frameworks.settings import ENTRY, Settings
 from libra.core.errors import UserError
-from sim.advice._readers.source import open_source
+from libra.frameworks.settings import ENTRY, Settings
+from sim.advice.readers.source import open_source
 
 LEAST_SHARE: Final = 0.95
 _PROGRAM: Final = "verl.trainer.main_ppo"

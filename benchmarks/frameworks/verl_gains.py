@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any, Final
 
 import sim
-from benchmarks._results.store import SIMULATOR, Result, hashes, publish
-from benchmarks._results.wording import settings_of, signed
 from benchmarks.frameworks.verl_calls import VERL_SETTINGS
-from libra._frameworks.hosted import HostedJob, by_key_path
+from benchmarks.publishing.store import SIMULATOR, Result, hashes, publish
+from benchmarks.publishing.wording import settings_of, signed
 from libra.core.errors import UserError
+from libra.frameworks.hosted import HostedJob, by_key_path
 
 _ROLLOUT: Final = "actor_rollout_ref.rollout"
 _TP: Final = f"{_ROLLOUT}.tensor_model_parallel_size"
@@ -66,7 +66,7 @@ def _result() -> Result:
         "verl_gains",
         command="python -m benchmarks.frameworks.verl_gains",
         hardware="Each job is simulated on H100, for one seed of four steps, from verl's routing at TP 4.",
-        inputs=hashes(["benchmarks/frameworks/verl_gains.py", "libra/_frameworks", *SIMULATOR]),
+        inputs=hashes(["benchmarks/frameworks/verl_gains.py", "libra/frameworks", *SIMULATOR]),
         differences=[
             f"The routers are {', '.join(f'`{each}`' for each in ROUTERS)}.",
             *(f"{title}: {change}." for title, change in zip(_TITLES, changes, strict=True)),

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any, Final
 
 import sim
-from libra._frameworks.hosted_steps import steps_of
 from libra.core.events import TrajectoryArrived
 from libra.core.ids import EndReason
-from libra.record._journal import attempt_writer
+from libra.frameworks.hosted_steps import steps_of
+from libra.record.journal import attempt_writer
 from libra.record.manifest import RunInfo
 from libra.record.reader import Run
 from libra.system.attempts import HOST_JOB_FILE

@@ -40,7 +40,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.gpu._watchdog import watched
 from benchmarks.gpu.decode import run_decode
 from benchmarks.gpu.engine import Client, installed_vllm, open_requests, start
 from benchmarks.gpu.forms import GRID_COLUMNS, MIXED_COLUMNS, Table, keep_earlier
@@ -52,21 +51,22 @@ from benchmarks.gpu.shapes import MAX_MODEL_LEN, SHAPES
 from benchmarks.gpu.trace import Trajectory, random_ids, read_trace
 from benchmarks.gpu.train import add_train_options, run_train
 from benchmarks.gpu.trainer.verify import run_verify
-from benchmarks.gpu.whole_run._choices import run_choices
-from benchmarks.gpu.whole_run._chunks import run_chunks
-from benchmarks.gpu.whole_run._emulation import check_emulation
-from benchmarks.gpu.whole_run._host import run_host
-from benchmarks.gpu.whole_run._policy import run_policy
-from benchmarks.gpu.whole_run._speculation import run_speculation
+from benchmarks.gpu.watchdog import watched
 from benchmarks.gpu.whole_run.admission import run_admission
 from benchmarks.gpu.whole_run.bare import run_bare
+from benchmarks.gpu.whole_run.choices import run_choices
+from benchmarks.gpu.whole_run.chunks import run_chunks
 from benchmarks.gpu.whole_run.e2e import run_e2e
+from benchmarks.gpu.whole_run.emulation import check_emulation
 from benchmarks.gpu.whole_run.fleet import run_fleet
+from benchmarks.gpu.whole_run.host import run_host
 from benchmarks.gpu.whole_run.learn import run_learn
 from benchmarks.gpu.whole_run.multi import run_multi
 from benchmarks.gpu.whole_run.peer import run_trl
-from libra.core._names import listed
+from benchmarks.gpu.whole_run.policy import run_policy
+from benchmarks.gpu.whole_run.speculation import run_speculation
 from libra.core.errors import UserError, refused_by_file_system
+from libra.core.names import listed
 from libra.cost.serving.fit import TRACE_COLUMNS
 
 Play = tuple[Path, list[Trajectory], int, float]

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from benchmarks.gpu.whole_run._agent_job import AgentJob
+from benchmarks.gpu.whole_run.agent_job import AgentJob
 from benchmarks.gpu.whole_run.job import Job
 from libra.core.errors import UserError
 

@@ -27,7 +27,7 @@ from benchmarks.gpu.train import catalogue_gpu, own_process
 from benchmarks.gpu.train_step import find_device
 from benchmarks.gpu.whole_run.e2e import write_json
 from benchmarks.gpu.whole_run.multi import _count_gpus
-from executor._selftest.runs import MAX_LOGPROB_DIFF
+from executor.selftest.runs import MAX_LOGPROB_DIFF
 from libra.core.errors import UserError, refused_by_file_system
 from libra.cost.hardware import GIB, find_gpu, kv_capacity_tokens
 

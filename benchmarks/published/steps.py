@@ -11,7 +11,7 @@ import numpy as np
 import sim
 from benchmarks.published.models import model_of
 from benchmarks.published.rows import Prediction, Row, turn_table
-from libra.config._engine_layouts import block_tokens
+from libra.config.engine_layouts import block_tokens
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model, kv_capacity_tokens
 

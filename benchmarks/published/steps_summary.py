@@ -6,9 +6,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from benchmarks._results.store import SIMULATOR, Result, hashes
-from benchmarks._results.wording import percent
 from benchmarks.published.rows import Row
+from benchmarks.publishing.store import SIMULATOR, Result, hashes
+from benchmarks.publishing.wording import percent
 
 _STAGES: Final = {
     ("H100", "step_s"): "Step, H100",

@@ -2,8 +2,8 @@
 
 from typing import TypeAlias
 
-from benchmarks._results.store import ROOT, SIMULATOR, Result, Table, hashes
-from benchmarks._results.wording import percent, settings_of, signed
+from benchmarks.publishing.store import ROOT, SIMULATOR, Result, Table, hashes
+from benchmarks.publishing.wording import percent, settings_of, signed
 from libra.config.document import load_document
 
 Times: TypeAlias = dict[str, tuple[float, float]]

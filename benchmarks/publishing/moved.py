@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from benchmarks._results.store import Result, Table
+from benchmarks.publishing.store import Result, Table
 
 _ABSENT: Final = "nothing"
 

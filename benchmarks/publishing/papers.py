@@ -5,8 +5,8 @@ from fractions import Fraction
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks._results.store import SIMULATOR, Result, Table, hashes
-from benchmarks._results.wording import percent, signed
+from benchmarks.publishing.store import SIMULATOR, Result, Table, hashes
+from benchmarks.publishing.wording import percent, signed
 
 
 class Gain(NamedTuple):

@@ -4,10 +4,10 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from benchmarks._results.store import SIMULATOR, Result, Table, hashes
-from benchmarks._results.wording import percent, settings_of, signed, span
-from sim._benchmark import suite
-from sim._benchmark.result import BenchmarkResult
+from benchmarks.publishing.store import SIMULATOR, Result, Table, hashes
+from benchmarks.publishing.wording import percent, settings_of, signed, span
+from sim.benchmarking import suite
+from sim.benchmarking.result import BenchmarkResult
 
 _LEADING: Final = ("highest", "tied", "undecided")
 """The verdicts of the methods that are not significantly slower than the fastest."""

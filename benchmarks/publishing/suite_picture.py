@@ -7,8 +7,8 @@ from typing import Any, Final
 import numpy as np
 from matplotlib.figure import Figure
 
-from libra.record.results._plots.style import house_style
-from sim._benchmark import suite
+from libra.results.plots.style import house_style
+from sim.benchmarking import suite
 
 _FULL_COLOUR: Final = 1.5
 """A cell's colour is strongest at this ratio, and at its inverse."""

@@ -4,8 +4,8 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from libra.core._names import listed
-from sim.results._explaining.fairness import arms_by_difference
+from libra.core.names import listed
+from sim.results.explaining.fairness import arms_by_difference
 from sim.results.sweep import SweepResult
 
 

@@ -17,8 +17,8 @@ from statistics import fmean
 from typing import Any, Final
 
 import sim
-from benchmarks._results.command import status_of
-from benchmarks.quality._searches import parse_drawn_jobs, quiet_folder
+from benchmarks.publishing.command import status_of
+from benchmarks.quality.searches import parse_drawn_jobs, quiet_folder
 from libra.core.errors import UserError
 
 _GOAL: Final = 0.99

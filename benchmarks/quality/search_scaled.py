@@ -18,11 +18,11 @@ from typing import Any, Final, NamedTuple
 from unittest import mock
 
 import sim
-from benchmarks._results.command import status_of
-from benchmarks.quality._searches import parse_drawn_jobs, quiet_folder
-from sim.search import _searching
-from sim.search._result import SearchResult
-from sim.search._stages import Stages
+from benchmarks.publishing.command import status_of
+from benchmarks.quality.searches import parse_drawn_jobs, quiet_folder
+from sim.searches import searching
+from sim.searches.result import SearchResult
+from sim.searches.stages import Stages
 
 _GOAL: Final = 0.98
 _UNSEEN_SEEDS: Final = (100, 101)
@@ -72,7 +72,7 @@ def measure(number: int) -> tuple[float, str]:
     job = _job(number)
     with quiet_folder() as folder:
         scaled = _until_winner(job, folder / "scaled")
-        with mock.patch.object(_searching, "usual_scale", return_value=1):
+        with mock.patch.object(searching, "usual_scale", return_value=1):
             exact = _until_winner(job, folder / "exact")
         winners = list(dict.fromkeys(each.result.winner for each in (scaled, exact)))
         ratio = _rate(scaled) / _rate(exact) if len(winners) > 1 else 1.0

@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks._results.command import add_jobs
+from benchmarks.publishing.command import add_jobs
 
 
 @contextlib.contextmanager

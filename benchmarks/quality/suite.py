@@ -24,19 +24,19 @@ from pathlib import Path
 from statistics import geometric_mean
 from typing import Any, Final
 
-from benchmarks._results.command import status_of
-from benchmarks._results.store import claim_folder, publish, read_results
-from benchmarks._results.suite import summary
-from benchmarks._results.suite_picture import draw
-from benchmarks.quality._suite_setups import check_setups, throughput
-from benchmarks.quality._suite_ties import check_pairs
+from benchmarks.publishing.command import status_of
+from benchmarks.publishing.store import claim_folder, publish, read_results
+from benchmarks.publishing.suite import summary
+from benchmarks.publishing.suite_picture import draw
+from benchmarks.quality.suite_setups import check_setups, throughput
+from benchmarks.quality.suite_ties import check_pairs
 from libra.core.errors import ResultWarning
-from libra.record.results._plots.style import png_bytes
-from sim._benchmark import shipped, suite
-from sim._benchmark.ratios import THROUGHPUT
-from sim._benchmark.result import BenchmarkResult, Outcome
-from sim._benchmark.runner import Simulations
-from sim._benchmark.suite import Scenario
+from libra.results.plots.style import png_bytes
+from sim.benchmarking import shipped, suite
+from sim.benchmarking.ratios import THROUGHPUT
+from sim.benchmarking.result import BenchmarkResult, Outcome
+from sim.benchmarking.runner import Simulations
+from sim.benchmarking.suite import Scenario
 from sim.runner.provenance import provenance
 from sim.sweeps.execute import LocalProcesses
 

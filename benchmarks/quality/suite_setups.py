@@ -12,11 +12,11 @@ from typing import Any, Final
 import yaml
 
 import sim
-from libra.migrations._tree import value_of
+from libra.migrations.tree import value_of
 from libra.system import atomic
-from sim._benchmark import suite
-from sim._benchmark.ratios import THROUGHPUT
-from sim._benchmark.suite import LAYOUT_KEYS, STALENESS, Scenario
+from sim.benchmarking import suite
+from sim.benchmarking.ratios import THROUGHPUT
+from sim.benchmarking.suite import LAYOUT_KEYS, STALENESS, Scenario
 
 _KEPT: Final = ("concurrency", "sync", "router")
 _INSTANCES: Final = "heterogeneous_rollout.instances"

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.system import atomic
-from sim._benchmark import shipped, suite
-from sim._benchmark.ratios import paired_ratio
-from sim._benchmark.result import BenchmarkResult, Outcome
-from sim._benchmark.runner import Simulations
-from sim._benchmark.suite import AXIS, Scenario
+from sim.benchmarking import shipped, suite
+from sim.benchmarking.ratios import paired_ratio
+from sim.benchmarking.result import BenchmarkResult, Outcome
+from sim.benchmarking.runner import Simulations
+from sim.benchmarking.suite import AXIS, Scenario
 
 OTHER_SEEDS: Final = (9300, 9301, 9302, 9303)
 LONGER: Final = 3

@@ -2,7 +2,7 @@
 
     python -m benchmarks.speed.commands [ROW ...] [--against 79c1cf1a] [--pairs 3] [--work FOLDER]
 
-A ROW is a regular expression for the names in `_command_rows.py`. Without one, all rows but the searches run. Each
+A ROW is a regular expression for the names in `command_rows.py`. Without one, all rows but the searches run. Each
 call is a new process, and each side's best time counts, since other work on the machine only adds to it. A row that
 reads a result needs the row that writes it, in this call or in an earlier one with the same `--work`. That folder
 also keeps each call's output, with the CPU time of each line. Needs Linux, and neither a network nor a GPU.
@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from benchmarks.speed._command_rows import ROWS, write_inputs
-from benchmarks.speed._release import ROOT, extract_commit
+from benchmarks.speed.command_rows import ROWS, write_inputs
+from benchmarks.speed.release import ROOT, extract_commit
 
 _WHOLE: Final = ""
 _MILESTONES: Final = {"first line": r"run.* .*GPU-hours", "winner": r"search.* winner:.*"}

@@ -19,9 +19,9 @@ from typing import Final, NamedTuple
 
 from benchmarks.speed.calls import count_calls
 from libra.config.document import apply_overrides, load_document
-from libra.config.planning import problem_of, workload_sizes
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved
+from libra.job.planning import problem_of, workload_sizes
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved
 from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Constraints, Problem
 from libra.planner.search import solve

@@ -21,13 +21,13 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from benchmarks.speed._release import keeps_pace
 from benchmarks.speed.calls import count_calls
 from benchmarks.speed.cases import replica_cost
+from benchmarks.speed.release import keeps_pace
 from libra.core import actions as act
 from libra.core import events as ev
-from libra.core._bookkeeping.apply import apply
-from libra.core._bookkeeping.reduce import reduce
+from libra.core.bookkeeping.apply import apply
+from libra.core.bookkeeping.reduce import reduce
 from libra.core.ids import (
     NO_ACTION,
     ActionId,
@@ -44,9 +44,9 @@ from libra.core.ids import (
 from libra.core.state import ClusterState
 from libra.core.streams import stream
 from libra.policies.base import Policy
-from libra.policies.causal.history import CompletedTrajectory, ToolReturn
-from libra.policies.causal.signals import SignalConfig, Signals
-from libra.policies.causal.tree import PrefixTrees, TreeConfig
+from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
+from libra.policies.prediction.signals import SignalConfig, Signals
+from libra.policies.prediction.tree import PrefixTrees, TreeConfig
 from libra.policies.registry import BUILT_IN, kinds
 
 TPS: Final = [4] * 32 + [2] * 48 + [1] * 48

@@ -18,7 +18,7 @@ import tempfile
 from collections import defaultdict
 from pathlib import Path
 
-from benchmarks.speed._release import ROOT, extract_commit
+from benchmarks.speed.release import ROOT, extract_commit
 
 
 def _prepare(folder: Path) -> list[str]:

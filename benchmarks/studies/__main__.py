@@ -13,43 +13,43 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from benchmarks._results.command import add_jobs, status_of
-from benchmarks._results.store import Result, claim_folder, publish
+from benchmarks.publishing.command import add_jobs, status_of
+from benchmarks.publishing.store import Result, claim_folder, publish
 from benchmarks.studies import (
-    _asynchrony,
-    _cpu_runs,
-    _h200,
-    _h200_runs,
-    _length_prediction,
-    _real_fleet,
-    _recipe,
-    _search,
-    _sweeps,
-    _unseen,
+    asynchrony,
+    cpu_runs,
     fleet_sharing,
+    h200,
+    h200_runs,
+    length_prediction,
     planner_accuracy,
+    real_fleet,
+    recipe,
+    search,
+    sweeps,
+    unseen,
 )
 from libra.core.errors import ResultWarning
 
 _STUDIES: Final[dict[str, Callable[[Path, int], Result]]] = {
-    "recipe": _recipe.recipe,
-    "search": _search.search,
-    "unseen": lambda _folder, _jobs: _unseen.unseen(),
-    "asynchrony": _asynchrony.asynchrony,
-    "streaming": _sweeps.streaming,
-    "routing": _sweeps.routing,
-    "equal_replicas": _sweeps.equal_replicas,
-    "kv_pressure": _sweeps.kv_pressure,
-    "elastic_pool": _sweeps.elastic_pool,
-    "rollout_speedups": _sweeps.rollout_speedups,
+    "recipe": recipe.recipe,
+    "search": search.search,
+    "unseen": lambda _folder, _jobs: unseen.unseen(),
+    "asynchrony": asynchrony.asynchrony,
+    "streaming": sweeps.streaming,
+    "routing": sweeps.routing,
+    "equal_replicas": sweeps.equal_replicas,
+    "kv_pressure": sweeps.kv_pressure,
+    "elastic_pool": sweeps.elastic_pool,
+    "rollout_speedups": sweeps.rollout_speedups,
     "shared_pools": lambda _folder, _jobs: fleet_sharing.shared_pools(),
-    "real_fleet": _real_fleet.real_fleet,
+    "real_fleet": real_fleet.real_fleet,
     "planner_steps": lambda _folder, _jobs: planner_accuracy.planner_steps(),
-    "length_prediction": lambda _folder, _jobs: _length_prediction.length_prediction(),
-    "h200": _h200.h200,
-    "h200_runs": _h200_runs.h200_runs,
-    "ranking": _cpu_runs.ranking,
-    "learning": _cpu_runs.learning,
+    "length_prediction": lambda _folder, _jobs: length_prediction.length_prediction(),
+    "h200": h200.h200,
+    "h200_runs": h200_runs.h200_runs,
+    "ranking": cpu_runs.ranking,
+    "learning": cpu_runs.learning,
 }
 
 

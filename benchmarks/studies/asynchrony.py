@@ -5,14 +5,14 @@ from pathlib import Path
 from typing import Any, Final
 
 import sim
-from benchmarks._results.store import ROOT, SIMULATOR, Result, hashes
-from benchmarks._results.wording import signed, simulated_job
-from libra.core._names import listed
-from sim.results._data.job_differences import job_difference
-from sim.search._result import BEST_FILE
+from benchmarks.publishing.store import ROOT, SIMULATOR, Result, hashes
+from benchmarks.publishing.wording import signed, simulated_job
+from libra.core.names import listed
+from sim.results.data.job_differences import job_difference
+from sim.searches.result import BEST_FILE
 
 _JOB: Final = "experiments/reasoning.yaml"
-_INPUTS: Final = (_JOB, "benchmarks/studies/_asynchrony.py", *SIMULATOR)
+_INPUTS: Final = (_JOB, "benchmarks/studies/asynchrony.py", *SIMULATOR)
 _ASYNCHRONY_HEAD: Final = (
     "Batches ahead",
     "Staleness bound",

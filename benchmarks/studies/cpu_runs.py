@@ -6,9 +6,9 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, Final
 
-from benchmarks._results.store import ROOT, Result, Table, hashes
-from benchmarks._results.wording import percent, settings_of, signed, span, with_interval
-from sim._benchmark.suite import BASELINE, read_references
+from benchmarks.publishing.store import ROOT, Result, Table, hashes
+from benchmarks.publishing.wording import percent, settings_of, signed, span, with_interval
+from sim.benchmarking.suite import BASELINE, read_references
 
 _RANKING: Final = "benchmarks/data/ranking.json"
 _BESIDE_TRL: Final = "benchmarks/data/beside_trl.json"

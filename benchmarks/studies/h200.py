@@ -4,9 +4,9 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from benchmarks._results.store import ROOT, SIMULATOR, Result, Table, hashes
-from benchmarks._results.wording import percent, signed
-from benchmarks.studies._h200_costs import all_rows, step_times, table_of
+from benchmarks.publishing.store import ROOT, SIMULATOR, Result, Table, hashes
+from benchmarks.publishing.wording import percent, signed
+from benchmarks.studies.h200_costs import all_rows, step_times, table_of
 from libra.cost.serving.sources import committed_calibrations
 from sim.validation.traces.client import Played
 from sim.validation.traces.fitting import replay
@@ -15,8 +15,8 @@ from sim.validation.traces.scores import score
 
 _DATA: Final = "benchmarks/data/h200"
 _CODE: Final = (
-    "benchmarks/studies/_h200.py",
-    "benchmarks/studies/_h200_costs.py",
+    "benchmarks/studies/h200.py",
+    "benchmarks/studies/h200_costs.py",
     "sim/validation/traces",
     "sim/fleet",
 )

@@ -1,6 +1,6 @@
 """Prices every stored step, chunk size and rank of the H200 with the present costs.
 
-`python -m benchmarks.studies._h200_costs` prints the table.
+`python -m benchmarks.studies.h200_costs` prints the table.
 """
 
 import json
@@ -9,17 +9,18 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks._results.store import ROOT, Table, markdown
-from benchmarks._results.wording import signed
 from benchmarks.gpu.shapes import shape_of, write_model
-from benchmarks.gpu.whole_run import _chunks, _policy, fleet
-from benchmarks.gpu.whole_run._comparison import simulated
+from benchmarks.gpu.whole_run import chunks as chunks_module
+from benchmarks.gpu.whole_run import fleet, policy
+from benchmarks.gpu.whole_run.comparison import simulated
 from benchmarks.gpu.whole_run.e2e import _predict, write_experiment
 from benchmarks.gpu.whole_run.job import Job
+from benchmarks.publishing.store import ROOT, Table, markdown
+from benchmarks.publishing.wording import signed
 from libra.config.document import apply_sets, load_document
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.training._lengths import priced_length
 from libra.cost.training.layout import TrainLayout
+from libra.cost.training.lengths import priced_length
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
 
 _DATA: Final = ROOT / "benchmarks/data/h200"
@@ -91,7 +92,7 @@ def steps() -> Iterator[Row]:
         measured, predicted = step_times(file)
         yield Row(f"Step: {name}", measured["step_s"], predicted["step_s"])
     measured = _read("whole_run/policy.json")["measured"]
-    predicted = _policy.prediction([*_BEFORE_MEMORY_PLAN, "trainer.micro_batch_tokens=4224"])["predicted"]
+    predicted = policy.prediction([*_BEFORE_MEMORY_PLAN, "trainer.micro_batch_tokens=4224"])["predicted"]
     for arm, name in (
         ("baseline", "log-normal lengths"),
         ("over_provision", "the same with `over_provision`"),
@@ -106,8 +107,8 @@ def chunks() -> Iterator[Row]:
     sizes = tuple(map(int, measured["slowdowns"]))
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
-        arms = _chunks._arms(job, sizes, [], folder, *_model(folder, run["model_shape"]))
-        predicted = _chunks._figures(sizes, simulated(arms, folder), job)
+        arms = chunks_module._arms(job, sizes, [], folder, *_model(folder, run["model_shape"]))
+        predicted = chunks_module._figures(sizes, simulated(arms, folder), job)
     real_s, simulated_s = measured["whole_rollout_s"], predicted["whole_rollout_s"]
     yield Row("Rollout: whole turns", real_s, simulated_s)
     for size in sizes:

@@ -6,20 +6,20 @@ from typing import Any, Final
 
 import pandas as pd
 
-from benchmarks._results.store import ROOT, Result, Table, hashes
-from benchmarks._results.wording import percent, signed, span
 from benchmarks.gpu.shapes import shape_of
-from benchmarks.gpu.whole_run._speculation import (
+from benchmarks.gpu.whole_run.speculation import (
     compared_cell,
     fitted_verification_s,
     lookup_drafts,
     ratio_error,
     trained_drafts,
 )
+from benchmarks.publishing.store import ROOT, Result, Table, hashes
+from benchmarks.publishing.wording import percent, signed, span
 from libra.config.schema import EngineConfig
 from libra.cost.hardware import find_gpu
-from libra.cost.serving._speculation import SpeculationConfig
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
+from libra.cost.serving.speculation import SpeculationConfig
 
 _STORED: Final = "benchmarks/data/h200"
 _DATA: Final = f"{_STORED}/whole_run"
@@ -54,7 +54,7 @@ def h200_runs(folder: Path, jobs: int) -> Result:
     ngram_values, ngram_table = _ngram()
     eagle3_values, eagle3_table = _eagle3()
     values = trl_values | policy_values | chunk_values | ngram_values | eagle3_values
-    scripts = ["benchmarks/studies/_h200_runs.py", "benchmarks/gpu/whole_run/_speculation.py"]
+    scripts = ["benchmarks/studies/h200_runs.py", "benchmarks/gpu/whole_run/speculation.py"]
     return Result(
         "h200_runs",
         command="python -m benchmarks.studies h200_runs",

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from benchmarks._results.store import ROOT, Result, hashes
-from libra.system._progress_bar import Bar
+from benchmarks.publishing.store import ROOT, Result, hashes
+from libra.system.progress_bar import Bar
 from sim.validation.route_accuracy.asked import read_trace
 from sim.validation.route_accuracy.measure import table_of
 from sim.validation.route_accuracy.scores import Score
@@ -37,11 +37,11 @@ def length_prediction() -> Result:
     for key, label in _PREDICTORS.items():
         hits = [f"{100 * each[key].hit:.1f} ({100 * each[key].hit_error:.1f})" for each in scores]
         table.append([label, *hits])
-    code = ["libra/policies/causal", "libra/workloads", "sim/validation/route_accuracy"]
+    code = ["libra/policies/prediction", "libra/workloads", "sim/validation/route_accuracy"]
     return Result(
         "length_prediction",
         command="python -m benchmarks.studies length_prediction",
         hardware=" ".join(["They are measured.", *subsets]),
-        inputs=hashes(["benchmarks/studies/_length_prediction.py", *code]),
+        inputs=hashes(["benchmarks/studies/length_prediction.py", *code]),
         tables={"predictors": table},
     )

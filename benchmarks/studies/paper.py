@@ -14,9 +14,9 @@ from typing import Any, Final
 import pandas as pd
 
 import sim
-from benchmarks._results.command import add_jobs, status_of
-from benchmarks._results.store import SIMULATOR, Result, Table, claim_folder, hashes, publish
-from benchmarks._results.wording import arm_differences, span, with_interval
+from benchmarks.publishing.command import add_jobs, status_of
+from benchmarks.publishing.store import SIMULATOR, Result, Table, claim_folder, hashes, publish
+from benchmarks.publishing.wording import arm_differences, span, with_interval
 from sim.results.stats import difference_of_pairs
 
 EXPERIMENT: Final = "libra_paper"

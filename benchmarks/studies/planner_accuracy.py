@@ -18,17 +18,17 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 from scipy.stats import spearmanr
 
-from benchmarks._results.store import SIMULATOR, Result, hashes
-from benchmarks._results.wording import percent
+from benchmarks.publishing.store import SIMULATOR, Result, hashes
+from benchmarks.publishing.wording import percent
 from libra.config.document import apply_overrides, apply_sets, load_document
-from libra.config.planning import configured_plan, problem_of, workload_sizes
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved
 from libra.core.events import TrainStepFinished
 from libra.core.step import Step
+from libra.job.planning import configured_plan, problem_of, workload_sizes
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved
 from libra.planner.plan import Plan
 from libra.planner.step_model import StepModel
-from sim.model.config import SimConfig
+from sim.backend.config import SimConfig
 from sim.runner.simulation import build_world, make_driver
 
 EXPERIMENT: Final = Path("experiments/base/qwen3_14b_a800_48gpu.yaml")

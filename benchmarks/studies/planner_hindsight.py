@@ -16,17 +16,17 @@ from pathlib import Path
 import numpy as np
 
 from libra.config.document import apply_sets, load_document
-from libra.config.planning import problem_of, workload_sizes
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved
 from libra.core.errors import UserError
+from libra.job.planning import problem_of, workload_sizes
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved
 from libra.planner.history import TrajectorySizes
 from libra.planner.infeasible import why_not
 from libra.planner.plan import Plan
 from libra.planner.replica_sets import ReplicaSets
 from libra.planner.step_model import StepModel
 from libra.planner.train_options import train_options
-from sim.model.config import SimConfig
+from sim.backend.config import SimConfig
 
 
 def main() -> int:

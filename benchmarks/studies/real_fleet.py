@@ -5,9 +5,9 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from benchmarks._results.store import ROOT, SIMULATOR, Result, hashes
 from benchmarks.gpu.shapes import shape_of
 from benchmarks.gpu.whole_run.fleet import SMALL, ToolJob, predict, write_files
+from benchmarks.publishing.store import ROOT, SIMULATOR, Result, hashes
 
 _STORED: Final = "benchmarks/data/fleet_cpu.json"
 
@@ -16,7 +16,7 @@ def real_fleet(folder: Path, jobs: int) -> Result:
     """Compare two pipelines on one device with running one after the other."""
     stored = json.loads((ROOT / _STORED).read_bytes())
     code = [
-        "benchmarks/studies/_real_fleet.py",
+        "benchmarks/studies/real_fleet.py",
         "benchmarks/gpu/whole_run/fleet.py",
         "libra/fleet",
         "sim/fleet",

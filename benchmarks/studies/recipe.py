@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any, Final
 
 import sim
-from benchmarks._results.store import ROOT, SIMULATOR, Result, hashes
-from benchmarks._results.wording import signed, span
-from sim.search._tables import changes_table
+from benchmarks.publishing.store import ROOT, SIMULATOR, Result, hashes
+from benchmarks.publishing.wording import signed, span
+from sim.searches.tables import changes_table
 
 JOB: Final = "experiments/skyrl_r2e_gym.yaml"
 PUBLISHED_STEP_S: Final = 8.84 * 3600 / 40
@@ -62,7 +62,7 @@ def recipe(folder: Path, jobs: int) -> Result:
         "recipe",
         command="python -m benchmarks.studies recipe",
         hardware="The job is Qwen3-32B on 40 H100. It is simulated, with Libra's own trainer in both setups.",
-        inputs=hashes([JOB, "benchmarks/studies/_recipe.py", *SIMULATOR]),
+        inputs=hashes([JOB, "benchmarks/studies/recipe.py", *SIMULATOR]),
         differences=[f"The winner is {found.winner}, and {confirmation['policies']}."],
         values={
             "published_s": f"{PUBLISHED_STEP_S:.0f} s",

@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 from statistics import fmean, geometric_mean
 from typing import Final
 
-from benchmarks._results.store import markdown
+from benchmarks.publishing.store import markdown
 from libra.config.schema import ExperimentConfig
-from sim.model.bounds.any_setup import SetupBounds
-from sim.search.setups import Setup
+from sim.backend.bounds.any_setup import SetupBounds
+from sim.searches.setups import Setup
 
 STATIC: Final = "Static without speculation"
 STOCK: Final = "**Static with speculation**"
@@ -229,7 +229,7 @@ def _every_row(cases: Sequence[Case], larger: Sequence[Case]) -> list[str]:
         ),
         _table(["Setup", *groups], rows),
         _text(
-            f"""At staleness 0, [no schedule](../../sim/model/bounds/README.md) can beat the static setup without
+            f"""At staleness 0, [no schedule](../../sim/backend/bounds/README.md) can beat the static setup without
             speculation by more than {", ".join(ceilings)}.
             That bound grants known lengths, free migration and GPUs that change
             their role at no cost, but none of speculation, shared prompts and starting ahead."""

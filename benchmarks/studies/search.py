@@ -5,13 +5,13 @@ from pathlib import Path
 from typing import Any, Final
 
 import sim
-from benchmarks._results.store import ROOT, SIMULATOR, Result, hashes
-from benchmarks._results.wording import percent
-from libra.config._findings.statement import placement_of
+from benchmarks.publishing.store import ROOT, SIMULATOR, Result, hashes
+from benchmarks.publishing.wording import percent
+from libra.job.findings.statement import placement_of
 from libra.record.reader import Run
-from sim.results._data.job_differences import job_difference
-from sim.search._result import TRIALS
-from sim.search._tables import changes_table, choices_table, files_table
+from sim.results.data.job_differences import job_difference
+from sim.searches.result import TRIALS
+from sim.searches.tables import changes_table, choices_table, files_table
 from sim.sweeps.config import CELLS
 
 _JOB: Final = "experiments/coding_agent.yaml"
@@ -33,7 +33,7 @@ def search(folder: Path, jobs: int) -> Result:
             f"The job is {before['model_arch_config']} on {num_gpus} {before['hardware_config']}, given as "
             f"{placement_of(before)}. It is simulated."
         ),
-        inputs=hashes([_JOB, "benchmarks/studies/_search.py", *SIMULATOR]),
+        inputs=hashes([_JOB, "benchmarks/studies/search.py", *SIMULATOR]),
         differences=[f"The winner differs from the job as given {job_difference(before, after)}."],
         values={
             **_gains({row["choice"]: row for row in confirmation["choices"]}),

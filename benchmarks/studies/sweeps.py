@@ -4,8 +4,8 @@ from pathlib import Path
 from typing import Final
 
 import sim
-from benchmarks._results.store import ROOT, SIMULATOR, Result, Table, hashes
-from benchmarks._results.wording import arm_differences, percent, simulated_job, span, with_interval
+from benchmarks.publishing.store import ROOT, SIMULATOR, Result, Table, hashes
+from benchmarks.publishing.wording import arm_differences, percent, simulated_job, span, with_interval
 from libra.core.errors import UserError
 from sim.results.stats import PairedDifference
 from sim.results.sweep import SweepResult
@@ -83,7 +83,7 @@ def _result(
         name,
         command=f"python -m benchmarks.studies {name}",
         hardware=simulated_job(sweep),
-        inputs=hashes([*files, "experiments/base", "benchmarks/studies/_sweeps.py", *SIMULATOR]),
+        inputs=hashes([*files, "experiments/base", "benchmarks/studies/sweeps.py", *SIMULATOR]),
         differences=arm_differences(sweep),
         values=values,
         tables={"arms": table},

@@ -1,9 +1,9 @@
 """Three published comparisons of two policies, to which no cost was fitted."""
 
-from benchmarks._results.store import SIMULATOR, Result, hashes
-from benchmarks._results.wording import signed, span
-from benchmarks.accuracy._policy_gains import published_pairs
-from benchmarks.studies._recipe import JOB
+from benchmarks.accuracy.policy_gains import published_pairs
+from benchmarks.publishing.store import SIMULATOR, Result, hashes
+from benchmarks.publishing.wording import signed, span
+from benchmarks.studies.recipe import JOB
 
 
 def unseen() -> Result:
@@ -30,7 +30,7 @@ def unseen() -> Result:
         command="python -m benchmarks.studies unseen",
         hardware="llm-d's authors measured on 8 H200, and SkyRL's on 40 H100. Libra simulates one seed of each.",
         inputs=hashes(
-            ["benchmarks/accuracy/_policy_gains.py", "benchmarks/studies/_unseen.py", JOB, *SIMULATOR]
+            ["benchmarks/accuracy/policy_gains.py", "benchmarks/studies/unseen.py", JOB, *SIMULATOR]
         ),
         differences=["llm-d's runs differ in the router, and ThunderAgent's in the admission policy."],
         values={

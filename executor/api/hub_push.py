@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from libra.system._hub_retries import retried
+from libra.system.hub_retries import retried
 
 
 def push(model: Path, name: str, values: Mapping[str, Any]) -> str:

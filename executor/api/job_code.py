@@ -9,11 +9,11 @@ from numbers import Real
 from pickle import PicklingError
 from typing import Any, Final, cast
 
-from executor._calls.trl_objects import plain
-from executor.tasks._rewards.worker import in_trls_form
-from libra.config._executor.algorithms import Traits
+from executor.api.trl_objects import plain
+from executor.tasks.rewards.worker import in_trls_form
+from libra.config.executor.algorithms import Traits
 from libra.core.errors import UserError
-from libra.system._usercode.snapshot import identity, pickled
+from libra.usercode.snapshot import identity, pickled
 
 _HEAD: Final = b"import pickle as _pickle\nfrom pathlib import Path as _Path\n\n"
 

@@ -8,7 +8,7 @@ from typing import Any, Final, cast
 
 import pandas as pd
 
-from executor._calls.trl_objects import plain
+from executor.api.trl_objects import plain
 from libra.core.errors import UserError
 
 _MIN_STREAM_ROWS: Final = 10_000

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from libra.config._reading.tree import Document
+from libra.config.reading.tree import Document
 from libra.config.unchecked import origin_at
-from libra.core._error_parts import Function, Key, Part, Place, Subject, in_python
+from libra.core.error_parts import Function, Key, Part, Place, Subject, in_python
 from libra.core.errors import UserError
 
 _TASKS: Final = "workload.environment."

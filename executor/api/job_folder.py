@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, Self
 
-from executor.runtime.store.run_state import RunState
+from executor.storage.run_state import RunState
 from libra.core.errors import UserError
 from libra.system import atomic
-from libra.system._usercode.snapshot import SUFFIX
 from libra.system.attempts import ATTEMPTS, LOCK_FILE
 from libra.system.locks import take_lock
 from libra.system.outputs import is_unedited, keep_numbered, remember
+from libra.usercode.snapshot import SUFFIX
 
 _BACKUP_FOLDER: Final = ".earlier"
 

@@ -12,14 +12,14 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from executor._calls.job_folder import JobFolder
-from executor._calls.loaded_adapter import resolved_by_peft
-from executor._calls.loaded_model import ADAPTER_FOLDER, LoadedModel
-from executor._calls.trl_objects import check_tokenizer, described, lora_values, model_name, pretrained
-from libra.config._loading.adapter import ADAPTER_CONFIG, base_model
-from libra.config._trl.translation import Translation
+from executor.api.job_folder import JobFolder
+from executor.api.loaded_adapter import resolved_by_peft
+from executor.api.loaded_model import ADAPTER_FOLDER, LoadedModel
+from executor.api.trl_objects import check_tokenizer, described, lora_values, model_name, pretrained
+from libra.config.trl.translation import Translation
 from libra.core.errors import UserError
 from libra.cost.model_config import is_hub_id
+from libra.job.loading.adapter import ADAPTER_CONFIG, base_model
 
 _NAME_DIGITS: Final = 16
 _CONFIGS: Final = frozenset({"config.json", ADAPTER_CONFIG})
@@ -225,7 +225,7 @@ def _save_tokenizer(tokenizer: Any, folder: Path) -> None:
 
 def _link_all_but_tokenizer(model: str, folder: Path) -> None:
     from executor.startup.model_source import find_source
-    from executor.trainer._models.shape import TOKENIZER_PREFIXES
+    from executor.trainer.models.shape import TOKENIZER_PREFIXES
 
     source = find_source(model, Path())
     source.download(fsdp=True)

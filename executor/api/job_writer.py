@@ -7,25 +7,25 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from executor._calls.job_code import algorithm_key, reward_key
-from executor._calls.job_data import count_rows, storable, stream_limit, write_rows
-from executor._calls.job_errors import ARGUMENT_OF, JobWording
-from executor._calls.job_folder import JobFolder
-from executor._calls.job_model import JobModel
-from executor._calls.trl_objects import TrlArguments
+from executor.api.job_code import algorithm_key, reward_key
+from executor.api.job_data import count_rows, storable, stream_limit, write_rows
+from executor.api.job_errors import ARGUMENT_OF, JobWording
+from executor.api.job_folder import JobFolder
+from executor.api.job_model import JobModel
+from executor.api.trl_objects import TrlArguments
 from executor.tasks.datasets.files import data_files
 from executor.tasks.datasets.loading import load
-from libra.config._reading.origin import SET
-from libra.config._reading.tree import Document
-from libra.config._trl.table import GRPO, LORA, SETTINGS
-from libra.config._trl.translation import DEFAULTS, Translation
 from libra.config.document import apply_overrides
-from libra.config.planned_file import absolute_yaml
-from libra.config.resolved import flatten
+from libra.config.reading.origin import SET
+from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
+from libra.config.trl.table import GRPO, LORA, SETTINGS
+from libra.config.trl.translation import DEFAULTS, Translation
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError, all_of
-from libra.migrations._tree import value_of
+from libra.job.planned_file import absolute_yaml
+from libra.job.resolved import flatten
+from libra.migrations.tree import value_of
 
 _SURPRISING_TRL_DEFAULTS: Final = (
     "num_train_epochs", "per_device_train_batch_size", "num_generations", "max_completion_length",

@@ -7,11 +7,11 @@ import json
 from pathlib import Path
 from typing import Any, Final
 
-from executor._calls.trl_objects import lora_values
-from libra.config._loading.adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, matrix_key
-from libra.config._trl.table import LORA
-from libra.config._trl.translation import Translation
+from executor.api.trl_objects import lora_values
+from libra.config.trl.table import LORA
+from libra.config.trl.translation import Translation
 from libra.core.errors import UserError
+from libra.job.loading.adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, matrix_key
 
 _LAYER_SELECTOR_FIELDS: Final = ("exclude_modules", "layers_to_transform", "layers_pattern")
 _INIT_FIELDS: Final = ("init_lora_weights", "loftq_config", "eva_config", "corda_config")

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from executor._calls.loaded_adapter import LoadedAdapter, adapted_layers
-from executor._calls.trl_objects import UNQUANTISED
+from executor.api.loaded_adapter import LoadedAdapter, adapted_layers
+from executor.api.trl_objects import UNQUANTISED
 from libra.core.errors import UserError
 
 ADAPTER_FOLDER: Final = "adapter"

@@ -13,41 +13,41 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import pandas as pd
 
-from executor._calls.hub_push import push
-from executor._calls.job_folder import JobFolder
-from executor._calls.job_model import JobModel
-from executor._calls.job_writer import JobWriter
-from executor._calls.trained_run import TrainedRun, job_file_of
-from executor._calls.trl_objects import TrlArguments
-from executor.cli._error_file import handed_over
-from executor.runtime._roots import default_root
+from executor.api.hub_push import push
+from executor.api.job_folder import JobFolder
+from executor.api.job_model import JobModel
+from executor.api.job_writer import JobWriter
+from executor.api.trained_run import TrainedRun, job_file_of
+from executor.api.trl_objects import TrlArguments
+from executor.cli.error_file import handed_over
 from executor.runtime.batch_job import refuse_if_taken
-from executor.runtime.store.run_folder import deleted_by_fresh, stored_config
-from executor.runtime.store.run_state import Exit, RunState, request_stop
+from executor.storage.roots import default_root
+from executor.storage.run_folder import deleted_by_fresh, stored_config
+from executor.storage.run_state import Exit, RunState, request_stop
 from executor.system.launchers.base import import_path
 from executor.system.launchers.local import guarded
-from libra.config._inputs import named_files, refuse_to_delete
-from libra.config._loading.steps import name_of
-from libra.config._reading.moved import with_origin
-from libra.config._reading.origin import SET, Rank, argument
-from libra.config._reading.tree import Document
-from libra.config._sources.arguments import Experiment, Policy, given_document, plain, put_policies
-from libra.config._sources.backends import BackendName, chosen_backend
-from libra.config._sources.cell_files import find_cell_file
-from libra.config._sources.env_table import VARIABLES
-from libra.config._trl.table import GRPO
 from libra.config.document import apply_overrides
-from libra.config.planned_file import dumped, standing_alone
-from libra.config.policies._snapshots import move_to_files
-from libra.config.policies.sections import section_key
+from libra.config.inputs import named_files, refuse_to_delete
+from libra.config.reading.moved import with_origin
+from libra.config.reading.origin import SET, Rank, argument
+from libra.config.reading.tree import Document
+from libra.config.trl.table import GRPO
 from libra.config.unchecked import value_at
 from libra.core.errors import ResultWarning, RunFinished, UserError, worded_for_python
-from libra.system._secrets.removing import remember_secrets
-from libra.system._usercode.edits import reload_edited
-from libra.system._usercode.shadowing import module_command
+from libra.job.loading.steps import name_of
+from libra.job.planned_file import dumped, standing_alone
+from libra.job.policies.sections import section_key
+from libra.job.policies.snapshots import move_to_files
+from libra.job.sources.arguments import Experiment, Policy, given_document, plain, put_policies
+from libra.job.sources.backends import BackendName, chosen_backend
+from libra.job.sources.cell_files import find_cell_file
+from libra.job.sources.env_table import VARIABLES
 from libra.system.attempts import RUN_FILE
 from libra.system.outputs import has_mark
-from libra.system.slurm._waiting import require_slurm
+from libra.system.secrets.removing import remember_secrets
+from libra.system.slurm.waiting import require_slurm
+from libra.usercode.edits import reload_edited
+from libra.usercode.shadowing import module_command
 
 _Data: TypeAlias = str | os.PathLike[str] | pd.DataFrame | Iterable[Mapping[str, Any] | str]
 _Reward: TypeAlias = str | Callable[..., Any]

@@ -10,20 +10,20 @@ from typing import Self
 
 import pandas as pd
 
-from executor.cli._control import find_run, stop_run
-from executor.runtime._dead_job import cause_of_death
-from executor.runtime._warnings import kept_warnings
+from executor.cli.control import find_run, stop_run
 from executor.runtime.batch_job import ACTIVE_PHASES, job_of, phase_of
-from executor.runtime.store.run_state import Exit, RunState
+from executor.runtime.dead_job import cause_of_death
+from executor.runtime.run_warnings import kept_warnings
+from executor.storage.run_state import Exit, RunState
 from libra.core.errors import UserError, worded_for_python
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
-from libra.record.results._arguments import folder_of
-from libra.record.results._attempts import attempts_of, last_attempt
-from libra.record.results.run import RecordedRun
-from libra.system._usercode.shadowing import module_command
-from libra.system.slurm._pending import PendingReasons
-from libra.system.slurm._waiting import wait_while
+from libra.results.arguments import folder_of
+from libra.results.attempts import attempts_of, last_attempt
+from libra.results.run import RecordedRun
+from libra.system.slurm.pending import PendingReasons
+from libra.system.slurm.waiting import wait_while
+from libra.usercode.shadowing import module_command
 
 
 @dataclass(frozen=True)

@@ -9,10 +9,10 @@ from enum import Enum
 from types import SimpleNamespace
 from typing import Any, Final
 
-from libra.config._trl.table import ONLY, SETTINGS
-from libra.config._trl.translation import chooses_algorithm
+from libra.config.trl.table import ONLY, SETTINGS
+from libra.config.trl.translation import chooses_algorithm
 from libra.core.errors import UserError
-from libra.system._hub_retries import retried
+from libra.system.hub_retries import retried
 
 UNQUANTISED: Final = "an adapter then trains on the unquantised weights, which need more memory"
 _UNSUPPORTED_ARGUMENTS: Final = {

@@ -3,19 +3,19 @@
 from dataclasses import replace
 from typing import Any
 
+from executor.backend.playback import PlaybackStepper
+from executor.backend.stepping import NextTurn, Result, Stepper
 from executor.engines.turns import TurnOutcome
-from executor.runtime.world._playback import PlaybackStepper
-from executor.runtime.world._stepping import NextTurn, Result, Stepper
-from executor.tasks._agents.conversation import Conversation
-from executor.tasks._agents.environment import Agent
-from executor.tasks._agents.session import Call
-from executor.tasks._rewards.groups import GroupEnd, Reward
-from executor.tasks._rewards.weighted_rewards import rewards_of
-from executor.tasks.environments._failures import UNREPEATABLE, failure_of
+from executor.tasks.agents.conversation import Conversation
+from executor.tasks.agents.environment import Agent
+from executor.tasks.agents.session import Call
 from executor.tasks.environments.base import End, Environment
+from executor.tasks.environments.failures import UNREPEATABLE, failure_of
 from executor.tasks.environments.playback import Playback
 from executor.tasks.episodes import Episode
 from executor.tasks.outcomes import START, TURN, Failure, Report
+from executor.tasks.rewards.groups import GroupEnd, Reward
+from executor.tasks.rewards.weighted_rewards import rewards_of
 from libra.core.ids import NextStep, ToolStatus
 
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from executor.engines._http.client import EngineClient
+from executor.backend.rounds import Receiver
+from executor.engines.http.client import EngineClient
 from executor.engines.weights import Packing
-from executor.runtime.world._rounds import Receiver
 from executor.system.launchers.base import Node
 from executor.trainer.client import TrainerLost
 from libra.core.errors import UserError

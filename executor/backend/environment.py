@@ -7,28 +7,28 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from executor.engines._http.features import ParseRequest
-from executor.engines._http.wire import GenerateResult
+from executor.backend.agents import AgentStepper, stepper_type
+from executor.backend.outages import Outages
+from executor.backend.referee import CompleteGroups, Referee
+from executor.backend.retrying import Retrying
+from executor.backend.starts import EpisodeStarts, Started
+from executor.backend.stepping import NextTurn
+from executor.engines.http.features import ParseRequest
+from executor.engines.http.wire import GenerateResult
 from executor.engines.turns import TurnOutcome
-from executor.runtime.store.checkpoints import Progress
-from executor.runtime.world._agents import AgentStepper, stepper_type
-from executor.runtime.world._retrying import Retrying
-from executor.runtime.world._starts import EpisodeStarts, Started
-from executor.runtime.world._stepping import NextTurn
-from executor.runtime.world.outages import Outages
-from executor.runtime.world.referee import CompleteGroups, Referee
-from executor.tasks._prompts.actions import ActionReader, is_punctuation, tokens_up_to
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks._prompts.written_calls import has_malformed_call, without_open_thought
-from executor.tasks._rewards.groups import Schedule
-from executor.tasks.environments._endings import cutting_limit
-from executor.tasks.environments._lifetime import OpenEpisodes
+from executor.storage.checkpoints import Progress
 from executor.tasks.environments.base import Environment
+from executor.tasks.environments.endings import cutting_limit
+from executor.tasks.environments.lifetime import OpenEpisodes
 from executor.tasks.environments.playback import PlayedEpisode
 from executor.tasks.episodes import Episode, EpisodeStore, Turn, TurnPrompt, TurnSettings, TurnTokens
 from executor.tasks.outcomes import Cause, Failure, Report
+from executor.tasks.prompts.actions import ActionReader, is_punctuation, tokens_up_to
+from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.prompts.written_calls import has_malformed_call, without_open_thought
+from executor.tasks.rewards.groups import Schedule
 from executor.tasks.tools.queueing import SlotWaits, waiting_for_slot
-from libra.config._executor.overlong import OverlongConfig, has_masked_placeholder, is_side_call
+from libra.config.executor.overlong import OverlongConfig, has_masked_placeholder, is_side_call
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajectory
 from libra.core.ids import ActionId, DropReason, NextStep, TrajectoryId

@@ -6,16 +6,16 @@ from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple
 
-from executor.runtime.world.outages import now_s
-from executor.runtime.world.trials import Trials
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks._rewards.groups import Completion, GroupEnd, Reward
-from executor.tasks.environments._data_source import source_of
-from executor.tasks.environments._endings import ending_in
-from executor.tasks.environments._failures import failure_of
+from executor.backend.outages import now_s
+from executor.backend.trials import Trials
 from executor.tasks.environments.base import End
+from executor.tasks.environments.data_source import source_of
+from executor.tasks.environments.endings import ending_in
+from executor.tasks.environments.failures import failure_of
 from executor.tasks.episodes import Episode
 from executor.tasks.outcomes import REWARD, TURN, Cause, Failure, Report, Scores
+from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.rewards.groups import Completion, GroupEnd, Reward
 from executor.tasks.tools.queueing import SlotWaits
 
 

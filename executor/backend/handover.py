@@ -5,9 +5,9 @@ import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
+from executor.backend.rounds import Receiver
 from executor.engines.errors import EngineTimeout
 from executor.engines.weights import DiskUpdate
-from executor.runtime.world._rounds import Receiver
 from libra.core.ids import ReplicaId
 
 

@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 
-from executor.engines._http.features import ParseRequest
-from executor.engines._http.wire import GenerateResult
+from executor.backend.environment import RealEnvironment
+from executor.engines.http.features import ParseRequest
+from executor.engines.http.wire import GenerateResult
 from executor.engines.turns import TurnOutcome
-from executor.runtime.world.environment import RealEnvironment
 from executor.tasks.episodes import Episode, TurnPrompt
 from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajectory
 from libra.core.ids import REQUEUE_ID_STEP, ActionId, TrajectoryId

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from executor.tasks.outcomes import Failure
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 
 _FIRST_DELAY_S: Final = 0.1

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeAlias
 
-from executor.runtime.world.solving import solve_apart
+from executor.backend.solving import solve_apart
 from executor.system.clock import WallClock
 from libra.core.actions import SolvePlan
 from libra.core.errors import PolicyError, UserError

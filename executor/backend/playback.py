@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from executor.runtime.world._stepping import Stepper
+from executor.backend.stepping import Stepper
 from executor.tasks.environments.playback import PlayedEpisode
 from executor.tasks.episodes import Episode, TokenSequence
 from executor.tasks.tools.result import ToolResult

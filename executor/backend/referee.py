@@ -7,15 +7,15 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from executor.runtime.store.checkpoints import Progress
-from executor.runtime.world._group_rewards import score_group
-from executor.runtime.world.outages import Outages
-from executor.runtime.world.trials import Trials
-from executor.tasks._rewards.groups import Schedule
-from executor.tasks.environments._data_source import source_of
+from executor.backend.group_rewards import score_group
+from executor.backend.outages import Outages
+from executor.backend.trials import Trials
+from executor.storage.checkpoints import Progress
+from executor.tasks.environments.data_source import source_of
 from executor.tasks.episodes import Episode, EpisodeStore
 from executor.tasks.outcomes import Penalized, Report, Rewarded, decide
-from libra.config._executor.overlong import OverlongConfig, has_masked_placeholder
+from executor.tasks.rewards.groups import Schedule
+from libra.config.executor.overlong import OverlongConfig, has_masked_placeholder
 from libra.core import events as ev
 from libra.core.ids import GroupId
 from libra.core.ports import Emit

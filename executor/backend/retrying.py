@@ -3,10 +3,10 @@
 from dataclasses import replace
 from functools import partial
 
-from executor.runtime.world._stepping import NextTurn, Result, Stepper, tool_stage
-from executor.runtime.world.trials import Trials
-from executor.tasks.environments._data_source import source_of
-from executor.tasks.environments._failures import UNREPEATABLE
+from executor.backend.stepping import NextTurn, Result, Stepper, tool_stage
+from executor.backend.trials import Trials
+from executor.tasks.environments.data_source import source_of
+from executor.tasks.environments.failures import UNREPEATABLE
 from executor.tasks.episodes import Episode, TokenSequence
 from executor.tasks.outcomes import START, TURN, Cause, Failure, Report
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from executor.engines._http.client import EngineClient
+from executor.engines.http.client import EngineClient
 from executor.engines.weights import DiskUpdate
 from libra.core.ids import ReplicaId
 

@@ -5,8 +5,8 @@ import math
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from executor.runtime.store.checkpoints import Checkpoints, Progress, SavingTrainer
-from executor.runtime.store.save_timer import SaveTimer
+from executor.storage.checkpoints import Checkpoints, Progress, SavingTrainer
+from executor.storage.save_timer import SaveTimer
 
 
 class Saver:

@@ -3,7 +3,7 @@
 The subprocess reads a pure function and its argument from stdin, writes the result to stdout, both pickled,
 and exits. A supervisor kills it on cancellation or if the driver dies. It is not for interactive use:
 
-    python -m executor.runtime.world.solving
+    python -m executor.backend.solving
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from executor.system.launchers.local import guarded
 from libra.core.actions import SolvePlan
 from libra.core.errors import PolicyError, UserError
 from libra.core.ports import Solution, Solve
-from libra.system._usercode.shadowing import module_command
+from libra.usercode.shadowing import module_command
 
 _ORPHAN_GRACE_S: Final = 1.0
 
@@ -29,7 +29,7 @@ async def solve_apart(solve: Solve, action: SolvePlan) -> Solution:
         PolicyError: If `solve` fails in any other way.
     """
     process = await asyncio.create_subprocess_exec(
-        *guarded(module_command(sys.executable, "executor.runtime.world.solving"), _ORPHAN_GRACE_S),
+        *guarded(module_command(sys.executable, "executor.backend.solving"), _ORPHAN_GRACE_S),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

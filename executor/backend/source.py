@@ -7,10 +7,10 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from itertools import accumulate, repeat
 from typing import Any, NamedTuple
 
-from executor.runtime.store.checkpoints import Progress
+from executor.storage.checkpoints import Progress
 from executor.tasks.datasets.rows import Row
-from executor.tasks.environments._data_source import source_of
 from executor.tasks.environments.base import Task
+from executor.tasks.environments.data_source import source_of
 from executor.tasks.environments.playback import PlayedEpisode
 from executor.tasks.episodes import Episode, EpisodeStore
 from libra.core import events as ev
@@ -19,9 +19,9 @@ from libra.core.errors import UserError
 from libra.core.ids import REQUEUE_ID_STEP, ActionId, GroupId, PromptId, Supply, TrajectoryId
 from libra.core.ports import Emit
 from libra.core.streams import stream
-from libra.workloads._mixing.rule import Mixer
-from libra.workloads._shaping.prompt_columns import by_prompt, missing_column
 from libra.workloads.mix import in_source
+from libra.workloads.mixing.rule import Mixer
+from libra.workloads.shaping.prompt_columns import by_prompt, missing_column
 
 
 def fingerprint(tasks: Sequence[Task]) -> dict[str, Any]:

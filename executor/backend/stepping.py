@@ -8,18 +8,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from executor.backend.group_rewards import group_input_of, reward_report
+from executor.backend.outages import now_s
 from executor.engines.turns import TurnOutcome
-from executor.runtime.world._group_rewards import group_input_of, reward_report
-from executor.runtime.world.outages import now_s
-from executor.tasks._prompts.actions import ActionReader
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks._prompts.written_calls import has_malformed_call
-from executor.tasks._rewards.groups import GroupEnd
-from executor.tasks.environments._deadline import call_in_time
-from executor.tasks.environments._failures import UNREPEATABLE, at_limit, failure_of, is_quoted
-from executor.tasks.environments._faults import unparsed_text
-from executor.tasks.environments._lifetime import DeferredReset, OpenEpisodes, checked, reset_in_time
-from executor.tasks.environments._oversized import is_oversized, least_tokens, texts_of
 from executor.tasks.environments.base import (
     End,
     Environment,
@@ -29,13 +20,22 @@ from executor.tasks.environments.base import (
     ToolCall,
     call_tool,
 )
+from executor.tasks.environments.deadline import call_in_time
+from executor.tasks.environments.failures import UNREPEATABLE, at_limit, failure_of, is_quoted
+from executor.tasks.environments.faults import unparsed_text
+from executor.tasks.environments.lifetime import DeferredReset, OpenEpisodes, checked, reset_in_time
+from executor.tasks.environments.oversized import is_oversized, least_tokens, texts_of
 from executor.tasks.environments.playback import Playback
 from executor.tasks.episodes import Episode, EpisodeStore, Turn
 from executor.tasks.outcomes import REWARD, START, TURN, Cause, Failure, Report
+from executor.tasks.prompts.actions import ActionReader
+from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.prompts.written_calls import has_malformed_call
+from executor.tasks.rewards.groups import GroupEnd
 from executor.tasks.tools.queueing import SlotWaits
 from executor.tasks.tools.result import CallFailed, ToolResult
-from libra.config._executor.overlong import is_side_call
-from libra.core._endings import Ending
+from libra.config.executor.overlong import is_side_call
+from libra.core.endings import Ending
 from libra.core.ids import REQUEUE_ID_STEP, NextStep, ToolStatus
 from libra.core.streams import stream
 

@@ -13,17 +13,17 @@ from typing import Any, Protocol, TypeAlias
 
 import numpy as np
 
-from executor.runtime.store.checkpoints import Progress
-from executor.runtime.world._prompt_digests import prompts_by_group
-from executor.runtime.world.learning_signal import EmptyBatches
+from executor.backend.learning_signal import EmptyBatches
+from executor.backend.prompt_digests import prompts_by_group
+from executor.storage.checkpoints import Progress
 from executor.system.clock import WallClock
 from executor.tasks.episodes import Episode, EpisodeStore, mean_values, truncated_fraction
 from executor.tasks.outcomes import Penalized, Rewarded
 from executor.trainer.batch import Sample, Softmax, TrainBatch
-from libra.config._executor.overlong import OverlongConfig, has_masked_placeholder
+from libra.config.executor.overlong import OverlongConfig, has_masked_placeholder
 from libra.core import events as ev
-from libra.core._averages import mean
 from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
+from libra.core.averages import mean
 from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
 from libra.core.ports import Emit
@@ -137,7 +137,7 @@ class RealTrainer:
 
     A step trains on finished episodes and removes them from `store`. Any checkpoint is written before the
     step is reported done, so it holds the state between two steps, and matches exactly the prompts trained on
-    so far (`executor.runtime.store.checkpoints`).
+    so far (`executor.storage.checkpoints`).
 
     Args:
         publish: Makes the current weights loadable by engines, or raises `UserError`.

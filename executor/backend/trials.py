@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from typing import Final, NamedTuple, TypeAlias
 
-from executor.runtime.world.outages import Outages, now_s
-from executor.tasks.environments._faults import DECLARED, INFRASTRUCTURE, STALLED
+from executor.backend.outages import Outages, now_s
+from executor.tasks.environments.faults import DECLARED, INFRASTRUCTURE, STALLED
 from executor.tasks.outcomes import START, TURN, Cause, Failure
-from libra.core._endings import Ending
+from libra.core.endings import Ending
 
 Replay: TypeAlias = Callable[[], Awaitable[object]]
 """Plays an episode again without a model. It returns a `Failure` if that fails."""

@@ -10,20 +10,20 @@ from typing import Any, Final, Protocol
 
 import numpy as np
 
-from executor.engines._http.client import EngineClient
+from executor.backend.broadcast import Broadcasts, abort_group
+from executor.backend.handover import Handover
+from executor.backend.rounds import Rounds
+from executor.backend.turn_taking import TrainerTurns
 from executor.engines.errors import EngineError
+from executor.engines.http.client import EngineClient
 from executor.engines.weights import UNPACKED, BroadcastUpdate, DiskUpdate, JointUpdate, Packing, WeightUpdate
-from executor.runtime.store.removal import remove_in_background
-from executor.runtime.world._broadcast import Broadcasts, abort_group
-from executor.runtime.world._handover import Handover
-from executor.runtime.world._rounds import Rounds
-from executor.runtime.world.turn_taking import TrainerTurns
+from executor.storage.removal import remove_in_background
 from executor.system.launchers.base import Node
-from executor.trainer._models.any_family import MAX_PROBE_ERROR, PROBE_TOKENS, random_sample, short_tokens
 from executor.trainer.batch import Sample
 from executor.trainer.buckets import BUCKET_BYTES
 from executor.trainer.client import weights_folder
-from libra.core._error_parts import Key
+from executor.trainer.models.any_family import MAX_PROBE_ERROR, PROBE_TOKENS, random_sample, short_tokens
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion
 

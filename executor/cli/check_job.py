@@ -6,21 +6,21 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from executor.cli._error_file import handed_over
-from executor.runtime._dead_job import not_started
+from executor.cli.error_file import handed_over
 from executor.runtime.batch_job import ERROR_FILE, check_script, job_log
-from executor.startup._checks.preflight import existing_parent
-from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
-from executor.startup._hub_copy import with_shared_model
+from executor.runtime.dead_job import not_started
+from executor.startup.checks.preflight import existing_parent
+from executor.startup.checks.submitting import check_reach, cluster_hosts, has_other_hosts
+from executor.startup.hub_copy import with_shared_model
 from executor.startup.plan import RunPlan
-from libra.core._error_parts import Place
+from libra.core.error_parts import Place
 from libra.core.errors import UserError, changed
 from libra.system import atomic
 from libra.system.slurm import commands, script
-from libra.system.slurm._clusters import stored_cluster
-from libra.system.slurm._pending import PendingReasons
-from libra.system.slurm._waiting import poll
+from libra.system.slurm.clusters import stored_cluster
 from libra.system.slurm.jobs import Job, job_on
+from libra.system.slurm.pending import PendingReasons
+from libra.system.slurm.waiting import poll
 
 
 def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Callable[[str], None]) -> int:

@@ -8,24 +8,23 @@ import uuid
 from collections.abc import Iterable
 from pathlib import Path
 
-from executor.cli._check_job import check_in_job
-from executor.cli._plan_check import (
+from executor.cli.check_job import check_in_job
+from executor.cli.loading import load_with_notes, show_config
+from executor.cli.plan_check import (
     needs_several_nodes,
     one_machine_warning,
     plan_verdicts,
     summary_of,
     why_plan_only,
 )
-from executor.cli._previewing import brief_preview
-from executor.cli.loading import load_with_notes, show_config
+from executor.cli.previewing import brief_preview
 from executor.engines.command import supported_versions
-from executor.runtime._roots import default_root
 from executor.runtime.batch_job import job_script
-from executor.startup._checks import speculation as _speculation
-from executor.startup._checks.algorithm import try_plugins
-from executor.startup._checks.ask_vllm import ask_vllm
-from executor.startup._checks.memory import Verdict, host_fit, trainer_fit
-from executor.startup._checks.preflight import (
+from executor.startup.checks import speculation as _speculation
+from executor.startup.checks.algorithm import try_plugins
+from executor.startup.checks.ask_vllm import ask_vllm
+from executor.startup.checks.memory import Verdict, host_fit, trainer_fit
+from executor.startup.checks.preflight import (
     check_collective,
     check_disk,
     check_inputs,
@@ -35,23 +34,24 @@ from executor.startup._checks.preflight import (
     check_settings,
     look_at_environment,
 )
-from executor.startup._checks.submitting import check_reach, cluster_hosts
+from executor.startup.checks.submitting import check_reach, cluster_hosts
 from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan, make_plan
 from executor.startup.planning import planning_note
-from executor.system.launchers._containers import uses_container
+from executor.storage.roots import default_root
 from executor.system.launchers.allocation import Allocation
-from executor.tasks.tools._private import RUN_FOLDER, hide
+from executor.system.launchers.containers import uses_container
+from executor.tasks.tools.private import RUN_FOLDER, hide
 from executor.trainer.spec import running_layout
-from libra.config._findings.statement import job_lines, stated
-from libra.config._install_paths import install_executor
-from libra.config._launchers import abilities_of
-from libra.config._runnable.fp8 import fp8_keys
-from libra.config.policies._start_ahead import ahead_limits, evaluation_limit
-from libra.config.resolved import Resolved
-from libra.core._layouts import layout_name
+from libra.config.install_paths import install_executor
+from libra.config.launchers import abilities_of
 from libra.core.errors import UserError
+from libra.core.layouts import layout_name
 from libra.cost.hardware import GIB
+from libra.job.findings.statement import job_lines, stated
+from libra.job.policies.start_ahead import ahead_limits, evaluation_limit
+from libra.job.resolved import Resolved
+from libra.job.runnable.fp8 import fp8_keys
 from libra.record.manifest import package_versions
 from libra.system.slurm import commands, script
 

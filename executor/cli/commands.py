@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from libra.system._command_line import Command, command_list
+from libra.system.command_line import Command, command_list
 
 _GROUPS: Final = {
     "Prepare": (

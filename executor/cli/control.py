@@ -4,10 +4,10 @@ import sys
 import time
 from pathlib import Path
 
-from executor.runtime._roots import fleet_root
 from executor.runtime.batch_job import job_of, phase_of
-from executor.runtime.store.run_folder import RUN_FILE
-from executor.runtime.store.run_state import RunState, folder_of_job, request_stop
+from executor.storage.roots import fleet_root
+from executor.storage.run_folder import RUN_FILE
+from executor.storage.run_state import RunState, folder_of_job, request_stop
 from libra.core.errors import UserError
 from libra.system.slurm import commands
 from libra.system.slurm.jobs import Job, find_job

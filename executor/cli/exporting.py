@@ -9,12 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from executor.runtime.store.run_folder import CHECKPOINTS, RUN_FILE
 from executor.startup.model_source import find_source
-from executor.tasks.environments._serving import serving_notes, write_template_defaults
-from executor.trainer._models.shape import shape_from
+from executor.storage.run_folder import CHECKPOINTS, RUN_FILE
+from executor.tasks.environments.serving import serving_notes, write_template_defaults
 from executor.trainer.checkpoint_facts import MODEL_FILES, read_facts
-from libra.config._install_paths import install_executor
+from executor.trainer.models.shape import shape_from
+from libra.config.install_paths import install_executor
 from libra.core.errors import UserError
 from libra.cost.model_config import ModelConfig
 
@@ -40,12 +40,12 @@ def export(args: argparse.Namespace) -> int:
     shape = shape_from(ModelConfig.read(model).fields, model, fsdp="fsdp" in facts)
     if importlib.util.find_spec("torch") is None:
         raise UserError(f"export needs torch; run it with the trainer's Python, or {install_executor()}")
-    from executor.trainer._models.hf_folder import write_hf
     from executor.trainer.checkpoint_weights import read_weights
+    from executor.trainer.models.hf_folder import write_hf
 
     settings = _run_settings(checkpoint)
     if "fsdp" in facts:
-        from executor.trainer._fsdp.export import write_final
+        from executor.trainer.fsdp.export import write_final
 
         write = functools.partial(write_final, checkpoint, model)
     else:

@@ -8,14 +8,14 @@ from typing import Any
 
 from executor.cli.checking import say
 from executor.cli.loading import load, show_config
-from executor.runtime.store.run_state import Exit
+from executor.storage.run_state import Exit
 from executor.tasks.environments.registry import find_environment
-from executor.tasks.repos._images.filling import Filling, Options, read_data
-from executor.tasks.repos._images.folder import ImageFolder
 from executor.tasks.repos.containers import ContainerRuntime
-from libra.config._executor.block import ExecutorConfig
-from libra.config.resolved import Resolved
+from executor.tasks.repos.images.filling import Filling, Options, read_data
+from executor.tasks.repos.images.folder import ImageFolder
+from libra.config.executor.block import ExecutorConfig
 from libra.core.errors import UserError
+from libra.job.resolved import Resolved
 from libra.workloads.environment import EnvironmentWorkload
 
 

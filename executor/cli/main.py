@@ -13,18 +13,18 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, TextIO, cast
 
-from executor.cli._commands import COMMANDS, PROG, help_page
-from executor.cli._error_file import report
-from executor.cli._redacted_stream import RedactedStream
-from executor.system import _progress
+from executor.cli.commands import COMMANDS, PROG, help_page
+from executor.cli.error_file import report
+from executor.cli.redacted_stream import RedactedStream
+from executor.system import progress
 from executor.system.importing import lasting_imports
-from libra.config._install_paths import install_executor
-from libra.config._launchers import LAUNCHERS
-from libra.config._sizes import check_command
+from libra.config.install_paths import install_executor
+from libra.config.launchers import LAUNCHERS
 from libra.core.errors import PolicyError, UserError, escape_unencodable_output, file_system_error
-from libra.system._command_line import HelpAll, Parser
-from libra.system._usercode import submitted as _submitted
+from libra.job.sizes import check_command
+from libra.system.command_line import HelpAll, Parser
 from libra.system.version import __version__
+from libra.usercode import submitted as _submitted
 
 _EXTRA = frozenset(
     {"aiohttp", "prometheus_client", "torch", "megatron", "transformers", "tokenizers", "huggingface_hub"}
@@ -46,7 +46,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         with (
             redirect_stderr(cast(TextIO, RedactedStream(sys.stderr))),
-            _progress.reporting(_say) if args.verb == ("running", "run") else nullcontext(),
+            progress.reporting(_say) if args.verb == ("running", "run") else nullcontext(),
         ):
             return _dispatch(args)
     except ModuleNotFoundError as error:
@@ -82,10 +82,10 @@ def _say(text: str) -> None:
 
 def _dispatch(args: argparse.Namespace) -> int:
     module, function = args.verb
-    with _progress.stage("driver", "importing"), lasting_imports() if args.own_process else nullcontext():
-        from executor.runtime._roots import is_fleet_file
-        from executor.runtime.store.run_state import GOES_ON, Exit
-        from executor.startup._hub_copy import copies_first
+    with progress.stage("driver", "importing"), lasting_imports() if args.own_process else nullcontext():
+        from executor.startup.hub_copy import copies_first
+        from executor.storage.roots import is_fleet_file
+        from executor.storage.run_state import GOES_ON, Exit
 
         verb = getattr(import_module(f"executor.cli.{module}"), function)
     try:
@@ -94,7 +94,7 @@ def _dispatch(args: argparse.Namespace) -> int:
                 raise UserError(
                     f"--plan-only: {args.experiment} is a fleet; check its pipelines' experiments"
                 )
-            if module == "_images":
+            if module == "images":
                 raise UserError(f"{args.experiment} is a fleet; name one of its pipelines' experiments")
             if getattr(args, "submit", False):
                 raise UserError(f"--submit: {args.experiment} is a fleet; check it under salloc")
@@ -146,7 +146,7 @@ def _parser() -> argparse.ArgumentParser:
         help="check the nodes too, in a short Slurm job: addresses, ports, shared folder, versions and bandwidth",
     )
     preview = verbs.add_parser("preview")
-    preview.set_defaults(verb=("_previewing", "preview"), launcher=None)
+    preview.set_defaults(verb=("previewing", "preview"), launcher=None)
     preview.add_argument("--rows", type=int, default=3, metavar="N", help="tasks to show (default: 3)")
     for verb in (run, submit, check, preview):
         _add_experiment(verb, has_folder=verb is not preview)
@@ -179,7 +179,7 @@ def _parser() -> argparse.ArgumentParser:
 
 def _add_images(verbs: Any) -> None:
     images = verbs.add_parser("images")
-    images.set_defaults(verb=("_images", "images"), launcher=None)
+    images.set_defaults(verb=("images", "images"), launcher=None)
     _add_experiment(images, has_folder=False)
     images.add_argument(
         "--archives",
@@ -196,7 +196,7 @@ def _add_images(verbs: Any) -> None:
 
 def _add_selftest(verbs: Any) -> None:
     selftest = verbs.add_parser("selftest")
-    selftest.set_defaults(verb=("_selftest", "selftest"))
+    selftest.set_defaults(verb=("selftest", "selftest"))
     selftest.add_argument(
         "job",
         type=Path,

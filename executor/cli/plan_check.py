@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from executor.startup import plan as planning
-from executor.startup._checks.memory import Verdict, host_fit, trainer_fit
-from executor.startup._checks.preflight import check_settings
-from executor.startup._checks.site import device_mismatch, installed_vllm
-from executor.startup._dry_run import local_source
-from libra.config._launchers import abilities_of
-from libra.config.resolved import Resolved
+from executor.startup.checks.memory import Verdict, host_fit, trainer_fit
+from executor.startup.checks.preflight import check_settings
+from executor.startup.checks.site import device_mismatch, installed_vllm
+from executor.startup.dry_run import local_source
+from libra.config.launchers import abilities_of
 from libra.core.errors import UserError
+from libra.job.resolved import Resolved
 from libra.system.slurm import commands
 
 

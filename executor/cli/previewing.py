@@ -6,17 +6,17 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from executor.cli.loading import load, show_config
-from executor.startup._checks.memory import Verdict
-from executor.startup._checks.preflight import load_tokens, look_at_environment
-from executor.startup._checks.preview import Previewer, TaskPreview, reward_warnings
-from executor.startup._start_adapter import start_tokens
+from executor.startup.checks.memory import Verdict
+from executor.startup.checks.preflight import load_tokens, look_at_environment
+from executor.startup.checks.preview import Previewer, TaskPreview, reward_warnings
 from executor.startup.model_source import find_source
 from executor.startup.plan import RunPlan
+from executor.startup.start_adapter import start_tokens
 from executor.startup.tasks import Tasks, by_source, find_tasks
-from executor.tasks._prompts.chat import ChatTokens
-from libra.config._executor.block import ExecutorConfig
-from libra.config.resolved import Resolved
+from executor.tasks.prompts.chat import ChatTokens
+from libra.config.executor.block import ExecutorConfig
 from libra.core.errors import UserError
+from libra.job.resolved import Resolved
 from libra.workloads.mix import in_source
 
 _NUM_CHECKED: Final = 3

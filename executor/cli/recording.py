@@ -10,7 +10,7 @@ from importlib import import_module
 from pathlib import Path
 
 from libra.core.errors import UserError, escape_unencodable_output, refused_by_file_system
-from libra.system._command_line import Command, Parser
+from libra.system.command_line import Command, Parser
 
 
 def main(argv: Sequence[str]) -> int:
@@ -19,7 +19,7 @@ def main(argv: Sequence[str]) -> int:
     args = _parser().parse_args(argv)
     try:
         _check(args)
-        return import_module("executor.tasks._agents.recorder").record(args, _say)
+        return import_module("executor.tasks.agents.recorder").record(args, _say)
     except UserError as error:
         _say(f"error: {error}")
     except OSError as error:

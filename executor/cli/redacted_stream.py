@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Any, TextIO
 
-from libra.system._secrets.removing import without_secrets
+from libra.system.secrets.removing import without_secrets
 
 
 class RedactedStream:

@@ -6,15 +6,15 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from executor.runtime._changes import changed_since_finished, check_resume
-from executor.runtime._fresh import check_fresh
-from executor.runtime.store.run_folder import RunFolder, run_finished, stored_config, with_new_defaults
+from executor.runtime.changes import changed_since_finished, check_resume
+from executor.runtime.fresh import check_fresh
 from executor.startup.plan import RunPlan
-from libra.config._key_tree import dotted, leaves
-from libra.config._runnable.tasks import require_data
-from libra.config.choices import is_chosen, recorded_choices
-from libra.config.resolved import Resolved
+from executor.storage.run_folder import RunFolder, run_finished, stored_config, with_new_defaults
+from libra.config.key_tree import dotted, leaves
 from libra.core.errors import RunFinished
+from libra.job.choices import is_chosen, recorded_choices
+from libra.job.resolved import Resolved
+from libra.job.runnable.tasks import require_data
 
 _DERIVED: Final = ("cost.", "workload.simulated", "workload.limits", "workload.slots", "workload.evaluation")
 """Prefixes of the config keys that Libra derives. Their changes are reported only if the user set them."""

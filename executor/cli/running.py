@@ -11,39 +11,39 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from executor.cli._error_file import report
-from executor.cli._resuming import check_folder, open_folder
 from executor.cli.checking import PACKAGES, notes_of, run_root, say
+from executor.cli.error_file import report
 from executor.cli.loading import load, show_config
-from executor.runtime._out_of_memory import MemoryFallback
-from executor.runtime._requeues import requeues_without_progress
+from executor.cli.resuming import check_folder, open_folder
 from executor.runtime.assembly import Outcome, RealWorld
 from executor.runtime.attempt import Host, execute
 from executor.runtime.batch_job import log_of, refusals_kept, refuse_if_taken, requeue, time_left_s
-from executor.runtime.store.run_folder import SOURCES, STATE_FILE, RunFolder
-from executor.runtime.store.run_state import Exit, RunState
+from executor.runtime.out_of_memory import MemoryFallback
+from executor.runtime.requeues import requeues_without_progress
 from executor.runtime.supervisor import GOES_ON, Ending, Supervisor
-from executor.startup._checks.algorithm import try_plugins
-from executor.startup._checks.preflight import (
+from executor.startup.checks.algorithm import try_plugins
+from executor.startup.checks.preflight import (
     check_disk,
     check_inputs,
     check_nodes,
     for_found_gpus,
     look_at_environment,
 )
-from executor.startup._hub_copy import with_shared_model
+from executor.startup.hub_copy import with_shared_model
 from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan, make_plan
-from executor.system import _progress, liveness
+from executor.storage.run_folder import SOURCES, STATE_FILE, RunFolder
+from executor.storage.run_state import Exit, RunState
+from executor.system import liveness, progress
 from executor.system.launchers.allocation import Allocation
-from libra.config._findings.statement import marks_of
-from libra.core._error_parts import Option
+from libra.core.error_parts import Option
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.record._summary.changes import describe_changes
-from libra.record._summary.data_text import describe_data
+from libra.job.findings.statement import marks_of
 from libra.record.host import HostClock, code_hash, git_state
 from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
+from libra.record.summary.changes import describe_changes
+from libra.record.summary.data_text import describe_data
 from libra.system import compiled
 from libra.system.slurm.jobs import Job, find_job
 
@@ -74,7 +74,7 @@ def _run(args: argparse.Namespace) -> int:
     if args.show_config:
         return show_config(resolved)
     root = run_root(args, resolved)
-    with _progress.stage("preflight", "finding the model, vLLM and the data set"):
+    with progress.stage("preflight", "finding the model, vLLM and the data set"):
         plan = make_plan(resolved, None if args.fresh else root)
     resolved, allocation = plan.resolved, allocation_for(plan)
     job = job_to_run_in(plan, allocation, root)
@@ -84,7 +84,7 @@ def _run(args: argparse.Namespace) -> int:
     fresh = args.fresh and not (job and job.num_requeues)
     refuse_if_taken(root, job.job_id if job else "")
     check_folder(plan, root, fresh=fresh)
-    with _progress.stage("preflight", "checking the environment"):
+    with progress.stage("preflight", "checking the environment"):
         about_tasks = look_at_environment(plan.environment)
         on_plugins = try_plugins(plan)
     for each in on_plugins:
@@ -93,7 +93,7 @@ def _run(args: argparse.Namespace) -> int:
     for line in about_tasks:
         if "left out" in line:
             say(line)
-    with _progress.stage("preflight", "fetching the model and checking the prompts"):
+    with progress.stage("preflight", "fetching the model and checking the prompts"):
         check_inputs(plan, own_process=args.own_process)
     is_the_job = job is not None and os.environ.get("SLURM_TASK_PID") == str(os.getpid())
     supervisor = Supervisor(
@@ -162,7 +162,7 @@ async def _run_supervised(
 ) -> Ending:
     resolved = plan.resolved
     async with open_launcher(plan, allocation, str(root.resolve()), supervisor.report) as launcher:
-        with _progress.stage("preflight", "checking disk and nodes"):
+        with progress.stage("preflight", "checking disk and nodes"):
             verdicts = [check_disk(plan, root), *await check_nodes(plan, launcher, root)]
             plan = await for_found_gpus(plan, launcher)
         for line in (
@@ -174,7 +174,7 @@ async def _run_supervised(
             for warning in folder.warnings:
                 say(f"warning: {warning}")
             if len(launcher.nodes) > 1:
-                with _progress.stage("preflight", "sharing the model with the other nodes"):
+                with progress.stage("preflight", "sharing the model with the other nodes"):
                     plan = await asyncio.to_thread(with_shared_model, plan, root, say)
             state = RunState.read(root)
             job_id, log = (allocation.job.job_id, log_of(allocation.job, root)) if allocation else ("", "")

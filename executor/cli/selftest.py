@@ -10,24 +10,24 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from executor._selftest import report
-from executor._selftest.checks import CHECKS, run_checks, set_variables, write_model
-from executor._selftest.redacting import JOB_BEGINS
-from executor._selftest.report import ARCHIVE, COSTS, WHAT_REMAINS, Row
-from executor._selftest.site import EXPERIMENT, Site, read_site
-from executor.cli._check_job import run_in_job
+from executor.cli.check_job import run_in_job
 from executor.cli.checking import say
-from executor.runtime._dead_job import not_started
 from executor.runtime.batch_job import job_log, short_script, time_left_s
-from executor.runtime.store.run_state import Exit
-from executor.startup._checks.submitting import check_reach, cluster_hosts
-from executor.system.launchers._containers import uses_container
+from executor.runtime.dead_job import not_started
+from executor.selftest import report
+from executor.selftest.checks import CHECKS, run_checks, set_variables, write_model
+from executor.selftest.redacting import JOB_BEGINS
+from executor.selftest.report import ARCHIVE, COSTS, WHAT_REMAINS, Row
+from executor.selftest.site import EXPERIMENT, Site, read_site
+from executor.startup.checks.submitting import check_reach, cluster_hosts
+from executor.storage.run_state import Exit
 from executor.system.launchers.allocation import current_allocation
-from libra.config._launchers import abilities_of
-from libra.core._error_parts import ANOTHER_OUT
+from executor.system.launchers.containers import uses_container
+from libra.config.launchers import abilities_of
+from libra.core.error_parts import ANOTHER_OUT
 from libra.core.errors import UserError, file_system_error
-from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import commands, script
+from libra.usercode.shadowing import module_command
 
 _JOB_S: Final = 3600
 _QUEUE_S: Final = 24 * 3600.0

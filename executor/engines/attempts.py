@@ -14,12 +14,12 @@ import uuid
 from collections.abc import Awaitable, Callable, Generator
 from dataclasses import replace
 
-from executor.engines._http.client import EngineClient, Generation
-from executor.engines._http.wire import GenerateRequest, GenerateResult
-from executor.engines._watchdog import Silence
 from executor.engines.errors import EngineError, EngineTimeout
-from libra.config._executor.engines import EnginesConfig
-from libra.core._continuation import ENDED
+from executor.engines.http.client import EngineClient, Generation
+from executor.engines.http.wire import GenerateRequest, GenerateResult
+from executor.engines.watchdog import Silence
+from libra.config.executor.engines import EnginesConfig
+from libra.core.continuation import ENDED
 
 
 class AttemptCut(EngineTimeout):

@@ -4,9 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from executor.engines._attempts import AttemptCut, Attempts
-from executor.engines._http.client import EngineClient
-from executor.engines._http.wire import GenerateRequest, GenerateResult, inexact_settings_of
+from executor.engines.attempts import AttemptCut, Attempts
 from executor.engines.command import has_logits_processors
 from executor.engines.errors import (
     EngineError,
@@ -15,11 +13,13 @@ from executor.engines.errors import (
     PromptTooLong,
     RequestRefused,
 )
+from executor.engines.http.client import EngineClient
+from executor.engines.http.wire import GenerateRequest, GenerateResult, inexact_settings_of
 from executor.engines.turns import NO_VERSION, Turn, TurnStore
 from executor.tasks.episodes import TurnPrompt
-from libra.config._executor.engines import EnginesConfig
-from libra.core._continuation import ENDED, PAUSED, Continuation
+from libra.config.executor.engines import EnginesConfig
 from libra.core.actions import SubmitTurn
+from libra.core.continuation import ENDED, PAUSED, Continuation
 from libra.core.ids import ActionId, FailureKind
 
 

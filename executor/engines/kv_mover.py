@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from executor.engines._http.wire import GenerateRequest, GenerateResult
 from executor.engines.errors import EngineError
-from executor.engines.lives import Life
+from executor.engines.http.wire import GenerateRequest, GenerateResult
 from executor.engines.replica import RealReplica
+from executor.engines.replica_state import Life
 from executor.engines.serving import Surroundings, Tasks
 from executor.engines.vllm_plugins import kv_files
 from executor.engines.vllm_plugins.kv_files import FETCH, PARK, VERSION

@@ -5,16 +5,16 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from executor.engines._http.client import ModelInfo
-from executor.engines._ranks import RankBalancer
+from executor.engines.http.client import ModelInfo
 from executor.engines.launch import ReplicaPlan
+from executor.engines.ranks import RankBalancer
 from executor.engines.replica import RealReplica
 from executor.engines.turns import SlotLedger, Turn
 from libra.core import events as ev
-from libra.core._layouts import AttentionDp
 from libra.core.actions import StartReplica
 from libra.core.errors import UserError
 from libra.core.ids import ActionId, NodeId, ReplicaId, WeightVersion
+from libra.core.layouts import AttentionDp
 from libra.cost.hardware import Model
 from libra.cost.serving.kv_cache import CacheGroups, KvCache
 

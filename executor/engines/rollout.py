@@ -12,26 +12,26 @@ from typing import Any
 
 import aiohttp
 
-from executor.engines._group_drafts.exchange import DraftExchange
-from executor.engines._http.client import EngineClient, EngineMetrics, ModelInfo
-from executor.engines._http.wire import GenerateRequest
 from executor.engines.errors import EngineError, EngineStartError, LoadFailed
+from executor.engines.group_drafts.exchange import DraftExchange
+from executor.engines.http.client import EngineClient, EngineMetrics, ModelInfo
+from executor.engines.http.wire import GenerateRequest
 from executor.engines.kv_mover import KvMover
 from executor.engines.launch import EngineLauncher, ReplicaPlan
-from executor.engines.lives import Life, Lives
 from executor.engines.load_times import LoadTimes
 from executor.engines.replica import RealReplica, VersionBringer
+from executor.engines.replica_state import Life, Lives
 from executor.engines.serving import Surroundings, Tasks, TurnServer
 from executor.engines.turns import TurnStore
 from executor.engines.weights import WeightSource
-from executor.system import _progress
-from libra.config._executor.engines import EnginesConfig
+from executor.system import progress
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev
-from libra.core._layouts import AttentionDp, layout_name
 from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId, WeightVersion
+from libra.core.layouts import AttentionDp, layout_name
 from libra.cost.hardware import Model
 
 
@@ -345,7 +345,7 @@ class VllmEngines:
             if is_ours
             else "waiting for its external engine"
         )
-        with _progress.starting(f"replica {replica_id}", doing, f"replica_{replica_id}.log" * is_ours):
+        with progress.starting(f"replica {replica_id}", doing, f"replica_{replica_id}.log" * is_ours):
             return await self._start_and_load(life)
 
     async def _start_and_load(self, life: Life) -> tuple[RealReplica, ModelInfo]:

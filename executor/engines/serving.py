@@ -11,15 +11,15 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
-from executor.engines._group_drafts.exchange import DraftExchange, request_suffix
 from executor.engines.errors import (
     EngineError,
 )
 from executor.engines.generating import Interrupted, TurnRunner, kept_part
-from executor.engines.lives import Life
+from executor.engines.group_drafts.exchange import DraftExchange, request_suffix
 from executor.engines.replica import RealReplica
+from executor.engines.replica_state import Life
 from executor.engines.turns import Turn, TurnStore
-from libra.config._executor.engines import EnginesConfig
+from libra.config.executor.engines import EnginesConfig
 from libra.core import actions as act
 from libra.core.ids import ActionId, FailureKind, TrajectoryId
 from libra.core.ports import Emit, turn_unserved

@@ -12,13 +12,13 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Protocol
 
-from executor.engines._http.client import Generation
-from executor.engines._http.features import ParseRequest
-from executor.engines._http.wire import GenerateResult, VersionSpan
+from executor.engines.http.client import Generation
+from executor.engines.http.features import ParseRequest
+from executor.engines.http.wire import GenerateResult, VersionSpan
 from executor.tasks.episodes import TurnPrompt
 from libra.core import events as ev
-from libra.core._continuation import PAUSED, Continuation
 from libra.core.actions import SubmitTurn
+from libra.core.continuation import PAUSED, Continuation
 from libra.core.ids import ActionId, FailureKind, NextStep, TrajectoryId, WeightVersion
 
 

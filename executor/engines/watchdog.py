@@ -9,7 +9,7 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Final
 
-from executor.engines._http.client import EngineClient, Generation
+from executor.engines.http.client import EngineClient, Generation
 
 _CHECKS_PER_TIMEOUT: Final = 10
 """The number of consecutive checks without tokens that make a timeout.

@@ -5,7 +5,7 @@ receiving turns, aborts those in flight and frees its GPU memory. To wake, it lo
 receives turns again.
 
 The pipeline's own controller still decides when to train and how to route turns among the engines that are
-awake. As in the simulator, `libra.fleet._pooled` decides what to request from the pool and report to it.
+awake. As in the simulator, `libra.fleet.pool_client` decides what to request from the pool and report to it.
 """
 
 import asyncio
@@ -16,16 +16,16 @@ from typing import Any, Final, TextIO, cast
 
 from executor.fleet.client import Move, PoolClient
 from executor.fleet.engines import PooledEngines
+from executor.monitoring.evaluation import Evaluator
 from executor.runtime.assembly import Host, Outcome, RealWorld
-from executor.runtime.results.evaluation import Evaluator
-from executor.runtime.store.checkpoints import Progress
+from executor.storage.checkpoints import Progress
 from executor.trainer.batch import TrainBatch
 from libra.core import events as ev
 from libra.core.ids import EndReason, ReplicaId, WeightVersion
 from libra.core.ports import Ports
 from libra.core.step import Step
-from libra.fleet._pooled import STALLED, PoolPort, PoolProtocol, StreamingGate, Then
 from libra.fleet.names import Priority, Role
+from libra.fleet.pool_client import STALLED, PoolPort, PoolProtocol, StreamingGate, Then
 from libra.record.fleet_runs.outcome import Standing, StepTimes
 
 _EVALUATION_TRIES: Final = 3

@@ -19,11 +19,11 @@ from executor.fleet.pool import PoolDriver
 from executor.system.launchers.base import NodeLost
 from libra.core.ids import ReplicaId
 from libra.fleet import events as ev
-from libra.fleet._pooled import GpuRequests
 from libra.fleet.controller import PEER_FAILED
 from libra.fleet.gpus import NO_GPUS, GpuSet
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
+from libra.fleet.pool_client import GpuRequests
 from libra.record.fleet_runs.outcome import Standing, StepTimes
 
 FREE_AFTER_EXIT_S: Final = 10.0

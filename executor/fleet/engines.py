@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 from executor.engines.errors import EngineError, LoadFailed
-from executor.engines.lives import Life
 from executor.engines.replica import RealReplica
+from executor.engines.replica_state import Life
 from executor.engines.rollout import VllmEngines
 from executor.trainer.client import TrainerLost
 from libra.core import events as ev

@@ -4,9 +4,9 @@ from collections.abc import Mapping
 
 from executor.startup.plan import RunPlan
 from libra.core.errors import UserError
-from libra.cost._memory_plan import sleeping_engine_gib
 from libra.cost.colocation import share_beside_trainer
 from libra.cost.hardware import find_gpu, kv_capacity_tokens
+from libra.cost.memory_plan import sleeping_engine_gib
 from libra.fleet.names import Role
 from libra.fleet.pipeline import PipelineSpec
 

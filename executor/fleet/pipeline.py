@@ -10,18 +10,18 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from executor.fleet.backend import PooledWorld
 from executor.fleet.client import PoolClient
 from executor.fleet.nodes import PipelineLauncher
 from executor.fleet.plan import PipelinePlan
 from executor.fleet.pool import PoolDriver
-from executor.fleet.world import PooledWorld
 from executor.runtime.assembly import Host, Outcome, RealWorld
 from executor.runtime.attempt import Parts, execute
-from executor.runtime.store.run_folder import RunFolder
-from executor.runtime.store.run_state import Exit, RunState
 from executor.runtime.supervisor import Attempt, Ending, Supervisor
 from executor.sharing.swap.trainer import LaunchedTrainer
 from executor.startup.plan import RunPlan
+from executor.storage.run_folder import RunFolder
+from executor.storage.run_state import Exit, RunState
 from executor.system.launchers.base import Launcher
 from libra.core.errors import UserError
 from libra.core.ids import EndReason

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from executor.fleet.nodes import PipelineLauncher
 from executor.fleet.plan import PIPELINES, FleetPlan, of_pipeline
-from executor.startup._checks.memory import Verdict, host_parts_gib, slurm_node_gib
-from executor.startup._checks.preflight import check_nodes, disk_needed_gib, free_disk_gib
+from executor.startup.checks.memory import Verdict, host_parts_gib, slurm_node_gib
+from executor.startup.checks.preflight import check_nodes, disk_needed_gib, free_disk_gib
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
 

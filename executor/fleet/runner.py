@@ -27,10 +27,10 @@ from executor.fleet.plan import FleetPlan
 from executor.fleet.pool import PoolDriver
 from executor.runtime.assembly import Host
 from executor.runtime.attempt import Parts
-from executor.runtime.store.run_folder import RunFolder
-from executor.runtime.store.run_state import Exit, Phase, RunState, stop_requested
 from executor.runtime.supervisor import Ending
 from executor.startup.plan import RunPlan
+from executor.storage.run_folder import RunFolder
+from executor.storage.run_state import Exit, Phase, RunState, stop_requested
 from executor.system import liveness
 from libra.core.errors import UserError
 from libra.core.ids import EndReason

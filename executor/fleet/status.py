@@ -6,9 +6,9 @@ from pathlib import Path
 
 from executor.fleet.folder import read_pool
 from executor.fleet.plan import PIPELINES
-from executor.runtime.store.checkpoints import version_reached
-from executor.runtime.store.run_folder import CHECKPOINTS, stored_config
-from executor.runtime.store.run_state import RunState
+from executor.storage.checkpoints import version_reached
+from executor.storage.run_folder import CHECKPOINTS, stored_config
+from executor.storage.run_state import RunState
 
 
 @dataclass(frozen=True)

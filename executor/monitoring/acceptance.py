@@ -9,9 +9,9 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-from executor.engines._http.client import EngineMetrics
+from executor.engines.http.client import EngineMetrics
 from libra.config.schema import ExperimentConfig
-from libra.cost.serving._speculation import KEY, step_ratio
+from libra.cost.serving.speculation import KEY, step_ratio
 
 _NOTHING = EngineMetrics(0, 0, 0.0, 0, 0, 0, 0, 0)
 

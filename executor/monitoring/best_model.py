@@ -10,13 +10,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from executor.runtime.store.removal import remove_in_background
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks.environments._serving import write_stop_tokens, write_template_defaults
+from executor.storage.removal import remove_in_background
+from executor.tasks.environments.serving import write_stop_tokens, write_template_defaults
+from executor.tasks.prompts.chat import ChatTokens
 from executor.trainer.client import TrainerClient, weights_folder
 from libra.migrations.run_folder import scored_failures
-from libra.record.derived._evaluations import failures_of
 from libra.record.derived.curves import read_curve
+from libra.record.derived.evaluations import failures_of
 
 _EVALUATION: Final = "evaluation.json"
 

@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from executor.tasks._rewards.weighted_rewards import WeightedRewards
 from executor.tasks.episodes import Episode
+from executor.tasks.rewards.weighted_rewards import WeightedRewards
 
 _ENOUGH_GROUPS: Final = 16
 

@@ -17,7 +17,7 @@ from threading import Thread
 from typing import Any, Final, Protocol
 
 from executor.system.importing import without_torch
-from libra.config._executor.block import LoggingConfig, WandbConfig
+from libra.config.executor.block import LoggingConfig, WandbConfig
 from libra.core.errors import UserError
 
 _UPLOAD_S: Final = 30.0

@@ -14,10 +14,10 @@ from typing import Final
 
 from executor.engines.replica import RealReplica
 from executor.engines.rollout import VllmEngines
-from executor.runtime.results.player import EpisodePlayer
+from executor.monitoring.player import EpisodePlayer
 from executor.tasks.episodes import Episode
 from executor.tasks.outcomes import Cause, Dropped
-from libra.core._asynchrony import after_hold
+from libra.core.asynchrony import after_hold
 from libra.core.events import Event
 from libra.core.ids import ReplicaId, WeightVersion
 

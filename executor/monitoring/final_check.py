@@ -12,8 +12,8 @@ from typing import Any, Final
 import numpy as np
 
 from executor.tasks.episodes import Episode
-from executor.trainer._models.any_family import MAX_PROBE_ERROR
 from executor.trainer.batch import Sample, TrainBatch
+from executor.trainer.models.any_family import MAX_PROBE_ERROR
 from libra.system import atomic
 
 LEAST_KEPT: Final = 0.9

@@ -7,10 +7,10 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
-from executor.runtime.results._final_check import LEAST_KEPT, FinalCheck, kept_samples
-from executor.runtime.store.run_folder import REJECTED
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks.environments._serving import write_stop_tokens, write_template_defaults
+from executor.monitoring.final_check import LEAST_KEPT, FinalCheck, kept_samples
+from executor.storage.run_folder import REJECTED
+from executor.tasks.environments.serving import write_stop_tokens, write_template_defaults
+from executor.tasks.prompts.chat import ChatTokens
 from executor.trainer.client import TrainerClient, weights_folder
 from libra.core.errors import UserError
 

@@ -8,13 +8,13 @@ from typing import Any, Final, cast
 
 from executor.tasks.datasets.files import data_files
 from executor.tasks.datasets.splits import held_out_path, split_notes
-from executor.tasks.environments._oversized import most_characters
 from executor.tasks.environments.base import Environment, Task
+from executor.tasks.environments.oversized import most_characters
 from executor.tasks.environments.registry import BUILT_IN, PLACE, EnvironmentEntry, find_environment
-from libra.config._executor.block import EvaluationConfig
-from libra.config._reading.tree import Document
+from libra.config.executor.block import EvaluationConfig
+from libra.config.reading.tree import Document
 from libra.config.tasks.registry import merged
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 from libra.core.streams import stream
 from libra.migrations.run_folder import Sampling

@@ -5,22 +5,22 @@ import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from executor.engines._attempts import Attempts
-from executor.engines._http.client import EngineClient
+from executor.backend.environment import RealEnvironment
+from executor.backend.outages import Outages
+from executor.backend.referee import Referee, lowest_reward_of
+from executor.engines.attempts import Attempts
 from executor.engines.generating import Interrupted, TurnRunner, kept_part
-from executor.runtime.results.held_out import HeldOut
-from executor.runtime.store.checkpoints import Progress
-from executor.runtime.world.environment import RealEnvironment
-from executor.runtime.world.outages import Outages
-from executor.runtime.world.referee import Referee, lowest_reward_of
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks._rewards.groups import Schedule
-from executor.tasks.environments._lifetime import OpenEpisodes
+from executor.engines.http.client import EngineClient
+from executor.monitoring.held_out import HeldOut
+from executor.storage.checkpoints import Progress
+from executor.tasks.environments.lifetime import OpenEpisodes
 from executor.tasks.environments.mixed import parts_of, source_at
 from executor.tasks.episodes import Episode, EpisodeStore
-from libra.config._executor.block import ExecutorConfig
-from libra.core._error_parts import Key
+from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.rewards.groups import Schedule
+from libra.config.executor.block import ExecutorConfig
 from libra.core.actions import SubmitTurn
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, NO_REPLICA, FailureKind, GroupId, TrajectoryId
 from libra.core.streams import stream

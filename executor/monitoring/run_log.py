@@ -9,30 +9,30 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from executor.runtime.results._final_check import keep_samples
-from executor.runtime.results._scores import scores_of
-from executor.runtime.results.dashboards import Dashboard
-from executor.runtime.results.held_out import HeldOut
-from executor.runtime.results.samples import SampleWriter
-from executor.runtime.world._prompt_digests import count_trained, prompts_by_group
-from executor.tasks._prompts.chat import ChatTokens
+from executor.backend.prompt_digests import count_trained, prompts_by_group
+from executor.monitoring.dashboards import Dashboard
+from executor.monitoring.final_check import keep_samples
+from executor.monitoring.held_out import HeldOut
+from executor.monitoring.samples import SampleWriter
+from executor.monitoring.scores import scores_of
 from executor.tasks.episodes import Episode, mean_values, truncated_fraction
 from executor.tasks.outcomes import Penalized
-from libra.config._executor.block import ExecutorConfig
-from libra.config.resolved import hash_tree
-from libra.core._endings import Ending
+from executor.tasks.prompts.chat import ChatTokens
+from libra.config.executor.block import ExecutorConfig
+from libra.core.endings import Ending
+from libra.job.resolved import hash_tree
 from libra.migrations.run_folder import changed_weights
-from libra.record.derived._agent_calls import describe_agent_calls
-from libra.record.derived._endings import unusual_endings
-from libra.record.derived._evaluations import (
+from libra.record.derived.agent_calls import describe_agent_calls
+from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
+from libra.record.derived.endings import unusual_endings
+from libra.record.derived.evaluations import (
     OTHER_CURVES,
     curve_of,
     describe_sources,
     failures_of,
     last_curve,
 )
-from libra.record.derived._excluded_episodes import left_out_of
-from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
+from libra.record.derived.excluded_episodes import left_out_of
 from libra.system import atomic
 
 

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.episodes import Episode
-from libra.config._executor.block import LoggingConfig
-from libra.system._secrets.removing import without_secrets
+from executor.tasks.prompts.chat import ChatTokens
+from libra.config.executor.block import LoggingConfig
+from libra.system.secrets.removing import without_secrets
 
 
 class SampleWriter:

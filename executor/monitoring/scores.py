@@ -5,10 +5,10 @@ from collections.abc import Callable, Hashable, Sequence
 from statistics import fmean, stdev
 from typing import Any
 
-from executor.tasks.environments._data_source import source_of
+from executor.tasks.environments.data_source import source_of
 from executor.tasks.episodes import Episode
 from executor.tasks.outcomes import Penalized
-from libra.record._summary.sources import UNNAMED
+from libra.record.summary.sources import UNNAMED
 
 
 def scores_of(episodes: Sequence[Episode], lowest_reward: float) -> dict[str, Any]:

@@ -28,16 +28,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
-from executor.runtime.store.run_folder import RunFolder
+from executor.storage.run_folder import RunFolder
 from executor.system.clock import SystemClock
-from libra.config.resolved import Resolved
-from libra.config.router_files import SharedLoadSettings, shared_load_settings
 from libra.core import events as ev
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 from libra.core.ports import Emit
 from libra.core.views import ClusterView
+from libra.job.resolved import Resolved
+from libra.job.router_files import SharedLoadSettings, shared_load_settings
 from libra.system import atomic
 from libra.system.locks import take_lock
 

@@ -9,7 +9,7 @@ from libra.core import events as ev
 from libra.core.actions import DropTrajectory
 from libra.core.ids import DropReason
 from libra.core.step import Step
-from libra.record.derived._endings import limits_warning
+from libra.record.derived.endings import limits_warning
 
 _FAILURES: Final = (DropReason.ENVIRONMENT_FAILED, DropReason.START_FAILED)
 

@@ -13,47 +13,43 @@ from typing import Any, TextIO
 
 import aiohttp
 
+from executor.backend.environment import RealEnvironment
+from executor.backend.learning_signal import SolvedTask
+from executor.backend.mixed_environment import MixedEnvironment
+from executor.backend.outages import OutageError, Outages
+from executor.backend.planner import RealPlanner
+from executor.backend.prompt_digests import mixed_groups_warning
+from executor.backend.referee import Referee
+from executor.backend.saving import Saver
+from executor.backend.source import TaskSource, task_columns
+from executor.backend.trainer import RealTrainer, Resizer, StepLog, TrainerHooks
+from executor.backend.weights import Probe, PublishedWeights
 from executor.engines.launch import VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
-from executor.runtime._policy_state import restore_policies
-from executor.runtime._prediction.stages import TrainStep
-from executor.runtime._prediction.watch import PredictionWatch, groups_of
-from executor.runtime._retries import Retries
-from executor.runtime._task_order import task_order
-from executor.runtime._warnings import keep_warning
+from executor.monitoring.acceptance import AcceptanceWatch
+from executor.monitoring.best_model import BestModel
+from executor.monitoring.constant_rewards import ConstantRewards
+from executor.monitoring.copied_samples import CopiedSamples
+from executor.monitoring.dashboards import Dashboard
+from executor.monitoring.evaluation import Evaluator
+from executor.monitoring.final_model import FINAL, write_final_model
+from executor.monitoring.held_out import HeldOut
+from executor.monitoring.logprob_gap import GapWatch
+from executor.monitoring.player import EpisodePlayer
+from executor.monitoring.prediction.stages import TrainStep
+from executor.monitoring.prediction.watch import PredictionWatch, groups_of
+from executor.monitoring.run_log import RunLog
+from executor.monitoring.shared_load import LoadFiles, SharedLoad, settings_of
+from executor.monitoring.tally import RolloutTally
 from executor.runtime.driver import ExecutorDriver
-from executor.runtime.giving_up import GivingUp, nothing_trained
 from executor.runtime.heap import release_free_pages
-from executor.runtime.results._acceptance import AcceptanceWatch
-from executor.runtime.results._best_model import BestModel
-from executor.runtime.results._constant_rewards import ConstantRewards
-from executor.runtime.results._copied_samples import CopiedSamples
-from executor.runtime.results._logprob_gap import GapWatch
-from executor.runtime.results.dashboards import Dashboard
-from executor.runtime.results.evaluation import Evaluator
-from executor.runtime.results.final_model import FINAL, write_final_model
-from executor.runtime.results.held_out import HeldOut
-from executor.runtime.results.player import EpisodePlayer
-from executor.runtime.results.run_log import RunLog
-from executor.runtime.results.tally import RolloutTally
-from executor.runtime.shared_load import LoadFiles, SharedLoad, settings_of
+from executor.runtime.policy_state import restore_policies
+from executor.runtime.retries import Retries
+from executor.runtime.run_warnings import keep_warning
+from executor.runtime.stall_detection import GivingUp, nothing_trained
 from executor.runtime.status import Status
-from executor.runtime.store.checkpoints import Checkpoints, Progress
-from executor.runtime.store.journal import JournaledRecord
-from executor.runtime.store.removal import remove_in_background
-from executor.runtime.store.run_folder import CHECKPOINTS, RunFolder
-from executor.runtime.world._prompt_digests import mixed_groups_warning
-from executor.runtime.world.environment import RealEnvironment
-from executor.runtime.world.learning_signal import SolvedTask
-from executor.runtime.world.mixed_environment import MixedEnvironment
-from executor.runtime.world.outages import OutageError, Outages
-from executor.runtime.world.planner import RealPlanner
-from executor.runtime.world.referee import Referee
-from executor.runtime.world.saving import Saver
-from executor.runtime.world.source import TaskSource, task_columns
-from executor.runtime.world.trainer import RealTrainer, Resizer, StepLog, TrainerHooks
-from executor.runtime.world.weights import Probe, PublishedWeights
+from executor.runtime.task_order import task_order
 from executor.sharing.lending.engines import WarmEngines
 from executor.sharing.lending.loans import LoanHooks, Loans
 from executor.sharing.lending.workers import WorkerLauncher
@@ -62,28 +58,29 @@ from executor.sharing.swap.history import PlanHistory
 from executor.sharing.swap.last_engine import bring_one_up
 from executor.sharing.swap.restart import RestartHooks, Restarts
 from executor.sharing.swap.trainer import LaunchedTrainer
-from executor.startup._backend import described_backend
+from executor.startup.backend import described_backend
 from executor.startup.launching import empty_kv_folder, engine_launcher
 from executor.startup.plan import RunPlan, train_layout
-from executor.system import _progress
-from executor.system._awaiting import unless_set
+from executor.storage.checkpoints import Checkpoints, Progress
+from executor.storage.journal import JournaledRecord
+from executor.storage.removal import remove_in_background
+from executor.storage.run_folder import CHECKPOINTS, RunFolder
+from executor.system import progress as progress_module
+from executor.system.awaiting import unless_set
 from executor.system.clock import WallClock, WallClockPort
 from executor.system.launchers.base import Launcher
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks._rewards.groups import Schedule
-from executor.tasks._rewards.weighted_rewards import rewards_of
-from executor.tasks.environments._data_source import data_source_of
-from executor.tasks.environments._hosting import LeavesOutNodes, UsesNodes
-from executor.tasks.environments._lifetime import OpenEpisodes
-from executor.tasks.environments._serving import serving_notes
+from executor.tasks.environments.data_source import data_source_of
+from executor.tasks.environments.hosting import LeavesOutNodes, UsesNodes
+from executor.tasks.environments.lifetime import OpenEpisodes
 from executor.tasks.environments.mixed import parts_of
+from executor.tasks.environments.serving import serving_notes
 from executor.tasks.episodes import Episode, EpisodeStore
-from executor.trainer._models.any_family import probe_tokens
+from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.rewards.groups import Schedule
+from executor.tasks.rewards.weighted_rewards import rewards_of
 from executor.trainer.client import TrainerLost
-from libra.config._runnable.fp8 import fp8_keys
-from libra.config.policies._start_ahead import ahead_limits, evaluation_limit
+from executor.trainer.models.any_family import probe_tokens
 from libra.core import events as ev
-from libra.core._livelock import ProgressWatch
 from libra.core.actions import (
     AbortTurn,
     LoadWeights,
@@ -95,18 +92,21 @@ from libra.core.actions import (
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, TrajectoryId, WeightVersion
 from libra.core.invariants import InvariantViolation
+from libra.core.livelock import ProgressWatch
 from libra.core.ports import Ports
 from libra.core.state import GONE
 from libra.core.step import Step
 from libra.cost.colocation import share_beside_trainer
-from libra.policies._state import STATE_FILE, save_states
+from libra.job.policies.start_ahead import ahead_limits, evaluation_limit
+from libra.job.runnable.fp8 import fp8_keys
 from libra.policies.reachability import check_reachable
-from libra.record.derived._learning import has_fixed_lengths
+from libra.policies.state import STATE_FILE, save_states
 from libra.record.derived.curves import read_curve
-from libra.record.evidence import GIVEN_FILE, RunEvidence
+from libra.record.derived.learning import has_fixed_lengths
 from libra.record.manifest import HostInfo, RunInfo
-from libra.system._usercode.reads import watching_reads
-from libra.workloads._mixing.rule import exhausted_sources
+from libra.record.trajectory_history import GIVEN_FILE, RunEvidence
+from libra.usercode.reads import watching_reads
+from libra.workloads.mixing.rule import exhausted_sources
 
 _REPLICA_GONE_KINDS = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)
 """The ways in which a weight load can end without counting as a failed weight sync: its replica was lost, or
@@ -146,7 +146,7 @@ class Host:
 class RealWorld:
     """The backend that connects the controller to real engines, trainer and environment.
 
-    `executor.fleet.world` extends it for runs that share GPUs.
+    `executor.fleet.backend` extends it for runs that share GPUs.
 
     Attributes:
         start_s: The startup time of the engines and trainer.
@@ -286,7 +286,7 @@ class RealWorld:
             remove_in_background(probe.adapter[0])
         if self._evaluator:
             replicas = [replica.replica_id for replica in self._plan.replicas]
-            with _progress.stage("evaluation", f"evaluating step {start_version}"):
+            with progress_module.stage("evaluation", f"evaluating step {start_version}"):
                 await self.driver.run_aside(self._evaluator.start(replicas, start_version))
         self.start_s = self.clock.now_s()
 
@@ -477,7 +477,7 @@ class RealWorld:
         for each in view.trajectories.values():
             if each.place is Place.GENERATING:
                 self.engines.abort(AbortTurn(each.trajectory_id, each.submit_id, "the run is over"))
-        with _progress.stage("trainer", "writing the final model"):
+        with progress_module.stage("trainer", "writing the final model"):
             root, lora, dtype = self._folder.root, bool(self._plan.trainer.lora), self._plan.trainer.dtype
             checked = await write_final_model(
                 self._trainer, version, root, lora, tokens=self._tokens, dtype=dtype
@@ -501,7 +501,7 @@ class RealWorld:
     async def _evaluate_last(self, evaluator: Evaluator, version: int) -> bool:
         if self._history is not None:
             await bring_one_up(self.engines)
-        with _progress.stage("evaluation", f"evaluating step {version}"):
+        with progress_module.stage("evaluation", f"evaluating step {version}"):
             return await evaluator.finish(list(self.controller.view.replicas), version)
 
     def _prepare_policies(self) -> None:
@@ -677,7 +677,7 @@ class RealWorld:
         """
         if self._evaluator:
             self._evaluator.note_wanted()
-            with _progress.stage("evaluation", "holding up the next train step"):
+            with progress_module.stage("evaluation", "holding up the next train step"):
                 await self._evaluator.wait()
         self._checkpoints.heard.clear()
         await self.saver.after_step()

@@ -12,19 +12,19 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from executor.runtime._resources import cores_and_memory, gpus
-from executor.runtime.store.run_state import Exit, RunState
-from executor.startup._submission_copies import submitted_folder
+from executor.runtime.resources import cores_and_memory, gpus
 from executor.startup.plan import RunPlan
+from executor.startup.submission_copies import submitted_folder
+from executor.storage.run_state import Exit, RunState
 from libra.config.schema import ClusterConfig
-from libra.core._error_parts import ANOTHER_OUT, OUT, Option
+from libra.core.error_parts import ANOTHER_OUT, OUT, Option
 from libra.core.errors import UserError
-from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import commands, script
-from libra.system.slurm._clusters import stored_cluster
-from libra.system.slurm._options import for_sbatch
+from libra.system.slurm.clusters import stored_cluster
 from libra.system.slurm.config import SlurmConfig
 from libra.system.slurm.jobs import Job, find_job, job_on
+from libra.system.slurm.options import for_sbatch
+from libra.usercode.shadowing import module_command
 
 ERROR_FILE = "error.pickle"
 """The name of the file to which the Slurm job of `check --submit` writes its error."""

@@ -1,6 +1,6 @@
 """Detection of changed inputs when a run resumes, so that no metric silently changes its meaning.
 
-`executor.runtime.store.run_folder` rejects most changed config keys. This module rejects a different initial
+`executor.storage.run_folder` rejects most changed config keys. This module rejects a different initial
 model or prompts. It stores a warning for permitted changes that affect rewards, loss or learning rate.
 
 If the evaluation's tasks or settings change, later results form a new curve (a series of comparable scores).
@@ -15,31 +15,31 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from executor.runtime._digests import code_of, environment_code, environment_files, model_files, task_details
-from executor.runtime._files_read import changed_files
-from executor.runtime.store.checkpoints import check_readable, version_reached
-from executor.runtime.store.run_folder import (
+from executor.backend.source import fingerprint
+from executor.runtime.digests import code_of, environment_code, environment_files, model_files, task_details
+from executor.runtime.files_read import changed_files
+from executor.startup.plan import RunPlan
+from executor.startup.start_adapter import start_folder
+from executor.storage.checkpoints import check_readable, version_reached
+from executor.storage.run_folder import (
     CHECKPOINTS,
     RunFolder,
     read_run_file,
     with_new_defaults,
 )
-from executor.runtime.world.source import fingerprint
-from executor.startup._start_adapter import start_folder
-from executor.startup.plan import RunPlan
-from executor.tasks._rewards.weighted_rewards import rewards_of
 from executor.tasks.environments.mixed import parts_of
 from executor.tasks.environments.registry import BUILT_IN, EnvironmentEntry, find_environment, loaded_digest
-from executor.trainer._models.base_model import base_digest
+from executor.tasks.rewards.weighted_rewards import rewards_of
 from executor.trainer.checkpoint_facts import MODEL_FILES
-from libra.config.resolved import hash_tree
-from libra.core._error_parts import ANOTHER_OUT
+from executor.trainer.models.base_model import base_digest
+from libra.core.error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
+from libra.job.resolved import hash_tree
 from libra.migrations.hashes import differs, is_comparable
 from libra.migrations.run_folder import EARLIER_CONFIG, sampling_of
-from libra.record.derived._evaluations import curve_of
 from libra.record.derived.curves import EVAL_FILE, read_curve
-from libra.system._usercode.snapshot import PYTHON
+from libra.record.derived.evaluations import curve_of
+from libra.usercode.snapshot import PYTHON
 from libra.workloads.mix import under_source
 
 _ENVIRONMENT: Final = "workload.environment."

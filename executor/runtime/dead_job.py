@@ -5,9 +5,9 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from executor.runtime.store.run_state import RunState
+from executor.storage.run_state import RunState
 from executor.system.launchers.local import last_lines
-from libra.core._error_parts import OUT
+from libra.core.error_parts import OUT
 from libra.core.errors import Text, UserError
 from libra.system.slurm.jobs import Job
 

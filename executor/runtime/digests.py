@@ -15,8 +15,8 @@ import numpy as np
 from executor.tasks.environments.base import Environment, Task
 from executor.tasks.environments.playback import Playback
 from executor.tasks.environments.registry import BUILT_IN
-from executor.trainer._models.shape import TOKENIZER_PREFIXES, small_files
-from libra.system._usercode.sources import source_digests as code_of
+from executor.trainer.models.shape import TOKENIZER_PREFIXES, small_files
+from libra.usercode.sources import source_digests as code_of
 from libra.workloads.table import AGENT_COLUMNS
 
 Digests = dict[str, str | None]

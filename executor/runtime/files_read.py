@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from executor.runtime.store.run_folder import RUN_FILE, write_json
-from libra.system._usercode.reads import digest_of
+from executor.storage.run_folder import RUN_FILE, write_json
+from libra.usercode.reads import digest_of
 
 _KEY: Final = "files_read"
 

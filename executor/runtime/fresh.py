@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from executor.runtime.store.run_folder import RUN_FILE, deleted_by_fresh
-from executor.startup._submission_copies import user_code_files
 from executor.startup.plan import RunPlan
-from libra.config._inputs import named_files, refuse_to_delete
-from libra.system._usercode.submitted import settings_read
+from executor.startup.submission_copies import user_code_files
+from executor.storage.run_folder import RUN_FILE, deleted_by_fresh
+from libra.config.inputs import named_files, refuse_to_delete
+from libra.usercode.submitted import settings_read
 
 
 def check_fresh(plans: Sequence[RunPlan], roots: Iterable[Path]) -> None:

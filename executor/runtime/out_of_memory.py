@@ -4,16 +4,16 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from executor.runtime.store.run_folder import RunFolder
-from executor.startup._checks.memory import check_host_memory, engine_gib_in_a_step
+from executor.startup.checks.memory import check_host_memory, engine_gib_in_a_step
 from executor.startup.plan import RunPlan, train_layout
 from executor.startup.planning import real_solver
 from executor.startup.trainer import plan_trainer
-from libra.config._deriving.memory import leanest_settings
-from libra.config._loading.aliases import shown
-from libra.config._reading.origin import SET
-from libra.config.choices import EVERY_KIND, OUT_OF_MEMORY, is_left_to_plan, recorded_choices
+from executor.storage.run_folder import RunFolder
+from libra.config.reading.origin import SET
 from libra.core.errors import UserError
+from libra.job.choices import EVERY_KIND, OUT_OF_MEMORY, is_left_to_plan, recorded_choices
+from libra.job.deriving.memory import leanest_settings
+from libra.job.loading.aliases import shown
 
 
 class MemoryFallback:

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from libra.config.resolved import Resolved
 from libra.controller import Controller
-from libra.policies._state import STATE_FILE, has_state_dict, load_states, save_states
+from libra.job.resolved import Resolved
+from libra.policies.state import STATE_FILE, has_state_dict, load_states, save_states
 
 
 def restore_policies(

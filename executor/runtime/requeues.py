@@ -4,8 +4,8 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
-from executor.runtime.store.checkpoints import version_reached
-from executor.runtime.store.run_folder import CHECKPOINTS, write_json
+from executor.storage.checkpoints import version_reached
+from executor.storage.run_folder import CHECKPOINTS, write_json
 
 
 def requeues_without_progress(root: Path, job_id: str, num_requeues: int) -> int:

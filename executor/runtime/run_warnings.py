@@ -6,8 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from libra.system._secrets.removing import without_secrets
 from libra.system.attempts import RUN_FILE
+from libra.system.secrets.removing import without_secrets
 
 _FILE: Final = "logs/warnings.log"
 _PREFIX: Final = "warning: "

@@ -2,14 +2,14 @@
 
 The dataset repeats, so such a run would never end. The user must fix the cause, such as prompts that no
 engine accepts. The recovery policy limits the rate of environment failures instead, and
-`libra.core._livelock` detects endless skipping or requeuing of prompts.
+`libra.core.livelock` detects endless skipping or requeuing of prompts.
 """
 
 from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from executor.runtime._retries import is_batch_timeout
+from executor.runtime.retries import is_batch_timeout
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory
 from libra.core.ids import DropReason

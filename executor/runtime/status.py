@@ -11,17 +11,17 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, TextIO
 
-from executor.runtime.world.trainer import StepLog
-from executor.system import _progress
+from executor.backend.trainer import StepLog
+from executor.system import progress
 from libra.core import events as ev
-from libra.core._endings import Ending
 from libra.core.actions import DropTrajectory, SubmitTurn
+from libra.core.endings import Ending
 from libra.core.ids import DropReason, Place
 from libra.core.state import GONE
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.record.derived._endings import CUT_OFF_REMEDY, limits_warning
-from libra.record.derived._learning import describe_step, duration, is_cut_off
+from libra.record.derived.endings import CUT_OFF_REMEDY, limits_warning
+from libra.record.derived.learning import describe_step, duration, is_cut_off
 
 _PERIOD_S: Final = 1.0
 _ETA_WINDOW_STEPS: Final = 20
@@ -135,7 +135,7 @@ class Status:
         self.on_line(text)
         self._clear()
         print(text, file=self._out, flush=True)
-        _progress.printed()
+        progress.printed()
 
     def line(self, now_s: float) -> str:
         """Return the status line: step, reward, throughput, queue lengths and engine loads."""
@@ -189,7 +189,7 @@ class Status:
         self._out.write("\r" + text.ljust(self._width))
         self._width = len(text)
         self._out.flush()
-        _progress.printed()
+        progress.printed()
 
     def _clear(self) -> None:
         if self._terminal and self._width:

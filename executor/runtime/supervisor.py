@@ -26,17 +26,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from executor.runtime._warnings import is_warning
 from executor.runtime.assembly import Outcome, RealWorld
-from executor.runtime.store.checkpoints import version_reached
-from executor.runtime.store.run_folder import CHECKPOINTS
-from executor.runtime.store.run_state import GOES_ON, Exit, Phase, RunState, stop_requested
-from executor.runtime.store.save_timer import REQUEUE_S
+from executor.runtime.run_warnings import is_warning
 from executor.runtime.time_limit import TimeLimit
-from executor.system import _progress, liveness
+from executor.storage.checkpoints import version_reached
+from executor.storage.run_folder import CHECKPOINTS
+from executor.storage.run_state import GOES_ON, Exit, Phase, RunState, stop_requested
+from executor.storage.save_timer import REQUEUE_S
+from executor.system import liveness, progress
 from executor.system.launchers.base import Launcher, NodeLost
-from executor.trainer._memory_errors import says_out_of_memory
 from executor.trainer.client import TrainerLost
+from executor.trainer.memory_errors import says_out_of_memory
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
@@ -130,7 +130,7 @@ class Supervisor:
         self._interrupted = self._is_preempted = False
         self._launch_s: float | None = None
         self._start_s = 0.0
-        self._reporter: _progress.Reporter | None = None
+        self._reporter: progress.Reporter | None = None
         self._furthest_step = self._num_restarts = 0
 
     def report(self, trouble: str) -> None:
@@ -156,7 +156,7 @@ class Supervisor:
                 change.
         """
         self.state, self._save_memory = state, save_memory
-        with _progress.reporting(self._show, logs=self._root / "logs") as self._reporter:
+        with progress.reporting(self._show, logs=self._root / "logs") as self._reporter:
             return await self._run(attempt, launcher, state)
 
     def _show(self, text: str) -> None:

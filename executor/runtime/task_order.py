@@ -1,10 +1,10 @@
 """Builds the order in which a run takes its tasks."""
 
-from executor.runtime.store.checkpoints import Progress
-from executor.runtime.world.source import MixOrder, TaskOrder
+from executor.backend.source import MixOrder, TaskOrder
 from executor.startup.plan import RunPlan
-from libra.config._workload import mixer_of
+from executor.storage.checkpoints import Progress
 from libra.core.views import ClusterView
+from libra.job.workload import mixer_of
 from libra.workloads.mix import source_seed
 
 

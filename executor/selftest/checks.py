@@ -9,14 +9,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from executor._selftest import hosts, runs
-from executor._selftest.model import write_tiny_model
-from executor._selftest.report import CACHES, LINKS, LOGS, Row
-from executor._selftest.site import MODEL, Site
-from executor.runtime.store.run_state import RunState
-from executor.startup._checks.memory import Verdict
-from libra.config._sources.env_table import VARIABLES
+from executor.selftest import hosts, runs
+from executor.selftest.model import write_tiny_model
+from executor.selftest.report import CACHES, LINKS, LOGS, Row
+from executor.selftest.site import MODEL, Site
+from executor.startup.checks.memory import Verdict
+from executor.storage.run_state import RunState
 from libra.core.errors import UserError, file_system_error
+from libra.job.sources.env_table import VARIABLES
 
 
 class Check(NamedTuple):

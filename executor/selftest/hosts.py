@@ -15,25 +15,25 @@ from typing import Any, Final
 
 import yaml
 
-from executor._selftest import facts, links, probe
-from executor._selftest.report import COSTS, LINKS
-from executor._selftest.site import MODEL, Site
-from executor.startup._checks.memory import Verdict
-from executor.startup._checks.mounts import mount_of
-from executor.startup._checks.preflight import (
+from executor.selftest import facts, links, probe
+from executor.selftest.report import COSTS, LINKS
+from executor.selftest.site import MODEL, Site
+from executor.startup.checks.memory import Verdict
+from executor.startup.checks.mounts import mount_of
+from executor.startup.checks.preflight import (
     check_collective,
     check_gpus,
     check_kernels,
     check_links,
     free_disk_gib,
 )
-from executor.startup._checks.site import check_mounts
+from executor.startup.checks.site import check_mounts
 from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan
-from executor.system._awaiting import await_all
-from executor.system.launchers._containers import uses_container
+from executor.system.awaiting import await_all
 from executor.system.launchers.base import Launcher, Node, Program, import_path, last_words
-from libra.core._error_parts import ANOTHER_OUT, OUT
+from executor.system.launchers.containers import uses_container
+from libra.core.error_parts import ANOTHER_OUT, OUT
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
 from libra.system import atomic

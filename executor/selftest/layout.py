@@ -3,9 +3,9 @@
 from dataclasses import asdict
 from typing import Any, NamedTuple
 
-from libra.config._reading.tree import Document
-from libra.config.resolve import REAL_RUN, resolve
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
+from libra.job.resolve import REAL_RUN, resolve
 
 
 class Layout(NamedTuple):

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from libra.core.errors import UserError
-from libra.system._usercode.shadowing import module_command
+from libra.usercode.shadowing import module_command
 
 _MODEL_S: Final = 300.0
 

@@ -1,6 +1,6 @@
 """A script that tests writes, reads and locks on the shared file system from one node.
 
-Run it as `python -m executor._selftest.probe {write,read,lock} PATH [TEXT]`.
+Run it as `python -m executor.selftest.probe {write,read,lock} PATH [TEXT]`.
 """
 
 import sys

@@ -15,10 +15,10 @@ from typing import Any, Final, cast
 
 import yaml
 
-from libra.config._reading.tree import Document
+from libra.config.reading.tree import Document
 from libra.config.unchecked import value_at
-from libra.system._secrets.finding import SHORTEST_SECRET, is_distinctive
-from libra.system._secrets.removing import REMOVED, secrets_in, without_secrets
+from libra.system.secrets.finding import SHORTEST_SECRET, is_distinctive
+from libra.system.secrets.removing import REMOVED, secrets_in, without_secrets
 
 JOB_BEGINS: Final = "the checks begin"
 """The self-test's first line in the Slurm job's log. Everything before it is prologue output."""

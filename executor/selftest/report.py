@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from executor._selftest.redacting import Redactor
-from executor._selftest.site import Site
-from executor.runtime.store.run_folder import SOURCES
+from executor.selftest.redacting import Redactor
+from executor.selftest.site import Site
+from executor.storage.run_folder import SOURCES
 from libra.record.host import git_state
 from libra.record.manifest import package_versions
 from libra.system import atomic

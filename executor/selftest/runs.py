@@ -15,18 +15,18 @@ from typing import Any, Final
 import numpy as np
 import yaml
 
-from executor._selftest.model import write_tiny_model
-from executor._selftest.site import JOIN_TIMEOUT, KV_CACHE, Site
-from executor.runtime.store.plan_file import PlanFile
-from executor.runtime.store.run_state import Exit, RunState, request_stop
-from executor.startup._checks.memory import Verdict
+from executor.selftest.model import write_tiny_model
+from executor.selftest.site import JOIN_TIMEOUT, KV_CACHE, Site
+from executor.startup.checks.memory import Verdict
+from executor.storage.plan_file import PlanFile
+from executor.storage.run_state import Exit, RunState, request_stop
 from executor.system.launchers.local import ManagedProcess, last_lines
 from libra.core.errors import UserError
 from libra.record.derived.curves import STEPS_FILE, read_curve
 from libra.record.reader import Run
-from libra.record.results._attempts import last_attempt
+from libra.results.attempts import last_attempt
 from libra.system import atomic
-from libra.system._usercode.shadowing import module_command
+from libra.usercode.shadowing import module_command
 
 MAX_LOGPROB_DIFF: Final = 0.05
 """The limit on a step's mean log-prob difference between engine and trainer. The runs are on-policy, so only

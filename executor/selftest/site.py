@@ -9,18 +9,18 @@ from typing import Any, Final, cast
 
 import yaml
 
-from executor._selftest.layout import Layout, layout_of
+from executor.selftest.layout import Layout, layout_of
 from executor.startup.plan import RunPlan, make_plan
-from executor.system.launchers._containers import uses_container
-from libra.config._launchers import abilities_of
-from libra.config._reading.tree import Document
-from libra.config._runnable.vllm import flag_name
-from libra.config._sources.env import apply_settings
+from executor.system.launchers.containers import uses_container
 from libra.config.document import apply_overrides, load_document, locate_files, mapping_document
-from libra.config.resolve import REAL_RUN, resolve
+from libra.config.launchers import abilities_of
+from libra.config.reading.tree import Document
 from libra.config.this_machine import find_gpus, hardware_of
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
+from libra.job.resolve import REAL_RUN, resolve
+from libra.job.runnable.vllm import flag_name
+from libra.job.sources.env import apply_settings
 from libra.system import atomic
 
 EXPERIMENT: Final = "selftest.yaml"

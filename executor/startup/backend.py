@@ -2,20 +2,20 @@
 
 from pathlib import Path
 
-from executor.engines.vllm_plugins._adapter import adapter_flags
-from executor.runtime.store.run_folder import CHECKPOINTS
-from executor.trainer._models.shape import ModelShape, shape_from
-from executor.trainer._resuming import check_resumable
-from libra.config._executor.engines import EnginesConfig
-from libra.config._executor.trainer import TrainerConfig
-from libra.config._runnable.vllm import Installed
-from libra.config.choices import EVERY_KIND
-from libra.config.resolved import Resolved
+from executor.engines.vllm_plugins.adapter import adapter_flags
+from executor.storage.run_folder import CHECKPOINTS
+from executor.trainer.models.shape import ModelShape, shape_from
+from executor.trainer.resuming import check_resumable
+from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.trainer import TrainerConfig
 from libra.config.unchecked import origin_at
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
-from libra.cost._lora import target_names
+from libra.cost.lora import target_names
 from libra.cost.model_config import ModelConfig
+from libra.job.choices import EVERY_KIND
+from libra.job.resolved import Resolved
+from libra.job.runnable.vllm import Installed
 
 
 def with_backend_for(resolved: Resolved, folder: Path) -> Resolved:

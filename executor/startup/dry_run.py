@@ -5,16 +5,16 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Final, cast
 
-from executor.runtime.results.held_out import Splits
+from executor.monitoring.held_out import Splits
 from executor.startup.model_source import ModelSource
 from executor.startup.tasks import Tasks, by_source, find_tasks, mixed_tasks
 from executor.tasks.environments.base import Environment, TurnRules
-from executor.trainer._models.shape import ModelShape, layered_shape, shape_from, shape_with
-from libra.config._executor.block import ExecutorConfig
-from libra.config._runnable.trainer import check_trainable
-from libra.config.resolved import Resolved
+from executor.trainer.models.shape import ModelShape, layered_shape, shape_from, shape_with
+from libra.config.executor.block import ExecutorConfig
 from libra.cost.hardware import Model, catalogue_name_of_hub_id, find_model
 from libra.cost.model_config import ModelConfig, is_hub_id
+from libra.job.resolved import Resolved
+from libra.job.runnable.trainer import check_trainable
 from libra.workloads.environment import EnvironmentWorkload
 
 _KEY: Final = "executor.model_path"

@@ -10,11 +10,11 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 
-from executor.runtime.store.run_folder import HUB_CACHE
-from executor.startup._checks.mounts import mount_of
+from executor.startup.checks.mounts import mount_of
 from executor.startup.plan import RunPlan
-from executor.trainer._models.shape import shard_names, small_files
-from libra.config._models.hub_config import cached_snapshot, looking_first_in
+from executor.storage.run_folder import HUB_CACHE
+from executor.trainer.models.shape import shard_names, small_files
+from libra.config.models.hub_config import cached_snapshot, looking_first_in
 from libra.cost.model_config import is_hub_id
 from libra.system import atomic
 

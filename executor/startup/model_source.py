@@ -15,19 +15,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from executor.trainer._models.shape import (
+from executor.trainer.checkpoint_facts import read_facts
+from executor.trainer.models.shape import (
     ModelShape,
     is_small_file,
     read_shape,
     shape_from,
     shard_names,
 )
-from executor.trainer.checkpoint_facts import read_facts
-from libra.config._loading.adapter import ADAPTER_CONFIG
-from libra.config._models.hub_config import cached_snapshot
+from libra.config.models.hub_config import cached_snapshot
 from libra.core.errors import UserError
 from libra.cost.model_config import ModelConfig, is_hub_id
-from libra.system._hub_retries import passing_refusal, retried
+from libra.job.loading.adapter import ADAPTER_CONFIG
+from libra.system.hub_retries import passing_refusal, retried
 
 TOKENIZER_FILES: Final = ("tokenizer.json", "vocab.json", "tokenizer.model")
 """The tokenizer file names, at least one of which must be in a model folder."""

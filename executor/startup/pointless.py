@@ -6,9 +6,9 @@ A resumed run keeps the settings that it began with.
 from typing import Final
 
 from executor.system.launchers.steps import is_withheld
-from libra.config._executor.trainer import TrainerConfig
-from libra.config.resolved import Resolved
+from libra.config.executor.trainer import TrainerConfig
 from libra.core.errors import UserError
+from libra.job.resolved import Resolved
 
 _VISIBLE_LR: Final = 1e-3
 """The lowest learning rate at which one Adam step changes any bfloat16 weight below 0.5."""

@@ -6,11 +6,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from executor.runtime._roots import default_root
-from executor.tasks.tools._private import DATA, hide
-from libra.config._reading.origin import typed
-from libra.config._reading.tree import Document
-from libra.system._cache_folder import cache_folder
+from executor.storage.roots import default_root
+from executor.tasks.tools.private import DATA, hide
+from libra.config.reading.origin import typed
+from libra.config.reading.tree import Document
+from libra.system.cache_folder import cache_folder
 
 _CACHE_VARIABLES: Final = (
     "HF_HOME",

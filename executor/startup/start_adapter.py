@@ -5,20 +5,20 @@ import tempfile
 from pathlib import Path
 
 from executor.startup.model_source import TOKENIZER_FILES, ModelSource
-from executor.tasks._prompts.chat import ChatTokens
-from executor.trainer._models.any_family import weights_digest
-from executor.trainer._models.shape import (
+from executor.tasks.prompts.chat import ChatTokens
+from executor.trainer.models.any_family import weights_digest
+from executor.trainer.models.shape import (
     TOKENIZER_PREFIXES,
     ModelShape,
     check_vocabulary,
     checked_headers,
     refuse_adapter,
 )
-from libra.config._loading.adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, matrix_key, read_adapter
-from libra.config._models.hub_config import cached_snapshot
+from libra.config.models.hub_config import cached_snapshot
 from libra.core.errors import UserError
-from libra.cost._lora import LoraConfig, target_names
+from libra.cost.lora import LoraConfig, target_names
 from libra.cost.model_config import is_hub_id
+from libra.job.loading.adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, matrix_key, read_adapter
 
 
 def check_adapter(lora: LoraConfig | None, source: ModelSource, shape: ModelShape) -> None:

@@ -1,6 +1,6 @@
 """Copies a job's config files and user code at submission, so that later edits do not affect the job.
 
-The job reads the copies through `libra.system._usercode.submitted`.
+The job reads the copies through `libra.usercode.submitted`.
 """
 
 import shutil
@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from executor.startup.plan import RunPlan
-from libra.config._reading.tree import KeyPath
+from libra.config.reading.tree import KeyPath
 from libra.system import atomic
-from libra.system._usercode.loading import is_file
-from libra.system._usercode.snapshot import SUFFIX, texts_in
-from libra.system._usercode.sources import files_behind
-from libra.system._usercode.submitted import copy_of, settings_read
+from libra.usercode.loading import is_file
+from libra.usercode.snapshot import SUFFIX, texts_in
+from libra.usercode.sources import files_behind
+from libra.usercode.submitted import copy_of, settings_read
 
 
 def submitted_folder(root: Path) -> Path:

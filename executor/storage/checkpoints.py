@@ -17,11 +17,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from executor.runtime.store.removal import remove_in_background
-from executor.system import _progress
+from executor.storage.removal import remove_in_background
+from executor.system import progress as progress_module
 from executor.trainer.checkpoint_facts import read_facts
 from libra.core.errors import UserError
-from libra.policies._state import STATE_FILE
+from libra.policies.state import STATE_FILE
 from libra.record.versions import VERSION_KEY, stored_version
 from libra.system import atomic
 
@@ -228,7 +228,7 @@ class Checkpoints:
     async def finish(self) -> None:
         """Wait for any checkpoint in progress, and raise its error if it failed."""
         if self._writing is not None:
-            with _progress.stage("trainer", "writing a checkpoint"):
+            with progress_module.stage("trainer", "writing a checkpoint"):
                 await asyncio.shield(self._writing)
 
     def abandon(self) -> None:

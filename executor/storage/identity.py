@@ -7,9 +7,9 @@ import copy
 from collections.abc import Mapping
 from typing import Any, Final
 
-from libra.config._loading.aliases import ALIASES
-from libra.config._reading.tree import Document
-from libra.migrations._tree import value_of
+from libra.config.reading.tree import Document
+from libra.job.loading.aliases import ALIASES
+from libra.migrations.tree import value_of
 
 
 def _under(block: str, names: str) -> tuple[str, ...]:
@@ -74,7 +74,7 @@ _CHANGEABLE_WITH_WARNING: Final = (
     ),
 )
 """The keys that can affect learning, but may need changing to rescue a failed run.
-`executor.runtime._changes` warns if they change.
+`executor.runtime.changes` warns if they change.
 """
 
 CHANGEABLE: Final = (

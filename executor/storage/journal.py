@@ -1,7 +1,7 @@
 """A write-ahead journal that preserves the run record if the driver is killed.
 
 Parquet files are unreadable until closed, so each controller step is also appended to a journal
-(`libra.record._journal`). A report, or the next attempt at the run, rebuilds the record from it. A kill loses
+(`libra.record.journal`). A report, or the next attempt at the run, rebuilds the record from it. A kill loses
 only the steps since the engines' metrics were last polled.
 """
 
@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Self
 
-from executor.system import _progress
+from executor.system import progress
 from executor.system.liveness import still_working
 from libra.core.events import MetricsSampled, RunStarted, TrainStepFinished
 from libra.core.step import Step
-from libra.record._journal import (
+from libra.record.journal import (
     attempt_writer,
     header_line,
     rebuild,
@@ -98,7 +98,7 @@ def recover(attempts: Path) -> None:
     """
     for name, path in journals_in(attempts).items():
         if not (attempts / name).exists():
-            with _progress.stage("driver", f"rebuilding the record of killed attempt {name}"):
+            with progress.stage("driver", f"rebuilding the record of killed attempt {name}"):
                 rebuild(path, attempts / name, still_working)
         path.unlink()
     shutil.rmtree(attempts / RECOVERED, ignore_errors=True)

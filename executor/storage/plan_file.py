@@ -12,7 +12,7 @@ from math import prod
 from pathlib import Path
 from typing import Any, Final, Literal, Self
 
-from executor.runtime.store.run_folder import PLANS_FILE, write_json
+from executor.storage.run_folder import PLANS_FILE, write_json
 from libra.core.errors import UserError
 from libra.core.events import LAYOUT
 from libra.cost.training.layout import TrainLayout

@@ -2,20 +2,20 @@
 
     run.json            the config and its hash, auto-chosen keys, source hashes, warnings and a done flag
     attempts/001/       the first attempt's record, in the simulator's run directory format
-    checkpoints/        `executor.runtime.store.checkpoints`
+    checkpoints/        `executor.storage.checkpoints`
     weights/v000012/    published weights (weight_sync.mode disk)
     logs/               one file per engine and trainer rank
-    evidence/           the trajectory history that the router learns from (`libra.record.evidence`)
+    evidence/           the trajectory history that the router learns from (`libra.record.trajectory_history`)
     final/              the trained model as a Hugging Face folder
     eval.jsonl          held-out evaluations; samples/, tensorboard/ and wandb/ contain the other logs
-    status.json, stop   `executor.runtime.store.run_state`
-    plans.json          `executor.runtime.store.plan_file`
+    status.json, stop   `executor.storage.run_state`
+    plans.json          `executor.storage.plan_file`
     steps.jsonl         prompts, reward, loss and times of each train step that led to the current weights
 
 Only one driver uses a folder at a time, and files that Libra did not write are never touched.
 
 A resume must keep most config keys that affect learning (see `identity`), but may change placement and speed.
-`executor.runtime._changes` compares file contents, and warns of permitted changes that alter a metric's
+`executor.runtime.changes` compares file contents, and warns of permitted changes that alter a metric's
 meaning.
 """
 
@@ -31,18 +31,18 @@ from pathlib import Path
 from typing import Any
 
 from executor.config import resolve_for_executor
-from executor.runtime.store._identity import identity
-from executor.runtime.store.checkpoints import Checkpoints, Progress, read_progress, version_reached
-from executor.runtime.store.journal import recover
-from libra.config._reading.sources import workload_keys
-from libra.config._reading.tree import Document
-from libra.config.choices import Kind
-from libra.config.policies.sections import SECTIONS, kind_key
-from libra.config.resuming import StoredJob, placement_change
-from libra.config.router_files import EVIDENCE_FOLDER
-from libra.core._error_parts import ANOTHER_OUT, FRESH, OUT, Key
+from executor.storage.checkpoints import Checkpoints, Progress, read_progress, version_reached
+from executor.storage.identity import identity
+from executor.storage.journal import recover
+from libra.config.reading.sources import workload_keys
+from libra.config.reading.tree import Document
+from libra.core.error_parts import ANOTHER_OUT, FRESH, OUT, Key
 from libra.core.errors import RunFinished, Text, UserError
 from libra.core.ids import EndReason
+from libra.job.choices import Kind
+from libra.job.policies.sections import SECTIONS, kind_key
+from libra.job.resuming import StoredJob, placement_change
+from libra.job.router_files import EVIDENCE_FOLDER
 from libra.migrations.config import config_version
 from libra.migrations.run_folder import KEPT_DEFAULTS, Sampling, format_fields, migrated_run, sampling_of
 from libra.migrations.stored_secrets import without_stored_secrets
@@ -51,11 +51,11 @@ from libra.record.manifest import config_sha256
 from libra.record.own_files import remove, report_files
 from libra.record.versions import stored_version
 from libra.system import atomic
-from libra.system._secrets.finding import secrets_in_environment
-from libra.system._secrets.removing import REMOVED, is_same_but_for_secrets
-from libra.system._usercode.snapshot import is_saved
 from libra.system.attempts import ATTEMPTS, LOCK_FILE, RUN_FILE, STATE_FILE
 from libra.system.locks import HeldLock, take_lock
+from libra.system.secrets.finding import secrets_in_environment
+from libra.system.secrets.removing import REMOVED, is_same_but_for_secrets
+from libra.usercode.snapshot import is_saved
 
 
 def _with_classes_of(now: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:

@@ -14,10 +14,10 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Final, Literal, Self
 
-from executor.runtime.store.run_folder import STATE_FILE, STOP_FILE, write_json
+from executor.storage.run_folder import STATE_FILE, STOP_FILE, write_json
 from libra.core.errors import UserError
 from libra.record.versions import VERSION_KEY
-from libra.system._secrets.removing import without_secrets
+from libra.system.secrets.removing import without_secrets
 
 Phase = Literal["new", "submitted", "starting", "running", "saving", "requeued", "done", "stopped", "failed"]
 

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from libra.config.resolved import Resolved
 from libra.core.errors import UserError
-from libra.record.evidence import SYNC_EVERY, RunEvidence, log_file
+from libra.job.resolved import Resolved
+from libra.record.trajectory_history import SYNC_EVERY, RunEvidence, log_file
 from libra.system.locks import take_lock
 
 DEFAULT_TREE: Final = "cmlfq_tree"

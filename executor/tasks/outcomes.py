@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final, TypeAlias
 
-from libra.core._endings import Ending
+from libra.core.endings import Ending
 
 START: Final = "start"
 TURN: Final = "turn"
@@ -31,7 +31,7 @@ class Failure:
     """An exception or timeout of an environment, a reward function or an agent.
 
     Attributes:
-        kind: The exception's category, from `executor.tasks.environments._faults`.
+        kind: The exception's category, from `executor.tasks.environments.faults`.
         stage: What failed: `START`, `TURN`, `REWARD`, or a tool, as "tool NAME".
         limit: The limit that the model had run into, such as `tokens` or `tool_call`, if any.
         ending: The end reason, if it does not follow from the other fields.

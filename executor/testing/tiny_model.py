@@ -16,7 +16,7 @@ from pathlib import Path
 
 import numpy as np
 
-from executor.trainer._models.shape import shape_from
+from executor.trainer.models.shape import shape_from
 from libra.core.errors import UserError
 from libra.system.text import decoded_text
 

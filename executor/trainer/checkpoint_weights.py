@@ -17,9 +17,9 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
 
-from executor.trainer._checkpoint_reader import CheckpointReader
-from executor.trainer._models import mapping
-from executor.trainer._models.shape import ModelShape
+from executor.trainer.checkpoint_reader import CheckpointReader
+from executor.trainer.models import mapping
+from executor.trainer.models.shape import ModelShape
 from libra.core.errors import UserError
 
 _WEIGHT: Final = re.compile(r"(embedding|decoder|output_layer)\.[\w.]*(weight|bias)")

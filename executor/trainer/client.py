@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from executor.system import access
 from executor.system.clock import unless_silent
-from executor.system.launchers._connector import PatientConnector
+from executor.system.launchers.connector import PatientConnector
 from executor.trainer.batch import Sample, StepResult, TrainBatch, unpack_arrays
 from libra.core.errors import UserError
 

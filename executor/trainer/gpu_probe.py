@@ -1,6 +1,6 @@
 """A check that this Python interpreter can train on a GPU.
 
-Usage: `python -m executor.trainer._gpu_probe [FSDP_MODEL]`, which prints its result after `trainer: `. The
+Usage: `python -m executor.trainer.gpu_probe [FSDP_MODEL]`, which prints its result after `trainer: `. The
 `check` command runs it on each trainer node, and each rank calls `check_gpu` at startup.
 """
 
@@ -11,8 +11,8 @@ from typing import Final
 
 import torch
 
-from executor.trainer._common import kernels
-from executor.trainer._models.fast_kernels import missing_kernels
+from executor.trainer.common import kernels
+from executor.trainer.models.fast_kernels import missing_kernels
 from libra.core.errors import UserError
 
 _REASON_CHARACTERS: Final = 200

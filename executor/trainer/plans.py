@@ -6,9 +6,9 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from executor.trainer._algorithms.advantages import estimate
+from executor.trainer.algorithms.advantages import estimate
 from executor.trainer.batch import StepPlan, TrainBatch, begins_trajectory, mini_batches, plan_step
-from libra.config._executor.trainer import GrpoConfig, TrainerConfig
+from libra.config.executor.trainer import GrpoConfig, TrainerConfig
 
 _TRL_STD_FLOOR: Final = 1e-4
 

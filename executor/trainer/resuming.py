@@ -5,13 +5,13 @@ import json
 from pathlib import Path
 from typing import Any
 
-from executor.trainer._models.any_family import weights_digest
-from executor.trainer._models.base_model import base_digest, check_base
 from executor.trainer.checkpoint_facts import read_facts
-from libra.config._executor.trainer import TrainerConfig
-from libra.config._loading.adapter import ADAPTER_WEIGHTS
-from libra.core._error_parts import ANOTHER_OUT, Key
+from executor.trainer.models.any_family import weights_digest
+from executor.trainer.models.base_model import base_digest, check_base
+from libra.config.executor.trainer import TrainerConfig
+from libra.core.error_parts import ANOTHER_OUT, Key
 from libra.core.errors import UserError
+from libra.job.loading.adapter import ADAPTER_WEIGHTS
 
 
 def fsdp_facts(config: TrainerConfig, model_path: str | Path) -> dict[str, Any]:

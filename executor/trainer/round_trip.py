@@ -14,8 +14,8 @@ from typing import Final
 import torch
 import torch.distributed as dist
 
-from executor.trainer._common.transfer import rendezvous_store
-from executor.trainer._link_speeds import time_links
+from executor.trainer.common.transfer import rendezvous_store
+from executor.trainer.link_speeds import time_links
 
 _SIZE_MIB: Final = 16
 

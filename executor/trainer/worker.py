@@ -7,7 +7,7 @@ import os
 import sys
 
 if __name__ == "__main__":
-    from executor.trainer._loop.rank import main
+    from executor.trainer.loop.rank import main
 
     if status := main(sys.argv[1:]):
         sys.stderr.flush()

@@ -7,9 +7,9 @@ import traceback
 from collections.abc import Mapping
 from typing import Any
 
-from executor.verl._compatibility import MANAGER_KEY, PLACE, VerlSettings, check_program, check_verl
-from executor.verl._job import OWN_ROUTING, Job, plan_job
-from executor.verl._record import Attempt, say
+from executor.verl.compatibility import MANAGER_KEY, PLACE, VerlSettings, check_program, check_verl
+from executor.verl.job import OWN_ROUTING, Job, plan_job
+from executor.verl.record import Attempt, say
 from libra.core.errors import PolicyError, UserError, file_system_error
 from libra.core.ids import EndReason
 
@@ -48,7 +48,7 @@ class Libra:
     """The Hydra callback that adds Libra's recording and routing to a verl job.
 
     Enable it with `+hydra.callbacks.libra={_target_: executor.verl.Libra, out: FOLDER}`. It accepts the
-    fields of `executor.verl._job.Settings`.
+    fields of `executor.verl.job.Settings`.
     """
 
     def __init__(self, **settings: Any) -> None:
@@ -68,7 +68,7 @@ class Libra:
             settings: Any = OmegaConf.to_container(OmegaConf.create(self._settings), resolve=True)
             self._attempt, job = begin(settings, plain_config(config))
             OmegaConf.update(config, "libra", hook_settings(self._attempt, job), force_add=True)
-            OmegaConf.update(config, MANAGER_KEY, f"{__package__}._hooks.Manager", force_add=True)
+            OmegaConf.update(config, MANAGER_KEY, f"{__package__}.hooks.Manager", force_add=True)
         except (UserError, PolicyError) as error:
             say(str(error))
             sys.exit(2 if isinstance(error, UserError) else 1)

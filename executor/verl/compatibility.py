@@ -10,10 +10,10 @@ from importlib import import_module
 from pathlib import PurePath
 from typing import Any, Final, TypeAlias
 
-from libra._frameworks.hosted import HostedJob
-from libra._frameworks.settings import leaves
-from libra._frameworks.verl import read
 from libra.core.errors import UserError
+from libra.frameworks.hosted import HostedJob
+from libra.frameworks.settings import leaves
+from libra.frameworks.verl import read
 
 VerlSettings: TypeAlias = Mapping[str, Any] | Callable[[str], Any]
 """verl's configuration, or a function that returns its value at a key path."""
@@ -37,7 +37,7 @@ HOOKS: Final = {
     ),
     "verl.workers.rollout.router": ("GlobalRequestLoadBalancer.acquire_server",),
 }
-"""The verl methods that `_hooks.py` overrides or calls. A fork may lack one despite a tested version number."""
+"""The verl methods that `hooks.py` overrides or calls. A fork may lack one despite a tested version number."""
 _ROUTING_HOOKS: Final = ("LLMServerClient._release_server", "GlobalRequestLoadBalancer.acquire_server")
 _FOR_RECORDING: Final[dict[str, tuple[Any, str]]] = {
     "trainer.use_v1": (True, "Libra extends the V1 trainer"),

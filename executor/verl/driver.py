@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from executor.engines._http.cache_report import CacheReport
-from executor.verl._job import Job
-from executor.verl._link import Answered, Called, Ended, GroupArrived, Key, Message, Reply, Route
-from executor.verl._record import fallback_warning, mark_fallback, say
-from executor.verl._servers import Poll
+from executor.engines.http.cache_report import CacheReport
+from executor.verl.job import Job
+from executor.verl.link import Answered, Called, Ended, GroupArrived, Key, Message, Reply, Route
+from executor.verl.record import fallback_warning, mark_fallback, say
+from executor.verl.servers import Poll
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.errors import PolicyError
@@ -39,7 +39,7 @@ from libra.core.ids import (
 )
 from libra.cost.serving.kv_cache import CacheGroups
 from libra.policies.recovery import Recovery
-from libra.record._journal import step_line
+from libra.record.journal import step_line
 
 _LONGEST_WAIT_S: Final = 1.0
 """The most time between two worker calls that counts toward a policy stall. Workers call several times a

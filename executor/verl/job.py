@@ -10,27 +10,27 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from executor.verl._compatibility import PLACE, TESTED_VERSIONS, VerlSettings, check_settings, config_of
-from libra._frameworks.hosted import HostedJob, by_key_path
-from libra._frameworks.verl import MODEL_KEY
-from libra.config._models.hub_config import locate_model
-from libra.config._reading.tree import Document
-from libra.config._sources.arguments import put_policies
-from libra.config.choices import fill
+from executor.verl.compatibility import PLACE, TESTED_VERSIONS, VerlSettings, check_settings, config_of
 from libra.config.document import apply_overrides, load_document
-from libra.config.policies._snapshots import CapturedPolicies, check_can_travel, own_policies
-from libra.config.policies._verl_host import check_router
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved
+from libra.config.models.hub_config import locate_model
+from libra.config.reading.tree import Document
 from libra.config.this_machine import find_gpus, hardware_of
 from libra.config.validate import validate
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.cost.gpu_config import is_gpu_path, read_gpu_file
 from libra.cost.hardware import catalogue_name, find_gpu, find_model
+from libra.frameworks.hosted import HostedJob, by_key_path
+from libra.frameworks.verl import MODEL_KEY
+from libra.job.choices import fill
+from libra.job.policies.snapshots import CapturedPolicies, check_can_travel, own_policies
+from libra.job.policies.verl_host import check_router
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved
+from libra.job.sources.arguments import put_policies
 from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
-from libra.system._secrets.removing import without_secrets
 from libra.system.attempts import HOST_JOB_FILE
+from libra.system.secrets.removing import without_secrets
 
 OWN_ROUTING: Final = "verl"
 """The `policy` value that leaves routing to verl, so that Libra only records."""

@@ -16,7 +16,7 @@ from typing import Final, cast
 
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.record._journal import header_line, read_journal, rebuild
+from libra.record.journal import header_line, read_journal, rebuild
 from libra.record.manifest import RunInfo
 from libra.system import atomic
 from libra.system.attempts import ATTEMPTS, LOCK_FILE, RUN_FILE, journals_in

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
-from executor.verl._link import Answered, Called, Ended, Key, Link
-from executor.verl._turns import say_once
+from executor.verl.link import Answered, Called, Ended, Key, Link
+from executor.verl.turns import say_once
 
 
 @contextmanager

@@ -6,8 +6,8 @@ from contextlib import suppress
 from http.client import HTTPException
 from typing import Final, NamedTuple
 
-from executor.engines._http.cache_report import CacheReport
-from executor.engines._http.client import EngineMetrics, read_cache, read_metrics
+from executor.engines.http.cache_report import CacheReport
+from executor.engines.http.client import EngineMetrics, read_cache, read_metrics
 
 _TIMEOUT_S: Final = 2.0
 _WITHOUT_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))

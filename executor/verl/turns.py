@@ -1,7 +1,7 @@
 """Generation of turns in a verl worker, on the servers that Libra's routing policy picks.
 
 The policy may split a turn into chunks: consecutive requests with a token limit each.
-`libra.core._continuation` decides where such a turn ends and which turns cannot be split, as it does for
+`libra.core.continuation` decides where such a turn ends and which turns cannot be split, as it does for
 Libra's executor. Outputs are verl's `TokenOutput`.
 """
 
@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any, TypeAlias
 
-from executor.verl._link import Answered, Called, Ended, Key, Link, Route
-from executor.verl._record import say
-from libra.core._continuation import ENDED, PAUSED, Continuation, inexact_settings
+from executor.verl.link import Answered, Called, Ended, Key, Link, Route
+from executor.verl.record import say
+from libra.core.continuation import ENDED, PAUSED, Continuation, inexact_settings
 
 Send: TypeAlias = Callable[[Route | None, list[int], dict[str, Any]], Awaitable[Any]]
 """A function that sends one request, given its route, prompt and sampling parameters. With no route, verl

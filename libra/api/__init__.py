@@ -22,7 +22,7 @@ PUBLIC: Final = {
     },
     "Training": {"executor": "run train reopen TrainedRun"},
     "Reading records": {
-        "libra.record.results.run": "RecordedRun",
+        "libra.results.run": "RecordedRun",
         "libra.record.reader": "Run",
         "libra.record.frames": "changes_of_plan",
         "sim.runner.attempts": "trained_trajectories",
@@ -33,7 +33,7 @@ PUBLIC: Final = {
         "libra.policies.routing.placement": "Placement",
         "libra.policies.admission": "Admission AdmissionConfig",
         "libra.policies.train_loop": "TrainLoop TrainLoopConfig",
-        "libra.policies.planning.splitter": "Split Splitter ChooseSplit",
+        "libra.policies.replanning.splitter": "Split Splitter ChooseSplit",
         "libra.planner.history": "TrajectorySizes",
         "libra.core.ports": "Foresight",
         "libra.core.events": (
@@ -74,15 +74,15 @@ PUBLIC: Final = {
         "libra.workloads.check": "check_trace",
     },
     "Planning and costs": {
-        "libra.config.planning": "problem_of",
+        "libra.job.planning": "problem_of",
         "libra.planner.search": "solve",
         "libra.planner.placement": "place",
         "libra.planner.transition": "plan_transition TransitionRun",
         "libra.cost.training.step_time": "TrainCost",
-        "libra.cost.stamped": "stamped_values",
+        "libra.cost.sourced_defaults": "stamped_values",
     },
     "Fleets": {
-        "libra.config.fleet": "load_fleet resolve_fleet",
+        "libra.job.fleet": "load_fleet resolve_fleet",
         "libra.fleet.control": "ControlPlane",
         "libra.fleet.view": "Allocator FleetView FleetPlan",
         "libra.fleet.registration": "Pool RegistrationRefused allocate_pipeline_id check_pipeline_id register",

@@ -8,9 +8,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from libra.config._key_tree import leaves
-from libra.config._reading.tree import Document
-from libra.core._error_parts import ANOTHER_OUT, FRESH
+from libra.config.key_tree import leaves
+from libra.config.reading.tree import Document
+from libra.core.error_parts import ANOTHER_OUT, FRESH
 from libra.core.errors import UserError
 
 _SEPARATORS: Final = re.compile(r"""[\s=,:;"']+""")

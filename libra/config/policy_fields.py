@@ -7,7 +7,7 @@ from typing import Any
 from libra.config.schema import DEFAULT_KINDS
 from libra.core.errors import UserError
 from libra.policies.registry import ROUTER_ALIASES, Role, find_policy
-from libra.system._usercode.loading import located
+from libra.usercode.loading import located
 
 
 def policy_fields(role: Role, named: object, folder: Path) -> dict[str, Field[Any]]:

@@ -5,7 +5,7 @@ and exit with status 2. `PolicyError` is a bug in a policy, and exits with statu
 bug in Libra and shows its traceback.
 
 A `UserError` keeps the location, config key and options in its message as structured data
-(`libra.core._error_parts`). The same error can thus mention `--out` on the command line and `out=` in Python.
+(`libra.core.error_parts`). The same error can thus mention `--out` on the command line and `out=` in Python.
 All other text in the message stays as it is.
 """
 
@@ -15,8 +15,8 @@ from contextlib import contextmanager
 from pathlib import PurePath
 from typing import TypeAlias, cast
 
-from libra.core._error_parts import ALSO, ANOTHER_OUT, Option, Part, Place, Subject, in_python
-from libra.core._tracebacks import ShownBriefly
+from libra.core.error_parts import ALSO, ANOTHER_OUT, Option, Part, Place, Subject, in_python
+from libra.core.tracebacks import ShownBriefly
 
 Text: TypeAlias = "Part | UserError | tuple[Text, ...]"
 """Content for an error message: one part, an error (which keeps its parts), or a tuple of these."""

@@ -2,7 +2,7 @@
 
 1. An event states what happened, in the past tense. It never requests anything.
 2. The `closes` field is the id of the action that the event completes (`libra.core.actions.CLOSING_EVENTS`),
-   or `NO_ACTION` if no action caused it. `libra.core._bookkeeping.reduce` says when that is allowed.
+   or `NO_ACTION` if no action caused it. `libra.core.bookkeeping.reduce` says when that is allowed.
 3. Fields are flat (numbers, strings, booleans, tuples of numbers), so that an event can be stored as one
    table row and rebuilt exactly. `tests/unit/libra/record` checks the round trip for every type.
 4. Timestamps are seconds since the start of the run, on the clock of the event's source. The time at which

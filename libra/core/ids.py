@@ -30,7 +30,7 @@ replica is no longer ready, or it has finished.
 """
 NO_ACTION: Final = ActionId(-1)
 """The `closes` value of an event that no action caused. For example, a replica was up when the run began, or
-a shared GPU pool put it to sleep (`libra.core._bookkeeping.reduce`).
+a shared GPU pool put it to sleep (`libra.core.bookkeeping.reduce`).
 """
 REQUEUE_ID_STEP: Final = 10**9
 """The offset that each `RequeueGroup` adds to the group's trajectory ids, in both simulated and real runs."""
@@ -69,7 +69,7 @@ class ReplicaStatus(Word):
     """The lifecycle state of a rollout replica, as the controller sees it.
 
     A colocated trainer or a shared GPU pool may use an `ASLEEP` replica's GPUs. The pool may also wake the
-    replica (`libra.core._bookkeeping.reduce`).
+    replica (`libra.core.bookkeeping.reduce`).
     """
 
     STARTING = "starting"

@@ -33,8 +33,8 @@ mode, the controller also checks I10 and recomputes its counters after every eve
 
 from typing import Final
 
-from libra.core._tracebacks import ShownBriefly
 from libra.core.ids import Place
+from libra.core.tracebacks import ShownBriefly
 
 MOVES: Final[dict[Place, frozenset[Place]]] = {
     Place.BACKLOG: frozenset({Place.STARTING, Place.DROPPED, Place.SKIPPED}),

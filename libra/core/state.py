@@ -1,6 +1,6 @@
 """The controller's mutable state, including the free GPUs on each node (invariant I11).
 
-Only `libra.core._bookkeeping.reduce` (for events) and `libra.core._bookkeeping.apply` (for actions) modify
+Only `libra.core.bookkeeping.reduce` (for events) and `libra.core.bookkeeping.apply` (for actions) modify
 it. Policies read it as a `ClusterView`. Trained and dropped trajectories leave only a count, so memory is
 proportional to the work in flight.
 """
@@ -8,12 +8,12 @@ proportional to the work in flight.
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from libra.core._bookkeeping.entities import Group, Replica, Source, Trainer, Trajectory
-from libra.core._bookkeeping.group_tally import GroupTally, progress_of
-from libra.core._bookkeeping.load_index import LoadIndex, index_of, least_of
-from libra.core._bookkeeping.ranks import node_shares
-from libra.core._bookkeeping.slots import SlotCounts
 from libra.core.actions import Action, MigrateTrajectory, RequeueGroup, ResizeTrainer
+from libra.core.bookkeeping.entities import Group, Replica, Source, Trainer, Trajectory
+from libra.core.bookkeeping.group_tally import GroupTally, progress_of
+from libra.core.bookkeeping.load_index import LoadIndex, index_of, least_of
+from libra.core.bookkeeping.ranks import node_shares
+from libra.core.bookkeeping.slots import SlotCounts
 from libra.core.events import RunStarted
 from libra.core.ids import (
     LIVE_PLACES,

@@ -20,7 +20,7 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.cost.hardware import Gpu
-from libra.cost.stamped import stamp
+from libra.cost.sourced_defaults import stamp
 
 NCCL: Final = "measured: two H200 over NVLink, NCCL"
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
-from libra.cost.migration import MigrationCostConfig
+from libra.cost.kv_transfer import MigrationCostConfig
 from libra.cost.serving.sources import RolloutCostConfig
 from libra.cost.sync import SyncCostConfig
 from libra.cost.training.step_time import TrainCostConfig

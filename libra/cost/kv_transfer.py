@@ -15,7 +15,7 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.cost.hardware import GIB
-from libra.cost.stamped import stamp
+from libra.cost.sourced_defaults import stamp
 from libra.cost.sync import H200, SyncCost
 
 _MANY_TOKENS: Final = 1 << 20

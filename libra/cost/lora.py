@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from libra.cost._layers import Layer, Projection
+from libra.cost.layers import Layer, Projection
 
 MAX_RANK: Final = 512
 """The largest LoRA rank that vLLM supports."""

@@ -19,7 +19,7 @@ from math import ceil
 from typing import Final, Literal, TypeAlias
 
 from libra.core.errors import UserError
-from libra.cost._architectures import is_cpu
+from libra.cost.architectures import is_cpu
 from libra.cost.colocation import ColocationCost, share_beside_trainer
 from libra.cost.hardware import GIB, Gpu, Model
 from libra.cost.sync import SyncCost, SyncCostConfig

@@ -34,9 +34,9 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from libra.core._averages import mean
+from libra.core.averages import mean
 from libra.core.errors import UserError
-from libra.cost._regression import (
+from libra.cost.regression import (
     decorrelated,
     decorrelated_noise,
     least_squares,

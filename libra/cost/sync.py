@@ -20,7 +20,7 @@ from typing import Final, Literal
 from libra.core.errors import UserError
 from libra.cost.collectives import Fabric
 from libra.cost.hardware import BF16_BYTES, GIB, Gpu, Model
-from libra.cost.stamped import stamp
+from libra.cost.sourced_defaults import stamp
 from libra.cost.training.layout import TrainLayout
 
 H200: Final = "measured: H200, vLLM 0.26.0, PyTorch 2.11"

@@ -20,8 +20,8 @@ from libra.core.errors import UserError
 from libra.core.value import value
 from libra.fleet import events as ev
 from libra.fleet.demand import DEMAND_UNIT, Demand
-from libra.fleet.dues import Rates
 from libra.fleet.events import Command, StopPipeline
+from libra.fleet.fair_shares import Rates
 from libra.fleet.gpus import gpu_ids
 from libra.fleet.ledger import Ledger
 from libra.fleet.pipeline import PipelineSpec

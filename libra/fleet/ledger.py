@@ -23,7 +23,6 @@ from math import inf
 from typing import TypeAlias
 
 from libra.core.errors import UserError
-from libra.fleet.dues import Arrears
 from libra.fleet.events import (
     Command,
     GpusReleased,
@@ -34,6 +33,7 @@ from libra.fleet.events import (
     SleepRank,
     WakeRank,
 )
+from libra.fleet.fair_shares import Arrears
 from libra.fleet.gpus import NO_GPUS, GpuSet, gpu_ids
 from libra.fleet.names import Priority, Role, cluster_id
 from libra.fleet.state import REVOCABLE, WITH_MEMORY, Gang, Pipeline, Rank

@@ -5,11 +5,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from libra._frameworks.options import SET
-from libra._frameworks.settings import Settings, to_number
-from libra.config._trl.table import GRPO
-from libra.config._trl.translation import Translation
+from libra.config.trl.table import GRPO
+from libra.config.trl.translation import Translation
 from libra.core.errors import UserError
+from libra.frameworks.options import SET
+from libra.frameworks.settings import Settings, to_number
 
 _ESTIMATORS: Final = {
     "grpo": "grpo",

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from libra.config._reading.tree import Document
 from libra.config.document import parse_file
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
 from libra.system.text import decoded_text
 

@@ -5,8 +5,8 @@
 
 from typing import Any, Final
 
-from libra._frameworks.job import HostCosts
 from libra.cost.hardware import Model
+from libra.frameworks.job import HostCosts
 
 COSTS: Final = {
     "eager": 1.3,

@@ -4,8 +4,8 @@ import re
 from dataclasses import replace
 from typing import Final
 
-from libra._frameworks.job import Engines
-from libra._frameworks.settings import Changes, Settings
+from libra.frameworks.job import Engines
+from libra.frameworks.settings import Changes, Settings
 
 _LISTS: Final = r"(cuda.graph.bs|cuda_?graph_(capture_)?sizes)$"
 _LARGEST: Final = r"(cuda.graph.max.bs(.decode)?|max_cudagraph_capture_size)$"

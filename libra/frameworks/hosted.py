@@ -5,13 +5,13 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra._frameworks import verl
-from libra._frameworks.job import Job
-from libra._frameworks.pricing.experiment import Pricing
-from libra._frameworks.settings import Release, Settings, flat_entries, leaves
-from libra._frameworks.verl.keys import ROLLOUT
 from libra.core.errors import UserError
 from libra.cost.hardware import find_model
+from libra.frameworks import verl
+from libra.frameworks.cost_models.experiment import Pricing
+from libra.frameworks.job import Job
+from libra.frameworks.settings import Release, Settings, flat_entries, leaves
+from libra.frameworks.verl.keys import ROLLOUT
 from libra.migrations.verl_job import stored_settings
 from libra.system.attempts import HOST_JOB_FILE
 

@@ -3,11 +3,11 @@
 from pathlib import Path
 from typing import Final
 
-from libra._frameworks import verl
-from libra._frameworks.hosted import HostedJob, stored_job
-from libra._frameworks.hosted_steps import steps_of
-from libra.config._reading.short_keys import is_record
-from libra.config.resolved import Resolved
+from libra.config.reading.short_keys import is_record
+from libra.frameworks import verl
+from libra.frameworks.hosted import HostedJob, stored_job
+from libra.frameworks.hosted_steps import steps_of
+from libra.job.resolved import Resolved
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import record_folder
 

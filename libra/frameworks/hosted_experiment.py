@@ -4,10 +4,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from libra._frameworks.hosted import POLL_S, HostedJob, by_key_path
-from libra._frameworks.hosted_steps import Steps, steps_of
-from libra._frameworks.job import Job
 from libra.core.errors import UserError
+from libra.frameworks.hosted import POLL_S, HostedJob, by_key_path
+from libra.frameworks.hosted_steps import Steps, steps_of
+from libra.frameworks.job import Job
 
 
 def settings_of(hosted: HostedJob, record: Path) -> dict[str, Any]:

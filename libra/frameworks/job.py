@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Literal, Protocol
 
-from libra._frameworks.algorithm import Algorithm
-from libra._frameworks.dialect import Dialect
-from libra._frameworks.options import VERSION
-from libra._frameworks.settings import MAX_GPUS, Changes, Release, Settings
-from libra.core._asynchrony import AGE, AHEAD
+from libra.core.asynchrony import AGE, AHEAD
 from libra.core.errors import UserError
+from libra.frameworks.algorithm import Algorithm
+from libra.frameworks.dialect import Dialect
+from libra.frameworks.options import VERSION
+from libra.frameworks.settings import MAX_GPUS, Changes, Release, Settings
 
 MAX_BATCH: Final = 262_144
 MAX_TOKENS: Final = 2_097_152

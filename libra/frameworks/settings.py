@@ -8,12 +8,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra._frameworks.files import is_file, parse_yaml, read_text
-from libra._frameworks.options import setting
-from libra._frameworks.shell_expansion import Word
-from libra.config import _key_tree
-from libra.config._reading.tree import Document
+from libra.config import key_tree
+from libra.config.reading.tree import Document
 from libra.core.errors import Text, UserError
+from libra.frameworks.files import is_file, parse_yaml, read_text
+from libra.frameworks.options import setting
+from libra.frameworks.shell_expansion import Word
 
 ENTRY: Final = "entry point"
 """The pseudo-key for the program that a launch script runs."""
@@ -398,7 +398,7 @@ def flat_entries(tree: dict[str, Any], place: str) -> dict[str, Entry]:
 
 def leaves(tree: Mapping[Any, Any], path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Yield the key path and value of each leaf of a nested dict."""
-    for keys, value in _key_tree.leaves(tree, place=path):
+    for keys, value in key_tree.leaves(tree, place=path):
         yield tuple(map(str, keys)), value
 
 

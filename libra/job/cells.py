@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any, Final, cast
 from urllib.parse import quote, unquote
 
-from libra.config._reading.tree import Document
-from libra.config.choices import point_origin
 from libra.config.document import apply_overrides
-from libra.config.policies._inheriting import inherit_settings
-from libra.config.policies.sections import kind_key, section_key
+from libra.config.reading.tree import Document
 from libra.config.validate import nearest_hint
 from libra.core.errors import UserError
+from libra.job.choices import point_origin
+from libra.job.policies.inheriting import inherit_settings
+from libra.job.policies.sections import kind_key, section_key
 from libra.policies.registry import Role
 
 _NOT_AN_AXIS = frozenset({"seed", "sweep"})

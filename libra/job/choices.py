@@ -12,11 +12,11 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal, TypeAlias
 
-from libra.config._key_tree import dotted, leaves
-from libra.config._reading.origin import Origin, Rank, typed
-from libra.config._reading.tree import Document, KeyPath
+from libra.config.key_tree import dotted, leaves
+from libra.config.reading.origin import Origin, Rank, typed
+from libra.config.reading.tree import Document, KeyPath
 from libra.config.unchecked import origin_at, value_at
-from libra.core._error_parts import Place
+from libra.core.error_parts import Place
 from libra.core.errors import Text, UserError, changed
 
 CHOSEN: Final = Origin("chosen for the job", Rank.CHOSEN)

@@ -3,28 +3,28 @@
 from dataclasses import replace
 from functools import partial
 
-from libra.config._deriving.assembly import assemble
-from libra.config._deriving.asynchrony import derive_limits
-from libra.config._deriving.context import (
+from libra.config.unchecked import origin_at
+from libra.job.choices import CHOSEN, PLANNED, RESUMED_PLAN
+from libra.job.deriving.assembly import assemble
+from libra.job.deriving.asynchrony import derive_limits
+from libra.job.deriving.context import (
     cut_at_model_limit,
     derive_lengths,
     short_context_warnings,
     turns_of,
 )
-from libra.config._deriving.hardware import derive_hardware, require_inputs
-from libra.config._deriving.max_count import expand_max_counts
-from libra.config._deriving.mix import derive_mix
-from libra.config._deriving.model import derive_model
-from libra.config._deriving.presets import derive_preset
-from libra.config._deriving.table import derive_sizes, derive_tokenizer, read_table, table_notes
-from libra.config._deriving.trainer import derive_profile
-from libra.config._loading.steps import name_of
-from libra.config._placing.candidates import PLACEMENT_KEYS, has_room_for
-from libra.config._placing.placement import derive_placement, placement_note
-from libra.config._spec.spec import Spec
-from libra.config.choices import CHOSEN, PLANNED, RESUMED_PLAN
-from libra.config.resolved import Resolved
-from libra.config.unchecked import origin_at
+from libra.job.deriving.hardware import derive_hardware, require_inputs
+from libra.job.deriving.max_count import expand_max_counts
+from libra.job.deriving.mix import derive_mix
+from libra.job.deriving.model import derive_model
+from libra.job.deriving.presets import derive_preset
+from libra.job.deriving.table import derive_sizes, derive_tokenizer, read_table, table_notes
+from libra.job.deriving.trainer import derive_profile
+from libra.job.loading.steps import name_of
+from libra.job.placing.candidates import PLACEMENT_KEYS, has_room_for
+from libra.job.placing.placement import derive_placement, placement_note
+from libra.job.resolved import Resolved
+from libra.job.spec.spec import Spec
 
 
 def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:

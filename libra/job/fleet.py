@@ -19,26 +19,20 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
-from libra.config._deriving.memory import PLANS_MEMORY
-from libra.config._loading.aliases import SYNC_MODE
-from libra.config._reading.origin import DEFAULT
-from libra.config._reading.tree import Document, KeyPath, Tree
-from libra.config._sizes import check_sizes
-from libra.config.choices import fill
 from libra.config.document import apply_sets, load_document
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved, flatten, to_plain
+from libra.config.reading.origin import DEFAULT
+from libra.config.reading.tree import Document, KeyPath, Tree
 from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.config.validate import take_private, validate
 from libra.core.errors import UserError
 from libra.core.streams import stream
 from libra.cost.transitions import TransitionCost
-from libra.fleet._pooled import spare_ranks
 from libra.fleet.allocators.registry import ALLOCATORS, DEFAULT_ALLOCATOR, make_allocator
 from libra.fleet.controller import Allocation, FleetConfig, FleetController
 from libra.fleet.names import Role
 from libra.fleet.pipeline import MoveCosts, PipelineSpec
+from libra.fleet.pool_client import spare_ranks
 from libra.fleet.registration import Pool, RegistrationRefused, register
 from libra.fleet.topology import (
     VARIABLES,
@@ -49,8 +43,14 @@ from libra.fleet.topology import (
     read_gpu_ids,
     shares_of_variables,
 )
+from libra.job.choices import fill
+from libra.job.deriving.memory import PLANS_MEMORY
+from libra.job.loading.aliases import SYNC_MODE
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved, flatten, to_plain
+from libra.job.sizes import check_sizes
 from libra.record.manifest import config_sha256
-from libra.system._secrets.removing import without_secrets
+from libra.system.secrets.removing import without_secrets
 
 GpuIds: TypeAlias = int | str | tuple[int | str, ...]
 """GPU ids, written as `0-15`, `0,1,2`, a single id, or a list of these."""

@@ -5,14 +5,14 @@ from typing import Any, Final, cast
 
 import yaml
 
-from libra.config._launchers import abilities_of
-from libra.config._loading.aliases import ready_for_plan
-from libra.config._reading.tree import Document, KeyPath, Tree
 from libra.config.document import apply_overrides, locate_files
-from libra.config.planning import plan_settings
-from libra.config.router_files import WARM_START
+from libra.config.launchers import abilities_of
+from libra.config.reading.tree import Document, KeyPath, Tree
 from libra.config.unchecked import value_at
 from libra.cost.model_config import is_hub_id
+from libra.job.loading.aliases import ready_for_plan
+from libra.job.planning import plan_settings
+from libra.job.router_files import WARM_START
 from libra.planner.plan import Plan
 
 _PLANNER: Final = "global_resource_planner"

@@ -6,19 +6,19 @@ from dataclasses import fields, replace
 from functools import partial
 from typing import Any, Final
 
-from libra.config._reading.origin import Origin
-from libra.config._reading.tree import Tree
-from libra.config._source_limits import least_trajectory_s
-from libra.config._workload import kept_share, opened_workload, trained_share, with_mean_skipping
-from libra.config.choices import EVERY_KIND, PLANNED, RESUMED_PLAN
-from libra.config.problem import planning_problem
-from libra.config.resolved import Resolved
+from libra.config.reading.origin import Origin
+from libra.config.reading.tree import Tree
 from libra.config.schema import ExperimentConfig
-from libra.core._layouts import instances_of
+from libra.core.layouts import instances_of
 from libra.core.ports import Solve
 from libra.cost.training.layout_search import TrainerLayoutConfig
-from libra.planner._correction import with_train_scale
+from libra.job.choices import EVERY_KIND, PLANNED, RESUMED_PLAN
+from libra.job.problem import planning_problem
+from libra.job.resolved import Resolved
+from libra.job.source_limits import least_trajectory_s
+from libra.job.workload import kept_share, opened_workload, trained_share, with_mean_skipping
 from libra.planner.answer import answer
+from libra.planner.correction import with_train_scale
 from libra.planner.evaluation import NUM_STEPS, Evaluation, Evaluator, solve_and_simulate
 from libra.planner.history import MAX_HISTORY, TrajectorySizes, sizes_of
 from libra.planner.plan import Plan

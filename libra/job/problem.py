@@ -5,7 +5,7 @@ from dataclasses import replace
 from itertools import combinations
 from typing import Any, Final
 
-from libra.config._engine_layouts import wide_sizes
+from libra.config.engine_layouts import wide_sizes
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model, find_gpu, kv_capacity_tokens, shares_kv_heads

@@ -10,17 +10,17 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from libra.config._executor.block import ExecutorConfig
-from libra.config._loading.steps import load, tree_to_validate
-from libra.config._reading.tree import Document
-from libra.config._runnable.simulated import check_real_profile, check_real_values
-from libra.config._spec.spec import Spec, parse
-from libra.config.choices import with_choices_named, with_variables_named
-from libra.config.derive import derive
-from libra.config.resolved import Resolved
-from libra.config.resuming import resumed
+from libra.config.executor.block import ExecutorConfig
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
-from libra.system._secrets.removing import remember_secrets
+from libra.job.choices import with_choices_named, with_variables_named
+from libra.job.derive import derive
+from libra.job.loading.steps import load, tree_to_validate
+from libra.job.resolved import Resolved
+from libra.job.resuming import resumed
+from libra.job.runnable.simulated import check_real_profile, check_real_values
+from libra.job.spec.spec import Spec, parse
+from libra.system.secrets.removing import remember_secrets
 from libra.system.slurm.config import SlurmConfig
 
 REAL_RUN: Final[Mapping[str, type[Any]]] = {"executor": ExecutorConfig, "slurm": SlurmConfig}

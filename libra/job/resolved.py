@@ -11,39 +11,39 @@ from typing import Any, cast
 
 import numpy as np
 
-from libra.config._executor.block import ExecutorConfig
-from libra.config._key_tree import dotted, leaves
-from libra.config._loading.aliases import without_aliases
-from libra.config._reading.origin import DEFAULT, SET, Rank
-from libra.config._reading.sources import source_document
-from libra.config._reading.tree import Document, KeyPath, Tree
-from libra.config._spec.spec import Spec
-from libra.config.choices import Kind, without_choices
 from libra.config.document import apply_overrides
-from libra.config.policies._start_ahead import ahead_limits
-from libra.config.policies.sections import SECTIONS, kind_key
-from libra.config.problem import planning_problem
-from libra.config.router_files import EvidencePaths, evidence_paths
+from libra.config.executor.block import ExecutorConfig
+from libra.config.key_tree import dotted, leaves
+from libra.config.reading.origin import DEFAULT, SET, Rank
+from libra.config.reading.sources import source_document
+from libra.config.reading.tree import Document, KeyPath, Tree
 from libra.config.schema import ExperimentConfig, InstanceConfig
 from libra.config.unchecked import origin_at
 from libra.controller import Controller
 from libra.core.controller_config import ControllerConfig
 from libra.core.errors import PolicyError, UserError
 from libra.core.streams import stream
-from libra.policies._start_ahead import StartAhead
+from libra.job.choices import Kind, without_choices
+from libra.job.loading.aliases import without_aliases
+from libra.job.policies.sections import SECTIONS, kind_key
+from libra.job.policies.start_ahead import ahead_limits
+from libra.job.problem import planning_problem
+from libra.job.router_files import EvidencePaths, evidence_paths
+from libra.job.spec.spec import Spec
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.guard import described
 from libra.policies.kv_aware import KvAware
-from libra.policies.planning.replan import ReplanConfig
-from libra.policies.planning.splitter import Splitter
 from libra.policies.registry import PolicyEntry, Role, source_of
+from libra.policies.replanning.replan import ReplanConfig
+from libra.policies.replanning.splitter import Splitter
+from libra.policies.start_ahead import StartAhead
 from libra.record.manifest import config_sha256
-from libra.system._secrets.removing import without_secrets
-from libra.system._usercode.digest import code_of, digests_of
-from libra.workloads._job_load import EpisodeSlots
-from libra.workloads._shaping.prompt_columns import workload_columns
+from libra.system.secrets.removing import without_secrets
+from libra.usercode.digest import code_of, digests_of
 from libra.workloads.environment import episode_slots
+from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.mix import MixWorkload
+from libra.workloads.shaping.prompt_columns import workload_columns
 
 
 @dataclass(frozen=True, slots=True)

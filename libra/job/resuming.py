@@ -9,9 +9,13 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from libra.config._reading.origin import Rank
-from libra.config._reading.tree import Document
-from libra.config.choices import (
+from libra.config.reading.origin import Rank
+from libra.config.reading.tree import Document
+from libra.config.schema import DEFAULT_KINDS
+from libra.config.unchecked import has_key, origin_at, value_at
+from libra.core.errors import UserError
+from libra.core.layouts import gpus_of
+from libra.job.choices import (
     KEPT_DEFAULT,
     OUT_OF_MEMORY,
     RESUMED,
@@ -20,12 +24,8 @@ from libra.config.choices import (
     fill,
     is_left_to_plan,
 )
-from libra.config.policies.sections import SECTIONS, kind_key, section_key
-from libra.config.resolved import Resolved
-from libra.config.schema import DEFAULT_KINDS
-from libra.config.unchecked import has_key, origin_at, value_at
-from libra.core._layouts import gpus_of
-from libra.core.errors import UserError
+from libra.job.policies.sections import SECTIONS, kind_key, section_key
+from libra.job.resolved import Resolved
 from libra.migrations.choices import kept_value, lacks_inheritance, stored_choices
 
 _POLICY_KINDS: Final = {f"{section_key(role)}.{kind_key(role)}": DEFAULT_KINDS[role] for role in SECTIONS}

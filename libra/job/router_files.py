@@ -14,11 +14,11 @@ from functools import partial
 from pathlib import Path, PurePath
 from typing import Any, Final
 
-from libra.config._reading.tree import Document, KeyPath
+from libra.config.reading.tree import Document, KeyPath
 from libra.core.errors import UserError
-from libra.policies.causal.history import CompletedTrajectory
+from libra.policies.prediction.history import CompletedTrajectory
 from libra.policies.routing.cmlfq_config import check_shared_load
-from libra.record.evidence import read_evidence
+from libra.record.trajectory_history import read_evidence
 
 EVIDENCE_FOLDER: Final = "evidence"
 """The subfolder of a run's directory that stores the router's trajectory history."""

@@ -10,9 +10,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, cast
 
-from libra.config._reading.tree import Document, KeyPath, Tree
 from libra.config.document import apply_sets, load_document
-from libra.core._error_parts import Subject
+from libra.config.reading.tree import Document, KeyPath, Tree
+from libra.core.error_parts import Subject
 from libra.core.errors import UserError
 
 MAX_CELLS: Final = 50_000

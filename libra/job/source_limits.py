@@ -3,13 +3,13 @@
 from dataclasses import replace
 from typing import Final
 
-from libra.config._workload import opened_workload
-from libra.config.resolved import Resolved
-from libra.planner._slots import trajectory_s
+from libra.job.resolved import Resolved
+from libra.job.workload import opened_workload
 from libra.planner.history import sizes_of
 from libra.planner.problem import Problem
-from libra.workloads._mixing.parts import MixedSource
+from libra.planner.slots import trajectory_s
 from libra.workloads.mix import MixWorkload
+from libra.workloads.mixing.parts import MixedSource
 
 _NUM_SAMPLED: Final = 1024
 

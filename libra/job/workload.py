@@ -8,20 +8,20 @@ from typing import Any, Final, cast
 
 import numpy as np
 
-from libra.config.choices import is_chosen
 from libra.config.document import apply_overrides
-from libra.config.resolved import Resolved
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig, HeterogeneousRolloutConfig
 from libra.core.errors import UserError
 from libra.core.views import ClusterView
+from libra.job.choices import is_chosen
+from libra.job.resolved import Resolved
 from libra.planner.history import LEAST_KEPT_SHARE, MAX_HISTORY
-from libra.workloads._mixing.rule import Mixer
-from libra.workloads._shaping.episodes import EpisodeLimits
-from libra.workloads._shaping.equal_rewards import computed_share, unequal_share
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.mix import MixWorkload
+from libra.workloads.mixing.rule import Mixer
 from libra.workloads.opening import WorkloadConfig, open_workload
 from libra.workloads.preset import load_preset, preset_names
+from libra.workloads.shaping.episodes import EpisodeLimits
+from libra.workloads.shaping.equal_rewards import computed_share, unequal_share
 from libra.workloads.synthetic import SUPPLY_FACTOR, PresetWorkload
 from libra.workloads.table import Floats, WorkloadSource
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any, Final, Literal
 
-from libra.migrations._tree import Tree, value_of
+from libra.migrations.tree import Tree, value_of
 
 _PLANS_MEMORY: Final = "trainer.plan_memory"
 _PLAN_VERSION: Final = "trainer.memory_plan_version"

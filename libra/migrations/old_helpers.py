@@ -4,7 +4,7 @@ import pickle
 from typing import Any
 
 from libra.policies.registry import load_file as load_file
-from libra.system._usercode.pickling import cached, with_hints
+from libra.usercode.pickling import cached, with_hints
 
 _cached = cached
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from libra.migrations._tree import Tree
+from libra.migrations.tree import Tree
 
 
 @dataclass(frozen=True, slots=True)

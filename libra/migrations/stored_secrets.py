@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from libra.migrations.run_folder import EARLIER_CONFIG
-from libra.system._secrets.removing import remember_secrets, without_secrets
+from libra.system.secrets.removing import remember_secrets, without_secrets
 
 
 def without_stored_secrets(known: Mapping[str, Any]) -> dict[str, Any]:

@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from libra.core.errors import UserError
-from libra.system.tables._arrow import to_numbers
+from libra.system.tables.arrow import to_numbers
 
 OLDEST_VERSION: Final = 8
 """The oldest readable schema version, which the first release wrote."""

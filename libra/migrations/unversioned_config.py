@@ -6,8 +6,8 @@ Those releases are told apart by the keys that their configs lack.
 from functools import partial
 from typing import Any, Final
 
-from libra.migrations._step import OldDefault, Step
-from libra.migrations._tree import Tree, drop, put, value_of
+from libra.migrations.step import OldDefault, Step
+from libra.migrations.tree import Tree, drop, put, value_of
 
 _ROUTER: Final = "heterogeneous_rollout.scheduling"
 _PLANNER: Final = "global_resource_planner"

@@ -12,7 +12,7 @@ from libra.core.actions import SolvePlan
 from libra.core.errors import UserError
 from libra.core.ports import Solution
 from libra.cost.training.layout_search import Degrees
-from libra.planner._correction import with_correction
+from libra.planner.correction import with_correction
 from libra.planner.evaluation import Evaluation, check, solve_and_simulate
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan

@@ -5,7 +5,7 @@ from typing import Final
 
 import numpy as np
 
-from libra.planner._contexts import Tokens
+from libra.planner.contexts import Tokens
 from libra.planner.history import TrajectorySizes, expected_longest
 from libra.planner.problem import Problem
 from libra.workloads.table import Floats

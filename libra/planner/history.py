@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 
 from libra.core.errors import UserError
-from libra.workloads._shaping.sequences import fork_lengths
+from libra.workloads.shaping.sequences import fork_lengths
 from libra.workloads.table import Chunk, Floats, Ints, WorkloadSource
 
 MAX_HISTORY: Final = 4096

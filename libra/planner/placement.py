@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Protocol
 
-from libra.core._bookkeeping.ranks import node_shares
+from libra.core.bookkeeping.ranks import node_shares
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 from libra.cost.training.layout import TrainLayout

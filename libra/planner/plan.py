@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from libra.core._layouts import AttentionDp, counted_layouts
 from libra.core.errors import UserError
+from libra.core.layouts import AttentionDp, counted_layouts
 from libra.cost.training.layout import TrainLayout
 
 

@@ -4,12 +4,12 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from libra.planner._concurrent_load import ConcurrentLoad
-from libra.planner._contexts import Contexts, contexts_of
-from libra.planner._replica_model import ReplicaModel, TrajectoryLoads
-from libra.planner._staleness_model import Pace, independent_draws, is_paced
+from libra.planner.concurrent_load import ConcurrentLoad
+from libra.planner.contexts import Contexts, contexts_of
 from libra.planner.history import TrajectorySizes, chance_of_longest
 from libra.planner.problem import Problem
+from libra.planner.replica_model import ReplicaModel, TrajectoryLoads
+from libra.planner.staleness_model import Pace, independent_draws, is_paced
 from libra.workloads.table import Floats, Ints
 
 

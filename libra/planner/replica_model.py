@@ -12,8 +12,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from libra.cost.serving.step_time import ReplicaCost
-from libra.planner._concurrent_load import ConcurrentLoad
-from libra.planner._contexts import recomputed_token_s
+from libra.planner.concurrent_load import ConcurrentLoad
+from libra.planner.contexts import recomputed_token_s
 from libra.planner.history import TrajectorySizes, chance_of_longest
 from libra.planner.problem import Problem
 from libra.planner.streaming import Arrivals

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from libra.planner._pipeline_depth import USUAL_STAGES, shallowest
 from libra.planner.history import TrajectorySizes
 from libra.planner.infeasible import why_not
+from libra.planner.pipeline_depth import USUAL_STAGES, shallowest
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.replica_sets import ReplicaSets

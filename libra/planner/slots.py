@@ -15,7 +15,7 @@ import numpy as np
 
 from libra.planner.history import GOLDEN, TrajectorySizes
 from libra.planner.problem import Problem
-from libra.workloads._job_load import EpisodeSlots
+from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.table import Floats
 
 _MAX_SIMULATED: Final = 1024

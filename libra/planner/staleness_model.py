@@ -33,7 +33,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from libra.core._asynchrony import NO_AGE_LIMIT
+from libra.core.asynchrony import NO_AGE_LIMIT
 from libra.planner.history import GOLDEN, TrajectorySizes, expected_longest
 from libra.planner.problem import Problem
 from libra.workloads.table import Floats, Ints

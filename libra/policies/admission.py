@@ -19,8 +19,8 @@ from typing import Any, Literal, Protocol, cast
 import numpy as np
 
 from libra.core import events as ev
-from libra.core._asynchrony import batches_ahead, groups_ahead
 from libra.core.actions import Action, FetchPrompts, StartTrajectory
+from libra.core.asynchrony import batches_ahead, groups_ahead
 from libra.core.ids import GroupId, Place, Supply, TrajectoryId
 from libra.core.views import ClusterView, TrajectoryView
 

@@ -8,8 +8,8 @@ wake-up, or on a dedicated replica, which has its own GPUs and never sleeps.
 from collections.abc import Iterable, Iterator, Sequence
 from math import ceil
 
-from libra.core._bookkeeping.ranks import dp_ranks_by_replica
 from libra.core.actions import AbortTurn, Action, EvictTrajectory, SleepReplica, WakeReplica
+from libra.core.bookkeeping.ranks import dp_ranks_by_replica
 from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.state import VACANT
 from libra.core.views import ClusterView, ReplicaView

@@ -8,18 +8,18 @@ from traceback import walk_tb
 from types import FrameType
 from typing import Final
 
-from libra.core._bookkeeping.entities import Group, Replica, Trajectory
+from libra.core.bookkeeping.entities import Group, Replica, Trajectory
 from libra.core.ids import Place
 from libra.core.views import ClusterView
-from libra.policies._user_code_checks import (
+from libra.policies.routing.placement import Placement
+from libra.policies.user_code_checks import (
     is_users,
     libras_base,
     overrides_of,
     place_of,
     place_of_answer,
 )
-from libra.policies.routing.placement import Placement
-from libra.system._usercode.loading import config_class
+from libra.usercode.loading import config_class
 
 _VIEW_ERROR_PATTERN: Final = re.compile(r"'(Trajectory|Group|Replica|Trainer|ClusterState)' object")
 _READ_ONLY_HINT: Final = (

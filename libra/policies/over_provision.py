@@ -8,8 +8,8 @@ from typing import Final, Literal
 import numpy as np
 
 from libra.core import events as ev
-from libra.core._asynchrony import batches_ahead
 from libra.core.actions import AbortTurn, Action, DropTrajectory, SetTimer
+from libra.core.asynchrony import batches_ahead
 from libra.core.ids import DropReason, GroupId, Place, TrajectoryId
 from libra.core.views import ClusterView, GroupView
 from libra.policies.admission import Intake, check_intake, opens_no_gate

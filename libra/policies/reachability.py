@@ -5,8 +5,8 @@ from itertools import chain
 
 from libra.core.errors import UserError
 from libra.core.events import RunStarted
-from libra.policies._user_code_checks import libras_base, overrides_of, own_functions, own_methods, place_of
 from libra.policies.guard import ignored_by
+from libra.policies.user_code_checks import libras_base, overrides_of, own_functions, own_methods, place_of
 
 
 def check_reachable(policies: Iterable[object]) -> None:

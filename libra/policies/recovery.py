@@ -7,8 +7,6 @@ from typing import Final, Literal
 import numpy as np
 
 from libra.core import events as ev
-from libra.core._bookkeeping.ranks import node_shares
-from libra.core._endings import SAMPLED_AGAIN
 from libra.core.actions import (
     AbortTurn,
     Action,
@@ -19,6 +17,8 @@ from libra.core.actions import (
     StartTrajectory,
     StopReplica,
 )
+from libra.core.bookkeeping.ranks import node_shares
+from libra.core.endings import SAMPLED_AGAIN
 from libra.core.ids import LIVE_PLACES, DropReason, FailureKind, Place, ReplicaId
 from libra.core.state import GONE
 from libra.core.views import ClusterView, ReplicaView

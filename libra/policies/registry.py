@@ -11,15 +11,12 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
 from libra.core.errors import UserError
-from libra.policies._user_code_checks import place_of, takes
-from libra.policies._verl_refill import VerlRefill, VerlRefillConfig
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE
 from libra.policies.kv_aware import KvAware, KvAwareConfig
 from libra.policies.over_provision import OverProvision, OverProvisionConfig
-from libra.policies.planning.replan import Replan, ReplanConfig
 from libra.policies.recovery import Recovery, RecoveryConfig
-from libra.policies.routing._verl import VerlRouter, VerlRouterConfig
+from libra.policies.replanning.replan import Replan, ReplanConfig
 from libra.policies.routing.cmlfq import Cmlfq
 from libra.policies.routing.cmlfq_config import CmlfqConfig
 from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
@@ -29,12 +26,15 @@ from libra.policies.routing.length_aware import LengthAware, LengthAwareConfig
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
 from libra.policies.routing.oracle import Oracle, OracleConfig
 from libra.policies.routing.srpt import Srpt, SrptConfig
+from libra.policies.routing.verl import VerlRouter, VerlRouterConfig
 from libra.policies.tail_batching import TailBatching, TailBatchingConfig
 from libra.policies.train_loop import TrainLoop, TrainLoopConfig
-from libra.system._usercode.classes import is_importable, load_class
-from libra.system._usercode.loading import config_class
-from libra.system._usercode.pickling import with_hints
-from libra.system._usercode.snapshot import is_saved, load_saved
+from libra.policies.user_code_checks import place_of, takes
+from libra.policies.verl_refill import VerlRefill, VerlRefillConfig
+from libra.usercode.classes import is_importable, load_class
+from libra.usercode.loading import config_class
+from libra.usercode.pickling import with_hints
+from libra.usercode.snapshot import is_saved, load_saved
 
 Role: TypeAlias = Literal["admission", "training", "planning", "routing", "recovery"]
 

@@ -11,7 +11,7 @@ from math import sqrt
 from typing import Final
 
 from libra.core import events as ev
-from libra.core._asynchrony import groups_ahead
+from libra.core.asynchrony import groups_ahead
 from libra.core.ids import NextStep, Place, TrajectoryId
 from libra.core.views import ClusterView, GroupView
 

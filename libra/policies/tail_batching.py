@@ -14,8 +14,8 @@ from libra.core.actions import Action
 from libra.core.ids import GroupId, PromptId, Supply
 from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.admission import Intake, check_intake, opens_no_gate
-from libra.policies.causal.history import CompletedTrajectory
-from libra.policies.causal.length import OnlineLengths
+from libra.policies.prediction.history import CompletedTrajectory
+from libra.policies.prediction.length import OnlineLengths
 
 _MIN_FINISHED: Final = 16.0
 """The number of trajectories that must finish before any prompt counts as long. A quantile of fewer is too noisy."""

@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from libra.core import events as ev
-from libra.core._bookkeeping.ranks import sleeping_together
 from libra.core.actions import AccumulateGradients
+from libra.core.bookkeeping.ranks import sleeping_together
 from libra.core.ids import Place, ReplicaStatus
 from libra.core.views import ClusterView, GroupView, ReplicaView
 from libra.policies.colocation import dp_ranks_of, shared_in, shared_replicas

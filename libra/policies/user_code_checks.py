@@ -9,7 +9,7 @@ from numbers import Integral, Real
 from typing import Any, Final, TypeAlias, cast, get_args, get_origin, get_type_hints
 
 from libra.core.actions import Action
-from libra.system._usercode.shadowing import PACKAGES
+from libra.usercode.shadowing import PACKAGES
 
 _ACTIONS: Final = get_args(Action)
 _KINDS: Final[dict[type, tuple[type, str]]] = {

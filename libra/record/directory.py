@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, cast
 
-from libra.core._error_parts import FRESH
+from libra.core.error_parts import FRESH
 from libra.core.errors import UserError
 from libra.record.manifest import HostInfo, config_sha256, file_sha256, host, write_json
 from libra.record.own_files import record_files, remove

@@ -27,13 +27,13 @@ from libra.core.step import Step
 from libra.migrations.config import config_version
 from libra.migrations.record import with_missing_metrics
 from libra.migrations.tables import OLDEST_VERSION, UnreadableRow, upgrade_batch
-from libra.record._summary.figures import METRICS
 from libra.record.directory import EDITED, first_change, read_json
 from libra.record.manifest import file_sha256
 from libra.record.rows import recorded_class, rows_to_actions, rows_to_events, stored_digests, values_of
 from libra.record.schema import ACTIONS, DERIVED, EVENTS, SCHEMA_VERSION, derived_schema
+from libra.record.summary.definitions import METRICS
 from libra.record.versions import VERSION_KEY, stored_version
-from libra.system._secrets.removing import remember_secrets, without_secrets
+from libra.system.secrets.removing import remember_secrets, without_secrets
 
 if TYPE_CHECKING:  # pandas is imported lazily, so that showing only a summary does not load it.
     import pandas as pd

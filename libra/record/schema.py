@@ -223,7 +223,7 @@ TRAIN_STEPS: Final = (
 Columns:
     rollout_wait_s: The time from the previous step's end (or the run's start) to this step's start. It
         includes `resize_s`, `streamed_s` and weight publication (see
-        `libra.record._summary.metrics.publication_s`).
+        `libra.record.summary.metrics.publication_s`).
     resize_s: The time the trainer paused to change its layout.
     streamed_s: The time spent accumulating this step's gradients early, weighted by the fraction of
         data-parallel ranks involved.

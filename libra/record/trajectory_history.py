@@ -25,7 +25,7 @@ from libra.core.errors import UserError
 from libra.core.ids import PromptId, ToolStatus
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.policies.causal.history import CompletedTrajectory, Histories, ToolReturn
+from libra.policies.prediction.history import CompletedTrajectory, Histories, ToolReturn
 from libra.system import atomic
 
 VERSION: Final = 1

@@ -21,7 +21,6 @@ import pyarrow.parquet as pq
 
 from libra.core.events import TurnFinished
 from libra.core.step import Step
-from libra.record._summary.metrics import SummaryBuilder
 from libra.record.derived import columns as col
 from libra.record.derived.derive import Deriver
 from libra.record.derived.replicas import ReplicaUsage
@@ -29,7 +28,8 @@ from libra.record.directory import RecordDraft
 from libra.record.manifest import HostInfo, RunInfo, manifest
 from libra.record.rows import RowBuffer, dictionary_array, with_policies
 from libra.record.schema import ACTIONS, DERIVED, EVENTS, Column, derived_schema
-from libra.system.tables._arrow import from_numbers
+from libra.record.summary.metrics import SummaryBuilder
+from libra.system.tables.arrow import from_numbers
 
 Level = Literal["full", "summary"]
 
@@ -267,7 +267,7 @@ class RunWriter:
         Args:
             usage: The time breakdown reported by each engine, by replica id.
             bounds: Extra metrics that the events cannot supply, such as lower bounds on the makespan
-                (`libra.record._summary.metrics.BOUNDS`).
+                (`libra.record.summary.metrics.BOUNDS`).
             amend: Turns the run's own metrics into those to store, such as estimates for a longer job.
         """
         self._process_steps()

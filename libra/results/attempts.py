@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from libra.core.errors import UserError
-from libra.record._journal import rebuild
-from libra.record.results._snapshots import snapshot
+from libra.record.journal import rebuild
+from libra.results.snapshots import snapshot
 from libra.system import attempts
 from libra.system.attempts import ATTEMPTS, RUN_FILE
 from libra.system.locks import is_in_use

@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
-from libra.record._moves import moves
 from libra.record.frames import Frame
+from libra.record.moves import moves
 from libra.record.reader import Run
-from libra.record.results._arguments import Colour, check_window, folder_of, refuse
-from libra.record.results._downtime import outages, weight_loads
-from libra.record.results._gpu_time import gpu_time_frame, gpu_time_unit
-from libra.record.results._sources import source_columns
-from libra.record.results._steps import decisions, stragglers
+from libra.results.arguments import Colour, check_window, folder_of, refuse
+from libra.results.downtime import outages, weight_loads
+from libra.results.gpu_time import gpu_time_frame, gpu_time_unit
+from libra.results.sources import source_columns
+from libra.results.steps import decisions, stragglers
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -118,7 +118,7 @@ class RecordedRun:
 
     @property
     def summary(self) -> pd.Series:
-        """The run's summary metrics by name, in the units of `libra.record._summary.metrics.METRICS`."""
+        """The run's summary metrics by name, in the units of `libra.record.summary.metrics.METRICS`."""
         import pandas as pd
 
         return pd.Series(self.record.summary, name=self.name, dtype="float64")
@@ -135,7 +135,7 @@ class RecordedRun:
 
     def plot_sources(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
         """Plot the columns of `sources` as bars."""
-        from libra.record.results._plots.sources import plot_sources
+        from libra.results.plots.sources import plot_sources
 
         return plot_sources(self.sources, ax=ax)
 
@@ -145,7 +145,7 @@ class RecordedRun:
 
     def plot_gpu_time(self, *, ax: Axes | None = None) -> Figure:
         """Plot the run's GPU time by activity as a stacked bar."""
-        from libra.record.results._plots.gpu_time import plot_gpu_time
+        from libra.results.plots.gpu_time import plot_gpu_time
 
         frame = self.gpu_time()
         return plot_gpu_time(frame, *gpu_time_unit(frame), ax=ax)
@@ -154,7 +154,7 @@ class RecordedRun:
         self, *, colour: Colour = "age", window_s: tuple[float, float] | None = None, ax: Axes | None = None
     ) -> Figure:
         """Plot a Gantt chart of the turns on each replica."""
-        from libra.record.results._plots.gantt import plot_gantt
+        from libra.results.plots.gantt import plot_gantt
 
         if not isinstance(colour, str) or colour not in get_args(Colour):
             refuse("colour", colour, f"give {' or '.join(map(repr, get_args(Colour)))}")
@@ -175,25 +175,25 @@ class RecordedRun:
 
         Migrations of trajectories between replicas are marked.
         """
-        from libra.record.results._plots.steps import plot_steps
+        from libra.results.plots.steps import plot_steps
 
         return plot_steps({self.name: self.record}, window_s=window_s, ax=ax)
 
     def plot_utilisation(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
         """Plot rollout GPU utilisation over time for each TP size."""
-        from libra.record.results._plots.utilisation import plot_utilisation
+        from libra.results.plots.utilisation import plot_utilisation
 
         return plot_utilisation(self.turns, self.replicas, self.loads, self.outages, ax=ax)
 
     def plot_pools(self, *, ax: Axes | None = None) -> Figure:
         """Plot the number of GPUs in each role, such as training or rollout, over time."""
-        from libra.record.results._plots.pools import plot_pools
+        from libra.results.plots.pools import plot_pools
 
         return plot_pools(self.record.pools, self.record.plans, self.record.end_s, ax=ax)
 
     def plot_latency_cdf(self, *, ax: Axes | None = None) -> Figure:
         """Plot the CDF of turn latency, overall and for each TP size."""
-        from libra.record.results._plots.latency import plot_latency_cdf, turn_latencies
+        from libra.results.plots.latency import plot_latency_cdf, turn_latencies
 
         parts = {"all turns": turn_latencies(self.turns)}
         degrees = self.turns.groupby("tp", sort=True)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from libra.core.errors import UserError
-from libra.record._journal import last_train_step, rebuild
+from libra.record.journal import last_train_step, rebuild
 
 temporary_folders: Final[set[Path]] = set()
 """Temporary folders that are deleted along with their result objects, so reports must not be written there."""

@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, NoReturn
 
-from libra.system._experimental import experimental_feature, marked
+from libra.system.experimental import experimental_feature, marked
 
 _WIDTH: Final = 100
 _HELP_COLUMN: Final = 26

@@ -16,7 +16,7 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.system import atomic
-from libra.system._cache_folder import cache_folder
+from libra.system.cache_folder import cache_folder
 
 PNG_MARK: Final = b"\x89PNG"
 _MARK_WITHIN_BYTES: Final = 1 << 20

@@ -7,11 +7,11 @@ from types import ModuleType
 from typing import Any, Final
 
 from libra.core.errors import UserError
-from libra.system._secrets.removing import without_secrets
-from libra.system._usercode.digest import MAIN, code_of
-from libra.system._usercode.edits import remember
-from libra.system._usercode.loading import is_file, load_module, module_name
-from libra.system._usercode.trust import check_may_load
+from libra.system.secrets.removing import without_secrets
+from libra.usercode.digest import MAIN, code_of
+from libra.usercode.edits import remember
+from libra.usercode.loading import is_file, load_module, module_name
+from libra.usercode.trust import check_may_load
 
 _import_time_digests: Final[dict[str, str]] = {}
 """The import-time digest of each class whose user modules were all first imported by Libra, by class name."""

@@ -23,10 +23,10 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 from libra.migrations.hashes import class_label, module_label, stored_forms
-from libra.system._usercode.loading import config_class
-from libra.system._usercode.shadowing import PACKAGES
-from libra.system._usercode.sources import is_users_file
-from libra.system._usercode.values import parts_of, sorted_alike
+from libra.usercode.loading import config_class
+from libra.usercode.shadowing import PACKAGES
+from libra.usercode.sources import is_users_file
+from libra.usercode.values import parts_of, sorted_alike
 
 MAIN: Final = frozenset({"__main__", "__mp_main__"})
 copied_modules: Final[set[str]] = set()

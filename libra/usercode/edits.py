@@ -13,8 +13,8 @@ from types import FunctionType, ModuleType
 from typing import Any, cast
 
 from libra.core.errors import ResultWarning
-from libra.system._usercode.digest import code_of, nested_code
-from libra.system._usercode.sources import imports_in, is_users_file
+from libra.usercode.digest import code_of, nested_code
+from libra.usercode.sources import imports_in, is_users_file
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,10 +23,10 @@ from typing import Any, Final, get_type_hints
 import cloudpickle
 
 from libra.core.errors import UserError
-from libra.system._usercode.classes import is_importable
-from libra.system._usercode.digest import MAIN, Code, code_of, copied_modules, nested_code
-from libra.system._usercode.loading import load_module, source_of
-from libra.system._usercode.values import can_copy, is_model, loaded_class, process_name
+from libra.usercode.classes import is_importable
+from libra.usercode.digest import MAIN, Code, code_of, copied_modules, nested_code
+from libra.usercode.loading import load_module, source_of
+from libra.usercode.values import can_copy, is_model, loaded_class, process_name
 
 _CACHED_FUNCTION: Final[Any] = type(functools.cache(len))
 _NOT_COPIED: Final = ("__builtins__", "__loader__", "__spec__")

@@ -21,8 +21,8 @@ from importlib.util import source_from_cache
 from pathlib import Path
 from typing import Any, Final
 
-from libra.system._usercode.shadowing import PACKAGES
-from libra.system._usercode.sources import is_users_file
+from libra.usercode.shadowing import PACKAGES
+from libra.usercode.sources import is_users_file
 
 _SYSTEM_FOLDERS: Final = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
 _CODE: Final = (".egg-info", ".dist-info", ".compiled")

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-ROOT: Final = Path(__file__).resolve().parents[3]
+ROOT: Final = Path(__file__).resolve().parents[2]
 """The folder that contains Libra's packages."""
 PACKAGES: Final = frozenset({"libra", "sim", "executor"})
 

@@ -16,9 +16,9 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from libra.system._usercode.loading import is_file
-from libra.system._usercode.shadowing import PACKAGES, ROOT
-from libra.system._usercode.submitted import as_submitted
+from libra.usercode.loading import is_file
+from libra.usercode.shadowing import PACKAGES, ROOT
+from libra.usercode.submitted import as_submitted
 
 _MODULE: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 _STDLIB = Path(sysconfig.get_path("stdlib")).resolve()

@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from libra.system._usercode.digest import code_of
-from libra.system._usercode.pickling import is_shared
-from libra.system._usercode.shadowing import PACKAGES
-from libra.system._usercode.sources import imports_in
+from libra.usercode.digest import code_of
+from libra.usercode.pickling import is_shared
+from libra.usercode.shadowing import PACKAGES
+from libra.usercode.sources import imports_in
 
 _TRACKED_LIBRARIES: Final = frozenset(
     {*PACKAGES, "numpy", "pandas", "scipy", "yaml", "cloudpickle"}

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.table import Table
 from libra.workloads.table import Ints, Prefix

@@ -12,11 +12,10 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from libra.core._averages import mean
+from libra.core.averages import mean
 from libra.core.errors import UserError
 from libra.system.attempts import attempts_of
-from libra.system.tables._frames import is_frame, stored_frame
-from libra.workloads._shaping.overview import overview
+from libra.system.tables.frames import is_frame, stored_frame
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
@@ -25,6 +24,7 @@ from libra.workloads.parquet import RunSource, RunWorkload
 from libra.workloads.preset import NO_TOOL
 from libra.workloads.recorded import RecordedSource, is_recorded_run
 from libra.workloads.request_trace import RequestTraceSource, RequestTraceWorkload
+from libra.workloads.shaping.overview import overview
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, TurnData, WorkloadSource
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 

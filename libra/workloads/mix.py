@@ -8,11 +8,11 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from libra.core._error_parts import Key, Part
+from libra.core.error_parts import Key, Part
 from libra.core.errors import UserError, changed
 from libra.core.streams import stream
-from libra.workloads._job_load import EpisodeSlots
 from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.turn_table import TurnTableWorkload

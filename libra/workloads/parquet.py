@@ -22,8 +22,8 @@ import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
 from libra.core.ids import Supply
-from libra.workloads._job_load import EpisodeSlots
-from libra.workloads._shaping.limits import check_limits
+from libra.workloads.job_load import EpisodeSlots
+from libra.workloads.shaping.limits import check_limits
 from libra.workloads.table import AGENT_COLUMNS, Chunk, Prefix
 
 TRAJECTORY_COLUMNS = (

@@ -16,8 +16,8 @@ from typing import Any, cast
 
 import numpy as np
 
-from libra.core._names import nearest_names
 from libra.core.errors import UserError
+from libra.core.names import nearest_names
 from libra.system.bounded_yaml import load_shipped
 from libra.workloads.table import Floats
 

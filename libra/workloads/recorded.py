@@ -14,8 +14,8 @@ import pyarrow.parquet as pq
 from libra.core.errors import UserError
 from libra.core.ids import DropReason, Place, Supply
 from libra.system.attempts import ATTEMPTS, HOST_JOB_FILE, attempts_of
-from libra.workloads._shaping.sequences import with_resumed_turns
-from libra.workloads._shaping.shared_prefixes import read_prefixes
+from libra.workloads.shaping.sequences import with_resumed_turns
+from libra.workloads.shaping.shared_prefixes import read_prefixes
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk
 
 GROUPS_PER_CHUNK = 64

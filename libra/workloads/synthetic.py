@@ -16,15 +16,15 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
-from libra.workloads._chunk_cache import ChunkCache
-from libra.workloads._job_load import EpisodeSlots
-from libra.workloads._shaping.episodes import EpisodeLimits
-from libra.workloads._shaping.limits import check_limits, episode_notes, truncated
+from libra.workloads.chunk_cache import ChunkCache
+from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.preset import Preset, load_preset
+from libra.workloads.shaping.episodes import EpisodeLimits
+from libra.workloads.shaping.limits import check_limits, episode_notes, truncated
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, Floats, Ints
 
 _SUCCESS, _FAILURE, _TIMEOUT = (TOOL_STATUS_CODES.index(name) for name in ("success", "failure", "timeout"))

@@ -11,28 +11,28 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra._frameworks.job import MAX_GPUS, Deployment, Mode
-from libra._frameworks.options import GPU, GPUS
-from libra.config._findings.margins import error_of
-from libra.config._reading.tree import Document
-from libra.core._asynchrony import NO_AGE_LIMIT, plain_number
+from libra.config.reading.tree import Document
+from libra.core.asynchrony import NO_AGE_LIMIT, plain_number
 from libra.core.errors import UserError, without_place
-from libra.system._progress_bar import Bar
-from sim.advice._diagnosis import diagnosed
-from sim.advice._intervals import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, Evidence, ranges_of
-from sim.advice._lengths import LENGTHS_FILE
-from sim.advice._preparing import Prepared
-from sim.advice._readers.source import shown
-from sim.advice._request import JOB, Inputs
-from sim.advice._space import FrameworkSpace
-from sim.advice._steps import BudgetedTrials, StepTimes
-from sim.advice._studies import FrameworkStudy, Render, Study
-from sim.advice._wording import NOT_ADVISED
+from libra.frameworks.job import MAX_GPUS, Deployment, Mode
+from libra.frameworks.options import GPU, GPUS
+from libra.job.findings.margins import error_of
+from libra.system.progress_bar import Bar
+from sim.advice.diagnosis import diagnosed
+from sim.advice.intervals import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, Evidence, ranges_of
+from sim.advice.lengths import LENGTHS_FILE
+from sim.advice.preparing import Prepared
+from sim.advice.readers.source import shown
+from sim.advice.request import JOB, Inputs
 from sim.advice.result import Advice, Option
-from sim.results._judging import Judgement, judge
-from sim.search.halving import Round, climb, search
-from sim.search.setups import with_settings
-from sim.search.space import FAMILIES
+from sim.advice.space import FrameworkSpace
+from sim.advice.steps import BudgetedTrials, StepTimes
+from sim.advice.studies import FrameworkStudy, Render, Study
+from sim.advice.wording import NOT_ADVISED
+from sim.results.judging import Judgement, judge
+from sim.searches.halving import Round, climb, search
+from sim.searches.setups import with_settings
+from sim.searches.space import FAMILIES
 
 _BUDGET_TURNS: Final = 200_000
 """The search budget in simulated turns for up to 64 GPUs. Beyond that, it grows with the square root of the

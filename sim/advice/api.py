@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from libra.config._sources.arguments import plain
 from libra.core.errors import worded_for_python
-from sim.advice._request import Request, read_inputs
+from libra.job.sources.arguments import plain
+from sim.advice.request import Request, read_inputs
 
 if TYPE_CHECKING:
     from sim.advice.result import Advice
@@ -75,7 +75,7 @@ def advise(
     )
     inputs = read_inputs(request)
     # Imported after validation, because the simulator is slow to load.
-    from sim.advice._advising import advice_for
+    from sim.advice.advising import advice_for
 
     advice = advice_for(inputs, progress=progress)
     if out is not None:

@@ -4,12 +4,12 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from libra._frameworks.job import DYNAMIC, UNPADDED, Deployment
-from libra._frameworks.pricing.experiment import Pricing
-from libra.config._reading.tree import Document
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
-from sim.advice._costs.trainers import Trainers
-from sim.advice._steps import StepTimer
+from libra.frameworks.cost_models.experiment import Pricing
+from libra.frameworks.job import DYNAMIC, UNPADDED, Deployment
+from sim.advice.costs.trainers import Trainers
+from sim.advice.steps import StepTimer
 
 _ENGINE_CHANGES: Final = {
     # CUDA graphs come first, because without them host overhead masks the other gains.

@@ -7,17 +7,17 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any, Final
 
-from libra._frameworks.options import GPU, GPUS, RESPONSE_TOKENS
 from libra.config.document import load_document
 from libra.core.errors import UserError, without_place
-from sim.advice._costs.calibration import MOST_FACTOR, calibrate
-from sim.advice._costs.models import model_of
-from sim.advice._preparing import Prepared, prepare
-from sim.advice._readers.logs import Log
-from sim.advice._readers.source import Source
-from sim.advice._request import JOB, Inputs
-from sim.advice._studies import FrameworkStudy
-from sim.advice._wording import number
+from libra.frameworks.options import GPU, GPUS, RESPONSE_TOKENS
+from sim.advice.costs.calibration import MOST_FACTOR, calibrate
+from sim.advice.costs.models import model_of
+from sim.advice.preparing import Prepared, prepare
+from sim.advice.readers.logs import Log
+from sim.advice.readers.source import Source
+from sim.advice.request import JOB, Inputs
+from sim.advice.studies import FrameworkStudy
+from sim.advice.wording import number
 
 _FINDING_SHARE: Final = 0.1
 """The fraction of a step above which a stage's unexplained time is reported."""

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from libra.cost._accuracy import ASYNCHRONY_FACTOR
+from libra.cost.accuracy import ASYNCHRONY_FACTOR
 from libra.cost.hardware import Gpu, Model, catalogue_name
 
 Range = tuple[float, float]

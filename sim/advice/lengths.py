@@ -9,18 +9,18 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra._frameworks.job import Job, Turns
-from libra._frameworks.options import RESPONSE_TOKENS
-from libra.core._error_parts import option
+from libra.core.error_parts import option
 from libra.core.errors import UserError
 from libra.core.streams import stream
+from libra.frameworks.job import Job, Turns
+from libra.frameworks.options import RESPONSE_TOKENS
 from libra.planner.history import TrajectorySizes, expected_longest
 from libra.system.tables.writing import csv_bytes
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.trace import ReadOptions
 from libra.workloads.preset import preset_names
 from libra.workloads.table import Ints
-from sim.advice._readers.logs import Log
+from sim.advice.readers.logs import Log
 
 LENGTHS_FILE: Final = "lengths.csv"
 _NUM_SAMPLED: Final = 4096

@@ -9,48 +9,48 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from libra._frameworks.job import Job
-from libra._frameworks.options import GPU, RESPONSE_TOKENS, WORKLOAD
-from libra._frameworks.pricing.experiment import Pricing, resized
-from libra._frameworks.settings import Routine, holding
-from libra.config._deriving.model import model_warnings
-from libra.config._findings.key_effects import unpriced_warnings
-from libra.config._reading.origin import assignment
-from libra.config._reading.tree import Document
-from libra.config._runnable.rules import faults, refusal_warnings
-from libra.config._spec.spec import Spec
-from libra.config._workload import (
+from libra.config.document import apply_overrides
+from libra.config.reading.origin import assignment
+from libra.config.reading.tree import Document
+from libra.core.asynchrony import plain_number
+from libra.core.error_parts import Option, option
+from libra.core.errors import UserError, without_place
+from libra.cost.gpu_config import is_gpu_path
+from libra.cost.hardware import find_gpu, find_model, gpu_names
+from libra.cost.serving.speculation import KEY
+from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
+from libra.frameworks.cost_models.experiment import Pricing, resized
+from libra.frameworks.job import Job
+from libra.frameworks.options import GPU, RESPONSE_TOKENS, WORKLOAD
+from libra.frameworks.settings import Routine, holding
+from libra.job.choices import is_chosen
+from libra.job.deriving.model import model_warnings
+from libra.job.findings.key_effects import unpriced_warnings
+from libra.job.resolve import spec_of
+from libra.job.runnable.rules import faults, refusal_warnings
+from libra.job.spec.spec import Spec
+from libra.job.workload import (
     DEFAULT_CONTEXT,
     assumed_preset,
     episode_limits,
     start_latencies,
 )
-from libra.config.choices import is_chosen
-from libra.config.document import apply_overrides
-from libra.config.resolve import spec_of
-from libra.core._asynchrony import plain_number
-from libra.core._error_parts import Option, option
-from libra.core.errors import UserError, without_place
-from libra.cost.gpu_config import is_gpu_path
-from libra.cost.hardware import find_gpu, find_model, gpu_names
-from libra.cost.serving._speculation import KEY
-from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
 from libra.planner.history import TrajectorySizes, sizes_of
 from libra.workloads.environment import episode_slots
 from libra.workloads.opening import open_workload, workload_notes, workload_warnings
 from libra.workloads.parquet import RunWorkload
-from sim.advice._costs.models import PricedModel, model_of, named_model, scorer_of
-from sim.advice._intervals import ENGINE_OPTIONS, Evidence, evidence_for
-from sim.advice._lengths import Lengths, Means, from_means, from_workload
-from sim.advice._readers.accounting import unknown_keys
-from sim.advice._readers.logs import Log
-from sim.advice._readers.source import Source
-from sim.advice._request import JOB, Inputs, Request
-from sim.advice._steps import StepTimer, resolved_of
-from sim.advice._studies import FrameworkStudy, LibraStudy, Study, executor_job, on_gpus, static, with_start
-from sim.model.config import SimConfig
-from sim.search._rollout_notes import rollout_notes
-from sim.search.setups import untried_drafts
+from sim.advice.costs.models import PricedModel, model_of, named_model, scorer_of
+from sim.advice.intervals import ENGINE_OPTIONS, Evidence, evidence_for
+from sim.advice.lengths import Lengths, Means, from_means, from_workload
+from sim.advice.readers.accounting import unknown_keys
+from sim.advice.readers.logs import Log
+from sim.advice.readers.source import Source
+from sim.advice.request import JOB, Inputs, Request
+from sim.advice.steps import StepTimer, resolved_of
+from sim.advice.studies import FrameworkStudy, LibraStudy, Study, executor_job, on_gpus, static, with_start
+from sim.backend.config import SimConfig
+from sim.searches.rollout_notes import rollout_notes
+from sim.searches.setups import untried_drafts
 
 _ACCEPTANCE: Final = {
     "ngram": "n-gram drafts are accepted at a low rate, and their costs are estimates",

@@ -10,12 +10,12 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-from libra.core._error_parts import ANOTHER_OUT
+from libra.core.error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.record.own_files import report_files
 from libra.system.outputs import refuse_inputs
-from sim.advice._wording import diagnosis_table, gains_text, legend_of, summary_of
 from sim.advice.result import Advice, Option
+from sim.advice.wording import diagnosis_table, gains_text, legend_of, summary_of
 from sim.results.report import page
 from sim.results.report.files import PAGE, TIMELINE, write_files
 from sim.results.text import markup

@@ -8,19 +8,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from libra._frameworks.files import is_file
-from libra._frameworks.job import MAX_BATCH, MAX_GPUS, MAX_STALENESS, MAX_STEPS, MAX_TOKENS
-from libra._frameworks.options import GPUS, LOG, MODEL, RESPONSE_TOKENS, VERSION, WORKLOAD, number_of
-from libra._frameworks.settings import leaves
-from libra.config._reading.examples import EXAMPLES
-from libra.config._reading.short_keys import is_record
-from libra.config._reading.tree import Document
 from libra.config.document import apply_sets, load_document
-from libra.core._error_parts import option
+from libra.config.reading.examples import EXAMPLES
+from libra.config.reading.short_keys import is_record
+from libra.config.reading.tree import Document
+from libra.core.error_parts import option
 from libra.core.errors import UserError
-from sim.advice._readers.logs import Log, NoLog, read_log
-from sim.advice._readers.matching import logged_job
-from sim.advice._readers.source import Source, is_yaml, open_source
+from libra.frameworks.files import is_file
+from libra.frameworks.job import MAX_BATCH, MAX_GPUS, MAX_STALENESS, MAX_STEPS, MAX_TOKENS
+from libra.frameworks.options import GPUS, LOG, MODEL, RESPONSE_TOKENS, VERSION, WORKLOAD, number_of
+from libra.frameworks.settings import leaves
+from sim.advice.readers.logs import Log, NoLog, read_log
+from sim.advice.readers.matching import logged_job
+from sim.advice.readers.source import Source, is_yaml, open_source
 
 JOB: Final = "the job"
 """The location that error messages give for values that do not come from an experiment file."""
@@ -191,7 +191,7 @@ def _log_at(path: Path) -> Log:
     """
     if not is_record(path):
         return read_log(path)
-    from sim.advice._readers.record import read_record  # Imported here because it is slow to load.
+    from sim.advice.readers.record import read_record  # Imported here because it is slow to load.
 
     return read_record(path)
 
@@ -238,7 +238,7 @@ def _speculation(path: Path | None) -> dict[str, Any]:
         return {}
     from libra.config.unchecked import value_at  # Imported here because these are slow to load.
     from libra.config.validate import validate
-    from libra.cost.serving._speculation import SpeculationConfig
+    from libra.cost.serving.speculation import SpeculationConfig
 
     document = load_document(path)
     if not value_at(document, f"{_SPECULATION}.acceptance.accepted_tokens"):

@@ -8,12 +8,12 @@ from pathlib import Path
 from textwrap import wrap
 from typing import Any, Final
 
-from libra._frameworks.settings import Routine
-from libra.core._layouts import AttentionDp, counted_layouts
-from libra.record.results._arguments import folder_of
+from libra.core.layouts import AttentionDp, counted_layouts
+from libra.frameworks.settings import Routine
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
-from sim.advice._wording import change_text, diagnosis_table, gains_text, legend_of, number, summary_of
-from sim.results._report_folder import report_folder
+from libra.results.arguments import folder_of
+from sim.advice.wording import change_text, diagnosis_table, gains_text, legend_of, number, summary_of
+from sim.results.report_folder import report_folder
 from sim.results.text import columns_of_text
 
 _WIDTH: Final = 118
@@ -128,7 +128,7 @@ class Advice:
         Raises:
             UserError: If `folder` is a file, or an input file or a run's report would be overwritten.
         """
-        from sim.advice._report import write_advice  # Imported here to avoid an import cycle.
+        from sim.advice.report import write_advice  # Imported here to avoid an import cycle.
 
         write_advice(self, folder_of("folder", folder), self._files, self._inputs)
 

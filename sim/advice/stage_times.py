@@ -5,7 +5,7 @@ from typing import Final
 from libra.core import events as ev
 from libra.core.actions import SubmitTurn
 from libra.core.step import Step
-from sim.model.driver import SimDriver
+from sim.backend.driver import SimDriver
 
 _TAIL_SHARE: Final = 0.25
 """Rollout counts as being in its long tail while less than this fraction of a batch is in flight."""

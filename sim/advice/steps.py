@@ -15,24 +15,24 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config._reading.tree import Document
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved, hash_tree
+from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
-from libra.core._asynchrony import AGE, AHEAD
+from libra.core.asynchrony import AGE, AHEAD
 from libra.core.errors import UserError
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved, hash_tree
 from libra.planner.history import TrajectorySizes
-from libra.workloads._shaping.representative import first_groups
+from libra.workloads.shaping.representative import first_groups
 from libra.workloads.table import Floats, WorkloadSource
-from sim.advice._lengths import expected_batches
-from sim.advice._stage_times import StageWatch
-from sim.model.config import SimConfig
-from sim.runner._fitted_sizes import OUTSIDE
+from sim.advice.lengths import expected_batches
+from sim.advice.stage_times import StageWatch
+from sim.backend.config import SimConfig
 from sim.runner.estimating.sample import expected_steps, representative
 from sim.runner.evaluation.drawn import DrawnSource
+from sim.runner.fitted_sizes import OUTSIDE
 from sim.runner.measuring import Measurement, measure, usual_scale
-from sim.search._measurements import Trial
-from sim.search.setups import with_settings
+from sim.searches.measurements import Trial
+from sim.searches.setups import with_settings
 
 _SAMPLE_TURNS: Final = 512
 """A synchronous batch with well under this many turns is simulated for several steps."""

@@ -10,28 +10,28 @@ from typing import Any, Final, Protocol
 
 import yaml
 
-from libra._frameworks.job import Deployment, Job, Mode, lora_settings, nodes_of
-from libra._frameworks.pricing.experiment import Pricing
-from libra._frameworks.settings import leaves, to_number
-from libra.config._loading.aliases import ready_for_plan
-from libra.config._reading.tree import Document
 from libra.config.document import apply_overrides
-from libra.config.planned_file import planned_experiment
-from libra.config.resolve import spec_of
-from libra.config.resolved import Resolved
+from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
-from libra.core._asynchrony import AGE, AHEAD
+from libra.core.asynchrony import AGE, AHEAD
 from libra.core.errors import UserError
-from libra.migrations._tree import value_of
-from sim.advice._attribution import shares_of
-from sim.advice._costs.trainers import Trainers
-from sim.advice._readers.source import Source, rewritten, shown
-from sim.advice._space import FrameworkSpace
-from sim.advice._steps import StepTimer, resolved_of
-from sim.model.config import SimConfig
-from sim.search.setups import FP8_KEYS, PLANNER, Setup, with_settings
-from sim.search.space import Space
+from libra.frameworks.cost_models.experiment import Pricing
+from libra.frameworks.job import Deployment, Job, Mode, lora_settings, nodes_of
+from libra.frameworks.settings import leaves, to_number
+from libra.job.loading.aliases import ready_for_plan
+from libra.job.planned_file import planned_experiment
+from libra.job.resolve import spec_of
+from libra.job.resolved import Resolved
+from libra.migrations.tree import value_of
+from sim.advice.attribution import shares_of
+from sim.advice.costs.trainers import Trainers
+from sim.advice.readers.source import Source, rewritten, shown
+from sim.advice.space import FrameworkSpace
+from sim.advice.steps import StepTimer, resolved_of
+from sim.backend.config import SimConfig
+from sim.searches.setups import FP8_KEYS, PLANNER, Setup, with_settings
+from sim.searches.space import Space
 
 HEADER: Final = "# Written by `libra advise`"
 _INSTANCES: Final = "heterogeneous_rollout.instances"

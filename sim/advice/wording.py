@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Any, Final
 
-from sim.advice._intervals import pairs_of
+from sim.advice.intervals import pairs_of
 
 if TYPE_CHECKING:
     from sim.advice.result import Advice, Option

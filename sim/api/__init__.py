@@ -13,28 +13,28 @@ folder for as long as they are referenced. Invalid input raises `libra.core.erro
 
 from typing import TYPE_CHECKING, Any, Final
 
-from libra.system._fast_startup import imported_quickly
+from libra.system.fast_startup import imported_quickly
 
 if TYPE_CHECKING:
-    from sim._calls.sweep_job import SweepJob, reopen
-    from sim.api._compare import compare
-    from sim.api._run import run
-    from sim.api._search import search
-    from sim.api._sweep import sweep
-    from sim.results._comparing import Comparison
-    from sim.search._result import SearchResult
+    from sim.api.compare_call import compare
+    from sim.api.run_call import run
+    from sim.api.search_call import search
+    from sim.api.sweep_call import sweep
+    from sim.api.sweep_job import SweepJob, reopen
+    from sim.results.comparing import Comparison
+    from sim.searches.result import SearchResult
 
 __all__ = ["Comparison", "SearchResult", "SweepJob", "compare", "reopen", "run", "search", "sweep"]
 
 _MODULE_OF: Final = {
-    "Comparison": "sim.results._comparing",
-    "SearchResult": "sim.search._result",
-    "SweepJob": "sim._calls.sweep_job",
-    "compare": "sim.api._compare",
-    "reopen": "sim._calls.sweep_job",
-    "run": "sim.api._run",
-    "search": "sim.api._search",
-    "sweep": "sim.api._sweep",
+    "Comparison": "sim.results.comparing",
+    "SearchResult": "sim.searches.result",
+    "SweepJob": "sim.api.sweep_job",
+    "compare": "sim.api.compare_call",
+    "reopen": "sim.api.sweep_job",
+    "run": "sim.api.run_call",
+    "search": "sim.api.search_call",
+    "sweep": "sim.api.sweep_call",
 }
 """Each name is imported on first use, so that one run does not wait for sweeps and the search."""
 

@@ -4,10 +4,10 @@ import warnings
 from collections.abc import Mapping, Sequence
 
 from libra.core.errors import ResultWarning
-from libra.record.results.run import RecordedRun
-from sim._calls.naming import GivenRun, baseline_run, named_runs
-from sim._calls.warnings import warn_if_resumed
-from sim.results._comparing import Comparison, comparison_of
+from libra.results.run import RecordedRun
+from sim.api.naming import GivenRun, baseline_run, named_runs
+from sim.api.warnings import warn_if_resumed
+from sim.results.comparing import Comparison, comparison_of
 
 
 def compare(

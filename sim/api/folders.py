@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Sequence
 from pathlib import Path
 
-from libra.record.results._snapshots import temporary_folders
+from libra.results.snapshots import temporary_folders
 
 
 def output_folder(out: str | Path | None) -> tuple[Path, Path | None]:

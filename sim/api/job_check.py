@@ -4,19 +4,19 @@ from collections.abc import Mapping
 from functools import cached_property
 from typing import Any, TypeAlias
 
-from libra.config._loading.aliases import ALIASES
-from libra.config._loading.steps import is_real_job
-from libra.config._reading.origin import DEFAULT
-from libra.config._sources.arguments import Experiment, Policy, given_document, put_policies, say
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved, flatten, to_plain
+from libra.config.reading.origin import DEFAULT
 from libra.core.errors import worded_for_python
-from libra.system._usercode.edits import reload_edited
-from sim.model.cluster import build_world
-from sim.model.config import SimConfig
-from sim.results._explaining.summary import wrapped
+from libra.job.loading.aliases import ALIASES
+from libra.job.loading.steps import is_real_job
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved, flatten, to_plain
+from libra.job.sources.arguments import Experiment, Policy, given_document, put_policies, say
+from libra.usercode.edits import reload_edited
+from sim.backend.cluster import build_world
+from sim.backend.config import SimConfig
+from sim.results.explaining.summary import wrapped
 from sim.results.text import paragraphs
-from sim.runner.inputs._checked import findings_of
+from sim.runner.inputs.checked import findings_of
 
 _Rows: TypeAlias = list[tuple[str, Any, str]]
 """Settings, each as its key, its value and its origin."""

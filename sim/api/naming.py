@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any, TypeAlias, cast
 
 from libra.core.errors import UserError
-from libra.record.results._arguments import refuse
-from libra.record.results.run import RecordedRun
-from sim.results._naming import name_of
+from libra.results.arguments import refuse
+from libra.results.run import RecordedRun
+from sim.results.naming import name_of
 from sim.results.run import run_of
 
 GivenRun: TypeAlias = RecordedRun | str | Path

@@ -4,13 +4,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._inputs import named_files, refuse_to_delete
-from libra.config.resolved import Resolved
+from libra.config.inputs import named_files, refuse_to_delete
 from libra.core.ids import EndReason
+from libra.job.resolved import Resolved
 from libra.record.host import HostClock
 from libra.record.own_files import record_files
 from sim.runner.simulation import simulate
-from sim.sweeps._removable import check_removable
+from sim.sweeps.removable import check_removable
 
 _MAX_COUNTERFACTUAL_RUNS: Final = 4
 """The maximum number of reruns that measure the gain from reallocating GPUs during a run.

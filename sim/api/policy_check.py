@@ -16,24 +16,24 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config._sources.arguments import Experiment, Policy, given_document, put_policies
 from libra.config.document import apply_overrides
-from libra.config.planning import with_initial_plan
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved
 from libra.core.errors import PolicyError, UserError, worded_for_python
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
-from libra.policies._state import has_state_dict
-from libra.policies._user_code_checks import place_of, place_of_class
+from libra.job.planning import with_initial_plan
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved
+from libra.job.sources.arguments import Experiment, Policy, given_document, put_policies
 from libra.policies.guard import breach
 from libra.policies.recovery import Recovery
 from libra.policies.registry import BUILT_IN, PolicyEntry, Role, find_policy
-from libra.system._usercode.digest import code_of
-from libra.system._usercode.loading import located
-from sim._calls.policy_faults import Checkpoint, Disturbing, EnoughSeen, Watch, remaining
-from sim.model.cluster import build_world
-from sim.model.config import SimConfig
+from libra.policies.state import has_state_dict
+from libra.policies.user_code_checks import place_of, place_of_class
+from libra.usercode.digest import code_of
+from libra.usercode.loading import located
+from sim.api.policy_faults import Checkpoint, Disturbing, EnoughSeen, Watch, remaining
+from sim.backend.cluster import build_world
+from sim.backend.config import SimConfig
 from sim.runner.simulation import simulate
 from sim.validation.replay import replay
 

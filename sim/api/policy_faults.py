@@ -5,19 +5,19 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from libra.config.resolved import Resolved
 from libra.core import events as ev
 from libra.core.actions import AbortTurn, Action, DropTrajectory, SetTimer
 from libra.core.errors import PolicyError
 from libra.core.ids import DropReason, Place, WeightVersion
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.policies._state import load_states, save_states
+from libra.job.resolved import Resolved
 from libra.policies.recovery import Recovery, RecoveryConfig
-from libra.workloads._mixing.parts import MixedSource
-from libra.workloads._shaping.groups import group_of
+from libra.policies.state import load_states, save_states
+from libra.workloads.mixing.parts import MixedSource
+from libra.workloads.shaping.groups import group_of
 from libra.workloads.table import Chunk, WorkloadSource
-from sim.model.driver import SimDriver
+from sim.backend.driver import SimDriver
 
 _ABORT_SHARE, _DROP_SHARE = 0.08, 0.02
 _MAX_TIMERS = 2_000

@@ -6,22 +6,22 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from libra.config._sources.arguments import Experiment, Policy
-from libra.core._keywords import explains_keywords
 from libra.core.errors import ResultWarning, UserError
 from libra.core.ids import EndReason
+from libra.core.keywords import explains_keywords
+from libra.job.sources.arguments import Experiment, Policy
 from libra.record.writer import Level
-from sim._calls.job_check import given_job
-from sim._calls.one_run import simulate_into
-from sim._calls.warnings import warn_of_run
-from sim.api._arguments import check_level, with_estimate
-from sim.api._folders import delete_when_unreferenced, discard, output_folder
+from sim.api.arguments import check_level, with_estimate
+from sim.api.folders import delete_when_unreferenced, discard, output_folder
+from sim.api.job_check import given_job
+from sim.api.one_run import simulate_into
+from sim.api.warnings import warn_of_run
 from sim.results import RunResult
-from sim.results._progress import is_watched, simulated_time
+from sim.results.progress import is_watched, simulated_time
 from sim.runner.extent import print_estimate
 from sim.runner.provenance import provenance
-from sim.sweeps._isolation import global_random_state
 from sim.sweeps.grid import entries_of
+from sim.sweeps.isolation import global_random_state
 
 _GLOBAL_RANDOM = (
     "a policy drew from the global random generator, so the same seed will not repeat this run; draw from the rng "

@@ -5,19 +5,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from libra.config._sources.arguments import Experiment, Policy, given_document, put_policies, say
-from libra.config._sources.backends import BackendName, chosen_backend
-from libra.core._keywords import explains_keywords
 from libra.core.errors import UserError
-from libra.system._usercode.edits import reload_edited
-from sim._calls.sweeping import retired_option_notes
-from sim.api._arguments import BACKENDS
-from sim.search._result import SearchResult
-from sim.search._searching import SearchOptions, prepared_search, run_search
-from sim.search.halving import DEFAULT_CANDIDATES
-from sim.search.setups import KEEPABLE, keepable_name
-from sim.sweeps._workers.choice import open_backend
-from sim.sweeps._workers.parallelism import local_backend, num_jobs
+from libra.core.keywords import explains_keywords
+from libra.job.sources.arguments import Experiment, Policy, given_document, put_policies, say
+from libra.job.sources.backends import BackendName, chosen_backend
+from libra.usercode.edits import reload_edited
+from sim.api.arguments import BACKENDS
+from sim.api.sweeping import retired_option_notes
+from sim.searches.halving import DEFAULT_CANDIDATES
+from sim.searches.result import SearchResult
+from sim.searches.searching import SearchOptions, prepared_search, run_search
+from sim.searches.setups import KEEPABLE, keepable_name
+from sim.sweeps.workers.choice import open_backend
+from sim.sweeps.workers.parallelism import local_backend, num_jobs
 
 
 @explains_keywords

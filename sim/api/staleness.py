@@ -7,17 +7,17 @@ from numbers import Integral, Real
 from pathlib import Path
 from typing import Any, Final, cast
 
-from libra.config._findings.concurrency import staleness_window
-from libra.config._sources.arguments import Experiment
-from libra.config.choices import is_chosen
-from libra.config.resolved import Resolved
-from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT, limits_label
-from libra.core._error_parts import option
-from libra.core._keywords import explains_keywords
+from libra.core.asynchrony import AGE, AHEAD, NO_AGE_LIMIT, limits_label
+from libra.core.error_parts import option
 from libra.core.errors import ResultWarning, UserError
+from libra.core.keywords import explains_keywords
+from libra.job.choices import is_chosen
+from libra.job.findings.concurrency import staleness_window
+from libra.job.resolved import Resolved
+from libra.job.sources.arguments import Experiment
 from sim import api
-from sim._calls.job_check import given_job
-from sim.results._staleness import AXIS, Limits, StalenessResult
+from sim.api.job_check import given_job
+from sim.results.staleness import AXIS, Limits, StalenessResult
 from sim.runner.measuring import ESTIMATE
 from sim.runner.shortening import first_steps
 

@@ -6,33 +6,33 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from libra.config._reading.tree import Document
-from libra.config._sources.arguments import Arms, Experiment, Policy, given_document, put_sweep, say
-from libra.config._sources.backends import BackendName, ChosenBackend, chosen_backend
-from libra.config.policies._snapshots import check_can_travel, is_from_main
-from libra.config.resolved import Resolved
-from libra.core._keywords import explains_keywords
+from libra.config.reading.tree import Document
+from libra.core.keywords import explains_keywords
+from libra.job.policies.snapshots import check_can_travel, is_from_main
+from libra.job.resolved import Resolved
+from libra.job.sources.arguments import Arms, Experiment, Policy, given_document, put_sweep, say
+from libra.job.sources.backends import BackendName, ChosenBackend, chosen_backend
 from libra.record.writer import Level
-from libra.system._usercode.edits import reload_edited
-from libra.system._usercode.snapshot import capture
-from sim._calls.cost_ranges import add_cost_ranges
-from sim._calls.naming import baseline_arm
-from sim._calls.sweep_job import SweepJob
-from sim._calls.sweeping import retired_option_notes, run_sweep
-from sim._calls.warnings import warn_of_sweep
-from sim.api._arguments import BACKENDS, check_level, with_estimate
-from sim.api._folders import delete_when_unreferenced, discard, output_folder
-from sim.results._progress import is_watched
+from libra.usercode.edits import reload_edited
+from libra.usercode.snapshot import capture
+from sim.api.arguments import BACKENDS, check_level, with_estimate
+from sim.api.cost_ranges import add_cost_ranges
+from sim.api.folders import delete_when_unreferenced, discard, output_folder
+from sim.api.naming import baseline_arm
+from sim.api.sweep_job import SweepJob
+from sim.api.sweeping import retired_option_notes, run_sweep
+from sim.api.warnings import warn_of_sweep
+from sim.results.progress import is_watched
 from sim.results.run import is_search_result
 from sim.runner.provenance import provenance
-from sim.sweeps._choices import Begun
-from sim.sweeps._policy_snapshots import with_policies
-from sim.sweeps._workers.choice import open_backend
-from sim.sweeps._workers.parallelism import local_backend, num_jobs
+from sim.sweeps.choices import Begun
 from sim.sweeps.execute import Backend
 from sim.sweeps.grid import Cell, entries_of, expand, sweep_name
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
+from sim.sweeps.policy_snapshots import with_policies
+from sim.sweeps.workers.choice import open_backend
+from sim.sweeps.workers.parallelism import local_backend, num_jobs
 
 _WINNER = "winner"
 

@@ -4,13 +4,13 @@ import os
 from typing import Self
 
 from libra.core.errors import worded_for_python
-from libra.record.results._arguments import folder_of
-from libra.system.slurm._pending import PendingReasons
-from libra.system.slurm._waiting import wait_while
-from sim._calls.sweeping import every_cell_failed
-from sim._calls.warnings import warn_of_sweep
+from libra.results.arguments import folder_of
+from libra.system.slurm.pending import PendingReasons
+from libra.system.slurm.waiting import wait_while
+from sim.api.sweeping import every_cell_failed
+from sim.api.warnings import warn_of_sweep
 from sim.results.sweep import SweepResult
-from sim.sweeps._workers.slurm_array import cancel_arrays, failures_of_arrays, live_elements, report_pending
+from sim.sweeps.workers.slurm_array import cancel_arrays, failures_of_arrays, live_elements, report_pending
 
 
 class SweepJob(SweepResult):

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from libra.core.errors import UserError
-from sim.results._progress import progress_bar
-from sim.sweeps._jobs import write_jobs
+from sim.results.progress import progress_bar
 from sim.sweeps.execute import Backend, CellResult, Output, SweepOutcome, is_finished, run_cells
 from sim.sweeps.grid import Cell
+from sim.sweeps.jobs import write_jobs
 
 
 def run_sweep(

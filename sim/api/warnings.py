@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from libra.core.errors import ResultWarning
 from libra.core.events import RunStarted
-from libra.record.results.run import RecordedRun
+from libra.results.run import RecordedRun
 from sim.runner.endings import cells_cut_off, cut_off_message
 
 if TYPE_CHECKING:  # A single run does not import the sweeps.

@@ -8,42 +8,42 @@ import math
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from libra.config._workload import has_single_turns, mixer_of, workload_of
-from libra.config.planning import solver_of
-from libra.config.policies._start_ahead import evaluation_limit
-from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
-from libra.cost._memory_plan import Sizing, degrees_of, plan_memory
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.migration import MigrationCost
+from libra.cost.kv_transfer import MigrationCost
+from libra.cost.memory_plan import Sizing, degrees_of, plan_memory
 from libra.cost.serving.kv_cache import CacheGroups
 from libra.cost.serving.sources import RolloutCostConfig
 from libra.cost.serving.step_time import ReplicaCost
-from libra.cost.training._groups import groups_s
-from libra.cost.training._lengths import priced_length
-from libra.cost.training._shared_prompts import Group
+from libra.cost.training.groups import groups_s
 from libra.cost.training.layout import TrainLayout, check_layout
+from libra.cost.training.lengths import priced_length
 from libra.cost.training.memory import feasibility
+from libra.cost.training.shared_prompts import Group
 from libra.cost.training.step_time import TrainCost
 from libra.cost.training.streaming import part_s
 from libra.cost.transitions import JoinTime
+from libra.job.planning import solver_of
+from libra.job.policies.start_ahead import evaluation_limit
+from libra.job.resolved import Resolved
+from libra.job.workload import has_single_turns, mixer_of, workload_of
 from libra.planner.evaluation import Evaluator
 from libra.planner.placement import first_fit, train_gpus_at_start
-from libra.workloads._shaping.episodes import EpisodeLimits
 from libra.workloads.environment import EnvironmentWorkload, episode_slots, prompt_limit
 from libra.workloads.mix import MixWorkload, has_tasks
+from libra.workloads.shaping.episodes import EpisodeLimits
 from libra.workloads.table import WorkloadSource
-from sim.model.clock import to_ticks
-from sim.model.config import SimConfig
-from sim.model.driver import World
-from sim.model.engine.base import CostTable
-from sim.model.engine.spec import EngineSpec, QueueOrder
-from sim.model.world._evaluation import EvaluationPlan
-from sim.model.world._step_time import StepPrice
-from sim.model.world.migrations import KvPrice
-from sim.model.world.plan import Cluster, ReplicaPlan, TrainerPlan
+from sim.backend.config import SimConfig
+from sim.backend.driver import World
+from sim.backend.evaluation import EvaluationPlan
+from sim.backend.migrations import KvPrice
+from sim.backend.plan import Cluster, ReplicaPlan, TrainerPlan
+from sim.backend.step_time import StepPrice
+from sim.engine.base import CostTable
+from sim.engine.clock import to_ticks
+from sim.engine.spec import EngineSpec, QueueOrder
 
 
 def build_world(

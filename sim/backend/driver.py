@@ -1,6 +1,6 @@
 """The simulator's driver, which owns the clock, builds a run's simulated components and ends the run.
 
-Events pass through `sim.model.event_loop`.
+Events pass through `sim.backend.event_loop`.
 """
 
 import gc
@@ -16,33 +16,33 @@ from libra.core.ids import EndReason, Place, ReplicaId, WeightVersion
 from libra.core.ports import Emit, Ports, Solve
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.cost.training._shared_prompts import Group
-from libra.workloads._job_load import EpisodeSlots
-from libra.workloads._mixing.rule import Mixer
+from libra.cost.training.shared_prompts import Group
 from libra.workloads.environment import prompt_limit
+from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.mix import MixWorkload
+from libra.workloads.mixing.rule import Mixer
 from libra.workloads.opening import mix_parts
 from libra.workloads.table import Chunk, WorkloadSource
-from sim.model.bounds import Done, WorkColumns
-from sim.model.clock import Clock, to_seconds, to_ticks
-from sim.model.config import SimConfig
-from sim.model.event_loop import EventLoop, SimClockPort
-from sim.model.time_limit import watch_time
-from sim.model.world._evaluation import EvaluationPlan, SimEvaluator
-from sim.model.world._group_reward import GroupReward, score_group
-from sim.model.world._merged_turns import merged
-from sim.model.world._mixed_prompts import MixedPrompts
-from sim.model.world._prompts import GroupPrompts
-from sim.model.world._slots import Queues, SlotQueues, SourceQueues
-from sim.model.world.engines import SimEngines
-from sim.model.world.environment import SimEnvironment
-from sim.model.world.episodes import ChunkLists, Episode
-from sim.model.world.faults import ReplicaFaults, ToolFaults
-from sim.model.world.migrations import KvPrice
-from sim.model.world.plan import Cluster, ReplicaPlan, TrainerPlan
-from sim.model.world.planner import SimPlanner
-from sim.model.world.source import SimSource
-from sim.model.world.trainer import SimTrainer
+from sim.backend.bounds import Done, WorkColumns
+from sim.backend.config import SimConfig
+from sim.backend.engines import SimEngines
+from sim.backend.environment import SimEnvironment
+from sim.backend.episodes import ChunkLists, Episode
+from sim.backend.evaluation import EvaluationPlan, SimEvaluator
+from sim.backend.event_loop import EventLoop, SimClockPort
+from sim.backend.faults import ReplicaFaults, ToolFaults
+from sim.backend.group_reward import GroupReward, score_group
+from sim.backend.merged_turns import merged
+from sim.backend.migrations import KvPrice
+from sim.backend.mixed_prompts import MixedPrompts
+from sim.backend.plan import Cluster, ReplicaPlan, TrainerPlan
+from sim.backend.planner import SimPlanner
+from sim.backend.prompts import GroupPrompts
+from sim.backend.slots import Queues, SlotQueues, SourceQueues
+from sim.backend.source import SimSource
+from sim.backend.time_limit import watch_time
+from sim.backend.trainer import SimTrainer
+from sim.engine.clock import Clock, to_seconds, to_ticks
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """The simulator's implementation of the `RolloutEngines` interface.
 
 It turns controller actions into engine requests and completed requests into events, and manages each
-replica's lifecycle. `sim.model.engine` simulates what happens inside a replica.
+replica's lifecycle. `sim.engine` simulates what happens inside a replica.
 """
 
 from collections.abc import Callable
@@ -13,15 +13,15 @@ from libra.core import events as ev
 from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId, WeightVersion
 from libra.core.ports import Emit, turn_unserved
-from sim.model.clock import Clock, to_seconds
-from sim.model.engine import make_engine
-from sim.model.engine.base import Engine, Request
-from sim.model.world._overlapping_calls import OverlappingCalls
-from sim.model.world.episodes import Episode, Forks
-from sim.model.world.migrations import NO_TRANSFER, KvPrice, Migrations
-from sim.model.world.plan import Cluster, ReplicaPlan
-from sim.model.world.replica import Hold, Replica, Unnoticed, went_down
-from sim.model.world.turn_request import AsideRequest, TurnRequest, failed_event, finished_event
+from sim.backend.episodes import Episode, Forks
+from sim.backend.migrations import NO_TRANSFER, KvPrice, Migrations
+from sim.backend.overlapping_calls import OverlappingCalls
+from sim.backend.plan import Cluster, ReplicaPlan
+from sim.backend.replica import Hold, Replica, Unnoticed, went_down
+from sim.backend.turn_request import AsideRequest, TurnRequest, failed_event, finished_event
+from sim.engine import make_engine
+from sim.engine.base import Engine, Request
+from sim.engine.clock import Clock, to_seconds
 
 
 class SimEngines:
@@ -143,7 +143,7 @@ class SimEngines:
             engine.abort(request)
 
     def migrate(self, action_id: ActionId, action: act.MigrateTrajectory) -> None:
-        """Copy a trajectory's KV cache to another replica, by the rules of `sim.model.world.migrations`."""
+        """Copy a trajectory's KV cache to another replica, by the rules of `sim.backend.migrations`."""
         migrations = self._migrations
         if not migrations.possible:
             migrations.refuse(action_id, NO_TRANSFER)
@@ -312,7 +312,7 @@ class SimEngines:
     def sleep(self, replica_id: ReplicaId) -> None:
         """Put a running replica to sleep without a controller action, aborting its turns.
 
-        `ReplicaStopped` precedes the turns' failures, as `libra.core._bookkeeping.reduce` requires.
+        `ReplicaStopped` precedes the turns' failures, as `libra.core.bookkeeping.reduce` requires.
         """
         replica = self.replicas[replica_id]
         engine, replica.engine = replica.engine, None

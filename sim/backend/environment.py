@@ -8,9 +8,9 @@ from libra.core import events as ev
 from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajectory
 from libra.core.ids import ActionId, ToolStatus
 from libra.core.ports import Emit
-from sim.model.clock import ARRIVAL, TICKS_PER_S, Callbacks, Clock, to_ticks
-from sim.model.world._slots import Queues, SlotQueues
-from sim.model.world.episodes import Episode
+from sim.backend.episodes import Episode
+from sim.backend.slots import Queues, SlotQueues
+from sim.engine.clock import ARRIVAL, TICKS_PER_S, Callbacks, Clock, to_ticks
 
 
 class SimEnvironment:

@@ -8,7 +8,7 @@ import itertools
 
 from libra.core.ids import ToolStatus, TrajectoryId
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk
-from sim.model.engine.base import Path, leading
+from sim.engine.base import Path, leading
 
 _STATUS = tuple(ToolStatus(code) for code in TOOL_STATUS_CODES)
 

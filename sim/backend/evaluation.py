@@ -1,4 +1,4 @@
-"""Simulates evaluations on held-out tasks, following `executor.runtime.results.evaluation`.
+"""Simulates evaluations on held-out tasks, following `executor.monitoring.evaluation`.
 
 An engine joins an evaluation once it has loaded the weight version to evaluate, and keeps those weights until
 the evaluation ends. The next train step cannot finish before then either. Episodes go directly to the
@@ -13,16 +13,16 @@ from functools import partial
 from math import inf, nan
 
 from libra.core import events as ev
-from libra.core._asynchrony import after_hold
 from libra.core.actions import DropTrajectory, StartTrajectory
+from libra.core.asynchrony import after_hold
 from libra.core.ids import NO_ACTION, DropReason, FailureKind, ReplicaId, TrajectoryId
-from libra.workloads._job_load import EvaluationLoad
+from libra.workloads.job_load import EvaluationLoad
 from libra.workloads.table import WorkloadSource
-from sim.model.clock import Clock, to_seconds
-from sim.model.world._slots import Ended
-from sim.model.world.engines import SimEngines
-from sim.model.world.environment import SimEnvironment
-from sim.model.world.episodes import ChunkLists, Episode, path_of
+from sim.backend.engines import SimEngines
+from sim.backend.environment import SimEnvironment
+from sim.backend.episodes import ChunkLists, Episode, path_of
+from sim.backend.slots import Ended
+from sim.engine.clock import Clock, to_seconds
 
 _FIRST_CHAIN = -(1 << 55)
 """The first id for evaluation episodes and their prefix-cache entries. Training trajectories never use this

@@ -3,7 +3,7 @@
     event -> controller.handle -> record -> dispatch -> ports -> (later) event
 
 Ports emit events into a queue, and each event is handled to completion in order of emission. Together with
-the fixed order of simultaneous events (`sim.model.clock`), this makes a run depend only on its config and
+the fixed order of simultaneous events (`sim.engine.clock`), this makes a run depend only on its config and
 seed.
 """
 
@@ -13,13 +13,13 @@ from typing import Final, cast
 
 from libra.controller import Controller
 from libra.core import events as ev
-from libra.core._livelock import ProgressWatch
 from libra.core.actions import Action, SetTimer
 from libra.core.errors import PolicyError
 from libra.core.ids import ActionId, EndReason, FailureKind
+from libra.core.livelock import ProgressWatch
 from libra.core.ports import Emit, Ports, dispatch
 from libra.core.step import Step
-from sim.model.clock import TICKS_PER_S, Clock, to_seconds, to_ticks
+from sim.engine.clock import TICKS_PER_S, Clock, to_seconds, to_ticks
 
 _numbered = cast(Callable[[Sequence[Action], ActionId], Iterable[tuple[ActionId, Action]]], enumerate)
 

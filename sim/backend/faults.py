@@ -8,10 +8,10 @@ import numpy as np
 
 from libra.core.ids import ReplicaId, ToolStatus
 from libra.core.streams import stream
-from sim.model.clock import Clock, to_ticks
-from sim.model.config import FaultConfig, SlowToolConfig
-from sim.model.world.engines import SimEngines
-from sim.model.world.episodes import ChunkLists
+from sim.backend.config import FaultConfig, SlowToolConfig
+from sim.backend.engines import SimEngines
+from sim.backend.episodes import ChunkLists
+from sim.engine.clock import Clock, to_ticks
 
 
 class ToolFaults:

@@ -13,12 +13,12 @@ from libra.core.actions import DropTrajectory, RequeueGroup
 from libra.core.errors import UserError
 from libra.core.ids import TrajectoryId
 from libra.core.step import Step
-from libra.workloads._shaping.requeued import Resampler
 from libra.workloads.opening import mix_parts
+from libra.workloads.shaping.requeued import Resampler
 from libra.workloads.table import WorkloadSource
-from sim.model.world.episodes import Episode
-from sim.model.world.faults import ToolFaults
-from sim.model.world.source import Opened, open_chunk
+from sim.backend.episodes import Episode
+from sim.backend.faults import ToolFaults
+from sim.backend.source import Opened, open_chunk
 
 
 class EpisodeForesight:

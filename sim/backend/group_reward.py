@@ -11,8 +11,8 @@ from libra.core.ids import GroupId, TrajectoryId
 from libra.core.ports import Emit
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from sim.model.clock import Clock, to_ticks
-from sim.model.world._slots import Ended, Queues
+from sim.backend.slots import Ended, Queues
+from sim.engine.clock import Clock, to_ticks
 
 
 def score_group(clock: Clock, queues: Queues | None, duration_t: int, group_id: int, ended: Ended) -> None:

@@ -1,7 +1,7 @@
 """Simulates KV cache transfers between replicas.
 
 A transfer copies the leading full blocks of a trajectory's context that the source has cached and the target
-lacks at the time of the request (rule E7 of `sim.model.engine.base`). The source keeps its blocks. Each
+lacks at the time of the request (rule E7 of `sim.engine.base`). The source keeps its blocks. Each
 replica sends one transfer at a time and receives one at a time. On arrival, the target stores as many blocks
 as fit.
 
@@ -16,10 +16,10 @@ from libra.core.actions import MigrateTrajectory
 from libra.core.events import ActionFailed, TrajectoryMigrated
 from libra.core.ids import ActionId, FailureKind, ReplicaId
 from libra.core.ports import Emit
-from sim.model.clock import Clock, to_seconds
-from sim.model.engine.base import Path
-from sim.model.world.plan import ReplicaPlan
-from sim.model.world.replica import Replica
+from sim.backend.plan import ReplicaPlan
+from sim.backend.replica import Replica
+from sim.engine.base import Path
+from sim.engine.clock import Clock, to_seconds
 
 KvPrice: TypeAlias = Callable[[int, ReplicaPlan, ReplicaPlan], tuple[int, int]]
 """A cost model that maps a KV transfer's (tokens, source, target) to its (bytes, duration in ticks)."""

@@ -6,8 +6,8 @@ from libra.core import events as ev
 from libra.core.actions import FetchPrompts, RequeueGroup
 from libra.core.ids import ActionId, Supply
 from libra.core.ports import Emit
-from libra.workloads._mixing.rule import Mixer
-from sim.model.world.source import SimSource
+from libra.workloads.mixing.rule import Mixer
+from sim.backend.source import SimSource
 
 
 class MixedPrompts:

@@ -8,11 +8,11 @@ from functools import partial
 from math import isnan
 
 from libra.core.ids import NO_ACTION, FailureKind, ReplicaId
-from sim.model.clock import Clock, to_ticks
-from sim.model.engine import Engine
-from sim.model.world.episodes import Episode, Forks
-from sim.model.world.replica import Replica
-from sim.model.world.turn_request import TurnRequest
+from sim.backend.episodes import Episode, Forks
+from sim.backend.replica import Replica
+from sim.backend.turn_request import TurnRequest
+from sim.engine import Engine
+from sim.engine.clock import Clock, to_ticks
 
 _FIRST_REQUEST_ID = 1 << 50
 

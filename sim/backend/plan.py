@@ -7,10 +7,10 @@ from typing import Protocol, TypeAlias
 from libra.core.events import ReplicaReady
 from libra.core.ids import ActionId, NodeId, ReplicaId, WeightVersion
 from libra.cost.serving.kv_cache import KvCache
-from libra.cost.training._shared_prompts import Group
+from libra.cost.training.shared_prompts import Group
 from libra.cost.transitions import JoinTime
-from sim.model.engine.cost import CostTable
-from sim.model.engine.spec import EngineSpec
+from sim.engine.cost import CostTable
+from sim.engine.spec import EngineSpec
 
 
 @dataclass(frozen=True, slots=True)

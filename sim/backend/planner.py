@@ -5,7 +5,7 @@ from libra.core.errors import UserError
 from libra.core.events import ActionFailed
 from libra.core.ids import ActionId, FailureKind
 from libra.core.ports import Emit, Solve
-from sim.model.clock import Clock, to_ticks
+from sim.engine.clock import Clock, to_ticks
 
 
 class SimPlanner:

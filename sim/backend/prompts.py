@@ -4,10 +4,10 @@ from collections.abc import Iterable
 
 from libra.core.ids import GroupId
 from libra.core.views import ClusterView, GroupView
-from libra.cost.training._shared_prompts import Group
-from libra.workloads._shaping.equal_rewards import are_equal
+from libra.cost.training.shared_prompts import Group
+from libra.workloads.shaping.equal_rewards import are_equal
 from libra.workloads.table import Chunk, Prefix
-from sim.model.world.episodes import ChunkLists
+from sim.backend.episodes import ChunkLists
 
 
 class GroupPrompts:

@@ -11,12 +11,12 @@ from libra.core.actions import StartReplica, SubmitTurn
 from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, ReplicaId
 from libra.core.ports import Emit, turn_unserved
-from sim.model.clock import to_seconds
-from sim.model.engine.base import Engine, Path
-from sim.model.engine.cost import CostTable
-from sim.model.world.episodes import Episode
-from sim.model.world.plan import ReplicaPlan
-from sim.model.world.turn_request import TurnRequest, failed_event
+from sim.backend.episodes import Episode
+from sim.backend.plan import ReplicaPlan
+from sim.backend.turn_request import TurnRequest, failed_event
+from sim.engine.base import Engine, Path
+from sim.engine.clock import to_seconds
+from sim.engine.cost import CostTable
 
 
 class Unnoticed:

@@ -5,9 +5,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from libra.workloads._job_load import EpisodeSlots
+from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.mix import MixWorkload
-from sim.model.clock import Clock, to_seconds, to_ticks
+from sim.engine.clock import Clock, to_seconds, to_ticks
 
 Ended: TypeAlias = Callable[[float], None]
 """A callback invoked when the work completes, with the seconds that it spent queued."""

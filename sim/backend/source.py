@@ -8,12 +8,12 @@ from libra.core import events as ev
 from libra.core.actions import FetchPrompts, RequeueGroup
 from libra.core.ids import ActionId, FailureKind, GroupId, PromptId, Supply, TrajectoryId
 from libra.core.ports import Emit
-from libra.workloads._shaping.requeued import Resampler
-from libra.workloads._shaping.sequences import fork_lengths
+from libra.workloads.shaping.requeued import Resampler
+from libra.workloads.shaping.sequences import fork_lengths
 from libra.workloads.table import Chunk, WorkloadSource
-from sim.model.clock import Clock, to_ticks
-from sim.model.world.episodes import ChunkLists, Episode, path_of
-from sim.model.world.faults import ToolFaults
+from sim.backend.episodes import ChunkLists, Episode, path_of
+from sim.backend.faults import ToolFaults
+from sim.engine.clock import Clock, to_ticks
 
 Opened: TypeAlias = tuple[float, ev.TrajectoryArrived, Episode]
 """A trajectory that is ready to arrive: (arrival time in seconds, arrival event, episode)."""

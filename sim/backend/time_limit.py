@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Final
 
-from sim.model.clock import Clock, to_ticks
+from sim.engine.clock import Clock, to_ticks
 
 IDLE_LIMIT_S: Final = 1_000_000.0
 """The simulated time without progress after which a run is cut off, such as one that only waits for timers."""

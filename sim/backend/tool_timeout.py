@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from libra.config.resolved import Resolved
+from libra.job.resolved import Resolved
 from libra.workloads.mix import has_tasks
-from sim.model.config import SimConfig
+from sim.backend.config import SimConfig
 
 
 def sim_config(resolved: Resolved) -> SimConfig:

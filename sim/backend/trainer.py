@@ -8,10 +8,10 @@ from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, GroupId, ReplicaStatus, WeightVersion
 from libra.core.ports import Emit
 from libra.core.views import ClusterView
-from sim.model.clock import Clock, to_seconds, to_ticks
-from sim.model.world._prompts import GroupPrompts
-from sim.model.world._step_time import whole_step_s
-from sim.model.world.plan import Cluster, TrainerPlan
+from sim.backend.plan import Cluster, TrainerPlan
+from sim.backend.prompts import GroupPrompts
+from sim.backend.step_time import whole_step_s
+from sim.engine.clock import Clock, to_seconds, to_ticks
 
 
 class SimTrainer:

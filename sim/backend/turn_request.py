@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from libra.core import events as ev
 from libra.core.ids import ActionId, FailureKind, NextStep, ReplicaId, WeightVersion
-from sim.model.clock import TICKS_PER_S, to_seconds
-from sim.model.engine.base import Request
-from sim.model.world.episodes import Episode
+from sim.backend.episodes import Episode
+from sim.engine.base import Request
+from sim.engine.clock import TICKS_PER_S, to_seconds
 
 _TOOL: Final = NextStep.TOOL
 _END: Final = NextStep.END

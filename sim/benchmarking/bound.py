@@ -4,17 +4,17 @@ from contextlib import suppress
 from dataclasses import replace
 from math import nan
 
-from libra.config.planning import problem_of
-from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 from libra.cost.training.step_time import TrainCost
+from libra.job.planning import problem_of
+from libra.job.resolved import Resolved
 from libra.planner.problem import Problem
 from libra.planner.train_options import train_layouts
-from sim.model.bounds.any_setup import SetupBounds, setup_bounds
-from sim.model.cluster import build_world
-from sim.model.tool_timeout import sim_config
-from sim.model.world.plan import ReplicaPlan
+from sim.backend.bounds.any_setup import SetupBounds, setup_bounds
+from sim.backend.cluster import build_world
+from sim.backend.plan import ReplicaPlan
+from sim.backend.tool_timeout import sim_config
 
 
 def bounds_of(resolved: Resolved, problem: Problem) -> SetupBounds:

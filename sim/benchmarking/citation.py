@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from libra import __version__
-from sim._benchmark import shipped
+from sim.benchmarking import shipped
 
 
 def citation(suite: str, policy: object, arguments: Mapping[str, Any]) -> list[str]:

@@ -8,21 +8,21 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
-from libra.config._reading.tree import Document
-from libra.config._sources.arguments import Experiment, given_document
-from libra.config.choices import PLANNED
-from libra.config.planned_file import standing_alone
-from libra.config.policies.sections import section_key
-from libra.config.resolve import resolve
+from libra.config.reading.tree import Document
 from libra.config.unchecked import has_key, origin_at
-from sim._benchmark.suite import METHOD_KEYS, STALENESS, Scenario, read_scenarios, track_of
-from sim.model.config import SimConfig
+from libra.job.choices import PLANNED
+from libra.job.planned_file import standing_alone
+from libra.job.policies.sections import section_key
+from libra.job.resolve import resolve
+from libra.job.sources.arguments import Experiment, given_document
+from sim.backend.config import SimConfig
+from sim.benchmarking.suite import METHOD_KEYS, STALENESS, Scenario, read_scenarios, track_of
 from sim.runner.shortening import first_steps
-from sim.search import placements
-from sim.search.halving import DEFAULT_CANDIDATES, DEFAULT_STEPS, rounds_of, search
-from sim.search.setups import STREAMING, Setup, with_settings
-from sim.search.space import Space
-from sim.search.trials import opened_trials
+from sim.searches import placements
+from sim.searches.halving import DEFAULT_CANDIDATES, DEFAULT_STEPS, rounds_of, search
+from sim.searches.setups import STREAMING, Setup, with_settings
+from sim.searches.space import Space
+from sim.searches.trials import opened_trials
 from sim.sweeps.execute import Backend
 
 _Setups: TypeAlias = dict[str, dict[str, Any]]

@@ -9,8 +9,8 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from libra.record.frames import Frame
-from libra.record.results._plots import style
-from sim._benchmark.suite import BASELINE
+from libra.results.plots import style
+from sim.benchmarking.suite import BASELINE
 
 _WIDTH_IN: Final = 10.5
 _COMPARED, _EXCLUDED, _OWN = style.PALETTE[0], style.PALETTE[4], style.PALETTE[2]

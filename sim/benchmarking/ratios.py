@@ -8,11 +8,11 @@ from typing import Final
 import numpy as np
 import pandas as pd
 
-from libra.record._summary.data_text import Metrics
 from libra.record.frames import Frame
-from sim.results._data.unused import OUTCOME
-from sim.results._verdicts import Outcome, outcome_of, seeds_are_copies
+from libra.record.summary.data_text import Metrics
+from sim.results.data.unused import OUTCOME
 from sim.results.stats import difference_of_pairs
+from sim.results.verdicts import Outcome, outcome_of, seeds_are_copies
 
 THROUGHPUT: Final = "trained_tokens_per_s"
 COMPARED: Final = [THROUGHPUT, *OUTCOME]

@@ -6,12 +6,12 @@ from typing import Final
 
 import numpy as np
 
-from libra.config.resolved import Resolved
+from libra.job.resolved import Resolved
 from libra.policies.train_loop import TrainLoop
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from sim.results._data.unused import NEVER_ACTED, stored_warnings, unused_settings
-from sim.results._explaining.summary import run_warnings
+from sim.results.data.unused import NEVER_ACTED, stored_warnings, unused_settings
+from sim.results.explaining.summary import run_warnings
 
 _RESIZING: Final = ["StartReplica", "ResizeTrainer"]
 

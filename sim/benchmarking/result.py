@@ -12,27 +12,27 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from libra.core._asynchrony import in_words
-from libra.core._names import nearest_names
+from libra.core.asynchrony import in_words
 from libra.core.errors import UserError
+from libra.core.names import nearest_names
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from libra.record.results._arguments import refuse
-from libra.record.results._plots.steps import plot_steps
-from libra.record.results._plots.style import house_style
+from libra.results.arguments import refuse
+from libra.results.plots.steps import plot_steps
+from libra.results.plots.style import house_style
 from libra.system.tables.writing import frame_csv_bytes
-from sim._benchmark import text
-from sim._benchmark.plot import plot_ratios
-from sim._benchmark.ratios import THROUGHPUT, Ratio, are_same_runs, paired_ratio
-from sim._benchmark.suite import BASELINE, DEFAULTS, Scenario
-from sim.results._data.unused import NEVER_ACTED
-from sim.results._naming import name_of
-from sim.results._report_folder import report_folder
-from sim.results._verdicts import benchmark_distortion, discarded_share
+from sim.benchmarking import text
+from sim.benchmarking.plot import plot_ratios
+from sim.benchmarking.ratios import THROUGHPUT, Ratio, are_same_runs, paired_ratio
+from sim.benchmarking.suite import BASELINE, DEFAULTS, Scenario
+from sim.results.data.unused import NEVER_ACTED
+from sim.results.naming import name_of
 from sim.results.report import page
-from sim.results.report._parts import explanation, render, write_page
+from sim.results.report.parts import explanation, render, write_page
 from sim.results.report.pictures import Picture
+from sim.results.report_folder import report_folder
 from sim.results.text import markup, paragraphs
+from sim.results.verdicts import benchmark_distortion, discarded_share
 
 BOUND: Final = "bound_tokens_per_s"
 AVERAGED: Final = [

@@ -3,20 +3,20 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from libra.config.policies._start_ahead import ahead_limits
-from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
-from libra.core._asynchrony import groups_ahead
-from libra.core._bookkeeping.apply import apply
-from libra.core._bookkeeping.reduce import reduce
+from libra.core.asynchrony import groups_ahead
+from libra.core.bookkeeping.apply import apply
+from libra.core.bookkeeping.reduce import reduce
 from libra.core.ids import ActionId
 from libra.core.invariants import InvariantViolation
 from libra.core.state import ClusterState
-from libra.record.evidence import GIVEN_FILE
+from libra.job.policies.start_ahead import ahead_limits
+from libra.job.resolved import Resolved
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from libra.workloads._shaping.groups import size_range
-from sim._benchmark.suite import STALENESS
+from libra.record.trajectory_history import GIVEN_FILE
+from libra.workloads.shaping.groups import size_range
+from sim.benchmarking.suite import STALENESS
 
 
 def broken_rules(run: Run, setup: Mapping[str, Any]) -> Iterator[str]:

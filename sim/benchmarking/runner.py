@@ -10,16 +10,16 @@ from urllib.parse import quote
 
 import pandas as pd
 
-from libra.config.resolved import Resolved
+from libra.job.resolved import Resolved
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from sim._benchmark import records, rules
-from sim._benchmark.bound import least_makespan_s
-from sim._benchmark.ratios import THROUGHPUT
-from sim._benchmark.result import BOUND, Outcome
-from sim._benchmark.suite import AXIS, BASELINE, MethodSweep, Scenario, as_given
-from sim.results._data.conditions import job_statement
-from sim.results._progress import progress_bar
+from sim.benchmarking import records, rules
+from sim.benchmarking.bound import least_makespan_s
+from sim.benchmarking.ratios import THROUGHPUT
+from sim.benchmarking.result import BOUND, Outcome
+from sim.benchmarking.suite import AXIS, BASELINE, MethodSweep, Scenario, as_given
+from sim.results.data.conditions import job_statement
+from sim.results.progress import progress_bar
 from sim.results.sweep import SweepResult
 from sim.runner.provenance import Provenance
 from sim.sweeps.config import CELLS

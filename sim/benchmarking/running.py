@@ -5,30 +5,30 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from libra.config._reading.tree import Document
-from libra.config._sources.arguments import Experiment, Policy, plain, put_policies, say
-from libra.config._sources.methods import method_settings
-from libra.config.policies.sections import kind_key, section_key
-from libra.config.resolved import hash_tree
+from libra.config.reading.tree import Document
 from libra.config.unchecked import value_at
-from libra.core._error_parts import option
-from libra.core._keywords import explains_keywords
-from libra.core._names import nearest_names
+from libra.core.error_parts import option
 from libra.core.errors import UserError
+from libra.core.keywords import explains_keywords
+from libra.core.names import nearest_names
+from libra.job.policies.sections import kind_key, section_key
+from libra.job.resolved import hash_tree
+from libra.job.sources.arguments import Experiment, Policy, plain, put_policies, say
+from libra.job.sources.methods import method_settings
 from libra.policies.registry import Role
-from libra.system._usercode.edits import reload_edited
-from sim._benchmark import shipped
-from sim._benchmark import suite as suites
-from sim._benchmark.citation import citation
-from sim._benchmark.own_job import scenarios_of, searched_setup
-from sim._benchmark.result import BenchmarkResult, Outcome, best_references
-from sim._benchmark.runner import Simulations
-from sim._benchmark.suite import BASELINE, Scenario
-from sim._benchmark.switches import control_outcomes, matched_entry
+from libra.usercode.edits import reload_edited
+from sim.benchmarking import shipped
+from sim.benchmarking import suite as suites
+from sim.benchmarking.citation import citation
+from sim.benchmarking.own_job import scenarios_of, searched_setup
+from sim.benchmarking.result import BenchmarkResult, Outcome, best_references
+from sim.benchmarking.runner import Simulations
+from sim.benchmarking.suite import BASELINE, Scenario
+from sim.benchmarking.switches import control_outcomes, matched_entry
 from sim.runner.provenance import provenance
-from sim.search.setups import Setup
-from sim.search.space import Space
-from sim.sweeps._workers.parallelism import local_backend, num_jobs
+from sim.searches.setups import Setup
+from sim.searches.space import Space
+from sim.sweeps.workers.parallelism import local_backend, num_jobs
 
 
 @explains_keywords

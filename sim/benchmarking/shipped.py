@@ -10,14 +10,14 @@ from typing import Any, Final
 
 import pandas as pd
 
-from libra.config.resolved import hash_tree
+from libra.job.resolved import hash_tree
 from libra.record.reader import Run
 from libra.system import atomic
-from sim._benchmark import suite
-from sim._benchmark.ratios import COMPARED, THROUGHPUT, are_same_runs
-from sim._benchmark.result import AVERAGED, Outcome
-from sim._benchmark.runner import Simulations
-from sim._benchmark.suite import BASELINE, DEFAULTS, Scenario
+from sim.benchmarking import suite
+from sim.benchmarking.ratios import COMPARED, THROUGHPUT, are_same_runs
+from sim.benchmarking.result import AVERAGED, Outcome
+from sim.benchmarking.runner import Simulations
+from sim.benchmarking.suite import BASELINE, DEFAULTS, Scenario
 from sim.runner.provenance import provenance
 
 _UNSTORED_FIELDS: Final = ("method", "scenario", "runs", "record")

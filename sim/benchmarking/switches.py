@@ -8,12 +8,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from libra.config._key_tree import dotted, leaves
-from sim._benchmark import suite
-from sim._benchmark.result import Entry, Outcome
-from sim._benchmark.runner import Simulations
-from sim._benchmark.suite import Scenario
-from sim.results._data.job_differences import Config, job_difference, other_settings
+from libra.config.key_tree import dotted, leaves
+from sim.benchmarking import suite
+from sim.benchmarking.result import Entry, Outcome
+from sim.benchmarking.runner import Simulations
+from sim.benchmarking.suite import Scenario
+from sim.results.data.job_differences import Config, job_difference, other_settings
 
 _SUFFIX: Final = " + switches"
 _CONTROL: Final = "default policies"

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import isnan
 from typing import Any, Final
 
-from libra.core._asynchrony import in_words
-from libra.core._names import listed
+from libra.core.asynchrony import in_words
+from libra.core.names import listed
 from libra.record.frames import Frame
-from sim._benchmark.ratios import THROUGHPUT, Ratio
-from sim._benchmark.suite import BASELINE, Scenario
+from sim.benchmarking.ratios import THROUGHPUT, Ratio
+from sim.benchmarking.suite import BASELINE, Scenario
 from sim.results.text import columns_of_text
 
 Table = list[list[str]]

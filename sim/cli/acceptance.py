@@ -9,18 +9,18 @@ from typing import Any
 
 import yaml
 
-from libra.config._reading.tree import Document
 from libra.config.document import apply_overrides
+from libra.config.reading.tree import Document
 from libra.config.validate import named_field
-from libra.core._error_parts import option
+from libra.core.error_parts import option
 from libra.core.errors import UserError
-from libra.cost.serving._speculation import KEY, AcceptanceConfig, SpeculationConfig
+from libra.cost.serving.speculation import KEY, AcceptanceConfig, SpeculationConfig
 from libra.system.outputs import Output
 from libra.system.tables.names import value_at
-from sim.model.engine._acceptance import replay
-from sim.model.engine._group_acceptance import replay_groups
-from sim.runner.inputs._draft_counters import counted_acceptance
-from sim.runner.inputs._rollouts import RolloutReader
+from sim.engine.acceptance import replay
+from sim.engine.group_acceptance import replay_groups
+from sim.runner.inputs.draft_counters import counted_acceptance
+from sim.runner.inputs.rollouts import RolloutReader
 
 _OPTIONS = ("method", "num_speculative_tokens", "prompt_lookup_min", "prompt_lookup_max")
 _HEADER = (

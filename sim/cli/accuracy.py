@@ -13,8 +13,8 @@ from typing import Any
 
 from libra.core.errors import UserError
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
-from libra.system._progress_bar import Bar
 from libra.system.outputs import Output
+from libra.system.progress_bar import Bar
 from libra.workloads.preset import preset_names
 from libra.workloads.synthetic import PresetWorkload
 from sim.results.text import columns_of_text

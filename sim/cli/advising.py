@@ -8,7 +8,7 @@ from typing import Any
 
 from libra.core.errors import UserError
 from libra.system.outputs import Output
-from sim.advice._request import Request, read_inputs
+from sim.advice.request import Request, read_inputs
 
 
 def add_arguments(verbs: Any) -> None:
@@ -90,8 +90,8 @@ def advise_verb(args: argparse.Namespace) -> int:
         # This command multiplies no large matrices, and idle OpenBLAS threads busy-wait at startup.
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # Imported after the checks, because the simulator is slow to load.
-    from sim.advice._advising import advice_for
-    from sim.advice._report import check_folder
+    from sim.advice.advising import advice_for
+    from sim.advice.report import check_folder
 
     check_folder(folder, inputs.files)
     if args.owns_process:

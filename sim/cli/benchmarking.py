@@ -5,15 +5,15 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from libra.config._reading.tree import Document
 from libra.config.document import apply_sets
+from libra.config.reading.tree import Document
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 from libra.record.host import cpu_count
-from libra.record.results._plots.style import png_bytes
+from libra.results.plots.style import png_bytes
 from libra.system.outputs import write_own_file
 from libra.system.tables.writing import frame_csv_bytes
-from sim._benchmark.running import benchmark
+from sim.benchmarking.running import benchmark
 from sim.runner.locks import next_writer
 
 

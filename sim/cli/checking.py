@@ -7,7 +7,7 @@ import argparse
 from pathlib import Path
 from typing import Any, cast, get_args
 
-from libra.config._reading.examples import named_experiments
+from libra.config.reading.examples import named_experiments
 from libra.core.errors import UserError
 from libra.workloads.check import check_trace
 from libra.workloads.formats.detect import FORMAT_NAMES
@@ -90,9 +90,9 @@ def _is_experiment(given: Path) -> bool:
 
 
 def _check_experiment(args: argparse.Namespace) -> int:
-    from sim._calls.job_check import CheckedJob  # Imported late, because it loads pandas and the simulator.
-    from sim.cli._notes import notes_for
+    from sim.api.job_check import CheckedJob  # Imported late, because it loads pandas and the simulator.
     from sim.cli.loading import load_job
+    from sim.cli.notes import notes_for
 
     of_traces = (args.column, args.limit, args.tokenizer, args.time_unit, args.block_tokens != BLOCK_TOKENS)
     if any(each not in (None, False, []) for each in of_traces):

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from libra.system._command_line import Command, command_list
+from libra.system.command_line import Command, command_list
 
 FIRST_JOB: Final = "skyrl_r2e_gym"
 """The example with which the help, the README and `make quickstart` begin."""

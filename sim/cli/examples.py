@@ -7,9 +7,9 @@ from pathlib import Path
 
 import yaml
 
-from libra.config._install_paths import ROOT
-from libra.config._reading import examples
 from libra.config.document import load_document
+from libra.config.install_paths import ROOT
+from libra.config.reading import examples
 from libra.core.errors import UserError
 from libra.system import atomic
 

@@ -14,23 +14,23 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from libra.config._install_paths import manual_page
-from libra.config._sizes import check_command
+from libra.config.install_paths import manual_page
 from libra.core.errors import PolicyError, UserError, escape_unencodable_output, refused_by_file_system
 from libra.core.invariants import InvariantViolation
+from libra.job.sizes import check_command
 from libra.policies.guard import breach
-from libra.system._command_line import HelpAll, Parser, unknown
+from libra.system.command_line import HelpAll, Parser, unknown
 from libra.system.version import __version__
-from sim.cli._commands import COMMANDS, FIRST_JOB, ONLY_IN_LIBRA, help_page
+from sim.cli.commands import COMMANDS, FIRST_JOB, ONLY_IN_LIBRA, help_page
 from sim.sweeps.config import DEFAULT_ELEMENTS
 
 EXPERIMENT_HELP = "job file (*.yaml), or a name from `list experiments`"
 _EXECUTOR_ONLY_COMMANDS = ("submit", "preview", "images", "selftest", "status", "stop", "export")
 """The executor's commands that the simulator lacks."""
 _DECLARED_ELSEWHERE = {
-    "acceptance": "_acceptance",
-    "advise": "_advising",
-    "benchmark": "_benchmarking",
+    "acceptance": "acceptance",
+    "advise": "advising",
+    "benchmark": "benchmarking",
     "check": "checking",
     "evaluate": "evaluating",
     "fleet": "fleet",
@@ -144,7 +144,7 @@ def _add_run(verbs: Any) -> None:
     run.add_argument(
         "--traceback", action="store_true", help="show the whole traceback of a policy that fails"
     )
-    run.set_defaults(verb=_lazy_command("_one_run", "run"))
+    run.set_defaults(verb=_lazy_command("one_run", "run"))
 
 
 def _add_plan(verbs: Any, chosen: str) -> None:
@@ -155,7 +155,7 @@ def _add_plan(verbs: Any, chosen: str) -> None:
     )
     _add_experiment(plan)
     if chosen == "plan":
-        import_module("sim.cli._plans.planning").add_arguments(plan)
+        import_module("sim.cli.plans.planning").add_arguments(plan)
 
 
 def _add_report(verbs: Any) -> None:

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from libra.config._reading import examples
-from sim.cli._commands import FIRST_JOB
+from libra.config.reading import examples
+from sim.cli.commands import FIRST_JOB
 
 MAIN_EXAMPLES: Final = {
     FIRST_JOB: "How much faster could a published recipe on 40 H100 be? (search)",

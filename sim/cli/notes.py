@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from libra.config._sources.arguments import say
+from libra.job.sources.arguments import say
 
 _NEEDS_NO_ACTION: Final = re.compile(r"note: (workload: [^;]*$|chose \d+ x )")
 """Matches a note on how the workload was read, unless a fix follows a semicolon. It also matches the note on the

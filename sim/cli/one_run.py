@@ -8,12 +8,12 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from libra.config.resolved import Resolved
+from libra.job.resolved import Resolved
 from libra.record.host import HostClock
-from sim._calls.one_run import simulate_into
-from sim.cli._notes import notes_for
+from sim.api.one_run import simulate_into
 from sim.cli.loading import load_job
-from sim.results._progress import simulated_time
+from sim.cli.notes import notes_for
+from sim.results.progress import simulated_time
 from sim.runner.extent import print_estimate
 from sim.runner.provenance import provenance
 from sim.runner.simulation import priced_by
@@ -62,7 +62,7 @@ def _print_result(directory: Path, args: argparse.Namespace) -> list[str]:
     from libra.record.reader import (
         Run,
     )  # Imported late, so that input errors need not wait for pandas and scipy to load.
-    from sim.cli._run_text import print_run, run_caveats
+    from sim.cli.run_text import print_run, run_caveats
 
     record, all_metrics = Run.open(directory), getattr(args, "metrics", False)
     print_run(record, all_metrics=all_metrics, hint=not getattr(args, "no_hint", False))

@@ -1,9 +1,9 @@
 """The result of one run, as `run` and `report` print it."""
 
 from libra.record.reader import Run
-from libra.record.results._sources import source_rows
-from sim.results._data.conditions import costs_line
-from sim.results._explaining.summary import (
+from libra.results.sources import source_rows
+from sim.results.data.conditions import costs_line
+from sim.results.explaining.summary import (
     bottleneck_lines,
     conclusion_lines,
     main_metric_lines,

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from libra.config.resolved import hash_tree
+from libra.job.resolved import hash_tree
 from libra.record.manifest import file_sha256
 from sim.results.report.files import PAGE, read_from_report
 from sim.sweeps.config import CELLS, FAILED, MOVED_COSTS_FILE, SWEEP_FILE
@@ -24,7 +24,7 @@ def print_sweep(output: Output, grid: Grid, backend: Backend, *, details: bool) 
         print(text, flush=True)
     else:
         # These imports take longer than all else that a finished sweep does.
-        from sim._calls.cost_ranges import add_cost_ranges
+        from sim.api.cost_ranges import add_cost_ranges
         from sim.results.sweep import SweepResult
 
         add_cost_ranges(output, grid, backend)

@@ -6,11 +6,11 @@
 from typing import Final
 
 from libra.core.errors import UserError
-from sim.model.clock import Clock
-from sim.model.engine.base import CostTable, Engine, OnEnd
-from sim.model.engine.reference import ReferenceEngine
-from sim.model.engine.skip import SkipEngine
-from sim.model.engine.spec import EngineSpec
+from sim.engine.base import CostTable, Engine, OnEnd
+from sim.engine.clock import Clock
+from sim.engine.reference import ReferenceEngine
+from sim.engine.skip import SkipEngine
+from sim.engine.spec import EngineSpec
 
 ENGINE_KINDS: Final = {"skip": SkipEngine, "reference": ReferenceEngine}
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from libra.cost.serving._speculation import AcceptanceConfig, SpeculationConfig
+from libra.cost.serving.speculation import AcceptanceConfig, SpeculationConfig
 
 _Ints = npt.NDArray[np.int64]
 

@@ -101,7 +101,7 @@ remaining blocks are then private: never hit, and freed on release. vLLM would k
 requires identifying blocks by content. Under this rule, a chain's resident blocks are always [0, n), and
 every request references a prefix of them.
 
-Simultaneous events are ordered as in `sim.model.clock`.
+Simultaneous events are ordered as in `sim.engine.clock`.
 """
 
 from collections.abc import Callable
@@ -109,7 +109,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from libra.core.ids import FailureKind
-from sim.model.engine.cost import CostTable
+from sim.engine.cost import CostTable
 
 Path = tuple[tuple[int, int], ...]
 """A request's context as (chain id, number of full blocks) pairs, where a chain is a run of prefix-cache

@@ -4,7 +4,7 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
-from sim.model.clock import TICKS_PER_S
+from sim.engine.clock import TICKS_PER_S
 
 PARTS: Final = 100
 """The fixed-point scale for accepted draft tokens, which are counted in units of 1 / `PARTS` of a token."""
@@ -20,7 +20,7 @@ class CostTable:
     The methods `mixed` and `host` give the time of a step with prefill. The model is linear in its
     coefficients, so scaling them all models a straggler. No coefficient may be negative. `floor` and
     `base[1:]` must be positive, so that every step takes at least one tick. Rule numbers refer to
-    `sim.model.engine.base`.
+    `sim.engine.base`.
 
     Attributes:
         decode_host: The CPU time to launch a decode step on an engine without CUDA graphs.

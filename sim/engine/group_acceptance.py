@@ -2,7 +2,7 @@
 
 The replay models one replica that serves the GRPO groups in train step order, a few at a time. Concurrent
 sequences advance at the same rate. Their output is shared in chunks after a delay, and only then can others
-draft from it. `libra/cost/serving/_group_drafts.py` describes the mechanism.
+draft from it. `libra/cost/serving/group_drafts.py` describes the mechanism.
 """
 
 from collections import defaultdict
@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from libra.cost.serving._group_drafts import CHUNK_TOKENS, DELIVERY_DELAY_TOKENS, NGRAM_SIZES, WINDOW_TOKENS
-from libra.cost.serving._speculation import SpeculationConfig
-from sim.model.engine._acceptance import Counts, Rollout, own_drafts
+from libra.cost.serving.group_drafts import CHUNK_TOKENS, DELIVERY_DELAY_TOKENS, NGRAM_SIZES, WINDOW_TOKENS
+from libra.cost.serving.speculation import SpeculationConfig
+from sim.engine.acceptance import Counts, Rollout, own_drafts
 
 _Ints = npt.NDArray[np.int64]
 _CONCURRENT_GROUPS: Final = 8

@@ -9,8 +9,8 @@ from collections import deque
 from operator import attrgetter
 from typing import Any, Protocol
 
-from sim.model.engine.base import Request
-from sim.model.engine.spec import QueueOrder
+from sim.engine.base import Request
+from sim.engine.spec import QueueOrder
 
 
 class Queued(Protocol):

@@ -1,7 +1,7 @@
 """The reference engine, which simulates every step, token and KV block.
 
-The faster `sim.model.engine.skip` is tested against this engine, which follows the rules of
-`sim.model.engine.base` literally and keeps no running totals. Its block pool is a simplified version of
+The faster `sim.engine.skip` is tested against this engine, which follows the rules of
+`sim.engine.base` literally and keeps no running totals. Its block pool is a simplified version of
 vLLM's, with a hash table, reference counts, a free list and a linked LRU list.
 """
 
@@ -10,12 +10,12 @@ from typing import Any
 
 from simpy.events import Event
 
-from sim.model.clock import STEP, Callbacks, Clock
-from sim.model.engine.base import CostTable, OnEnd, Path, Request, leading
-from sim.model.engine.cost import PARTS
-from sim.model.engine.queue import admission_order, rank
-from sim.model.engine.shell import BUSY, STOPPED, EngineShell, Sequence
-from sim.model.engine.spec import EngineSpec, QueueOrder
+from sim.engine.base import CostTable, OnEnd, Path, Request, leading
+from sim.engine.clock import STEP, Callbacks, Clock
+from sim.engine.cost import PARTS
+from sim.engine.queue import admission_order, rank
+from sim.engine.shell import BUSY, STOPPED, EngineShell, Sequence
+from sim.engine.spec import EngineSpec, QueueOrder
 
 
 class Block:
@@ -218,7 +218,7 @@ class ReferenceSequence(Sequence):
 
 
 class ReferenceEngine(EngineShell):
-    """An inference engine that is simulated step by step. It implements `sim.model.engine.base.Engine`."""
+    """An inference engine that is simulated step by step. It implements `sim.engine.base.Engine`."""
 
     def __init__(
         self, clock: Clock, index: int, spec: EngineSpec, cost: CostTable, on_end: OnEnd, weight_version: int

@@ -3,7 +3,7 @@
 Sharing this code makes both engines order simultaneous events identically. The states are IDLE, BUSY (a step
 is in flight), HELD (paused or loading weights) and STOPPED. `_in_boundary` is set between the end of a step
 and the scheduling of the next, when callbacks may call any method. A pause or load begins immediately on an
-idle engine, and otherwise at the end of the current or next boundary (rule E3 of `sim.model.engine.base`).
+idle engine, and otherwise at the end of the current or next boundary (rule E3 of `sim.engine.base`).
 """
 
 from abc import ABC, abstractmethod
@@ -16,11 +16,11 @@ from simpy.events import Event
 
 from libra.core.errors import UserError
 from libra.core.ids import FailureKind
-from sim.model.clock import ARRIVAL, KICK, Clock
-from sim.model.engine.base import CostTable, EngineCounters, OnEnd, Request
-from sim.model.engine.cost import PARTS
-from sim.model.engine.queue import make_queue
-from sim.model.engine.spec import EngineSpec
+from sim.engine.base import CostTable, EngineCounters, OnEnd, Request
+from sim.engine.clock import ARRIVAL, KICK, Clock
+from sim.engine.cost import PARTS
+from sim.engine.queue import make_queue
+from sim.engine.spec import EngineSpec
 
 IDLE: Final = 0
 BUSY: Final = 1
@@ -47,7 +47,7 @@ class Sequence:
 class EngineShell(ABC):
     """The base class of both simulated engines, which handles everything that happens between steps.
 
-    `sim.model.engine.base.Engine` documents the public methods. An engine has more than 30 attributes, too
+    `sim.engine.base.Engine` documents the public methods. An engine has more than 30 attributes, too
     many for Python to store inline, so `__slots__` here and in the subclass save `SkipEngine` a twelfth of
     its run time.
     """

@@ -21,13 +21,13 @@ from typing import Any
 
 from simpy.events import Event
 
-from sim.model.clock import STEP, Callbacks, Clock
-from sim.model.engine.base import CostTable, OnEnd, Path, Request, leading
-from sim.model.engine.blocks import BlockPool, Chain
-from sim.model.engine.cost import PARTS
-from sim.model.engine.queue import rank
-from sim.model.engine.shell import BUSY, STOPPED, EngineShell, Sequence
-from sim.model.engine.spec import EngineSpec, QueueOrder
+from sim.engine.base import CostTable, OnEnd, Path, Request, leading
+from sim.engine.blocks import BlockPool, Chain
+from sim.engine.clock import STEP, Callbacks, Clock
+from sim.engine.cost import PARTS
+from sim.engine.queue import rank
+from sim.engine.shell import BUSY, STOPPED, EngineShell, Sequence
+from sim.engine.spec import EngineSpec, QueueOrder
 
 
 def steps_within(alpha: int, beta: int, span: int) -> int:
@@ -114,7 +114,7 @@ Hits = list[tuple[Chain, int]]
 class SkipEngine(EngineShell):
     """A simulated inference engine that jumps from one change of its batch to the next.
 
-    It implements `sim.model.engine.base.Engine`.
+    It implements `sim.engine.base.Engine`.
     """
 
     __slots__ = (

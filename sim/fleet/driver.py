@@ -18,19 +18,19 @@ from libra.fleet import events as ev
 from libra.fleet.controller import FleetController, FleetStep
 from libra.fleet.events import Command, GrantGpus, SleepRank, StopPipeline, WakeRank
 from libra.fleet.gpus import gpu_ids
-from libra.fleet.member import Ended, LoopConfig
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
+from libra.fleet.pipeline_loops import Ended, LoopConfig
 from libra.fleet.progress import NUM_BUCKETS
 from libra.record.fleet_runs.timeline import Timeline
-from sim.fleet._pipeline import PipelinePlan, PooledPipeline
+from sim.backend.driver import rare_collections
+from sim.backend.time_limit import watch_time
+from sim.engine.clock import Clock, to_seconds, to_ticks
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.faults import FaultyTenant
-from sim.fleet.seat import Seat
-from sim.fleet.tenant import Tenant
-from sim.model.clock import Clock, to_seconds, to_ticks
-from sim.model.driver import rare_collections
-from sim.model.time_limit import watch_time
+from sim.fleet.pipeline import PipelinePlan, PooledPipeline
+from sim.fleet.pipeline_model import Tenant
+from sim.fleet.pipeline_runner import Seat
 
 STALL_S: Final = 3600.0
 """The time with nothing but polls and timer ticks after which a run counts as stalled."""

@@ -1,6 +1,6 @@
 """Turn-level simulation of one pipeline on a shared GPU pool, with its own controller, engines and trainer.
 
-This is the simulator's counterpart of `executor.fleet.world`. Both use `libra.fleet._pooled` to decide what
+This is the simulator's counterpart of `executor.fleet.backend`. Both use `libra.fleet.pool_client` to decide what
 to send to the pool. The pool's commands run as clock callbacks, never in the middle of a controller step.
 """
 
@@ -8,42 +8,42 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from libra.config.fleet import FleetSection
-from libra.config.resolved import Resolved
 from libra.core import events as run
 from libra.core.actions import AccumulateGradients, StartTrainStep
 from libra.core.ids import ActionId, EndReason, Place, ReplicaId, WeightVersion
 from libra.core.ports import Emit, Ports
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.cost.training._shared_prompts import Group
+from libra.cost.training.shared_prompts import Group
 from libra.fleet import events as ev
-from libra.fleet._pooled import STALLED, GpuRequests, PoolPort, PoolProtocol, StreamingGate, Then
-from libra.fleet.member import Ended
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
+from libra.fleet.pipeline_loops import Ended
+from libra.fleet.pool_client import STALLED, GpuRequests, PoolPort, PoolProtocol, StreamingGate, Then
+from libra.job.fleet import FleetSection
+from libra.job.resolved import Resolved
 from libra.record.fleet_runs.outcome import Standing, StepTimes
 from libra.record.fleet_runs.timeline import Timeline
-from sim.fleet._ranks import TurnRanks
+from sim.backend.driver import World
+from sim.backend.engines import SimEngines
+from sim.backend.environment import SimEnvironment
+from sim.backend.episodes import Episode
+from sim.backend.event_loop import EventLoop, SimClockPort
+from sim.backend.faults import ReplicaFaults, ToolFaults
+from sim.backend.foresight import EpisodeForesight
+from sim.backend.plan import TrainerPlan
+from sim.backend.planner import SimPlanner
+from sim.backend.prompts import GroupPrompts
+from sim.backend.source import SimSource
+from sim.backend.step_time import StepPrice, whole_step_s
+from sim.backend.tool_timeout import sim_config
+from sim.backend.trainer import SimTrainer
+from sim.engine.clock import Clock, to_seconds, to_ticks
 from sim.fleet.faults import Breakage, Fault
-from sim.fleet.tenant import work_times
-from sim.model.clock import Clock, to_seconds, to_ticks
-from sim.model.driver import World
-from sim.model.event_loop import EventLoop, SimClockPort
-from sim.model.tool_timeout import sim_config
-from sim.model.world._prompts import GroupPrompts
-from sim.model.world._step_time import StepPrice, whole_step_s
-from sim.model.world.engines import SimEngines
-from sim.model.world.environment import SimEnvironment
-from sim.model.world.episodes import Episode
-from sim.model.world.faults import ReplicaFaults, ToolFaults
-from sim.model.world.foresight import EpisodeForesight
-from sim.model.world.plan import TrainerPlan
-from sim.model.world.planner import SimPlanner
-from sim.model.world.source import SimSource
-from sim.model.world.trainer import SimTrainer
-from sim.runner._fitted_sizes import SizeWatch
+from sim.fleet.pipeline_model import work_times
+from sim.fleet.ranks import TurnRanks
 from sim.runner.assembly import warm_evidence
+from sim.runner.fitted_sizes import SizeWatch
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """The interface of a pipeline's simulated backend, and the durations of its non-rollout work.
 
-A backend (`Tenant`) performs the work that `libra.fleet.member` requests, on the pool's clock.
+A backend (`Tenant`) performs the work that `libra.fleet.pipeline_loops` requests, on the pool's clock.
 `sim.fleet.fluid` implements it.
 """
 
@@ -10,11 +10,11 @@ from typing import Protocol
 
 from libra.config.schema import ExperimentConfig
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.training._lengths import priced_length
+from libra.cost.training.lengths import priced_length
 from libra.cost.training.step_time import TrainCost
 from libra.cost.transitions import TransitionCost
-from libra.fleet.member import Ended, Work
-from sim.model.world._step_time import StepPrice
+from libra.fleet.pipeline_loops import Ended, Work
+from sim.backend.step_time import StepPrice
 
 
 class Tenant(Protocol):

@@ -1,6 +1,6 @@
 """The runner that connects one pipeline's loops to its simulated backend and the shared GPU pool.
 
-The loops, from `libra.fleet.member`, build the pipeline, run rollout and training concurrently, and then
+The loops, from `libra.fleet.pipeline_loops`, build the pipeline, run rollout and training concurrently, and then
 leave the pool. Any exception is reported to the pool as a pipeline failure, and the pool deals with the GPUs.
 """
 
@@ -10,11 +10,22 @@ from typing import TypeAlias
 
 from libra.fleet import events as ev
 from libra.fleet.events import GrantGpus
-from libra.fleet.member import Do, Ended, Get, LoopConfig, Member, Operation, Running, Tell, Until, Work
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
+from libra.fleet.pipeline_loops import (
+    Do,
+    Ended,
+    Get,
+    LoopConfig,
+    Member,
+    Operation,
+    Running,
+    Tell,
+    Until,
+    Work,
+)
 from libra.record.fleet_runs.outcome import Standing, StepTimes
-from sim.fleet.tenant import Tenant
+from sim.fleet.pipeline_model import Tenant
 
 Emit: TypeAlias = Callable[[ev.FleetEvent, Ended | None], None]
 """A function that sends an event to the GPU pool. The callback receives the rejection error, or None."""

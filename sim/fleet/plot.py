@@ -12,8 +12,8 @@ from matplotlib.patches import Patch
 
 from libra.fleet.gpus import gpu_ids
 from libra.record.fleet_runs.timeline import Slice, Use
-from libra.record.results._plots.fonts import legible
-from libra.record.results._plots.style import IDLE, PALETTE, empty, legend_below, note, place, styled
+from libra.results.plots.fonts import legible
+from libra.results.plots.style import IDLE, PALETTE, empty, legend_below, note, place, styled
 
 MAX_LANES: Final = 64
 """The maximum number of GPUs drawn. Larger pools show every n-th GPU."""

@@ -7,10 +7,10 @@
 
 from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, ReplicaId, WeightVersion
-from libra.fleet.member import Ended
 from libra.fleet.pipeline import MoveCosts
-from sim.model.clock import Clock, to_ticks
-from sim.model.world.engines import SimEngines
+from libra.fleet.pipeline_loops import Ended
+from sim.backend.engines import SimEngines
+from sim.engine.clock import Clock, to_ticks
 
 
 class TurnRanks:

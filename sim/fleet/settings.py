@@ -8,22 +8,22 @@ from dataclasses import fields, replace
 from math import isnan
 from typing import Any
 
-from libra.config._findings.concurrency import staleness_window
-from libra.config._reading.tree import Document
-from libra.config.choices import is_chosen
-from libra.config.fleet import ResolvedFleet
-from libra.config.policies.sections import kind_key, section_key
-from libra.config.resolved import Resolved
+from libra.config.reading.tree import Document
 from libra.config.schema import DEFAULT_KINDS
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
 from libra.fleet.pipeline import PipelineSpec
+from libra.job.choices import is_chosen
+from libra.job.findings.concurrency import staleness_window
+from libra.job.fleet import ResolvedFleet
+from libra.job.policies.sections import kind_key, section_key
+from libra.job.resolved import Resolved
 from libra.policies.base import SHARED_SETTINGS
 from libra.record.fleet_runs.outcome import FleetRun, Standing
 from libra.workloads.environment import episode_slots, prompt_limit
-from sim.model.cluster import build_world
-from sim.model.config import FaultConfig
-from sim.model.driver import World
+from sim.backend.cluster import build_world
+from sim.backend.config import FaultConfig
+from sim.backend.driver import World
 
 
 def check_turn_level(resolved: Resolved) -> None:

@@ -9,29 +9,29 @@ from typing import Self
 
 import pandas as pd
 
-from libra.config._findings.margins import is_timed
-from libra.record._summary.data_text import Metrics
+from libra.job.findings.margins import is_timed
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from libra.record.results._arguments import refuse
-from sim.results._cost_range import ONLY_SEEDS, CostRange
-from sim.results._cost_sensitivity import range_of_pairs
-from sim.results._data.conditions import (
+from libra.record.summary.data_text import Metrics
+from libra.results.arguments import refuse
+from sim.results.cost_range import ONLY_SEEDS, CostRange
+from sim.results.cost_sensitivity import range_of_pairs
+from sim.results.data.conditions import (
     largest_error,
 )
-from sim.results._data.job_differences import own_roles, policy_section
-from sim.results._data.sweep import RunT, SweepData
-from sim.results._data.sweep_files import (
+from sim.results.data.job_differences import own_roles, policy_section
+from sim.results.data.sweep import RunT, SweepData
+from sim.results.data.sweep_files import (
     CellKey,
 )
-from sim.results._judging import Judgement, judge
-from sim.results._naming import Arm, points_of
-from sim.results._verdicts import DataDifference, seeds_are_copies
+from sim.results.judging import Judgement, judge
 from sim.results.labels import label
+from sim.results.naming import Arm, points_of
 from sim.results.stats import DECIDED, PairedDifference, paired_difference
+from sim.results.verdicts import DataDifference, seeds_are_copies
 from sim.results.work import Work, unequal_work
 from sim.runner.measuring import Measurement
-from sim.sweeps._cost_sensitivity import Moved, read_moved
+from sim.sweeps.cost_sensitivity import Moved, read_moved
 
 
 class JudgedSweep(SweepData[RunT]):

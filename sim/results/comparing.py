@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import pandas as pd
 
-from libra.config._sources.env_table import TASKS, VARIABLES
-from libra.core._layouts import gpus_of, name_of
-from libra.record._summary.duration_text import is_estimate
-from libra.record._summary.metrics import METRICS
+from libra.core.layouts import gpus_of, name_of
+from libra.job.sources.env_table import TASKS, VARIABLES
 from libra.record.reader import Run
-from sim.results._data.conditions import job_statement, played_workload, sample_line, setting, setup_parts
-from sim.results._data.job_differences import job_difference
-from sim.results._data.leading import LEADING, leading_first
-from sim.results._explaining.cause import cause
-from sim.results._explaining.summary import wrapped
-from sim.results._report_folder import report_folder
-from sim.results._verdicts import LENGTH_TOLERANCE
+from libra.record.summary.duration_text import is_estimate
+from libra.record.summary.metrics import METRICS
+from sim.results.data.conditions import job_statement, played_workload, sample_line, setting, setup_parts
+from sim.results.data.job_differences import job_difference
+from sim.results.data.leading import LEADING, leading_first
+from sim.results.explaining.cause import cause
+from sim.results.explaining.summary import wrapped
 from sim.results.labels import change_in_words, label, number
+from sim.results.report_folder import report_folder
 from sim.results.text import fit_columns, markup, paragraphs
+from sim.results.verdicts import LENGTH_TOLERANCE
 from sim.results.work import Work, unequal_work
 
 if TYPE_CHECKING:
@@ -58,19 +58,19 @@ class Comparison(pd.DataFrame):
         self, *, window_s: tuple[float, float] | None = None, ax: Axes | Sequence[Axes] | None = None
     ) -> Figure:
         """Plot each run's replica load, trainer activity and stragglers over time, on shared scales."""
-        from libra.record.results._plots.steps import plot_steps
+        from libra.results.plots.steps import plot_steps
 
         return plot_steps(self._runs, window_s=window_s, ax=ax)
 
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` into `out`, by default `runs/comparison-report`, and return its path."""
-        from sim.results.report import _parts, page
+        from sim.results.report import page, parts
 
         folder = report_folder(out, None, "comparison")
         files: dict[str, bytes] = {}
-        sections = [self._repr_html_(), page.section("Steps", *_parts.explanation(self._runs, files))]
+        sections = [self._repr_html_(), page.section("Steps", *parts.explanation(self._runs, files))]
         html = page.page(" and ".join(map(str, self._runs)), sections)
-        return _parts.write_page(folder, html, files)
+        return parts.write_page(folder, html, files)
 
     def details(self) -> str:
         """Return the full table of metrics as text."""

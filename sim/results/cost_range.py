@@ -21,10 +21,10 @@ from math import exp, expm1, hypot, isfinite, log, sqrt
 from statistics import fmean, variance
 from typing import Any, Final, NamedTuple
 
-from libra.config._findings.uncertain_costs import UncertainCost
-from libra.core._asynchrony import stored_batches_ahead
-from libra.cost._accuracy import ASYNCHRONY_FACTOR
-from libra.migrations._tree import value_of
+from libra.core.asynchrony import stored_batches_ahead
+from libra.cost.accuracy import ASYNCHRONY_FACTOR
+from libra.job.findings.uncertain_costs import UncertainCost
+from libra.migrations.tree import value_of
 
 ONLY_SEEDS: Final = (
     "Its interval covers only seeds; sweep.cost_range: always adds the range across uncertain costs."

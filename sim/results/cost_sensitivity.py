@@ -8,8 +8,8 @@ from math import nan
 from statistics import fmean
 
 from libra.record.reader import Run
-from sim.results._cost_range import CostRange, Effect, asynchronous_end, differ_in_policy, effect_of
-from sim.sweeps._cost_sensitivity import Moved, key_of
+from sim.results.cost_range import CostRange, Effect, asynchronous_end, differ_in_policy, effect_of
+from sim.sweeps.cost_sensitivity import Moved, key_of
 
 
 def range_of_pairs(

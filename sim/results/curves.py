@@ -6,15 +6,15 @@ from typing import cast
 
 import numpy as np
 
-from libra.core._names import alternatives
-from libra.record.results._arguments import refuse
-from libra.record.results.run import RecordedRun
-from sim.results._compared_sweep import JudgedSweep
-from sim.results._data.job_differences import policy_name
-from sim.results._data.settings import Setting
-from sim.results._data.sweep_files import CellKey
+from libra.core.names import alternatives
+from libra.results.arguments import refuse
+from libra.results.run import RecordedRun
+from sim.results.compared_sweep import JudgedSweep
+from sim.results.data.job_differences import policy_name
+from sim.results.data.settings import Setting
+from sim.results.data.sweep_files import CellKey
 from sim.results.labels import label, named
-from sim.results.plots._curves import Curves
+from sim.results.plots.curves import Curves
 from sim.results.stats import Interval, interval_over_seeds
 
 

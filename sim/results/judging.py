@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config._findings.margins import TOO_CLOSE, is_timed, least_certain, margin_percent
-from libra.record._summary.figures import ESTIMATED, HEADLINE_TRAINING
-from sim.results._verdicts import NEGLIGIBLE_PERCENT, DataDifference, seeds_are_copies
+from libra.job.findings.margins import TOO_CLOSE, is_timed, least_certain, margin_percent
+from libra.record.summary.definitions import ESTIMATED, HEADLINE_TRAINING
 from sim.results.stats import DECIDED, Verdict, difference_of_pairs, direction, verdict_of
+from sim.results.verdicts import NEGLIGIBLE_PERCENT, DataDifference, seeds_are_copies
 from sim.runner.measuring import Measurement
 
 _CLEAR_PERCENT: Final = 5.0

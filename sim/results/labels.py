@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from math import isfinite
 from typing import Final
 
-from libra.record._summary.figures import METRICS, TP_DEGREES
+from libra.record.summary.definitions import METRICS, TP_DEGREES
 from sim.results.stats import PairedDifference, direction
 
 _AGREE = "seeds agree"

@@ -8,7 +8,7 @@ from pathlib import PurePath
 from typing import Any, TypeAlias, cast
 
 from libra.core.errors import UserError
-from libra.record.results._arguments import refuse
+from libra.results.arguments import refuse
 
 Arm: TypeAlias = Mapping[str, Any] | str | int | float | type | tuple[Any, Any]
 """A selector for a sweep variant: a mapping from axes to values, or a value on one axis. A value is given as

@@ -19,7 +19,7 @@ def progress_bar(unit: str, **options: Any) -> Any:
 
     Its `write` method prints even if the bar is hidden.
     """
-    from libra.system._progress_bar import Bar
+    from libra.system.progress_bar import Bar
 
     shown: dict[str, Any] = {
         "disable": not is_watched(),

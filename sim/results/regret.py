@@ -19,9 +19,9 @@ import numpy as np
 import pandas as pd
 
 from libra.record.frames import Frame
-from sim.results._data.sweep_files import SweepFile
-from sim.results._grouping import grouped
-from sim.results._judging import Judgement
+from sim.results.data.sweep_files import SweepFile
+from sim.results.grouping import grouped
+from sim.results.judging import Judgement
 from sim.results.labels import number
 from sim.results.stats import Floats, Interval, interval_over_seeds
 

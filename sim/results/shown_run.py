@@ -3,13 +3,13 @@
 from collections.abc import Mapping
 from html import escape
 
-from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
-from libra.record.results.run import RecordedRun
-from sim.results._data.conditions import costs_line, job_statement
-from sim.results._explaining.bottleneck import Bottleneck
-from sim.results._explaining.explanation import mean_bottleneck
-from sim.results._explaining.summary import (
+from libra.record.summary.metrics import METRICS
+from libra.results.run import RecordedRun
+from sim.results.data.conditions import costs_line, job_statement
+from sim.results.explaining.bottleneck import Bottleneck
+from sim.results.explaining.explanation import mean_bottleneck
+from sim.results.explaining.summary import (
     bottleneck_lines,
     closing_lines,
     conclusion_lines,

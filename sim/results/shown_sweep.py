@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import numpy as np
 
 from libra.core.errors import UserError
-from sim.results import _sweep_text
-from sim.results._data.conditions import (
+from sim.results import sweep_text
+from sim.results.data.conditions import (
     basis_line,
 )
-from sim.results._data.sweep import status_of
-from sim.results._explaining import explanation
-from sim.results._explaining.sweep import ExplainedSweep
-from sim.results._naming import Arm, points_of
-from sim.results._shown_run import ShownRun
+from sim.results.data.sweep import status_of
+from sim.results.explaining import explanation
+from sim.results.explaining.sweep import ExplainedSweep
 from sim.results.labels import label
+from sim.results.naming import Arm, points_of
 from sim.results.regret import MAKESPAN, makespan_frame, policy_axis
+from sim.results.shown_run import ShownRun
 from sim.results.table import sweep_footnotes, sweep_rows
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
             point: The variant to explain. The default is the best one with a custom policy, or else the
                 largest win.
         """
-        return _sweep_text.details(self._about(point))
+        return sweep_text.details(self._about(point))
 
     def table(self) -> str:
         """Return the full comparison as text. This is an alias of `details`."""
@@ -64,7 +64,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         return sweep_footnotes(self)
 
     def _colours(self, axis: str) -> dict[str, str]:
-        from libra.record.results._plots.style import colours_of
+        from libra.results.plots.style import colours_of
 
         return colours_of(self.file.axes.get(axis, [self.name]))
 
@@ -96,13 +96,13 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
             paired: Plot the difference from the baseline in percent, with the intervals that the verdicts
                 use.
         """
-        from sim.results import _curves
-        from sim.results.plots._curves import plot_curves
+        from sim.results import curves
+        from sim.results.plots.curves import plot_curves
 
-        chosen, along = self._metric(metric), _curves.setting_named(setting, self._settings)
-        values = _curves.changes(self, chosen) if paired else _curves.means(self, chosen)
+        chosen, along = self._metric(metric), curves.setting_named(setting, self._settings)
+        values = curves.changes(self, chosen) if paired else curves.means(self, chosen)
         quantity = f"difference in {label(chosen).name} [%]" if paired else label(chosen).text
-        return plot_curves(_curves.curves_of(self, along, self._settings, values), along.name, quantity, ax)
+        return plot_curves(curves.curves_of(self, along, self._settings, values), along.name, quantity, ax)
 
     def plot_steps(
         self,
@@ -121,7 +121,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
             point: The variant. The default is the one that the sweep's summary highlights.
             against: The variant to compare with. The default is the baseline.
         """
-        from libra.record.results._plots.steps import plot_steps
+        from libra.results.plots.steps import plot_steps
 
         row = explanation.featured(self)
         arm = self.complete_point(row.points[1] if row and point is None else point)
@@ -133,7 +133,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
 
     def plot_gpu_time(self, points: Sequence[Arm] | Arm | None = None, *, ax: Axes | None = None) -> Figure:
         """Plot each variant's GPU time by activity as a stacked bar."""
-        from libra.record.results._plots.gpu_time import plot_gpu_time
+        from libra.results.plots.gpu_time import plot_gpu_time
 
         frame = self.gpu_time(points)
         return plot_gpu_time(frame, *explanation.gpu_time_unit(frame), ax=ax)
@@ -196,7 +196,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
             **others: The values at which to fix the other axes, as `axis=value`. Each defaults to its
                 baseline, or else its first value.
         """
-        from libra.record.results._plots.latency import plot_latency_cdf, turn_latencies
+        from libra.results.plots.latency import plot_latency_cdf, turn_latencies
 
         chosen = self.complete_point(others)
         at = {axis: chosen[axis] for axis in self.other_axes}
@@ -211,10 +211,10 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         return plot_latency_cdf(parts, title=title, colours=self._colours(self.axis), ax=ax)
 
     def __str__(self) -> str:
-        return _sweep_text.answer(self, basis_line(self._records()))
+        return sweep_text.answer(self, basis_line(self._records()))
 
     def _repr_html_(self) -> str:
-        return _sweep_text.answer_html(self, basis_line(self._records()))
+        return sweep_text.answer_html(self, basis_line(self._records()))
 
 
 AnySweep = ShownSweep[ShownRun]

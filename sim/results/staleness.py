@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import pandas as pd
 
-from libra.core._asynchrony import NO_AGE_LIMIT
-from libra.core._averages import mean
+from libra.core.asynchrony import NO_AGE_LIMIT
+from libra.core.averages import mean
 from libra.record.frames import Frame
-from sim.results._data.conditions import job_statement, sample_line
-from sim.results._explaining.summary import wrapped
+from sim.results.data.conditions import job_statement, sample_line
+from sim.results.explaining.summary import wrapped
 from sim.results.sweep import SweepResult
 from sim.results.text import columns_of_text, markup, paragraphs
 from sim.results.work import Work
@@ -116,7 +116,7 @@ class StalenessResult:
 
     def plot(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
         """Plot throughput against mean and maximum staleness, with a line for each `max_batches_ahead`."""
-        from sim.results.plots._staleness import plot_staleness
+        from sim.results.plots.staleness import plot_staleness
 
         return plot_staleness(self.frame, ax)
 

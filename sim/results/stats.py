@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from libra.core import _averages
+from libra.core import averages
 from libra.core.streams import stream
-from libra.record._summary.metrics import METRICS
-from sim.results._grouping import grouped
+from libra.record.summary.metrics import METRICS
+from sim.results.grouping import grouped
 
 if TYPE_CHECKING:  # This import loads pandas, which a run's summary does not need.
     from libra.record.frames import Frame
@@ -150,7 +150,7 @@ def difference_of_pairs(baseline: Floats, arm: Floats, better: Better) -> dict[s
         raise ValueError(f"{len(baseline)} baseline values and {len(arm)} of the arm do not make pairs")
     change = arm - baseline
     absolute = mean_interval(change)
-    base_mean = _averages.mean(baseline)
+    base_mean = averages.mean(baseline)
     scale = 100.0 / abs(base_mean) if base_mean else nan
     low_percent, high_percent = absolute.low * scale, absolute.high * scale
     if absolute.method == "bootstrap" and base_mean:
@@ -162,7 +162,7 @@ def difference_of_pairs(baseline: Floats, arm: Floats, better: Better) -> dict[s
             low_percent, high_percent = _percentiles(ratios, len(change))
     return {
         "baseline_mean": base_mean,
-        "mean": _averages.mean(arm),
+        "mean": averages.mean(arm),
         "difference": absolute.mean,
         "low": absolute.low,
         "high": absolute.high,

@@ -3,13 +3,13 @@
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from sim.results._data.sweep_files import (
+from sim.results.data.sweep_files import (
     read_sweep_file,
 )
-from sim.results._naming import Arm
-from sim.results._report_folder import report_folder
-from sim.results._shown_sweep import ShownSweep
+from sim.results.naming import Arm
+from sim.results.report_folder import report_folder
 from sim.results.run import RunResult
+from sim.results.shown_sweep import ShownSweep
 
 
 class SweepResult(ShownSweep[RunResult]):

@@ -1,10 +1,10 @@
 """Formats a sweep's results as a short summary (text or HTML) or as detailed text."""
 
-from libra.record.results.run import RecordedRun
-from sim.results._explaining import explanation
-from sim.results._explaining.fairness import difference_lines, reservations
-from sim.results._explaining.summary import duration_line, wrapped
-from sim.results._explaining.sweep import ExplainedSweep
+from libra.results.run import RecordedRun
+from sim.results.explaining import explanation
+from sim.results.explaining.fairness import difference_lines, reservations
+from sim.results.explaining.summary import duration_line, wrapped
+from sim.results.explaining.sweep import ExplainedSweep
 from sim.results.labels import label, sentence
 from sim.results.regret import REGRET_TITLE, regret_notes, regret_rows
 from sim.results.stats import PairedDifference

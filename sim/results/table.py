@@ -6,9 +6,9 @@ from typing import Final, Protocol
 
 import numpy as np
 
-from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
-from sim.results._data.sweep_files import CellKey, FailedCell, SweepFile, points_in_order
+from libra.record.summary.metrics import METRICS
+from sim.results.data.sweep_files import CellKey, FailedCell, SweepFile, points_in_order
 from sim.results.labels import HEADLINE, difference, interval, label, number
 from sim.results.stats import DECIDED, MIN_BOOTSTRAP_PAIRS, PairedDifference, mean_interval
 

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Sequence
 from html import escape
 from unicodedata import east_asian_width
 
-from libra.core._names import shortened
+from libra.core.names import shortened
 
 MAX_WIDTH = 110
 MAX_CELL = 30

@@ -5,16 +5,16 @@ from dataclasses import dataclass
 from math import nan
 from typing import Any, Final, Literal, TypeAlias, cast
 
-from libra.record._summary.data_text import (
+from libra.record.summary.data_text import (
     Metrics,
     longer_than,
     mean_of,
     percent,
     trained_shares,
 )
-from libra.record._summary.sources import by_source
-from sim.results._data.conditions import played_workload
-from sim.results._data.unused import same_outcome
+from libra.record.summary.sources import by_source
+from sim.results.data.conditions import played_workload
+from sim.results.data.unused import same_outcome
 from sim.results.stats import Verdict
 
 LENGTH_TOLERANCE: Final = 0.03

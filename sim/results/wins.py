@@ -1,7 +1,7 @@
 """Counts the head-to-head wins, ties and losses of each pair of policies in a sweep.
 
 Each pair is compared once per combination of the sweep's non-policy axes, seed by seed on the sweep's metric
-(`sim.results._judging.judge`):
+(`sim.results.judging.judge`):
 
 - won, lost: The mean difference is at least 1 %, and its 95 % interval excludes 0.
 - tied: The mean difference is below 1 %, and the interval extends at most 1 % to either side.
@@ -19,11 +19,11 @@ from typing import Final
 
 import numpy as np
 
-from sim.results._verdicts import MARGIN_PERCENT, Outcome, outcome_of
 from sim.results.labels import label
 from sim.results.regret import MAKESPAN, Sweep, policy_axis
 from sim.results.stats import PairedDifference, direction, paired_difference
 from sim.results.text import MAX_WIDTH, columns_of_text
+from sim.results.verdicts import MARGIN_PERCENT, Outcome, outcome_of
 
 
 @dataclass(frozen=True, slots=True)

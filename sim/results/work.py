@@ -2,7 +2,7 @@
 
 A sweep variant can look faster because it rejects long prompts, drops trajectories or runs out of prompts. No
 winner is declared in that case. The exception is variants that drop trajectories but still train on equally
-many. They are ranked, with a note on how their data differ (`sim.results._verdicts`).
+many. They are ranked, with a note on how their data differ (`sim.results.verdicts`).
 """
 
 from collections.abc import Sequence
@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Final
 
-from libra.core._asynchrony import AGE, stored_batches_ahead
+from libra.core.asynchrony import AGE, stored_batches_ahead
 from libra.core.ids import EndReason
 from libra.migrations.record import with_estimates
-from libra.record._summary.data_text import Metrics, mean_of, percent
-from libra.record._summary.duration_text import is_estimate
 from libra.record.reader import Run
-from sim.results._data.conditions import setting
+from libra.record.summary.data_text import Metrics, mean_of, percent
+from libra.record.summary.duration_text import is_estimate
+from sim.results.data.conditions import setting
 from sim.results.labels import number
 
 TOLERANCE: Final = 0.01

@@ -8,16 +8,16 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from libra.config.resolved import Resolved
 from libra.core.step import Step
-from libra.policies.causal.history import CompletedTrajectory
-from libra.record.evidence import RunEvidence, Say
-from sim.model.driver import SimDriver, World
-from sim.model.tool_timeout import sim_config
-from sim.model.world.episodes import Episode
-from sim.model.world.foresight import EpisodeForesight
-from sim.runner._verl_limits import check_host
+from libra.job.resolved import Resolved
+from libra.policies.prediction.history import CompletedTrajectory
+from libra.record.trajectory_history import RunEvidence, Say
+from sim.backend.driver import SimDriver, World
+from sim.backend.episodes import Episode
+from sim.backend.foresight import EpisodeForesight
+from sim.backend.tool_timeout import sim_config
 from sim.runner.locks import only_writer
+from sim.runner.verl_limits import check_host
 
 
 def warm_evidence(resolved: Resolved) -> tuple[CompletedTrajectory, ...]:

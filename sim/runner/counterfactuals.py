@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from math import nan
 from typing import Any, Final
 
-from libra.config.resolved import Resolved
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.errors import PolicyError, UserError
@@ -18,14 +17,15 @@ from libra.core.ids import ReplicaStatus
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
 from libra.core.views import ClusterView
+from libra.job.resolved import Resolved
 from libra.policies.base import Policy
-from libra.policies.causal.history import CompletedTrajectory
 from libra.policies.guard import ignored_by
-from libra.record._summary.changes import predicted_loss
-from libra.record.evidence import RunEvidence
-from sim.model.clock import to_seconds
-from sim.model.cluster import build_world
-from sim.model.driver import SimDriver
+from libra.policies.prediction.history import CompletedTrajectory
+from libra.record.summary.changes import predicted_loss
+from libra.record.trajectory_history import RunEvidence
+from sim.backend.cluster import build_world
+from sim.backend.driver import SimDriver
+from sim.engine.clock import to_seconds
 from sim.runner.assembly import make_driver
 from sim.runner.endings import FINISHED
 from sim.runner.evaluation.steps import StepSimulator

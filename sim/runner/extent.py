@@ -7,14 +7,14 @@ from functools import cached_property
 from math import nan
 from typing import Final
 
-from libra.config._workload import workload_of
-from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.core.step import Step
-from libra.record._summary.duration_text import describe_duration
+from libra.job.resolved import Resolved
+from libra.job.workload import workload_of
+from libra.record.summary.duration_text import describe_duration
 from libra.record.writer import Level
-from sim.model.driver import SimDriver, World
+from sim.backend.driver import SimDriver, World
 from sim.runner.endings import FINISHED
 from sim.runner.estimating.estimator import Estimator, job_figures
 from sim.runner.estimating.fit import Fit
@@ -133,6 +133,6 @@ class Extent:
 
 def print_estimate(option: str, subject: str, text: str) -> None:
     """Print a running job's estimate above any progress bar, and name the `option` that stops there."""
-    from libra.system._progress_bar import Bar
+    from libra.system.progress_bar import Bar
 
     Bar.write(f"progress: {subject and f'{subject}: '}{text}; {option} stops here", file=sys.stderr)

@@ -11,10 +11,10 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core import events as ev
 from libra.core.step import Step
+from libra.job.resolved import Resolved
 from libra.planner.evaluation import NUM_STEPS
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan

@@ -11,13 +11,13 @@ from math import isfinite, nan
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config.choices import EVERY_KIND
-from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
-from libra.policies.causal.history import CompletedTrajectory
-from libra.record._summary.duration_text import is_estimate
+from libra.job.choices import EVERY_KIND
+from libra.job.resolved import Resolved
+from libra.policies.prediction.history import CompletedTrajectory
 from libra.record.reader import Run
+from libra.record.summary.duration_text import is_estimate
 from libra.workloads.table import WorkloadSource
 from sim.runner.endings import FINISHED
 from sim.runner.extent import SCALE_NOTE

@@ -5,20 +5,20 @@ from typing import Final
 
 import numpy as np
 
-from libra.config._reading.origin import DEFAULT
-from libra.config.resolved import Resolved
+from libra.config.reading.origin import DEFAULT
 from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import origin_at
 from libra.core.ids import EndReason, Place, Supply
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.policies._user_code_checks import place_of
-from libra.workloads._mixing.rule import exhausted_sources
-from libra.workloads._shaping.epochs import LimitedSource
-from libra.workloads._shaping.groups import size_range
-from libra.workloads._shaping.shared_prefixes import SharedPrefixes
+from libra.job.resolved import Resolved
+from libra.policies.user_code_checks import place_of
+from libra.workloads.mixing.rule import exhausted_sources
 from libra.workloads.opening import trace_of
 from libra.workloads.recorded import RecordedSource
+from libra.workloads.shaping.epochs import LimitedSource
+from libra.workloads.shaping.groups import size_range
+from libra.workloads.shaping.shared_prefixes import SharedPrefixes
 from libra.workloads.synthetic import SyntheticSource
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.runner.assembly import both
@@ -54,7 +54,7 @@ class RunCheck:
         self._num_groups = 0
         self._sizes = None
         if resolved.experiment.cost.fitted_sizes:
-            from sim.runner._fitted_sizes import SizeWatch
+            from sim.runner.fitted_sizes import SizeWatch
 
             self._sizes = SizeWatch(resolved.experiment)
 

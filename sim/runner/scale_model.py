@@ -10,17 +10,17 @@ from dataclasses import dataclass, replace
 from math import gcd
 from typing import Any, Final
 
-from libra.config._workload import trains_every_group
-from libra.config.choices import EVERY_KIND
-from libra.config.resolved import Resolved
-from libra.core._bookkeeping.ranks import dp_ranks_by_replica, sleeping_together
+from libra.core.bookkeeping.ranks import dp_ranks_by_replica, sleeping_together
 from libra.core.ids import Supply
-from libra.workloads._job_load import EpisodeSlots
-from libra.workloads._shaping.thinning import ThinnedSource
-from sim.model.config import FaultConfig
-from sim.model.driver import World
-from sim.model.world._step_time import StepPrice, whole_step_s
-from sim.model.world.plan import Cluster, ReplicaPlan
+from libra.job.choices import EVERY_KIND
+from libra.job.resolved import Resolved
+from libra.job.workload import trains_every_group
+from libra.workloads.job_load import EpisodeSlots
+from libra.workloads.shaping.thinning import ThinnedSource
+from sim.backend.config import FaultConfig
+from sim.backend.driver import World
+from sim.backend.plan import Cluster, ReplicaPlan
+from sim.backend.step_time import StepPrice, whole_step_s
 
 _FEWEST_REPLICAS: Final = 2
 _FEWEST_SHARED_REPLICAS: Final = 4

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from libra.config.resolved import Resolved
+from libra.job.resolved import Resolved
 
 
 def first_steps(job: Resolved, num_steps: int) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """Runs one simulation, from a resolved config to a run directory.
 
-`simulate` is the only entry point for sweep workers, the command line and notebooks. `sim.model.cluster`
+`simulate` is the only entry point for sweep workers, the command line and notebooks. `sim.backend.cluster`
 builds the simulated backend.
 """
 
@@ -12,42 +12,42 @@ from typing import Protocol
 
 import numpy as np
 
-from libra.config._findings.margins import error_of
-from libra.config._findings.planner_limits import bucket_warnings, unmodelled_warnings
-from libra.config.planning import with_initial_plan
-from libra.config.policies._snapshots import store
-from libra.config.resolved import Resolved, hash_tree
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
-from libra.policies._hints import stall_hint
-from libra.policies.causal.history import CompletedTrajectory
+from libra.job.findings.margins import error_of
+from libra.job.findings.planner_limits import bucket_warnings, unmodelled_warnings
+from libra.job.planning import with_initial_plan
+from libra.job.policies.snapshots import store
+from libra.job.resolved import Resolved, hash_tree
+from libra.policies.hints import stall_hint
+from libra.policies.prediction.history import CompletedTrajectory
 from libra.policies.reachability import check_reachable
 from libra.record.derived.replicas import ReplicaUsage
-from libra.record.evidence import GIVEN_FILE, RunEvidence
 from libra.record.manifest import HostInfo, RunInfo, package_versions
+from libra.record.trajectory_history import GIVEN_FILE, RunEvidence
 from libra.record.writer import Level, RunWriter
 from libra.system import compiled
-from libra.workloads._shaping.shared_prefixes import PREFIXES_FILE
 from libra.workloads.opening import NamingSource, workload_files
+from libra.workloads.shaping.shared_prefixes import PREFIXES_FILE
 from libra.workloads.table import WorkloadSource
-from sim.model.bounds import Samples, makespan_bounds, most_at_once
-from sim.model.clock import to_seconds
-from sim.model.cluster import build_world
-from sim.model.driver import SimDriver, World
-from sim.model.world.engines import SimEngines
-from sim.runner._counterfactuals import ChangeLog, judge
-from sim.runner._plan_warnings import PlanDoubts
-from sim.runner._run_checks import RunCheck
+from sim.backend.bounds import Samples, makespan_bounds, most_at_once
+from sim.backend.cluster import build_world
+from sim.backend.driver import SimDriver, World
+from sim.backend.engines import SimEngines
+from sim.engine.clock import to_seconds
 from sim.runner.assembly import both, evidence_of, make_driver, warm_evidence
+from sim.runner.counterfactuals import ChangeLog, judge
 from sim.runner.endings import ending_problem
 from sim.runner.evaluation.steps import StepSimulator
 from sim.runner.extent import Extent
-from sim.runner.inputs._checked import Findings, findings_of
-from sim.runner.inputs._defaults import input_notes
+from sim.runner.inputs.checked import Findings, findings_of
+from sim.runner.inputs.defaults import input_notes
 from sim.runner.locks import only_writer
+from sim.runner.plan_warnings import PlanDoubts
 from sim.runner.provenance import Provenance
+from sim.runner.run_checks import RunCheck
 
 
 class Watcher(Protocol):
@@ -87,7 +87,7 @@ def simulate(
         on_note: Called with other messages for the user.
         evidence: Trajectory history for the policies, replacing the experiment's. No history is then written.
         max_twins: The maximum number of counterfactual reruns that measure the gain from plan transitions and
-            GPU loans (`sim.runner._counterfactuals`). Incompatible with `world`.
+            GPU loans (`sim.runner.counterfactuals`). Incompatible with `world`.
         num_steps: Stop after this many train steps and estimate the job from them, however rough that is.
         workload: Trajectories to play as they come, instead of the job's own.
         on_estimate: Called with the job's estimated duration as soon as that is reliable, if the run goes on.

@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
-from libra.config.policies._verl_host import check_router
-from libra.config.resolved import Resolved
 from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
+from libra.job.policies.verl_host import check_router
+from libra.job.resolved import Resolved
 
 
 def check_host(resolved: Resolved) -> None:
@@ -53,7 +53,7 @@ def _filters_groups(resolved: Resolved) -> bool:
     Such a job never has a whole batch in flight, so its concurrency may be below the batch size.
     """
     # Imported lazily, because it loads the verl config reader.
-    from libra._frameworks.hosted_caveats import played_job
+    from libra.frameworks.hosted_caveats import played_job
 
     played = played_job(resolved)
     return played is not None and played[0].job().filters

@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import Final
 
-from sim.results._explaining.summary import wrapped
+from sim.results.explaining.summary import wrapped
 from sim.results.text import columns_of_text
-from sim.search._tables import Row, causes_line, launch_line, short_choices_table, undecided_legend
+from sim.searches.tables import Row, causes_line, launch_line, short_choices_table, undecided_legend
 
 INTERRUPTED: Final = "the search was interrupted after it had found its winner; run it again to continue"
 

@@ -4,14 +4,14 @@ from collections.abc import Sequence
 from math import ceil
 from typing import Final
 
-from libra.config._deriving.table import fewest_steps
-from libra.config.planning import workload_sizes
+from libra.job.deriving.table import fewest_steps
+from libra.job.planning import workload_sizes
 from sim.runner.estimating.sample import expected_steps
-from sim.search._confirming import FreshSeeds
-from sim.search._progress import duration
-from sim.search.halving import DEFAULT_STEPS, Round
-from sim.search.space import Space
-from sim.search.trials import Trials
+from sim.searches.confirming import FreshSeeds
+from sim.searches.halving import DEFAULT_STEPS, Round
+from sim.searches.progress import duration
+from sim.searches.space import Space
+from sim.searches.trials import Trials
 
 _STEADY_STEPS: Final = 12
 """The steps needed for a steady state. In shorter runs, waiting for the first batch hides much of the gain

@@ -11,23 +11,23 @@ from functools import partial
 from math import log, prod
 from typing import Any, Final, NamedTuple
 
-from libra.config._findings.statement import placement_of
-from libra.config._findings.uncertain_costs import NUM_SEEDS
-from libra.config._loading.aliases import SYNC_MODE
-from libra.config.choices import is_chosen
-from libra.config.policies.sections import section_key
-from libra.config.resolve import resolve
-from libra.config.resolved import hash_tree
 from libra.config.schema import HeterogeneousRolloutConfig
-from libra.core._names import listed
 from libra.core.errors import UserError
+from libra.core.names import listed
+from libra.job.choices import is_chosen
+from libra.job.findings.statement import placement_of
+from libra.job.findings.uncertain_costs import NUM_SEEDS
+from libra.job.loading.aliases import SYNC_MODE
+from libra.job.policies.sections import section_key
+from libra.job.resolve import resolve
+from libra.job.resolved import hash_tree
 from libra.policies.routing.load_balance import LoadBalanceConfig
-from sim.model.config import SimConfig
-from sim.search._batching import together
-from sim.search._confirming import Confirmed, FreshSeeds
-from sim.search.setups import FP8, FP8_KEYS, MECHANISMS, PLANNER, ROUTERS, Setup, with_settings
-from sim.search.space import Space
-from sim.search.trials import Trials
+from sim.backend.config import SimConfig
+from sim.searches.batching import together
+from sim.searches.confirming import Confirmed, FreshSeeds
+from sim.searches.setups import FP8, FP8_KEYS, MECHANISMS, PLANNER, ROUTERS, Setup, with_settings
+from sim.searches.space import Space
+from sim.searches.trials import Trials
 
 _IN_FLIGHT: Final = "max_concurrent_rollouts"
 _REPLICAS: Final = "heterogeneous_rollout.instances"

@@ -5,19 +5,19 @@ from dataclasses import replace
 from math import isfinite
 from typing import Any
 
-from libra.config._findings.concurrency import staleness_window
-from libra.config._findings.statement import placement_of
-from libra.config.planning import workload_sizes
-from libra.config.policies._start_ahead import ahead_limits
 from libra.config.schema import ExperimentConfig
-from sim.results._data.conditions import setup_parts
-from sim.results._verdicts import is_negligible
-from sim.search._choices import Choice
-from sim.search._confirming import Confirmed
-from sim.search._cost_range import GainRange
-from sim.search._given import AS_GIVEN
-from sim.search._notes import has_no_split
-from sim.search.space import Space
+from libra.job.findings.concurrency import staleness_window
+from libra.job.findings.statement import placement_of
+from libra.job.planning import workload_sizes
+from libra.job.policies.start_ahead import ahead_limits
+from sim.results.data.conditions import setup_parts
+from sim.results.verdicts import is_negligible
+from sim.searches.choices import Choice
+from sim.searches.confirming import Confirmed
+from sim.searches.cost_range import GainRange
+from sim.searches.given import AS_GIVEN
+from sim.searches.notes import has_no_split
+from sim.searches.space import Space
 
 
 def overview_of(

@@ -6,22 +6,22 @@ from functools import partial
 from math import ceil
 from typing import Any, Final
 
-from libra.config.resolved import hash_tree
 from libra.core.errors import UserError
-from sim.results._explaining.non_gpu_bottlenecks import own_time_cause, slot_cause
+from libra.job.resolved import hash_tree
+from sim.results.explaining.non_gpu_bottlenecks import own_time_cause, slot_cause
 from sim.runner.estimating.sample import expected_steps
-from sim.search._batching import together
-from sim.search._confirming import Confirmed, FreshSeeds
-from sim.search._measurements import throughput
-from sim.search._progress import Progress
-from sim.search._racing import Race
-from sim.search._same_data import SameData
-from sim.search._simplest import TIE, best_plain
-from sim.search._variants import Scope, VariedSpace, num_gpus_of, smaller_clusters, with_batches_ahead
-from sim.search.halving import Round, Standings, rounds_of
-from sim.search.setups import Setup
-from sim.search.space import FAMILIES, Space
-from sim.search.trials import Trial
+from sim.searches.batching import together
+from sim.searches.confirming import Confirmed, FreshSeeds
+from sim.searches.halving import Round, Standings, rounds_of
+from sim.searches.measurements import throughput
+from sim.searches.progress import Progress
+from sim.searches.racing import Race
+from sim.searches.same_data import SameData
+from sim.searches.setups import Setup
+from sim.searches.simplest import TIE, best_plain
+from sim.searches.space import FAMILIES, Space
+from sim.searches.trials import Trial
+from sim.searches.variants import Scope, VariedSpace, num_gpus_of, smaller_clusters, with_batches_ahead
 
 KEPT_SHARE: Final = 0.9
 """The fraction of the throughput that a smaller cluster must retain to be recommended."""

@@ -7,11 +7,11 @@ from statistics import fmean
 from typing import Any, Final
 
 from libra.record.reader import Run
-from sim.results._judging import Judgement, judge
+from sim.results.judging import Judgement, judge
 from sim.runner.measuring import Measurement
-from sim.search._batching import together
-from sim.search._measurements import throughput
-from sim.search.trials import Trial, Trials
+from sim.searches.batching import together
+from sim.searches.measurements import throughput
+from sim.searches.trials import Trial, Trials
 
 _FIRST_SEEDS: Final = (2, 3)
 """The numbers of seeds after which a clear verdict ends the confirmation."""

@@ -6,15 +6,15 @@ from functools import partial
 from math import exp, log
 from typing import Any
 
-from libra.config._findings.uncertain_costs import moves_of, notable_in_any
-from libra.config.resolved import Resolved
-from libra.core._names import listed
 from libra.core.errors import UserError
-from sim.results._cost_range import CostRange, Effect, differ_in_policy, effect_of
-from sim.search._batching import together
-from sim.search._confirming import Confirmed, FreshSeeds
-from sim.search._workload_variants import workload_variants
-from sim.search.trials import Trials
+from libra.core.names import listed
+from libra.job.findings.uncertain_costs import moves_of, notable_in_any
+from libra.job.resolved import Resolved
+from sim.results.cost_range import CostRange, Effect, differ_in_policy, effect_of
+from sim.searches.batching import together
+from sim.searches.confirming import Confirmed, FreshSeeds
+from sim.searches.trials import Trials
+from sim.searches.workload_variants import workload_variants
 
 
 @dataclass(frozen=True, slots=True)

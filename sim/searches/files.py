@@ -7,22 +7,22 @@ from typing import Any, Final
 
 import yaml
 
-from libra.config._reading.moved import with_origin
-from libra.config.planned_file import dumped, planned_experiment, standing_alone
-from libra.config.policies._snapshots import move_to_files, spare_copies
-from libra.core._error_parts import ANOTHER_OUT
+from libra.config.reading.moved import with_origin
+from libra.core.error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
+from libra.job.planned_file import dumped, planned_experiment, standing_alone
+from libra.job.policies.snapshots import move_to_files, spare_copies
 from libra.record.own_files import move, remove, report_files
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
 from libra.system.outputs import is_unedited, keep_numbered, refuse_inputs, write_own_file
-from sim.search._given import GivenSetup
-from sim.search._report import rates_of
-from sim.search._result import RESULT_FILE
-from sim.search.halving import Standings
-from sim.search.setups import Setup, with_settings
-from sim.search.space import Space
-from sim.sweeps._stored import readable_object
+from sim.searches.given import GivenSetup
+from sim.searches.halving import Standings
+from sim.searches.report import rates_of
+from sim.searches.result import RESULT_FILE
+from sim.searches.setups import Setup, with_settings
+from sim.searches.space import Space
+from sim.sweeps.stored import readable_object
 
 _HEADER: Final = "# Written by `python -m sim search`"
 

@@ -3,10 +3,10 @@
 from collections.abc import Collection
 from typing import Any, Final
 
-from libra.config.planning import plan_settings
-from libra.config.resolved import Resolved, to_plain
+from libra.job.planning import plan_settings
+from libra.job.resolved import Resolved, to_plain
 from libra.planner.plan import Plan
-from sim.search.setups import (
+from sim.searches.setups import (
     COST_ROUTER,
     KEEPABLE,
     KV_AWARE,

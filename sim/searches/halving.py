@@ -15,8 +15,8 @@ from typing import Any, Final, Protocol
 
 from libra.core.errors import UserError
 from sim.runner.measuring import Measurement
-from sim.search._measurements import Trial, throughput
-from sim.search.space import FAMILIES
+from sim.searches.measurements import Trial, throughput
+from sim.searches.space import FAMILIES
 
 DEFAULT_CANDIDATES: Final = 32
 DEFAULT_STEPS: Final = 30
@@ -44,7 +44,7 @@ class _Placed(Protocol):
 
 
 class _Space[SetupT: _Placed](Protocol):
-    """The search space interface, implemented by `sim.search.space.Space` and for other frameworks."""
+    """The search space interface, implemented by `sim.searches.space.Space` and for other frameworks."""
 
     def first(self, count: int) -> list[SetupT]: ...
     def neighbours(self, setup: SetupT) -> Iterator[tuple[str, SetupT]]: ...

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from libra.config.resolved import hash_tree
+from libra.job.resolved import hash_tree
 from sim.runner.measuring import Measurement
 
 

@@ -2,12 +2,12 @@
 
 from functools import partial
 
-from libra.config._deriving.model import model_warnings
-from libra.config.choices import PLANNED
 from libra.cost.serving.sources import rollout_costs
-from sim.search._rollout_notes import rollout_notes
-from sim.search.setups import SPECULATION, untried_drafts, untried_start_ahead
-from sim.search.space import Space
+from libra.job.choices import PLANNED
+from libra.job.deriving.model import model_warnings
+from sim.searches.rollout_notes import rollout_notes
+from sim.searches.setups import SPECULATION, untried_drafts, untried_start_ahead
+from sim.searches.space import Space
 from sim.sweeps.opening import check_worlds
 
 

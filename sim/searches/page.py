@@ -8,17 +8,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._findings.margins import TOO_CLOSE
+from libra.job.findings.margins import TOO_CLOSE
 from libra.record.reader import Run
-from libra.record.results._plots.style import house_style
+from libra.results.plots.style import house_style
 from sim.results.labels import number
-from sim.results.plots._choices import plot_choices
+from sim.results.plots.choices import plot_choices
 from sim.results.report import page
-from sim.results.report._parts import explanation, render
+from sim.results.report.parts import explanation, render
 from sim.results.report.pictures import Picture
 from sim.results.text import markup, paragraphs
-from sim.search._answer import INTERRUPTED
-from sim.search._tables import (
+from sim.searches.answer import INTERRUPTED
+from sim.searches.tables import (
     CHANGES_TITLE,
     LEGEND,
     best_choices,

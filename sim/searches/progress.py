@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from time import monotonic  # noqa: TID251 - only for the lines in a log
 from typing import Any, Final
 
-from sim.search.halving import Round, Standings
-from sim.search.setups import Setup
-from sim.search.trials import Trial
+from sim.searches.halving import Round, Standings
+from sim.searches.setups import Setup
+from sim.searches.trials import Trial
 
 _LOG_PERIOD_S: Final = 60.0
 

@@ -9,20 +9,20 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from libra.config.planning import workload_sizes
+from libra.job.planning import workload_sizes
 from libra.workloads.environment import episode_slots
-from sim.results._judging import judge
+from sim.results.judging import judge
 from sim.runner.estimating.sample import expected_steps
-from sim.search._batching import together
-from sim.search._confirming import Confirmed, FreshSeeds
-from sim.search._measurements import throughput
-from sim.search._progress import Progress
-from sim.search._same_data import SameData
-from sim.search._simplest import TIE, prefer_simplest
-from sim.search.halving import Round, Standings, search
-from sim.search.setups import Setup
-from sim.search.space import Space
-from sim.search.trials import Trial
+from sim.searches.batching import together
+from sim.searches.confirming import Confirmed, FreshSeeds
+from sim.searches.halving import Round, Standings, search
+from sim.searches.measurements import throughput
+from sim.searches.progress import Progress
+from sim.searches.same_data import SameData
+from sim.searches.setups import Setup
+from sim.searches.simplest import TIE, prefer_simplest
+from sim.searches.space import Space
+from sim.searches.trials import Trial
 
 MERGED_TURNS: Final = 2
 _MAX_MERGED_INFLATION: Final = 0.05

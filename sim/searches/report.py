@@ -5,35 +5,35 @@ from typing import Any
 
 import numpy as np
 
-from libra.config._findings.margins import error_of
-from libra.config._findings.statement import PLACEMENT, job_lines
-from libra.config.choices import is_chosen
 from libra.config.schema import ExperimentConfig
 from libra.core.ids import EndReason
+from libra.job.choices import is_chosen
+from libra.job.findings.margins import error_of
+from libra.job.findings.statement import PLACEMENT, job_lines
 from libra.planner.host_memory import HostMemory, host_memory
-from libra.record._summary.data_text import describe_data, mean_of
-from libra.record._summary.duration_text import describe_duration
-from sim.results._data.conditions import describe_costs
-from sim.results._data.job_differences import job_difference
-from sim.results._data.unused import warnings_of_seeds
-from sim.results._explaining.cause import cause
-from sim.results._verdicts import (
+from libra.record.summary.data_text import describe_data, mean_of
+from libra.record.summary.duration_text import describe_duration
+from sim.results.data.conditions import describe_costs
+from sim.results.data.job_differences import job_difference
+from sim.results.data.unused import warnings_of_seeds
+from sim.results.explaining.cause import cause
+from sim.results.verdicts import (
     MARGIN_PERCENT,
     NEGLIGIBLE_PERCENT,
     is_negligible,
 )
-from sim.runner._fitted_sizes import OUTSIDE
-from sim.runner.inputs._checked import findings_of
+from sim.runner.fitted_sizes import OUTSIDE
+from sim.runner.inputs.checked import findings_of
 from sim.runner.measuring import Measurement
-from sim.search._confirming import Confirmed
-from sim.search._cost_range import GainRange
-from sim.search._given import GivenSetup
-from sim.search._measurements import throughput
-from sim.search._notes import has_no_split
-from sim.search._workload_variants import workload_source
-from sim.search.halving import Standings
-from sim.search.setups import Setup
-from sim.search.space import Space
+from sim.searches.confirming import Confirmed
+from sim.searches.cost_range import GainRange
+from sim.searches.given import GivenSetup
+from sim.searches.halving import Standings
+from sim.searches.measurements import throughput
+from sim.searches.notes import has_no_split
+from sim.searches.setups import Setup
+from sim.searches.space import Space
+from sim.searches.workload_variants import workload_source
 
 
 def described_winner(

@@ -13,14 +13,14 @@ from libra.core.errors import UserError
 from libra.migrations.search import migrated_confirmation
 from libra.record.directory import read_json
 from libra.record.reader import Run
-from libra.record.results._arguments import folder_of
 from libra.record.versions import OUTPUT_VERSION, stored_version
-from sim.results._explaining.summary import wrapped
-from sim.results._report_folder import report_folder
+from libra.results.arguments import folder_of
+from sim.results.explaining.summary import wrapped
+from sim.results.report_folder import report_folder
 from sim.results.text import columns_of_text
-from sim.search._answer import answer_lines, warning_lines
-from sim.search._report import ranking_table
-from sim.search._tables import detailed_lines
+from sim.searches.answer import answer_lines, warning_lines
+from sim.searches.report import ranking_table
+from sim.searches.tables import detailed_lines
 from sim.sweeps.config import CELLS
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class SearchResult:
 
         The plot is the same as that of `SweepResult.plot_steps`.
         """
-        from libra.record.results._plots.steps import plot_steps
+        from libra.results.plots.steps import plot_steps
 
         if not self._runs:
             raise UserError(
@@ -94,7 +94,7 @@ class SearchResult:
 
     def plot_choices(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
         """Plot the throughput, its uncertainty and the GPU-hours of the winner and each alternative."""
-        from sim.results.plots._choices import plot_choices
+        from sim.results.plots.choices import plot_choices
 
         if "choices" not in self.confirmation:
             raise UserError(f"{self.directory}: this search stored no choices; search again")
@@ -103,8 +103,8 @@ class SearchResult:
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` into `out`, by default the search's folder, and return its path."""
         from sim.results.report import page
-        from sim.results.report._parts import write_page
-        from sim.search._page import sections
+        from sim.results.report.parts import write_page
+        from sim.searches.page import sections
 
         folder = report_folder(out, self.directory, "search")
         files: dict[str, bytes] = {}

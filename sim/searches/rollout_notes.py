@@ -1,9 +1,9 @@
 """Notes on speculative decoding and FP8, printed before a search tries them."""
 
-from libra.config._findings.fast_rollouts import draft_warnings, fp8_warnings, rollout_warnings
-from libra.config.resolved import Resolved
-from libra.cost.serving._trained_draft import require_head
-from sim.search.setups import SPECULATION, kept_settings
+from libra.cost.serving.trained_draft import require_head
+from libra.job.findings.fast_rollouts import draft_warnings, fp8_warnings, rollout_warnings
+from libra.job.resolved import Resolved
+from sim.searches.setups import SPECULATION, kept_settings
 
 
 def rollout_notes(given: Resolved, *, may_speculate: bool = True) -> list[str]:

@@ -4,11 +4,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from libra.core._error_parts import option
+from libra.core.error_parts import option
 from libra.core.errors import UserError
-from sim.results._verdicts import DataDifference, distortion, distorts_more
+from sim.results.verdicts import DataDifference, distortion, distorts_more
 from sim.runner.measuring import Measurement
-from sim.search.trials import Trial, Trials
+from sim.searches.trials import Trial, Trials
 
 _ACCEPTING: Final = (option("allow_other_data", True), " accepts that")
 _REFUSED: Final = "num_refused_prompts"

@@ -9,31 +9,31 @@ from numbers import Integral
 from pathlib import Path
 from typing import Final
 
-from libra.config._reading.tree import Document
-from libra.config._sources.arguments import say
-from libra.config.policies._snapshots import move_to_files
+from libra.config.reading.tree import Document
 from libra.config.unchecked import origin_at
-from libra.core._error_parts import option
+from libra.core.error_parts import option
 from libra.core.errors import UserError
-from sim.results._progress import progress_bar
+from libra.job.policies.snapshots import move_to_files
+from libra.job.sources.arguments import say
+from sim.results.progress import progress_bar
 from sim.runner.estimating.sample import expected_steps, reason_for_whole
 from sim.runner.locks import next_writer
 from sim.runner.measuring import usual_scale
-from sim.search._budget import default_steps, expected_duration
-from sim.search._choices import CHOICE_FILES
-from sim.search._confirming import FreshSeeds
-from sim.search._files import archive_earlier, check_outputs, remove_earlier
-from sim.search._notes import search_notes
-from sim.search._progress import Progress
-from sim.search._racing import merged_turns_of
-from sim.search._result import BEST_FILE, RESULT_FILE, TRIALS, SearchResult
-from sim.search._stages import Stages
-from sim.search._trainable import TRAINABLE_FILE
-from sim.search._variants import Scope
-from sim.search.halving import MOST_SEEDS, fresh_seeds, rounds_of
-from sim.search.space import Space
-from sim.search.trials import ONLY_ARM, Trial, opened_trials
-from sim.sweeps._choices import Begun
+from sim.searches.budget import default_steps, expected_duration
+from sim.searches.choices import CHOICE_FILES
+from sim.searches.confirming import FreshSeeds
+from sim.searches.files import archive_earlier, check_outputs, remove_earlier
+from sim.searches.halving import MOST_SEEDS, fresh_seeds, rounds_of
+from sim.searches.notes import search_notes
+from sim.searches.progress import Progress
+from sim.searches.racing import merged_turns_of
+from sim.searches.result import BEST_FILE, RESULT_FILE, TRIALS, SearchResult
+from sim.searches.space import Space
+from sim.searches.stages import Stages
+from sim.searches.trainable import TRAINABLE_FILE
+from sim.searches.trials import ONLY_ARM, Trial, opened_trials
+from sim.searches.variants import Scope
+from sim.sweeps.choices import Begun
 from sim.sweeps.execute import Backend
 from sim.sweeps.grid import sweep_name
 from sim.sweeps.inputs import Inputs

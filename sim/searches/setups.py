@@ -5,20 +5,20 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final
 
-from libra.config._loading.aliases import SYNC_MODE, ready_for_plan
-from libra.config._loading.steps import is_real_job
-from libra.config._reading.origin import DEFAULT
-from libra.config._reading.tree import Document
-from libra.config.choices import is_chosen
 from libra.config.document import apply_overrides
-from libra.config.planned_file import with_own_engines
-from libra.config.planning import plan_settings
-from libra.config.policies._start_ahead import lacks_evaluation_room
-from libra.config.policies.sections import section_key
-from libra.config.resolved import Resolved
+from libra.config.reading.origin import DEFAULT
+from libra.config.reading.tree import Document
 from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import has_key, origin_at
-from libra.core._layouts import AttentionDp, counted_layouts, instances_of
+from libra.core.layouts import AttentionDp, counted_layouts, instances_of
+from libra.job.choices import is_chosen
+from libra.job.loading.aliases import SYNC_MODE, ready_for_plan
+from libra.job.loading.steps import is_real_job
+from libra.job.planned_file import with_own_engines
+from libra.job.planning import plan_settings
+from libra.job.policies.sections import section_key
+from libra.job.policies.start_ahead import lacks_evaluation_room
+from libra.job.resolved import Resolved
 from libra.planner.plan import Plan
 
 PLANNER: Final = "global_resource_planner"

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from sim.runner.measuring import Measurement
-from sim.search._measurements import Trial, throughput
-from sim.search.halving import Round, Standings
-from sim.search.setups import Setup
-from sim.search.space import Space
+from sim.searches.halving import Round, Standings
+from sim.searches.measurements import Trial, throughput
+from sim.searches.setups import Setup
+from sim.searches.space import Space
 
 TIE: Final = 0.99
 """A setup ties with the best one if it reaches this fraction of its throughput. No optimization is modelled

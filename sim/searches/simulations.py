@@ -4,10 +4,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from libra.config.resolved import Resolved, hash_tree
+from libra.job.resolved import Resolved, hash_tree
 from libra.policies.routing.load_balance import LoadBalanceConfig
 from sim.runner.estimating.sample import expected_steps
-from sim.search._batching import in_next_batch
+from sim.searches.batching import in_next_batch
 from sim.sweeps.execute import Backend, CellResult, Output, is_finished, run_cells
 from sim.sweeps.grid import Cell
 from sim.sweeps.inputs import Inputs

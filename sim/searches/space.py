@@ -7,34 +7,34 @@ from math import ceil
 from operator import attrgetter
 from typing import Any, Final
 
-from libra.config._deriving.table import trial_steps
-from libra.config._dp_attention import layouts_of, with_best_layouts
-from libra.config._findings.fast_rollouts import fp8_problem
-from libra.config._reading.tree import Document
-from libra.config._runnable.engines import check_engine_tp
-from libra.config._runnable.rules import faults
-from libra.config._workload import opened_workload, start_latencies, trained_share
-from libra.config.choices import FROM_TABLE, PLANNED
-from libra.config.planning import problem_of, workload_sizes
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved
+from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
-from libra.core._error_parts import option
+from libra.core.error_parts import option
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
-from libra.cost.serving._speculation import KEY as DRAFT_KEY
+from libra.cost.serving.speculation import KEY as DRAFT_KEY
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training.layout import TrainLayout
+from libra.job.choices import FROM_TABLE, PLANNED
+from libra.job.deriving.table import trial_steps
+from libra.job.dp_attention import layouts_of, with_best_layouts
+from libra.job.findings.fast_rollouts import fp8_problem
+from libra.job.planning import problem_of, workload_sizes
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved
+from libra.job.runnable.engines import check_engine_tp
+from libra.job.runnable.rules import faults
+from libra.job.workload import opened_workload, start_latencies, trained_share
 from libra.planner.infeasible import why_not
 from libra.planner.plan import Plan
 from libra.planner.sharing import has_margin
 from libra.planner.step_model import StepModel
-from sim.model.config import SimConfig
-from sim.runner._verl_limits import check_host
-from sim.search import placements
-from sim.search._given import GivenSetup, given_settings
-from sim.search.setups import (
+from sim.backend.config import SimConfig
+from sim.runner.verl_limits import check_host
+from sim.searches import placements
+from sim.searches.given import GivenSetup, given_settings
+from sim.searches.setups import (
     FP8,
     FP8_KEYS,
     GROUP_DRAFTS,

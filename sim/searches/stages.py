@@ -10,28 +10,28 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._findings.uncertain_costs import NUM_SEEDS
 from libra.core.errors import UserError
-from sim.results._verdicts import NEGLIGIBLE_PERCENT, copies_warning, seeds_are_copies
-from sim.search._answer import closing_lines, reason_lines, warning_lines, winner_lines
-from sim.search._batching import together
-from sim.search._changes import changes_of
-from sim.search._choice_rows import overview_of
-from sim.search._choices import Choice, Chooser
-from sim.search._confirming import Confirmed, FreshSeeds
-from sim.search._cost_range import GainRange, gain_range
-from sim.search._files import write_result, write_setup
-from sim.search._given import AS_GIVEN, GivenSetup, given_setup, is_static
-from sim.search._progress import Progress
-from sim.search._racing import Race, Raced
-from sim.search._report import baseline_name, confirm, described_winner
-from sim.search._result import BEST_FILE
-from sim.search._same_data import SameData
-from sim.search._trainable import TRAINABLE_FILE, first_trainable, launch_of
-from sim.search._variants import Scope
-from sim.search.halving import Round
-from sim.search.space import Space
-from sim.search.trials import Trials
+from libra.job.findings.uncertain_costs import NUM_SEEDS
+from sim.results.verdicts import NEGLIGIBLE_PERCENT, copies_warning, seeds_are_copies
+from sim.searches.answer import closing_lines, reason_lines, warning_lines, winner_lines
+from sim.searches.batching import together
+from sim.searches.changes import changes_of
+from sim.searches.choice_rows import overview_of
+from sim.searches.choices import Choice, Chooser
+from sim.searches.confirming import Confirmed, FreshSeeds
+from sim.searches.cost_range import GainRange, gain_range
+from sim.searches.files import write_result, write_setup
+from sim.searches.given import AS_GIVEN, GivenSetup, given_setup, is_static
+from sim.searches.halving import Round
+from sim.searches.progress import Progress
+from sim.searches.racing import Race, Raced
+from sim.searches.report import baseline_name, confirm, described_winner
+from sim.searches.result import BEST_FILE
+from sim.searches.same_data import SameData
+from sim.searches.space import Space
+from sim.searches.trainable import TRAINABLE_FILE, first_trainable, launch_of
+from sim.searches.trials import Trials
+from sim.searches.variants import Scope
 
 _USUAL_EXPLAINING_RUNS: Final = 50
 _MOST_CHOICE_SEEDS: Final = 3

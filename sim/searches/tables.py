@@ -6,11 +6,11 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, Final, TypeAlias
 
-from libra.core._names import listed
-from sim.results._explaining.summary import wrapped
-from sim.results._verdicts import MARGIN_PERCENT
+from libra.core.names import listed
+from sim.results.explaining.summary import wrapped
 from sim.results.labels import number
 from sim.results.text import columns_of_text
+from sim.results.verdicts import MARGIN_PERCENT
 
 Row: TypeAlias = Mapping[str, Any]
 Table: TypeAlias = list[list[str]]

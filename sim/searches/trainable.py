@@ -4,16 +4,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from libra.config._loading.profiles import PROFILE
-from libra.config._runnable.rules import setup_obstacles
-from libra.config.resolve import resolve
 from libra.core.errors import UserError
-from sim.model.config import SimConfig
-from sim.search._confirming import FreshSeeds
-from sim.search._result import BEST_FILE
-from sim.search.setups import Setup, with_settings
-from sim.search.space import Space
-from sim.search.trials import Trials
+from libra.job.loading.profiles import PROFILE
+from libra.job.resolve import resolve
+from libra.job.runnable.rules import setup_obstacles
+from sim.backend.config import SimConfig
+from sim.searches.confirming import FreshSeeds
+from sim.searches.result import BEST_FILE
+from sim.searches.setups import Setup, with_settings
+from sim.searches.space import Space
+from sim.searches.trials import Trials
 
 TRAINABLE_FILE: Final = "trainable.yaml"
 

@@ -11,17 +11,17 @@ from functools import partial
 from math import ceil
 from pathlib import Path
 
-from libra.config._reading.tree import Document
-from libra.config.choices import choices_of
-from libra.config.resolved import Resolved
+from libra.config.reading.tree import Document
+from libra.job.choices import choices_of
+from libra.job.resolved import Resolved
 from libra.record.reader import Run
 from libra.workloads.synthetic import PresetWorkload
 from sim.runner.measuring import ESTIMATE, Measurement
 from sim.runner.provenance import provenance
 from sim.runner.shortening import first_steps
-from sim.search._measurements import Trial
-from sim.search._simulations import Simulations, Wanted
-from sim.search.setups import with_settings
+from sim.searches.measurements import Trial
+from sim.searches.setups import with_settings
+from sim.searches.simulations import Simulations, Wanted
 from sim.sweeps.config import CELLS, SweepConfig
 from sim.sweeps.execute import Backend, Output
 from sim.sweeps.grid import Cell, Grid

@@ -5,14 +5,14 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Any, Final
 
-from libra.config._placing.candidates import SEQUENCES
-from libra.config._reading.tree import Document
-from libra.config.choices import is_chosen
 from libra.config.document import apply_overrides
+from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
-from libra.core._asynchrony import AGE, AHEAD
-from sim.search.setups import Setup
-from sim.search.space import Space
+from libra.core.asynchrony import AGE, AHEAD
+from libra.job.choices import is_chosen
+from libra.job.placing.candidates import SEQUENCES
+from sim.searches.setups import Setup
+from sim.searches.space import Space
 
 _NODES: Final = "cluster.num_nodes"
 _PER_NODE: Final = "cluster.gpus_per_node"

@@ -4,14 +4,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import Any
 
-from libra.config._key_tree import dotted, leaves
-from libra.config._loading.aliases import rename_aliases
-from libra.config._reading.origin import Origin, Rank
-from libra.config._reading.tree import Document, KeyPath
 from libra.config.document import apply_overrides
-from libra.config.policies.sections import SECTIONS, kind_key, section_key
+from libra.config.key_tree import dotted, leaves
+from libra.config.reading.origin import Origin, Rank
+from libra.config.reading.tree import Document, KeyPath
 from libra.config.unchecked import defaults_of, has_key, origin_at, value_at
 from libra.core.errors import UserError
+from libra.job.loading.aliases import rename_aliases
+from libra.job.policies.sections import SECTIONS, kind_key, section_key
 
 Points = Mapping[str, Mapping[str, Mapping[str, Any]]]
 """The config overrides of a sweep, by axis and then by point name."""

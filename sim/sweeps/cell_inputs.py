@@ -4,15 +4,15 @@ import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from libra.config._key_tree import leaves
-from libra.config.resolved import Resolved, to_plain
+from libra.config.key_tree import leaves
 from libra.core.errors import UserError
+from libra.job.resolved import Resolved, to_plain
 from libra.policies.base import SHARED_SETTINGS
 from libra.record.manifest import HostInfo
-from libra.system._usercode.reads import Reads, digest_of
-from libra.system._usercode.untracked import untracked_in_code, untracked_in_script
-from sim.sweeps._identity import declared_paths
-from sim.sweeps._isolation import Isolated
+from libra.usercode.reads import Reads, digest_of
+from libra.usercode.untracked import untracked_in_code, untracked_in_script
+from sim.sweeps.identity import declared_paths
+from sim.sweeps.isolation import Isolated
 
 
 def own_settings(resolved: Resolved) -> Iterator[object]:

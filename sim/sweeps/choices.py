@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._reading.tree import Document
-from libra.config.choices import fill, stored_choice
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved, hash_tree
-from libra.system._usercode.reads import digest_of
-from sim.model.config import SimConfig
+from libra.config.reading.tree import Document
+from libra.job.choices import fill, stored_choice
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved, hash_tree
+from libra.usercode.reads import digest_of
+from sim.backend.config import SimConfig
 from sim.runner.provenance import software_hash, source_hash
 from sim.sweeps.config import SWEEP_FILE
 

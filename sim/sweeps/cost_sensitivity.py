@@ -13,11 +13,11 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from libra.config._findings.margins import is_timed
-from libra.config._findings.uncertain_costs import UncertainCost, moves_of, notable_in_any
 from libra.config.document import apply_overrides
-from libra.config.resolved import hash_tree
 from libra.core.errors import UserError
+from libra.job.findings.margins import is_timed
+from libra.job.findings.uncertain_costs import UncertainCost, moves_of, notable_in_any
+from libra.job.resolved import hash_tree
 from libra.record.directory import read_json
 from libra.record.reader import Run
 from libra.record.versions import VERSION_KEY, stored_version

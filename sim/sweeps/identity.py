@@ -11,14 +11,14 @@ from dataclasses import asdict, dataclass, field
 from functools import cache
 from typing import Any, Final
 
-from libra.config._key_tree import dotted, leaves
-from libra.config._loading.steps import name_of
-from libra.config._reading.tree import Document
-from libra.config._sources.cell_files import cell_name
-from libra.config.resolved import Resolved, hash_tree, policy_hash
+from libra.config.key_tree import dotted, leaves
+from libra.config.reading.tree import Document
+from libra.job.loading.steps import name_of
+from libra.job.resolved import Resolved, hash_tree, policy_hash
+from libra.job.sources.cell_files import cell_name
 from libra.record.versions import VERSION_KEY
-from libra.system._usercode.reads import digest_of, watching_reads
-from sim.sweeps._choices import without_site
+from libra.usercode.reads import digest_of, watching_reads
+from sim.sweeps.choices import without_site
 from sim.sweeps.config import SWEEP_VERSION
 from sim.sweeps.grid import Cell, Grid, declared_files, entries_of
 

@@ -1,6 +1,6 @@
 """Prepares a sweep's directory, so that it holds only results that a new sweep would give too.
 
-Results that the grid needs, and that pass `sim.sweeps._stored`, stay in `cells/`. The others are archived in
+Results that the grid needs, and that pass `sim.sweeps.stored`, stay in `cells/`. The others are archived in
 `earlier/`, and restored if a later grid can use them.
 
 Results are archived before `sweep.json` is replaced, and restored afterwards. An interrupted update can thus
@@ -16,19 +16,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._sources.arguments import say
-from libra.core._error_parts import ANOTHER_OUT
+from libra.core.error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
+from libra.job.sources.arguments import say
 from libra.record.own_files import move, remove, report_files
 from libra.record.schema import SCHEMA_VERSION
 from libra.system import atomic
 from libra.system.locks import is_in_use, wait_until_free
-from sim.sweeps._cost_sensitivity import hide_ranges, read_moved
-from sim.sweeps._identity import STAMPS, first_difference
-from sim.sweeps._jobs import job_files, keep_edited_jobs
-from sim.sweeps._removable import is_ours
-from sim.sweeps._stored import OTHER_JOB, CellCheck, readable_object, records_in
-from sim.sweeps._workers.slurm_array import ARRAYS, check_no_array
 from sim.sweeps.config import (
     CELLS,
     EARLIER,
@@ -38,6 +32,12 @@ from sim.sweeps.config import (
     SWEEP_FILE,
     SWEEP_VERSION,
 )
+from sim.sweeps.cost_sensitivity import hide_ranges, read_moved
+from sim.sweeps.identity import STAMPS, first_difference
+from sim.sweeps.jobs import job_files, keep_edited_jobs
+from sim.sweeps.removable import is_ours
+from sim.sweeps.stored import OTHER_JOB, CellCheck, readable_object, records_in
+from sim.sweeps.workers.slurm_array import ARRAYS, check_no_array
 
 _GRID_KEYS: Final = ("name", "axes", "seeds", "baseline", "metric", "experiment_hash", STAMPS)
 """The keys of `sweep.json` whose change makes the report and the stored errors outdated."""

@@ -8,8 +8,8 @@ policies are snapshotted separately.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from libra.config.resolved import Resolved
 from libra.core.errors import UserError
+from libra.job.resolved import Resolved
 from libra.record.host import code_hash
 from sim.runner.provenance import PACKAGES
 from sim.sweeps.grid import Cell, file_digests

@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config.policies._snapshots import CapturedPolicies
-from libra.config.resolved import Resolved
+from libra.job.policies.snapshots import CapturedPolicies
+from libra.job.resolved import Resolved
 from libra.policies.registry import PolicyEntry
-from libra.system._usercode.digest import code_of
-from sim.sweeps._policy_snapshots import with_snapshots
+from libra.usercode.digest import code_of
 from sim.sweeps.grid import Cell
+from sim.sweeps.policy_snapshots import with_snapshots
 
 _VARIABLES: Final = os.environ  # noqa: TID251 - it is only restored here
 

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from libra.config._loading.steps import is_real_job
-from libra.config._reading.moved import with_origin
-from libra.config._sources.cell_files import HEADER, JOBS, cell_file
-from libra.config.planned_file import dumped, standing_alone
-from libra.config.policies._snapshots import move_to_files, spare_copies
-from libra.core._error_parts import ANOTHER_OUT
+from libra.config.reading.moved import with_origin
+from libra.core.error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
+from libra.job.loading.steps import is_real_job
+from libra.job.planned_file import dumped, standing_alone
+from libra.job.policies.snapshots import move_to_files, spare_copies
+from libra.job.sources.cell_files import HEADER, JOBS, cell_file
 from libra.system import atomic
 from libra.system.outputs import has_mark, is_unedited, keep_numbered, write_own_file
 from sim.sweeps.execute import is_finished

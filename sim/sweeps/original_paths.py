@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
 from typing import Any, cast
 
-from libra.config._reading.tree import Document
-from sim.sweeps._identity import Arm, Identity
+from libra.config.reading.tree import Document
 from sim.sweeps.config import SWEEP_FILE
+from sim.sweeps.identity import Arm, Identity
 
 
 @dataclass(frozen=True, slots=True)

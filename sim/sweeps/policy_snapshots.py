@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from libra.config.policies._snapshots import CapturedPolicies, check_can_travel, own_policies
-from libra.system._usercode.snapshot import Snapshot
+from libra.job.policies.snapshots import CapturedPolicies, check_can_travel, own_policies
+from libra.usercode.snapshot import Snapshot
 from sim.sweeps.grid import Cell
 
 

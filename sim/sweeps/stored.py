@@ -15,7 +15,7 @@ from libra.migrations.config import config_version
 from libra.record.manifest import file_sha256
 from libra.record.schema import SCHEMA_VERSION
 from libra.record.versions import stored_version
-from libra.system._usercode.reads import digest_of
+from libra.usercode.reads import digest_of
 
 OTHER_JOB: Final = "an input or the order of the axes has changed"
 _RECORD_FILES: Final = ("manifest.json", "host.json", "summary.json")

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from libra.config._install_paths import manual_page
+from libra.config.install_paths import manual_page
 from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model, find_gpu, find_model, kv_capacity_tokens, require_tp
 from libra.cost.serving.analytic import SHARES, UNFITTED_SHARES, analytic_cost

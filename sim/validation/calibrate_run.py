@@ -12,18 +12,18 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
-from libra.cost._regression import overhead_and_factor
+from libra.cost.regression import overhead_and_factor
+from libra.job.resolved import Resolved
 from libra.record.reader import Run
-from sim.model.cluster import build_world
-from sim.validation._engine_factors import FACTORS_KEY, fit_engines
-from sim.validation._sizes import ranges, recorded_sizes
-from sim.validation._tables import pauses_for_loads
-from sim.validation._train_steps import RecordedSteps
-from sim.validation._verl_trainer import fit_gaps, require_fittable
+from sim.backend.cluster import build_world
+from sim.validation.engine_factors import FACTORS_KEY, fit_engines
+from sim.validation.sizes import ranges, recorded_sizes
+from sim.validation.tables import pauses_for_loads
+from sim.validation.train_steps import RecordedSteps
 from sim.validation.validate import action_durations, experiment_of, open_verified
+from sim.validation.verl_trainer import fit_gaps, require_fittable
 
 _TIME_FACTOR: Final = "cost.train.time_factor"
 _FIXED: Final = "cost.train.fixed_s"

@@ -17,16 +17,16 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
-from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
-from libra.cost._regression import Floats
+from libra.cost.regression import Floats
 from libra.cost.run_costs import StepFit, fit_steps
-from libra.cost.serving._speculation import KEY, schedule_of
 from libra.cost.serving.sources import RolloutCostConfig
+from libra.cost.serving.speculation import KEY, schedule_of
+from libra.job.resolved import Resolved
 from libra.record.reader import Run
 from sim.runner.simulation import simulate
-from sim.validation._tables import (
+from sim.validation.tables import (
     columns_of,
     pauses_for_loads,
     replica_costs,

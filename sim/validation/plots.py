@@ -7,10 +7,10 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from libra.record.derived._waits import waits_of
+from libra.record.derived.waits import waits_of
 from libra.record.frames import Frame, step_times
 from libra.record.reader import Run
-from libra.record.results._downtime import weight_loads
+from libra.results.downtime import weight_loads
 from sim.runner.endings import FINISHED
 
 _UNITS: Final = {"output_tokens_per_s": "tokens/s", "num_train_steps": "1", "num_turns": "1"}

@@ -1,17 +1,17 @@
 """Extracts the workload sizes that a calibration run covered.
 
-`sim.runner._fitted_sizes` compares later predictions with them.
+`sim.runner.fitted_sizes` compares later predictions with them.
 """
 
 from typing import Any, Final
 
 import numpy as np
 
-from libra.cost.serving._speculation import KEY
+from libra.cost.serving.speculation import KEY
 from libra.record.reader import Run
 from libra.system.tables.names import value_at
-from sim.runner._fitted_sizes import TURN, Sizes, sizes_from
-from sim.validation._tables import weighted_quantile
+from sim.runner.fitted_sizes import TURN, Sizes, sizes_from
+from sim.validation.tables import weighted_quantile
 
 _QUANTILES: Final = (0.1, 0.9)
 

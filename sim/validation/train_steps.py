@@ -3,15 +3,15 @@
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.ids import Place
-from libra.cost.training._shared_prompts import Group
+from libra.cost.training.shared_prompts import Group
+from libra.job.resolved import Resolved
 from libra.record.reader import Run
-from libra.workloads._shaping.equal_rewards import are_equal
-from sim.model.cluster import build_world
-from sim.model.world._step_time import whole_step_s
-from sim.model.world.plan import TrainerPlan
+from libra.workloads.shaping.equal_rewards import are_equal
+from sim.backend.cluster import build_world
+from sim.backend.plan import TrainerPlan
+from sim.backend.step_time import whole_step_s
 
 
 class _Part(NamedTuple):

@@ -7,18 +7,18 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from libra._frameworks.hosted import HostedJob, stored_job
-from libra._frameworks.hosted_steps import steps_of
-from libra.config._reading.tree import Document
 from libra.config.document import apply_overrides
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved
+from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
-from libra.cost._regression import Floats, overhead_and_factor
 from libra.cost.hardware import find_gpu
+from libra.cost.regression import Floats, overhead_and_factor
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
-from sim.model.config import SimConfig
+from libra.frameworks.hosted import HostedJob, stored_job
+from libra.frameworks.hosted_steps import steps_of
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved
+from sim.backend.config import SimConfig
 from sim.runner.simulation import simulate
 
 _TIME_FACTOR: Final = "cost.train.time_factor"

@@ -9,17 +9,17 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from libra.config.fleet import resolve_fleet
 from libra.core import events as ev
 from libra.core.actions import StartTrainStep
-from libra.fleet._pooled import STALLED, PoolProtocol
 from libra.fleet.allocators.static_split import StaticSplit
+from libra.fleet.pool_client import STALLED, PoolProtocol
 from libra.fleet.view import Move
+from libra.job.fleet import resolve_fleet
 from libra.record.fleet_runs.outcome import Standing
 from libra.record.fleet_runs.record import fields_text
+from sim.backend.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
-from sim.model.config import SimConfig
 from tests.support.examples import soak_except
 from tests.support.fake_fleet import LAYOUTS, fleet_document, for_both, run_fake_fleet
 from tests.support.virtual_time import use_virtual_time

@@ -3,9 +3,9 @@
 import pytest
 
 from executor.engines.command import find_vllm
-from executor.startup._checks.ask_vllm import ask_vllm
+from executor.startup.checks.ask_vllm import ask_vllm
 from libra.core.errors import UserError
-from libra.cost.serving._speculation import KEY
+from libra.cost.serving.speculation import KEY
 from tests.support.drafts import with_eagle3
 from tests.support.hostgpu.runs import PYTHON, plan_of, tiny_model
 from tests.support.tiny_families import make_family

@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager, closing
 
 import pytest
 
-from executor.engines._http.client import EngineClient, is_up, new_session
-from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Transfer, find_vllm
+from executor.engines.http.client import EngineClient, is_up, new_session
+from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
-from libra.config._executor.engines import EnginesConfig
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.ids import ReplicaId
 from tests.support.fake_run import this_machine

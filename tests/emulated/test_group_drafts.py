@@ -6,9 +6,9 @@ import pytest
 
 from executor.engines.command import find_vllm
 from executor.tasks.episodes import TurnPrompt
-from libra.config._executor.engines import EnginesConfig
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
-from libra.cost.serving._speculation import SpeculationConfig
+from libra.cost.serving.speculation import SpeculationConfig
 from tests.real.test_group_drafts import Pair
 from tests.support.hostgpu.runs import PYTHON
 

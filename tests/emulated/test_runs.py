@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 from executor.engines.command import find_vllm
-from executor.runtime.store.plan_file import PlanFile
-from libra.cost.serving._speculation import KEY
+from executor.storage.plan_file import PlanFile
+from libra.cost.serving.speculation import KEY
 from tests.real.test_loans import checkpoints_of, ranks_of
 from tests.real.test_run import attempts_of, steps_of
 from tests.support.drafts import with_eagle3, with_mtp

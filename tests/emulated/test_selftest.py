@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from executor._selftest.checks import CHECKS
-from executor._selftest.site import JOIN_TIMEOUT
+from executor.selftest.checks import CHECKS
+from executor.selftest.site import JOIN_TIMEOUT
 from tests.support.hostgpu.runs import PYTHON
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(3600), pytest.mark.usefixtures("gpus")]

@@ -19,8 +19,8 @@ from libra.core import events as ev
 from libra.core.ids import FailureKind, NodeId, Place, ReplicaId, ToolStatus, TrajectoryId
 from libra.policies.admission import AdmissionConfig
 from libra.policies.base import Policy
-from libra.policies.causal.history import CompletedTrajectory, ToolReturn
 from libra.policies.over_provision import OverProvisionConfig
+from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
 from libra.policies.recovery import RecoveryConfig
 from libra.policies.routing.buckets import Bucket
 from libra.policies.routing.cmlfq import Cmlfq

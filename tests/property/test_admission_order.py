@@ -13,9 +13,9 @@ from libra.api import (
     TrajectoryStarted,
 )
 from libra.config.document import load_document
-from libra.config.resolve import resolve
+from libra.job.resolve import resolve
 from libra.record.reader import Run
-from sim.model.config import SimConfig
+from sim.backend.config import SimConfig
 from tests.support.whole_system.draw import draw_scripts
 from tests.support.whole_system.job import Script, Turn, plain_job
 from tests.support.whole_system.play import play_cleanly

@@ -6,15 +6,15 @@ from dataclasses import replace
 import pytest
 
 from libra.core.errors import UserError
-from libra.cost._lora import LoraConfig
 from libra.cost.hardware import catalogue, find_gpu, find_model, gpu_names, model_names
-from libra.cost.serving._speculation import SpeculationConfig, with_speculation
+from libra.cost.lora import LoraConfig
 from libra.cost.serving.sources import RolloutCostConfig, committed_calibrations, rollout_costs
+from libra.cost.serving.speculation import SpeculationConfig, with_speculation
 from libra.cost.sync import SyncCost, SyncCostConfig
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import ComputeConfig, TrainCost, TrainCostConfig
-from sim.model.clock import TICKS_PER_S
-from sim.model.engine.cost import CostTable
+from sim.engine.clock import TICKS_PER_S
+from sim.engine.cost import CostTable
 from tests.support.examples import examples
 
 GPUS = [name for name in gpu_names() if name != "CPU"]

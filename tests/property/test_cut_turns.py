@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from executor.testing import fake_engine
 from executor.testing.fake_engine import FakeConfig
-from libra.core._continuation import ENDED, Continuation
+from libra.core.continuation import ENDED, Continuation
 from libra.core.ids import EndReason
 from libra.record.reader import Run
 from tests.support.cutting import interrupt, scripted_token

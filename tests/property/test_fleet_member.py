@@ -4,7 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libra.fleet import events as ev
-from libra.fleet.member import Ended, Get, LoopConfig, Member, Operation, Running, Tell
+from libra.fleet.pipeline_loops import Ended, Get, LoopConfig, Member, Operation, Running, Tell
 
 
 @settings(deadline=None)

@@ -11,10 +11,10 @@ from libra.core.ids import EndReason
 from libra.core.step import Step
 from libra.fleet.names import Role
 from libra.fleet.pipeline import ClusterSpec, MoveCosts, PipelineSpec
-from sim.fleet._pipeline import PipelinePlan
-from sim.fleet.tenant import work_times
-from sim.model.clock import to_ticks
-from sim.model.cluster import build_world
+from sim.backend.cluster import build_world
+from sim.engine.clock import to_ticks
+from sim.fleet.pipeline import PipelinePlan
+from sim.fleet.pipeline_model import work_times
 from tests.property.sim_experiments import GRAIN_S, Small, experiments, resolved_in, run_in, with_small_memory
 from tests.support.examples import examples
 from tests.support.turning import Host

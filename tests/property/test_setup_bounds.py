@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from benchmarks.studies.results import bounds_of
 from libra.config.document import load_document
 from sim.runner.simulation import simulate
-from sim.search.space import Space
-from sim.search.trials import Trial, opened_trials
+from sim.searches.space import Space
+from sim.searches.trials import Trial, opened_trials
 from sim.sweeps.execute import LocalProcesses
 from tests.support.examples import examples
 from tests.system.sweeps.test_search import SMALL

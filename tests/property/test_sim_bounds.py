@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, event, given, settings, target
 
 from libra.record.reader import Run
-from sim.model.cluster import build_world
+from sim.backend.cluster import build_world
 from tests.property.sim_experiments import experiments, run_in, trajectories
 from tests.property.test_colocation import colocated
 from tests.property.test_streaming import streamed

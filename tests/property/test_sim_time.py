@@ -15,11 +15,11 @@ from benchmarks.speed.engine_script import scaled as scaled_cost
 from libra.core.events import MetricsSampled
 from libra.core.ids import EndReason
 from libra.core.step import Step
-from sim.model.clock import TICKS_PER_S
-from sim.model.cluster import build_world
-from sim.model.driver import World
-from sim.model.engine.base import CostTable
-from sim.model.world.plan import ReplicaPlan
+from sim.backend.cluster import build_world
+from sim.backend.driver import World
+from sim.backend.plan import ReplicaPlan
+from sim.engine.base import CostTable
+from sim.engine.clock import TICKS_PER_S
 from sim.runner.simulation import make_driver
 from tests.property.sim_experiments import GRAIN_S, Small, experiments, resolved_in, with_small_memory
 from tests.support.examples import examples

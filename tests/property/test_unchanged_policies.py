@@ -4,13 +4,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import sim
-from libra.config.cells import select_cell
 from libra.config.document import load_document
-from libra.config.policies.sections import kind_key, section_key
 from libra.config.unchecked import value_at
+from libra.job.cells import select_cell
+from libra.job.policies.sections import kind_key, section_key
 from libra.policies.admission import Admission
-from libra.policies.planning.replan import Replan
 from libra.policies.recovery import Recovery
+from libra.policies.replanning.replan import Replan
 from libra.policies.routing.load_balance import LoadBalance
 from libra.policies.train_loop import TrainLoop
 from tests.support.examples import examples

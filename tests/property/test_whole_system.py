@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from executor.runtime.world import trainer
+from executor.backend import trainer
 from tests.support.whole_system.draw import draw, draw_mix, draw_scripts
 from tests.support.whole_system.job import plain_job
 from tests.support.whole_system.keys import NOT_DRAWN, scheduling_keys

@@ -9,18 +9,18 @@ import yaml
 from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 
-import sim.cli._plans.planning as plan_command
+import sim.cli.plans.planning as plan_command
 from executor.cli.loading import load_with_notes
-from libra.config._key_tree import dotted, leaves
-from libra.config._loading.aliases import ALIASES
-from libra.config.choices import recorded_choices
 from libra.config.document import load_document, mapping_document
-from libra.config.resolve import resolve
-from libra.config.resolved import to_plain
+from libra.config.key_tree import dotted, leaves
 from libra.core.errors import UserError
+from libra.job.choices import recorded_choices
+from libra.job.loading.aliases import ALIASES
+from libra.job.resolve import resolve
+from libra.job.resolved import to_plain
+from sim.backend.config import SimConfig
 from sim.cli.main import main
-from sim.model.config import SimConfig
-from sim.search.space import Space
+from sim.searches.space import Space
 from sim.sweeps.grid import expand
 from tests.support.examples import examples
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from executor.startup._checks.prompts import check_prompts
-from executor.tasks._prompts.chat import ChatTokens
+from executor.startup.checks.prompts import check_prompts
+from executor.tasks.prompts.chat import ChatTokens
 from tests.support import bpe_run, fake_run
 
 pytestmark = pytest.mark.real

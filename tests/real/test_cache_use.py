@@ -12,10 +12,10 @@ from json import loads
 import pytest
 
 import sim
-from executor.engines._http.client import read_cache
+from executor.engines.http.client import read_cache
 from executor.system.launchers.base import import_path
 from libra.core import events as ev
-from libra.core._bookkeeping.entities import Replica
+from libra.core.bookkeeping.entities import Replica
 from libra.core.ids import ReplicaStatus
 from libra.cost.hardware import find_model
 from libra.cost.serving.kv_cache import CacheGroups, KvCache

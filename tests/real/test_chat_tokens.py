@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
-from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.builtin.arithmetic import Arithmetic
 from executor.tasks.environments.base import Message, Observation
+from executor.tasks.prompts.chat import ChatTokens
 from executor.testing.tiny_model import make_tiny_model
 from libra.config.tasks.generated import ArithmeticConfig
 from libra.core.errors import UserError
@@ -77,7 +77,7 @@ def test_a_driver_has_the_same_tokens_without_loading_torch(tmp_path):
     code = f"""if True:
         import sys
         from executor.tasks.environments.base import Message, Observation
-        from executor.tasks._prompts.chat import ChatTokens, import_tokenizers_only
+        from executor.tasks.prompts.chat import ChatTokens, import_tokenizers_only
         import_tokenizers_only()
         tokens = ChatTokens.load({str(model)!r})
         print(tokens.first_prompt(Observation(messages=(Message("user", "a 1"),))), "torch" in sys.modules)

@@ -7,8 +7,8 @@ import pytest
 
 from libra.core import events as ev
 from libra.core.actions import SubmitTurn
-from libra.record.evidence import GIVEN_FILE, read_evidence, read_given
 from libra.record.reader import Run
+from libra.record.trajectory_history import GIVEN_FILE, read_evidence, read_given
 from tests.real.test_run import Command, assert_replays, attempts_of, events_of, model, steps_of
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]

@@ -10,11 +10,11 @@ pytest.importorskip("torch")
 
 import torch
 
-from executor.engines.vllm_plugins._draft_pool import DraftPool
-from executor.engines.vllm_plugins._group_drafts import GroupDrafts
-from libra.cost.serving._speculation import SpeculationConfig
-from tests.unit.sim.model import test_group_drafts as searched
-from tests.unit.sim.model import test_speculation as stock
+from executor.engines.vllm_plugins.draft_pool import DraftPool
+from executor.engines.vllm_plugins.group_drafts import GroupDrafts
+from libra.cost.serving.speculation import SpeculationConfig
+from tests.unit.sim.backend import test_group_drafts as searched
+from tests.unit.sim.backend import test_speculation as stock
 
 pytestmark = [pytest.mark.real, pytest.mark.essential]
 

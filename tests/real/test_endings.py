@@ -3,7 +3,7 @@
 import pytest
 
 import executor
-from executor.runtime.store.checkpoints import version_reached
+from executor.storage.checkpoints import version_reached
 from tests.real.test_run import Command, assert_replays, attempts_of, model, steps_of
 
 pytestmark = [

@@ -13,17 +13,17 @@ import yaml
 from safetensors.numpy import load_file
 
 from executor.engines import command
-from executor.engines._http.client import new_session
-from executor.engines._http.wire import GenerateRequest
+from executor.engines.http.client import new_session
+from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.engines.weights import DiskUpdate
 from executor.system.launchers.local import LocalLauncher
 from executor.testing.tiny_model import make_tiny_model
-from libra.config._executor.engines import EnginesConfig
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.ids import ReplicaId, WeightVersion
-from libra.cost.serving._speculation import KEY, SpeculationConfig
+from libra.cost.serving.speculation import KEY, SpeculationConfig
 from sim.cli.main import main
 from tests.real.test_colocated import check_run
 from tests.real.test_run import Command, steps_of

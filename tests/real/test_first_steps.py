@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from executor.trainer._models.fast_kernels import missing_kernels
+from executor.trainer.models.fast_kernels import missing_kernels
 from tests.support.examples import IS_SOAK, soak_except
 from tests.support.first_steps import CASES
 from tests.support.layouts import NUM_RANKS

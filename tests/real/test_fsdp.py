@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from executor.cli.main import main
-from executor.trainer._models.shape import read_shape
+from executor.trainer.models.shape import read_shape
 from executor.trainer.spec import running_layout
 from libra.core.errors import UserError
 from libra.cost.hardware import GIB
@@ -192,7 +192,7 @@ def alone():
     """This process as the only rank."""
     import torch.distributed as dist
 
-    from executor.trainer._fsdp.backend import init_ranks
+    from executor.trainer.fsdp.backend import init_ranks
 
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield init_ranks(None, 120.0)
@@ -221,7 +221,7 @@ class OwnForCausalLM(MistralForCausalLM):
 
 
 def test_a_models_own_code_runs_only_on_request(tmp_path, alone, monkeypatch):
-    from executor.trainer._loop.training import Trainer
+    from executor.trainer.loop.training import Trainer
 
     monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "modules"))
     folder, mark, spec = (

@@ -51,7 +51,7 @@ def test_a_whole_step_stays_on_the_device(found, name):
 def test_an_old_transformers_is_refused_in_one_line(monkeypatch):
     monkeypatch.setattr("importlib.metadata.version", lambda name: "5.9.0")
     with pytest.raises(UserError, match=r"has 5\.9\.0; pip install 'transformers>=5\.17'$"):
-        runpy.run_path(str(Path(__file__).parents[2] / "executor/trainer/_fsdp/__init__.py"))
+        runpy.run_path(str(Path(__file__).parents[2] / "executor/trainer/fsdp/__init__.py"))
 
 
 def test_a_planted_host_tensor_is_found(found):

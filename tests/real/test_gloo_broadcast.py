@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from executor.trainer._communicators import GlooCommunicator
+from executor.trainer.communicators import GlooCommunicator
 
 pytestmark = pytest.mark.real
 

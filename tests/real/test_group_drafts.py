@@ -14,22 +14,22 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.gpu.whole_run._speculation import read_counters
-from executor.engines._http.client import new_session
+from benchmarks.gpu.whole_run.speculation import read_counters
 from executor.engines.command import Transfer, find_vllm
+from executor.engines.http.client import new_session
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.startup.model_source import find_source
 from executor.tasks.episodes import TurnPrompt
 from executor.testing.tiny_model import make_tiny_model
-from libra.config._executor.engines import EnginesConfig
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import ReplicaId
-from libra.cost.serving._speculation import KEY
-from sim.model.engine import _acceptance
-from sim.model.engine._group_acceptance import replay_groups
+from libra.cost.serving.speculation import KEY
+from sim.engine import acceptance
+from sim.engine.group_acceptance import replay_groups
 from tests.real.test_colocated import MODEL, check_run
 from tests.real.test_run import Command
 from tests.real.test_speculation import QUESTIONS, SPECULATION, picked, serving, table_of
@@ -112,7 +112,7 @@ class Pair:
 
     def replayed(self, trajectory, step):
         prompt, tokens = self.prompts[trajectory], self.store.contexts[trajectory]
-        return _acceptance.Rollout(tokens, [(len(prompt.token_ids), len(tokens))], prompt.prompt_id, step)
+        return acceptance.Rollout(tokens, [(len(prompt.token_ids), len(tokens))], prompt.prompt_id, step)
 
 
 @pytest.fixture(scope="module")
@@ -188,7 +188,7 @@ def test_samples_have_their_logprobs_and_the_replay_predicts_vllms_counters(pair
         table = table_of(pair.model, pair.prompts[id], results[id])
         assert results[id].logprobs == pytest.approx(picked(table, results[id]), abs=1e-3)
     rollouts = [pair.replayed(id, step) for id, step in steps.items()]
-    own, shared = _acceptance.replay(rollouts, GROUPS), replay_groups(rollouts, GROUPS)
+    own, shared = acceptance.replay(rollouts, GROUPS), replay_groups(rollouts, GROUPS)
     accepted = sum(each.accepted for each in counted)
     print(f"temperature 1: without group drafts {own}; with them {shared}; vLLM accepted {accepted}")
     assert shared.decoded - shared.steps[-1] == pytest.approx(accepted, rel=0.15)

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 import executor
-from tools._examples import follow, section
+from tools.examples import follow, section
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
 

@@ -19,8 +19,8 @@ pytestmark = pytest.mark.real
 FIRST, SECOND = "a" * 40, "b" * 40
 # The client reads its endpoint at import, so each check is a process. The mock models have no usable tokenizer.
 CHECK = """
-import executor.startup._checks.preflight
-executor.startup._checks.preflight.load_tokens = lambda plan: None
+import executor.startup.checks.preflight
+executor.startup.checks.preflight.load_tokens = lambda plan: None
 from executor.cli.main import main
 raise SystemExit(main())
 """

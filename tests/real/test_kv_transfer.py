@@ -7,14 +7,14 @@ import pytest
 
 pytest.importorskip("vllm")
 
-from executor.engines._http.client import new_session
-from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Transfer, find_vllm
+from executor.engines.http.client import new_session
+from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.testing.tiny_model import make_tiny_model
-from libra.config._executor.engines import EnginesConfig
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from executor.testing.tiny_model import make_tiny_model
-from executor.trainer._models.shape import read_shape
 from executor.trainer.batch import StepResult
 from executor.trainer.checkpoint_facts import read_facts
+from executor.trainer.models.shape import read_shape
 from tests.support.examples import IS_SOAK
 from tests.support.layouts import BFLOAT16, CASES, FLOAT32, GATHERED, NUM_RANKS, OWN_FILE
 from tests.support.plain_grpo import (
@@ -171,8 +171,8 @@ def test_sharding_and_offloading_change_no_weight(root, name, other):
 def test_compact_master_weights_lose_no_bit_and_round_only_ties_otherwise(root):
     import torch
 
-    from executor.trainer._megatron.optimizer import Piece
-    from executor.trainer._megatron.shards import Shard
+    from executor.trainer.megatron.optimizer import Piece
+    from executor.trainer.megatron.shards import Shard
 
     low_bits = torch.arange(2**16, dtype=torch.int32)
     masters = (torch.tensor([1.0, -1.0078125, 0.0, 3e-39]).view(torch.int32)[:, None] | low_bits).view(

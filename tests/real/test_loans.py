@@ -8,7 +8,7 @@ import signal
 import psutil
 import pytest
 
-from executor.trainer._models.shape import read_shape
+from executor.trainer.models.shape import read_shape
 from libra.core import events as ev
 from tests.real.test_run import Command, assert_replays, attempts_of, events_of, steps_of
 from tests.real.test_run import model as model

@@ -14,10 +14,10 @@ pytestmark = pytest.mark.real
 SCRIPT = """
 import dataclasses, json, sys
 import torch.distributed as dist
-from executor.trainer._fsdp.backend import init_ranks
-from executor.trainer._loop.training import Trainer
+from executor.trainer.fsdp.backend import init_ranks
+from executor.trainer.loop.training import Trainer
 from executor.trainer.spec import TrainerSpec
-from libra.cost._lora import LoraConfig
+from libra.cost.lora import LoraConfig
 from tests.support.plain_grpo import batch_of, config_of
 
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

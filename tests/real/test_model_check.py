@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 from executor.testing.tiny_model import make_tiny_model
-from executor.trainer._models.any_family import random_sample
+from executor.trainer.models.any_family import random_sample
 from executor.trainer.spec import TrainerSpec
 from libra.core.errors import UserError
-from libra.cost._lora import LoraConfig
+from libra.cost.lora import LoraConfig
 from tests.real.test_fsdp import alone  # noqa: F401
 from tests.support.every_family import make_tiny
 from tests.support.plain_grpo import Plain, assert_equal_tensors, batch_of, config_of
@@ -40,7 +40,7 @@ def model(tmp_path, tokenizer):
 
 @pytest.fixture
 def start(alone):  # noqa: F811
-    from executor.trainer._loop.training import Trainer
+    from executor.trainer.loop.training import Trainer
 
     def make(folder, longest=256, **more):
         config = dataclasses.replace(config_of(), fsdp=True, max_seq_length_tokens=longest, **more)
@@ -97,7 +97,7 @@ def test_long_rope_takes_its_factors_by_the_context_and_not_by_a_neighbour(model
 
 
 def test_a_model_that_rescales_a_batch_by_a_position_beyond_every_probe_is_refused(model, start, monkeypatch):
-    monkeypatch.setattr("executor.trainer._common.pretrained.long_ropes", lambda *_: [])
+    monkeypatch.setattr("executor.trainer.common.pretrained.long_ropes", lambda *_: [])
     rope = LONG_ROPE | {"original_max_position_embeddings": 1500}
     folder = model("phi3", rope_parameters=rope, original_max_position_embeddings=1500)
     with pytest.raises(UserError, match="differs from the model's own by"):
@@ -130,7 +130,7 @@ def test_a_mask_of_another_shape_takes_the_models_own_attention(model, start, mo
 
 
 def test_a_fast_attention_that_is_wrong_only_beyond_the_window_is_not_used(model, start, monkeypatch):
-    from executor.trainer._fsdp import attention
+    from executor.trainer.fsdp import attention
 
     def windowless(*given, own=attention._blockwise_attention):
         return own(*given[:5], 0, None)

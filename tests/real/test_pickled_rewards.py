@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from executor._calls.job_code import reward_key
-from libra.system._usercode.snapshot import identity
+from executor.api.job_code import reward_key
+from libra.usercode.snapshot import identity
 
 pytestmark = pytest.mark.real
 

@@ -78,7 +78,7 @@ FULL_GPU = """
 import os, sys
 if "RANK" in os.environ:
     import json, torch
-    from executor.trainer._loop.training import Trainer
+    from executor.trainer.loop.training import Trainer
     config, step = json.load(open(sys.orig_argv[-1]))["config"], Trainer.step
 
     def failing_step(self, batch, version):

@@ -19,22 +19,22 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.gpu.whole_run._speculation import read_counters
-from executor.engines._http.client import new_session
-from executor.engines._http.transport import GENERATE
-from executor.engines._http.wire import GenerateRequest
+from benchmarks.gpu.whole_run.speculation import read_counters
 from executor.engines.command import Transfer, find_vllm
+from executor.engines.http.client import new_session
+from executor.engines.http.transport import GENERATE
+from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.engines.weights import DiskUpdate
 from executor.startup.model_source import find_source
 from executor.system.launchers.local import LocalLauncher
-from libra.config._executor.engines import EnginesConfig
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.ids import ReplicaId, WeightVersion
-from libra.cost.serving._speculation import KEY, SpeculationConfig
+from libra.cost.serving.speculation import KEY, SpeculationConfig
 from sim.cli.main import main
-from sim.model.engine._acceptance import Rollout, replay
+from sim.engine.acceptance import Rollout, replay
 from tests.real.test_colocated import MODEL, check_run
 from tests.real.test_run import ROOT, Command
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks._prompts.tool_calls import Call, Parameter, Tool, read_calls
-from executor.tasks._prompts.written_calls import without_thoughts
 from executor.tasks.environments.base import Message, Observation
+from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.prompts.tool_calls import Call, Parameter, Tool, read_calls
+from executor.tasks.prompts.written_calls import without_thoughts
 from executor.testing.tiny_model import make_tiny_model
 from libra.core.errors import UserError
 

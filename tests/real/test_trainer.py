@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 
 from executor.cli.main import main
-from executor.runtime.results._final_check import FinalCheck
+from executor.monitoring.final_check import FinalCheck
 from executor.system.launchers.port_pool import reserve_port
 from executor.testing.tiny_model import make_tiny_model
-from executor.trainer._models.shape import read_shape
 from executor.trainer.batch import TrainBatch
 from executor.trainer.buckets import buckets
 from executor.trainer.client import TrainerClient, weights_folder
+from executor.trainer.models.shape import read_shape
 from executor.trainer.processes import TrainerProcesses
 from libra.core.errors import UserError
 from tests.support.fake_run import this_machine
@@ -117,7 +117,7 @@ def receive(port, info, out):
 
 async def assert_guarded(client, processes, mine, out):
     """Only the driver commands the trainer, and not even the driver can have it replace somebody's folder."""
-    from executor.trainer._loop.server import COLLECTIVE
+    from executor.trainer.loop.server import COLLECTIVE
 
     for key in ("", SECRET[:-1]):
         async with TrainerClient(processes.base_url, secret=key) as stranger:
@@ -299,7 +299,7 @@ def test_tied_embeddings_over_a_pipeline_and_a_mixture_of_experts(models, tmp_pa
 def test_the_cpu_shim_changes_nothing_where_a_gpu_is(monkeypatch):
     import torch
 
-    from executor.trainer._megatron import megatron_cpu
+    from executor.trainer.megatron import megatron_cpu
 
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     before = dict(vars(torch.cuda))

@@ -8,17 +8,17 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from executor.engines._http.client import new_session
+from executor.backend.weights import PublishedWeights
 from executor.engines.command import Transfer, find_vllm
 from executor.engines.errors import LoadFailed
+from executor.engines.http.client import new_session
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica, VersionBringer
 from executor.engines.weights import Packing
-from executor.runtime.world.weights import PublishedWeights
 from executor.system.launchers.local import LocalLauncher
 from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.buckets import buckets
-from libra.config._executor.engines import EnginesConfig
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from tests.real.test_trainer import running
 from tests.support.plain_grpo import batch_of, config_of
@@ -127,7 +127,7 @@ async def scenario(cluster):
 
 @pytest.mark.parametrize("last_tp", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_one_transfer_serves_all_engines_and_one_that_dies_costs_only_itself(tmp_path, monkeypatch, last_tp):
-    monkeypatch.setattr("executor.runtime.world.weights.BUCKET_BYTES", BUCKET_BYTES)
+    monkeypatch.setattr("executor.backend.weights.BUCKET_BYTES", BUCKET_BYTES)
     model = make_tiny_model(tmp_path / "tiny", num_experts=4, initializer_range=0.1)
 
     async def serve(local):

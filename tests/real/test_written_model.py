@@ -9,11 +9,11 @@ import pytest
 import torch
 from transformers import AutoTokenizer, GenerationConfig
 
-from executor.runtime.results.final_model import write_final_model
-from executor.tasks._prompts.chat import ChatTokens
+from executor.monitoring.final_model import write_final_model
 from executor.tasks.environments.base import Message, Observation
-from executor.trainer._models.hf_folder import write_hf
+from executor.tasks.prompts.chat import ChatTokens
 from executor.trainer.client import weights_folder
+from executor.trainer.models.hf_folder import write_hf
 from tests.support.bpe_run import write_tokenizer
 
 pytestmark = pytest.mark.real

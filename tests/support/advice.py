@@ -60,11 +60,11 @@ def shrink_search(monkeypatch, budget_turns=None, *, other_sizes=(), is_rough=Fa
 
     With `is_rough`, an estimate stops after its fewest steps.
     """
-    monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", other_sizes)
+    monkeypatch.setattr("sim.advice.advising._OTHER_SIZES", other_sizes)
     if budget_turns is not None:
-        monkeypatch.setattr("sim.advice._advising._BUDGET_TURNS", budget_turns)
+        monkeypatch.setattr("sim.advice.advising._BUDGET_TURNS", budget_turns)
     if is_rough:
         monkeypatch.setattr("sim.runner.estimating.estimator._NARROW", inf)
         monkeypatch.setattr("sim.runner.estimating.sample._FEWEST_GROUPS", 1)
     if not with_executor:
-        monkeypatch.setattr("sim.advice._preparing._add_executor", lambda *args, **keywords: None)
+        monkeypatch.setattr("sim.advice.preparing._add_executor", lambda *args, **keywords: None)

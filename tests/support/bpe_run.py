@@ -10,7 +10,7 @@ from unittest.mock import patch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
-from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.prompts.chat import ChatTokens
 from executor.testing.fake_engine import FakeConfig
 from tests.support import fake_run
 

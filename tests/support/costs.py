@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.migration import MigrationCost, MigrationCostConfig
+from libra.cost.kv_transfer import MigrationCost, MigrationCostConfig
 from libra.cost.serving.calibration import Calibration, EngineSettings, Stamp
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost

@@ -14,9 +14,9 @@ from contextlib import suppress
 from enum import EnumType
 from pathlib import Path
 
-from libra.config._reading.examples import shipped_experiments
+from libra.config.reading.examples import shipped_experiments
 from tests.support.parsers import commands_of, parser_of
-from tools._key_tables import key_rows
+from tools.key_tables import key_rows
 
 ROOT = Path(__file__).parents[2]
 RECORD = ROOT / "tests/fixtures/documented.json"

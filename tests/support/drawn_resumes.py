@@ -12,10 +12,10 @@ import json
 import sys
 from pathlib import Path
 
-from executor.cli import _resuming
+from executor.cli import resuming
 from executor.cli.loading import load
-from executor.runtime.store.run_folder import RunFolder
 from executor.startup.plan import make_plan, train_layout
+from executor.storage.run_folder import RunFolder
 from libra.core.errors import UserError
 
 
@@ -25,8 +25,8 @@ def start(file, *sets):
     with contextlib.redirect_stderr(said):
         resolved = load(argparse.Namespace(experiment=file, sets=list(sets), launcher=None, out=root))
         plan = make_plan(resolved, root, on_paper=True)
-    if hasattr(_resuming, "open_folder"):
-        _resuming.open_folder(plan.resolved, root, lambda line: print(line, file=said), fresh=False).close()
+    if hasattr(resuming, "open_folder"):
+        resuming.open_folder(plan.resolved, root, lambda line: print(line, file=said), fresh=False).close()
     else:
         RunFolder.open(root, plan.resolved.tree(), plan.resolved.policy_hashes(), fresh=False).close()
     return plan, said.getvalue()

@@ -62,8 +62,8 @@ def train(folder):
     from benchmarks.gpu.train_step import join_alone
 
     place, batch = join_alone(), TrainBatch.from_bytes((folder / "batch").read_bytes())
-    from executor.trainer._loop.training import Trainer
-    from executor.trainer._megatron.layers import Mixture
+    from executor.trainer.loop.training import Trainer
+    from executor.trainer.megatron.layers import Mixture
 
     chosen, preprocess = [], Mixture.preprocess
 

@@ -3,8 +3,8 @@
 import asyncio
 from dataclasses import dataclass, field
 
-from executor.engines._http.features import ParseRequest
-from executor.engines._http.wire import GenerateResult
+from executor.engines.http.features import ParseRequest
+from executor.engines.http.wire import GenerateResult
 from executor.engines.launch import ReplicaPlan
 from executor.engines.turns import TurnOutcome
 from executor.engines.weights import BroadcastUpdate, DiskUpdate, WeightUpdate

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from executor.trainer.batch import TrainBatch
 from executor.trainer.spec import TrainerSpec
-from libra.cost._lora import LoraConfig
+from libra.cost.lora import LoraConfig
 from tests.support.plain_grpo import OPTIMIZER, batch_of, config_of
 from tests.support.tiny_families import FAMILIES, make_family
 
@@ -36,8 +36,8 @@ def spec_of(root, case, ranks=2, **more):
 
 
 def train(root, case, place):
-    from executor.trainer._fsdp.loading import local
-    from executor.trainer._loop.training import Trainer
+    from executor.trainer.fsdp.loading import local
+    from executor.trainer.loop.training import Trainer
     from tests.support.handover import measure_gathering
 
     trainer = Trainer(spec_of(root, case), place)
@@ -89,7 +89,7 @@ def summed(number):
 
 
 def resume(root, case, place):
-    from executor.trainer._loop.training import Trainer
+    from executor.trainer.loop.training import Trainer
 
     checkpoint = str(root / case / "checkpoint")
     trainer = Trainer(spec_of(root, case, place.dp_size, start_version=2, checkpoint=checkpoint), place)
@@ -102,11 +102,11 @@ def on_megatron(_, root):
     import torch
     import torch.distributed as dist
 
-    from executor.trainer._megatron import megatron_cpu
+    from executor.trainer.megatron import megatron_cpu
 
     megatron_cpu.install()
-    from executor.trainer._loop.training import Trainer
-    from executor.trainer._megatron.model import init_ranks
+    from executor.trainer.loop.training import Trainer
+    from executor.trainer.megatron.model import init_ranks
 
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     config = config_of()
@@ -121,7 +121,7 @@ def run_rank(rank, size, root, cases):
     import torch
     import torch.distributed as dist
 
-    from executor.trainer._fsdp.backend import init_ranks
+    from executor.trainer.fsdp.backend import init_ranks
 
     dist.init_process_group("gloo", (root / f"rendezvous-{size}").as_uri(), rank=rank, world_size=size)
     place = init_ranks(None, 120.0)
@@ -136,8 +136,8 @@ if __name__ == "__main__":
     import peft  # noqa: F401
     import torch.multiprocessing
 
-    from executor.trainer._fsdp import backend  # noqa: F401
-    from executor.trainer._loop import training  # noqa: F401
+    from executor.trainer.fsdp import backend  # noqa: F401
+    from executor.trainer.loop import training  # noqa: F401
 
     folder, chosen = Path(sys.argv[1]), sys.argv[2:]
     for name in FAMILIES.keys() & {each.split("-")[0] for each in chosen}:

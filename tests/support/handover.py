@@ -18,9 +18,9 @@ from safetensors.torch import load_file, save_file
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from executor.sharing.colocation import _in_place
-from executor.sharing.colocation._bucket_loader import BucketLoader
-from executor.trainer._byte_stream import PIECES_PER_BUCKET, pack
+from executor.sharing.colocation import in_place
+from executor.sharing.colocation.bucket_loader import BucketLoader
+from executor.trainer.byte_stream import PIECES_PER_BUCKET, pack
 
 BUCKET_BYTES = 2**15
 
@@ -33,7 +33,7 @@ class Allocations(TorchDispatchMode):
         self.live, self.peak = weakref.WeakSet(), 0
 
     def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-        if _in_place._Placeholder in types:
+        if in_place._Placeholder in types:
             return NotImplemented  # The placeholder goes first, so that what it allocates is seen too.
         result = function(*args, **(kwargs or {}))
         if isinstance(result, torch.Tensor) and not result.is_meta:
@@ -90,10 +90,10 @@ class Stream:
 
 def hand_over(weights, worker, bucket_bytes=BUCKET_BYTES):
     """Send the weights through real shared memory. Returns the worker's peak in buckets, without the buffer."""
-    from executor.sharing.colocation import _bucket_sender
+    from executor.sharing.colocation import bucket_sender
 
-    sender, loading = _bucket_sender.BucketSender(Stream(weights), 0, None), Allocations()
-    with mock.patch.object(_bucket_sender, "all_gather_json", lambda own, group: [own]):
+    sender, loading = bucket_sender.BucketSender(Stream(weights), 0, None), Allocations()
+    with mock.patch.object(bucket_sender, "all_gather_json", lambda own, group: [own]):
         offer = sender.open([0], bucket_bytes)
         assert worker.libra_open_handover(json.dumps(offer["handles"])) == {}
         with ThreadPoolExecutor() as pool:
@@ -152,10 +152,10 @@ def load_family(folder, rank):
         ensure_model_parallel_initialized(2, 1)
         worker = VllmWorker(config)
         wanted = {name: (each.data_ptr(), each.clone()) for name, each in worker.model.named_parameters()}
-        for way, is_plain in (("in_place", _in_place._can_load_in_place), ("layerwise", lambda _: False)):
+        for way, is_plain in (("in_place", in_place._can_load_in_place), ("layerwise", lambda _: False)):
             for each in worker.model.parameters():
                 each.data.fill_(torch.nan)
-            with mock.patch.object(_in_place, "_can_load_in_place", is_plain):
+            with mock.patch.object(in_place, "_can_load_in_place", is_plain):
                 found[way] = hand_over(weights, worker)
             found[f"{way}_wrong"] = [
                 name

@@ -10,7 +10,7 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from executor.runtime.store.journal import JournaledRecord
+from executor.storage.journal import JournaledRecord
 from tests.support.fake_run import FakeTrainer, run_fake
 
 _FILE_EVENTS = ("open", "os.rename", "os.remove", "os.rmdir", "os.mkdir")

@@ -11,9 +11,9 @@ from libra.cost.training.layout import TrainLayout
 from libra.planner.config import PlannerConfig
 from libra.planner.elastic.signal import BorrowSignal
 from libra.policies.admission import AdmissionConfig
-from libra.policies.planning.lending import Lending
-from libra.policies.planning.replan import Replan, ReplanConfig
 from libra.policies.recovery import RecoveryConfig
+from libra.policies.replanning.lending import Lending
+from libra.policies.replanning.replan import Replan, ReplanConfig
 from libra.policies.train_loop import TrainLoopConfig
 from tests.support import small_plans
 from tests.support.costs import round_cost
@@ -37,7 +37,7 @@ CHANGES = (act.DrainReplica, act.StopReplica, act.StartReplica, act.ResizeTraine
 
 @dataclass
 class Told:
-    """In the place of `libra.policies.planning.borrowing.Borrower`. wants: trainer replicas on loan."""
+    """In the place of `libra.policies.replanning.borrowing.Borrower`. wants: trainer replicas on loan."""
 
     wants: int = 0
     planned_train_gpus: int = 0

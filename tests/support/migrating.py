@@ -9,7 +9,7 @@ from libra.core.actions import Action, MigrateTrajectory
 from libra.core.events import Event, TurnFinished
 from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView
-from libra.cost.migration import MigrationCost
+from libra.cost.kv_transfer import MigrationCost
 from libra.cost.serving.step_time import ReplicaCost
 from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig

@@ -4,7 +4,7 @@ import base64
 import io
 import tarfile
 
-from executor.tasks.repos.places import STARTED
+from executor.tasks.repos.workspaces import STARTED
 from tests.support import apptainer
 
 _SCRIPT = """#!/bin/sh

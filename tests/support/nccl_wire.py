@@ -23,10 +23,10 @@ import torch
 import vllm.platforms
 from vllm.platforms.cpu import CpuPlatform
 
-from executor.engines.vllm_plugins._weight_sync import WeightSyncExtension
+from executor.engines.vllm_plugins.weight_sync import WeightSyncExtension
 from executor.engines.weights import UNPACKED, Packing
 from executor.system.launchers.port_pool import reserve_port
-from executor.trainer._common import transfer
+from executor.trainer.common import transfer
 
 HOST, CPU = "127.0.0.1", torch.device("cpu")
 CURRENT = threading.local()

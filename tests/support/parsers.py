@@ -4,7 +4,7 @@ import argparse
 import importlib
 from unittest import mock
 
-_MODULES = {"sim": "sim.cli.main", "executor": "executor.cli.main", "record": "executor.cli._recording"}
+_MODULES = {"sim": "sim.cli.main", "executor": "executor.cli.main", "record": "executor.cli.recording"}
 
 
 class _Captured(Exception):

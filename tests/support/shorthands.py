@@ -2,8 +2,8 @@
 
 import json
 
-from libra.config._sources.arguments import given_document
-from libra.config.resolve import resolve
+from libra.job.resolve import resolve
+from libra.job.sources.arguments import given_document
 from libra.record.timeline import trace_json
 
 

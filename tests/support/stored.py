@@ -3,10 +3,10 @@
 import tarfile
 from pathlib import Path
 
-from executor.runtime.store.run_folder import stored_config
+from executor.storage.run_folder import stored_config
 from libra.config.document import apply_sets, load_document
-from libra.config.resolve import REAL_RUN, resolve
-from libra.config.resolved import Resolved
+from libra.job.resolve import REAL_RUN, resolve
+from libra.job.resolved import Resolved
 
 FIXTURES = Path(__file__).resolve().parents[1] / "fixtures"
 FIRST_RELEASE = "8777ddf"

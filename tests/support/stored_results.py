@@ -9,7 +9,7 @@ from pathlib import Path
 import matplotlib.pyplot as plt
 import pandas as pd
 
-from libra.record._summary.figures import METRICS
+from libra.record.summary.definitions import METRICS
 
 _API = Path(__file__).resolve().parents[2] / "docs/reference/api.md"
 _CHANGING = ("cancel", "wait")

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 
-from executor.runtime.store.checkpoints import version_reached
-from executor.runtime.store.run_folder import RunFolder
-from executor.runtime.store.run_state import RunState
 from executor.runtime.supervisor import Supervisor
+from executor.storage.checkpoints import version_reached
+from executor.storage.run_folder import RunFolder
+from executor.storage.run_state import RunState
 from executor.tasks.environments.base import End, Observation, Task, TurnRules
 from sim.runner.attempts import trained_trajectories
 from tests.support import fake_run

@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 from benchmarks.frameworks.verl_calls import Output, StandInJob
-from executor.verl._turns import Engines, ServerLeft, Turn
+from executor.verl.turns import Engines, ServerLeft, Turn
 from libra.core.ids import EndReason
 from libra.record.reader import Run
 

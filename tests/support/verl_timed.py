@@ -10,8 +10,8 @@ import random
 from unittest import mock
 
 from benchmarks.frameworks import verl_calls as calls
-from executor.verl._link import GroupArrived
-from executor.verl._record_only import WATCHED, WatchedSample, watching
+from executor.verl.link import GroupArrived
+from executor.verl.record_only import WATCHED, WatchedSample, watching
 from libra.core.ids import EndReason
 
 PROMPT_TOKENS, POLL_S = 100, 2.0

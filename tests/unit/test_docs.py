@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tools._figures import pages
+from tools.figures import pages
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = pages()

@@ -14,32 +14,32 @@ import pytest
 import executor
 import sim
 import sim.api
-from libra.config._executor.block import ExecutorConfig
+from libra.config.executor.block import ExecutorConfig
 from libra.config.schema import ExperimentConfig
 from libra.system.slurm.config import SlurmConfig
-from sim.model.config import SimConfig
+from sim.backend.config import SimConfig
 
 ROOT = Path(__file__).parents[2]
-COMMANDS_ONLY = ("libra/system/_command_line.py", 
+COMMANDS_ONLY = ("libra/system/command_line.py", 
     "sim/cli/", "sim/validation/", "sim/fleet/", "sim/results/report/", "executor/fleet/", "executor/testing/",
-    "executor/cli/_recording.py", "executor/cli/checking.py", "executor/cli/exporting.py", "executor/cli/fleet.py",
-    "executor/tasks/_agents/recorder.py", "executor/trainer/checkpoint_weights.py", "libra/config/_sources/env",
-    "sim/sweeps/_workers/element.py", "executor/_selftest/", "executor/cli/_selftest.py",
+    "executor/cli/recording.py", "executor/cli/checking.py", "executor/cli/exporting.py", "executor/cli/fleet.py",
+    "executor/tasks/agents/recorder.py", "executor/trainer/checkpoint_weights.py", "libra/job/sources/env",
+    "sim/sweeps/workers/element.py", "executor/selftest/", "executor/cli/selftest.py",
 )  # fmt: skip
 """No Python call raises the errors of these files."""
 WITH_NOTES = (
     "sim/advice/",
-    "libra/_frameworks/shell_expansion.py",
+    "libra/frameworks/shell_expansion.py",
     "executor/cli/",
-    "sim/search/_report.py",
-    "sim/results/_explaining/sweep.py",
-    "sim/sweeps/_assignments.py",
+    "sim/searches/report.py",
+    "sim/results/explaining/sweep.py",
+    "sim/sweeps/assignments.py",
 )
 """These also write notes, which may name flags."""
 SPELLED = {
     "executor/startup/plan.py": "the same --seed",  # vLLM's
     "libra/config/document.py": "--set ",  # `apply_sets` reads the command line.
-    "libra/config/_findings/uncertain_costs.py": "calibrate --run RUN --out",  # A result names this command.
+    "libra/job/findings/uncertain_costs.py": "calibrate --run RUN --out",  # A result names this command.
 }
 READS_ANOTHER_PROGRAM = ("libra/system/slurm/", "executor/system/launchers/watchdog.py")
 """Slurm says why it refuses only in words."""

@@ -41,7 +41,7 @@ def test_the_command_line_loads_no_library_that_its_verb_does_not_use(words):
 @pytest.mark.parametrize(
     ("words", "unused"),
     [
-        ("libra run tiny.yaml", "pandas scipy matplotlib libra._frameworks.verl"),
+        ("libra run tiny.yaml", "pandas scipy matplotlib libra.frameworks.verl"),
         ("executor check train/lookup_gpu --plan-only", "pandas scipy aiohttp pyarrow._compute torch"),
     ],
 )
@@ -50,7 +50,7 @@ def test_a_short_command_loads_only_what_it_uses(words, unused, tmp_path):
     command = [sys.executable, "-X", "importtime", "-m", *words.split()]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
     loaded = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
-    assert "libra.config.resolve" in loaded
+    assert "libra.job.resolve" in loaded
     assert [
         name for name in unused.split() if any(f"{each}.".startswith(f"{name}.") for each in loaded)
     ] == []
@@ -69,14 +69,14 @@ OF_LIBRARIES = {"_replace", "_fields", "_exit", "_clear"}
 """Names of named tuples, `os` and `atexit`, which some module of Libra happens to define too."""
 ALLOWED_PRIVATE_NAMES = {
     # The hot loop of the simulated engine reads SimPy's time and an event's value without a call.
-    "sim/model/": {"_now", "_value"},
+    "sim/backend/": {"_now", "_value"},
     # The timeout of torch's options for a process group has no other name.
     "executor/sharing/hybrid/link.py": {"_timeout"},
     # Users subclass the environments, so a plain name could collide with an attribute of theirs.
-    "executor/runtime/_digests.py": {"_programs", "_repairs"},
-    "executor/tasks/_rewards/weighted_rewards.py": {"_reward"},
+    "executor/runtime/digests.py": {"_programs", "_repairs"},
+    "executor/tasks/rewards/weighted_rewards.py": {"_reward"},
     # The check of the engine's own books reads the settings that its base class keeps.
-    "sim/model/engine/skip.py": {"_spec"},
+    "sim/engine/skip.py": {"_spec"},
 }
 """The private names of other modules that the files below a path may use."""
 

@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from benchmarks.gpu.trainer._measuring import both_passes
-from executor.trainer._megatron.attention import FlashAttention
-from executor.trainer._megatron.grpo import sequences_of
-from executor.trainer._megatron.kernels.head_exchange import heads_of_a_rank
-from executor.trainer._megatron.kernels.schedule import Schedule
-from executor.trainer._megatron.layers import custom_attention
-from executor.trainer._models.shape import ModelShape
+from benchmarks.gpu.trainer.measuring import both_passes
 from executor.trainer.batch import Sample
+from executor.trainer.megatron.attention import FlashAttention
+from executor.trainer.megatron.grpo import sequences_of
+from executor.trainer.megatron.kernels.head_exchange import heads_of_a_rank
+from executor.trainer.megatron.kernels.schedule import Schedule
+from executor.trainer.megatron.layers import custom_attention
+from executor.trainer.models.shape import ModelShape
 from executor.trainer.packing import Packer
 
 

@@ -11,14 +11,14 @@ from typing import Any
 
 from benchmarks.gpu.shapes import shape_of
 from benchmarks.gpu.train_step import Cell, batch_of, join_alone
-from benchmarks.gpu.trainer._oracle import compared
+from benchmarks.gpu.trainer.oracle import compared
 from benchmarks.gpu.whole_run.job import write_random_model
-from executor.trainer._models.shape import read_shape
 from executor.trainer.batch import plan_step
+from executor.trainer.models.shape import read_shape
 from executor.trainer.spec import TrainerSpec
-from libra.config._executor.trainer import GrpoConfig, OptimizerConfig, TrainerConfig
+from libra.config.executor.trainer import GrpoConfig, OptimizerConfig, TrainerConfig
 from libra.core.errors import UserError
-from libra.cost._lora import LoraConfig
+from libra.cost.lora import LoraConfig
 
 
 def fsdp_against_transformers(name: str, longest: int, scratch: Path) -> Iterator[dict[str, Any]]:
@@ -29,7 +29,7 @@ def fsdp_against_transformers(name: str, longest: int, scratch: Path) -> Iterato
     import torch
     from transformers import AutoModelForCausalLM
 
-    from executor.trainer._loop.training import Trainer
+    from executor.trainer.loop.training import Trainer
 
     place, folder, longest = join_alone(fsdp=True), scratch / "fsdp", longest // 2
     write_random_model(folder, replace(shape_of(name), num_layers=2))

@@ -16,7 +16,7 @@ from torch import Tensor
 from transformers import AttentionInterface, AutoConfig, AutoModelForCausalLM
 
 from executor.trainer.packing import Packed
-from libra.cost._lora import LoraConfig
+from libra.cost.lora import LoraConfig
 
 
 def _attention(

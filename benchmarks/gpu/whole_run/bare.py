@@ -13,10 +13,10 @@ from benchmarks.gpu.engine import installed_vllm, set_environment
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.shapes import shape_of, write_model
 from benchmarks.gpu.train import own_process
-from benchmarks.gpu.whole_run._emulation import emulation_of
 from benchmarks.gpu.whole_run.e2e import new_folder, same_e2e, write_json
+from benchmarks.gpu.whole_run.emulation import emulation_of
 from benchmarks.gpu.whole_run.job import Job
-from libra.config._deriving.engines import CPU_KV_BYTES
+from libra.job.deriving.engines import CPU_KV_BYTES
 
 
 def run_bare(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -> None:

@@ -4,7 +4,7 @@ Every step plays the same recorded trajectories of mini-swe-agent, with half of 
 times have the shape of those of the preset `terminal_agent`, scaled down to fit a short run. Each arm starts its own
 trainer and engine, and is compared with its prediction over the same steps.
 
-`python -m benchmarks.gpu.whole_run._choices` prints the prediction for Qwen3-4B on an H200, and needs no GPU.
+`python -m benchmarks.gpu.whole_run.choices` prints the prediction for Qwen3-4B on an H200, and needs no GPU.
 """
 
 import argparse
@@ -19,12 +19,12 @@ import numpy as np
 
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.shapes import shape_of, write_model
-from benchmarks.gpu.whole_run._agent_job import AgentJob
-from benchmarks.gpu.whole_run._comparison import compare, simulated, with_sets
+from benchmarks.gpu.whole_run.agent_job import AgentJob
+from benchmarks.gpu.whole_run.comparison import compare, simulated, with_sets
 from benchmarks.gpu.whole_run.e2e import write_experiment
 from benchmarks.gpu.whole_run.job import Job
-from libra.config._reading.tree import Document
 from libra.config.document import load_document
+from libra.config.reading.tree import Document
 from libra.record.reader import Run
 
 

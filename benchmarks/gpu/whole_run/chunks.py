@@ -11,11 +11,11 @@ from typing import Any, Final
 
 from benchmarks.accuracy.chunks import rollout_seconds, slowdowns
 from benchmarks.gpu.progress import Progress
-from benchmarks.gpu.whole_run._comparison import compare, with_sets
+from benchmarks.gpu.whole_run.comparison import compare, with_sets
 from benchmarks.gpu.whole_run.e2e import write_experiment
 from benchmarks.gpu.whole_run.job import Job
-from libra.config._reading.tree import Document
 from libra.config.document import load_document
+from libra.config.reading.tree import Document
 from libra.record.reader import Run
 
 _SIZES, _SMALL_SIZES = (64, 512, 4096), (8, 16, 32)

@@ -12,10 +12,10 @@ from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.train import require_one_gpu
 from benchmarks.gpu.whole_run.e2e import device_and_model, new_folder, plan_for_steps, run_steps, write_json
 from benchmarks.gpu.whole_run.job import Job
-from libra.config._reading.tree import Document
 from libra.config.document import apply_sets
-from libra.config.resolve import resolve
-from sim.model.config import SimConfig
+from libra.config.reading.tree import Document
+from libra.job.resolve import resolve
+from sim.backend.config import SimConfig
 from sim.runner.simulation import simulate
 
 Arms = Callable[[Path, str, str, str], dict[str, Document]]

@@ -30,7 +30,7 @@ class Emulation:
     def keywords(self) -> dict[str, Any]:
         """Return the arguments for vLLM's offline interface."""
         return {
-            "distributed_executor_backend": "benchmarks.gpu.whole_run._emulated_gpu.EmulatedGpu",
+            "distributed_executor_backend": "benchmarks.gpu.whole_run.emulated_gpu.EmulatedGpu",
             "additional_config": {"gpu": self.gpu, "model": self.model},
         }
 

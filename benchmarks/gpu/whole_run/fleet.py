@@ -36,15 +36,15 @@ from executor.fleet.plan import make_fleet_plan, resolve_real_fleet
 from executor.tasks.environments.base import End, Observation, Task, ToolCall
 from executor.tasks.tools.result import ToolResult
 from libra.config.document import apply_overrides, apply_sets, load_document
-from libra.config.fleet import resolve_fleet
-from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
+from libra.job.fleet import resolve_fleet
+from libra.job.resolve import resolve
 from libra.record.fleet_runs.outcome import FleetRun
 from libra.record.reader import Run
+from sim.backend.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
-from sim.model.config import SimConfig
 from sim.runner.simulation import simulate
 from sim.validation.replay import replay
 

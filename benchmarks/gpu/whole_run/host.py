@@ -21,18 +21,18 @@ import numpy as np
 from benchmarks.gpu.engine import set_environment
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.train import own_process
-from benchmarks.gpu.whole_run._emulation import Emulation, emulation_of
 from benchmarks.gpu.whole_run.e2e import figures_line, new_folder, write_json
+from benchmarks.gpu.whole_run.emulation import Emulation, emulation_of
 from benchmarks.gpu.whole_run.host_cpu import cpu_times_s
-from executor.engines._http.client import EngineClient, new_session
-from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Transfer, find_vllm
+from executor.engines.http.client import EngineClient, new_session
+from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.system.access import new_secret
 from executor.system.launchers.local import LocalLauncher
 from executor.testing.tiny_model import make_tiny_model
-from libra.config._executor.engines import EnginesConfig
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion

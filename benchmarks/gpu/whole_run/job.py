@@ -17,7 +17,7 @@ from benchmarks.gpu.trace import Trajectory, Turn
 from executor.tasks.environments.base import End, Observation, Task, TurnRules
 from executor.tasks.tools.result import ToolResult
 from executor.testing.tiny_model import make_tiny_model
-from executor.trainer._models.shape import shape_from
+from executor.trainer.models.shape import shape_from
 from libra.cost.hardware import Model
 
 _TAIL_SIGMA: Final = 0.9

@@ -12,12 +12,12 @@ import numpy as np
 from executor.system.access import new_secret
 from executor.system.launchers.base import Node
 from executor.system.launchers.local import LocalLauncher
-from executor.trainer._models.shape import weight_files
 from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.client import TrainerClient, weights_folder
+from executor.trainer.models.shape import weight_files
 from executor.trainer.processes import TrainerProcesses
-from libra.config._executor.engines import EnginesConfig
-from libra.config._executor.trainer import OptimizerConfig, TrainerConfig
+from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.trainer import OptimizerConfig, TrainerConfig
 from libra.core.errors import UserError
 
 _ONE_RANK: Final = TrainerConfig(

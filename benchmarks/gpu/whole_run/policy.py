@@ -2,7 +2,7 @@
 
 Both arms are on-policy. The policy starts a quarter more groups than a step needs, and drops those that are not
 complete when the step has enough. It so trains on shorter answers, and the ratio counts only trained output tokens.
-`python -m benchmarks.gpu.whole_run._policy` prints the prediction for Qwen3-4B on an H200, and needs no GPU.
+`python -m benchmarks.gpu.whole_run.policy` prints the prediction for Qwen3-4B on an H200, and needs no GPU.
 """
 
 import argparse
@@ -16,11 +16,11 @@ from typing import Any, Final
 
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.shapes import shape_of, write_model
-from benchmarks.gpu.whole_run._comparison import compare, simulated, with_sets
+from benchmarks.gpu.whole_run.comparison import compare, simulated, with_sets
 from benchmarks.gpu.whole_run.e2e import step_times, write_experiment
 from benchmarks.gpu.whole_run.job import Job
-from libra.config._reading.tree import Document
 from libra.config.document import load_document
+from libra.config.reading.tree import Document
 from libra.record.reader import Run
 
 _JOB: Final = Job(16, 4, 128, 4096, steps=5, warmup_steps=1, mean_output_tokens=450)

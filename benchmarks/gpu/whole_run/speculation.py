@@ -23,23 +23,23 @@ from benchmarks.gpu.plan import fits
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.shapes import shape_of, write_random_draft
 from benchmarks.gpu.whole_run.e2e import device_and_model, figures_line, new_folder, write_json
-from executor.engines._http.client import EngineClient, new_session
-from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Transfer, find_vllm
+from executor.engines.http.client import EngineClient, new_session
+from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.system.access import new_secret
 from executor.system.launchers.local import LocalLauncher
-from libra.config._executor.engines import EnginesConfig
-from libra.config._runnable.speculation import proposer_of
-from libra.config._runnable.vllm import Device, Installed
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion
 from libra.cost.hardware import Gpu, Model, find_gpu
-from libra.cost.serving._speculation import AcceptanceConfig, SpeculationConfig
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
+from libra.cost.serving.speculation import AcceptanceConfig, SpeculationConfig
 from libra.cost.serving.step_time import ReplicaCost
+from libra.job.runnable.speculation import proposer_of
+from libra.job.runnable.vllm import Device, Installed
 
 _DRAFT_TOKENS, _TRAINED_TOKENS, _OUTPUT_TOKENS = 4, 3, 2048
 _Cell = tuple[int, int]

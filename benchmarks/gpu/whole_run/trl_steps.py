@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.gpu.progress import Progress
-from benchmarks.gpu.whole_run._trl_script import Script
 from benchmarks.gpu.whole_run.job import Job, reward_of
-from libra.cost._lora import LoraConfig
+from benchmarks.gpu.whole_run.trl_script import Script
+from libra.cost.lora import LoraConfig
 
 
 class Steps:

@@ -14,12 +14,12 @@ from typing import Final
 
 import pandas as pd
 
-from benchmarks._results.command import add_jobs, status_of
-from benchmarks._results.store import claim_folder, publish
+from benchmarks.publishing.command import add_jobs, status_of
+from benchmarks.publishing.store import claim_folder, publish
 from benchmarks.studies.mechanisms import setups
-from benchmarks.studies.mechanisms._summary import summary
 from benchmarks.studies.mechanisms.measuring import Study
 from benchmarks.studies.mechanisms.picture import draw, ratios
+from benchmarks.studies.mechanisms.summary import summary
 
 _TABLE: Final = setups.ROOT / "benchmarks/studies/mechanisms/throughput.csv"
 _PICTURE: Final = setups.ROOT / "docs/assets/against_static.png"

@@ -6,7 +6,7 @@ from typing import Any, Final
 import pandas as pd
 from matplotlib.figure import Figure
 
-from libra.record.results._plots.style import new_chart, styled
+from libra.results.plots.style import new_chart, styled
 from sim.results.stats import difference_of_pairs
 
 _COLUMNS: Final = 3

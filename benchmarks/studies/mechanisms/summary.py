@@ -4,8 +4,8 @@ from typing import Any, Final
 
 import pandas as pd
 
-from benchmarks._results.store import ROOT, SIMULATOR, Result, Table, hashes
-from benchmarks._results.wording import settings_of, span, with_interval
+from benchmarks.publishing.store import ROOT, SIMULATOR, Result, Table, hashes
+from benchmarks.publishing.wording import settings_of, span, with_interval
 from benchmarks.studies.mechanisms import setups
 from benchmarks.studies.mechanisms.measuring import FORESIGHT, PIPELINES, SEEDS, WRONG_GUESS
 from benchmarks.studies.mechanisms.picture import ratios
@@ -24,7 +24,7 @@ def summary(table: pd.DataFrame) -> Result:
         "static_split",
         command="python -m benchmarks.studies.mechanisms",
         hardware=f"Each job is simulated on the GPUs that its file names, for 100 steps on {len(SEEDS)} seeds.",
-        inputs=hashes([*jobs, *code, "sim/search", *SIMULATOR]),
+        inputs=hashes([*jobs, *code, "sim/searches", *SIMULATOR]),
         differences=_differences(),
         values={
             "together": span(ratio[job, setups.ALL] for job in _SHIPPED),

@@ -18,11 +18,11 @@ from typing import Final
 
 import pandas as pd
 
-from benchmarks._results.command import add_jobs, status_of
-from benchmarks._results.store import claim_folder, publish
-from benchmarks.studies.random_jobs._summary import summary
+from benchmarks.publishing.command import add_jobs, status_of
+from benchmarks.publishing.store import claim_folder, publish
 from benchmarks.studies.random_jobs.arms import GOOD, measure
 from benchmarks.studies.random_jobs.jobs import Job, draw_job
+from benchmarks.studies.random_jobs.summary import summary
 
 TABLE: Final = Path(__file__).with_name("ratios.csv")
 _FIRST_REPORTED_SEED: Final = 1000

@@ -9,8 +9,8 @@ import numpy as np
 from benchmarks.studies.random_jobs.grid import Grid, grid_of, placeholder
 from benchmarks.studies.random_jobs.jobs import Job, Settings
 from benchmarks.studies.random_jobs.simulating import pace_of, resolved_of
-from libra.config.planning import configured_plan, plan_settings, with_initial_plan
-from libra.config.resolved import Resolved
+from libra.job.planning import configured_plan, plan_settings, with_initial_plan
+from libra.job.resolved import Resolved
 from libra.planner.plan import Plan
 from libra.record.reader import Run
 from sim.runner.simulation import simulate

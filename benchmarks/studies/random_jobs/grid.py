@@ -14,14 +14,14 @@ import numpy as np
 
 from benchmarks.studies.random_jobs.jobs import Job, Settings
 from benchmarks.studies.random_jobs.simulating import Pace, pace_of, resolved_of
-from libra.config.planning import plan_settings, problem_of, workload_sizes
 from libra.core.errors import UserError
+from libra.job.planning import plan_settings, problem_of, workload_sizes
 from libra.planner.plan import Plan
 from libra.planner.replica_sets import ReplicaSets
 from libra.planner.sharing import SharedModel
 from libra.planner.step_model import StepModel
 from libra.planner.train_options import train_options
-from sim.model.cluster import build_world
+from sim.backend.cluster import build_world
 
 SHORT_STEPS: Final = 24
 _FINALISTS: Final = 3

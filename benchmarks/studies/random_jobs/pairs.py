@@ -11,13 +11,13 @@ from typing import Any, Final
 
 import numpy as np
 
-from benchmarks._results.store import SIMULATOR, hashes
+from benchmarks.publishing.store import SIMULATOR, hashes
 from benchmarks.studies.random_jobs.grid import placeholder
 from benchmarks.studies.random_jobs.jobs import STEPS, Job, Settings
 from benchmarks.studies.random_jobs.simulating import Steps, resolved_of, steps_of
-from libra.config._workload import with_mean_skipping
-from libra.config.planning import plan_settings, problem_of, workload_sizes
 from libra.core.errors import UserError
+from libra.job.planning import plan_settings, problem_of, workload_sizes
+from libra.job.workload import with_mean_skipping
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.search import solve

@@ -18,9 +18,9 @@ from typing import Any, Final
 
 import pandas as pd
 
-from benchmarks._results.command import add_jobs, status_of
-from benchmarks._results.store import SIMULATOR, Result, claim_folder, hashes, publish
-from benchmarks._results.wording import settings_of
+from benchmarks.publishing.command import add_jobs, status_of
+from benchmarks.publishing.store import SIMULATOR, Result, claim_folder, hashes, publish
+from benchmarks.publishing.wording import settings_of
 from benchmarks.studies.random_jobs.jobs import STEPS, Job, draw_growing_job, draw_job
 from benchmarks.studies.random_jobs.pairs import REPLANNING, drifting_row, wrong_row
 

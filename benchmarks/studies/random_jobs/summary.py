@@ -2,8 +2,8 @@
 
 from typing import Any, Final
 
-from benchmarks._results.store import SIMULATOR, Result, hashes
-from benchmarks._results.wording import settings_of
+from benchmarks.publishing.store import SIMULATOR, Result, hashes
+from benchmarks.publishing.wording import settings_of
 from benchmarks.studies.random_jobs.arms import _EVERYTHING, GOOD
 
 _CODE: Final = [

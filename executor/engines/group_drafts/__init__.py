@@ -1,4 +1,4 @@
 """The driver's side of speculative decoding that drafts from other rollouts of the same prompt.
 
-`libra/cost/serving/_group_drafts.py` describes the method, called group drafts.
+`libra/cost/serving/group_drafts.py` describes the method, called group drafts.
 """

@@ -11,14 +11,14 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from executor.engines._group_drafts.history import History, Outbox
 from executor.engines.errors import EngineError, EngineStartError, EngineUnreachable
-from executor.engines.lives import Life
+from executor.engines.group_drafts.history import History, Outbox
 from executor.engines.replica import RealReplica
+from executor.engines.replica_state import Life
 from executor.engines.turns import Turn
 from executor.tasks.episodes import TurnPrompt
-from libra.cost.serving._group_drafts import CHUNK_TOKENS, DELIVERY_PERIOD_S, WINDOW_TOKENS
-from libra.cost.serving._speculation import KEY
+from libra.cost.serving.group_drafts import CHUNK_TOKENS, DELIVERY_PERIOD_S, WINDOW_TOKENS
+from libra.cost.serving.speculation import KEY
 
 _TIMEOUT_S: Final = 120.0
 

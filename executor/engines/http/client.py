@@ -19,8 +19,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 from pydantic_core import PydanticSerializationError, to_json
 
-from executor.engines._http.cache_report import CacheReport
-from executor.engines._http.features import (
+from executor.engines.errors import EngineError, EngineTimeout, EngineUnreachable, RequestRefused
+from executor.engines.http.cache_report import CacheReport
+from executor.engines.http.features import (
     DERENDER,
     Features,
     ParseRequest,
@@ -28,8 +29,8 @@ from executor.engines._http.features import (
     first_call,
     from_openapi,
 )
-from executor.engines._http.transport import BATCHED, GENERATE, Transport, stock_transport
-from executor.engines._http.wire import (
+from executor.engines.http.transport import BATCHED, GENERATE, Transport, stock_transport
+from executor.engines.http.wire import (
     GenerateRequest,
     GenerateResult,
     read_messages,
@@ -39,10 +40,9 @@ from executor.engines._http.wire import (
     score_body,
     score_completions_body,
 )
-from executor.engines.errors import EngineError, EngineTimeout, EngineUnreachable, RequestRefused
-from executor.engines.vllm_plugins._token_route import RANK_HEADER
+from executor.engines.vllm_plugins.token_route import RANK_HEADER
 from executor.system import access
-from executor.system.launchers._connector import PatientConnector
+from executor.system.launchers.connector import PatientConnector
 from executor.tasks.environments.base import ParsedCall
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from executor.engines.errors import FeatureMissing, RequestRefused
-from executor.engines.vllm_plugins import _token_route
+from executor.engines.vllm_plugins import token_route as token_route_module
 from executor.tasks.environments.base import ParsedCall
 
 DERENDER: Final = "/v1/chat/completions/derender"
@@ -125,7 +125,7 @@ _DESCRIPTIONS = {
     "reset_cache": "/reset_prefix_cache",
     "derender": DERENDER,
     "sleep": "/sleep and /wake_up",
-    "token_route": _token_route.PATH,
+    "token_route": token_route_module.PATH,
 }
 _HOW_TO_ENABLE = {
     "generate": _SCALE_OUT,
@@ -158,7 +158,7 @@ _PATHS = {
     "reset_cache": ("/reset_prefix_cache",),
     "derender": (DERENDER,),
     "sleep": ("/sleep", "/wake_up"),
-    "token_route": (_token_route.PATH,),
+    "token_route": (token_route_module.PATH,),
 }
 
 

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from executor.engines._http.features import Features
-from executor.engines._http.wire import GenerateRequest, completions_body, generate_body
-from executor.engines.vllm_plugins import _scheduler, _token_route
+from executor.engines.http.features import Features
+from executor.engines.http.wire import GenerateRequest, completions_body, generate_body
+from executor.engines.vllm_plugins import scheduler, token_route
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class Transport:
     engine_id: str
 
 
-BATCHED: Final = Transport(_token_route.PATH, generate_body, _scheduler.REQUEST_PREFIX + "{}")
+BATCHED: Final = Transport(token_route.PATH, generate_body, scheduler.REQUEST_PREFIX + "{}")
 GENERATE: Final = Transport("/inference/v1/generate", generate_body, "generate-tokens-{}")
 
 

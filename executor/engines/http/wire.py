@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from executor.engines.errors import PromptTooLong, RequestRefused
 from executor.tasks.environments.base import ParsedCall
-from libra.core._continuation import inexact_settings
+from libra.core.continuation import inexact_settings
 
 UNKNOWN_VERSION: Final = -1
 _TOO_LONG = ("maximum model length", "maximum context length", "is longer than the maximum", "max_model_len")

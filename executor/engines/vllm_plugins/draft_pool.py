@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from libra.cost.serving._group_drafts import NGRAM_SIZES, WINDOW_TOKENS
+from libra.cost.serving.group_drafts import NGRAM_SIZES, WINDOW_TOKENS
 
 _RING_BITS: Final = 22
 _INDEX_BITS: Final = 25

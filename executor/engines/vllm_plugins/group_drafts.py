@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from executor.engines.vllm_plugins._draft_pool import DraftPool
+from executor.engines.vllm_plugins.draft_pool import DraftPool
 
 _PROMPT: Final = re.compile(r"\.prompt(\d+)")
 """A pattern that extracts the prompt number from a request id."""
@@ -149,6 +149,6 @@ class GroupDrafts:
             AttributeError,
             RuntimeError,
             ValueError,
-        ) as error:  # `_weight_sync` explains why this must not raise.
+        ) as error:  # `weight_sync` explains why this must not raise.
             return {"error": str(error).partition("\n")[0] or type(error).__name__}
         return {}

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from executor.engines.vllm_plugins._scheduler import LOGPROBS_KEY, REQUEST_PREFIX
+from executor.engines.vllm_plugins.scheduler import LOGPROBS_KEY, REQUEST_PREFIX
 
 PATH: Final = "/libra/v1/generate"
 RANK_HEADER: Final = "x-data-parallel-rank"

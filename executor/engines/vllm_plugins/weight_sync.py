@@ -18,12 +18,12 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from executor.engines.vllm_plugins._adapter import AdapterLoader
-from executor.engines.vllm_plugins._frozen_draft import FrozenDraft
-from executor.engines.vllm_plugins._group_drafts import GroupDrafts
-from executor.engines.vllm_plugins._rank_seeds import RankSeeds
-from executor.sharing.colocation._bucket_loader import BucketLoader
-from executor.trainer._communicators import ABORT_KEY, Abortable, join_unless
+from executor.engines.vllm_plugins.adapter import AdapterLoader
+from executor.engines.vllm_plugins.frozen_draft import FrozenDraft
+from executor.engines.vllm_plugins.group_drafts import GroupDrafts
+from executor.engines.vllm_plugins.rank_seeds import RankSeeds
+from executor.sharing.colocation.bucket_loader import BucketLoader
+from executor.trainer.communicators import ABORT_KEY, Abortable, join_unless
 
 _CONNECT_TIMEOUT: Final = timedelta(seconds=30)
 _POLL_S: Final = 0.1

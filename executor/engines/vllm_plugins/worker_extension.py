@@ -33,10 +33,10 @@ from vllm.model_executor.layers.vocab_parallel_embedding import UnquantizedEmbed
 from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, initialize_layerwise_reload
 from vllm.v1.sample import rejection_sampler
 
-from executor.engines.vllm_plugins._cpu_experts import add_uneven_collectives, follow_expert_maps
-from executor.engines.vllm_plugins._weight_sync import WeightSyncExtension
-from executor.trainer._communicators import GlooCommunicator
+from executor.engines.vllm_plugins.cpu_experts import add_uneven_collectives, follow_expert_maps
+from executor.engines.vllm_plugins.weight_sync import WeightSyncExtension
 from executor.trainer.buckets import buckets
+from executor.trainer.communicators import GlooCommunicator
 
 BACKEND = "libra_gloo"
 
@@ -114,7 +114,7 @@ class GlooTransfer(WeightTransferEngine):
     @staticmethod
     def trainer_send_weights(*_: Any, **__: Any) -> None:
         """Raise an error, because the trainer sends without vLLM. vLLM 0.26 declares this abstract."""
-        raise RuntimeError("libra_gloo only receives; executor.trainer._common.transfer is its sender")
+        raise RuntimeError("libra_gloo only receives; executor.trainer.common.transfer is its sender")
 
     def shutdown(self) -> None:
         """Leave the weight transfer group."""

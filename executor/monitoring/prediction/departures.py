@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from statistics import median_low
 from typing import Final
 
-from executor.runtime._prediction.prices import CLOSE, Tolerance
-from executor.runtime._prediction.stages import GENERATION, SYNC, TRAINER, Stage
+from executor.monitoring.prediction.predicted_times import CLOSE, Tolerance
+from executor.monitoring.prediction.stages import GENERATION, SYNC, TRAINER, Stage
 
 _STEPS: Final = 3
 """The consecutive slow steps before a stage is reported, which rules out a compilation or one long call."""

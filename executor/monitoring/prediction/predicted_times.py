@@ -6,19 +6,19 @@ from functools import cache
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from libra.config._launchers import abilities_of
-from libra.config._workload import opened_workload
-from libra.config.choices import is_chosen
-from libra.config.resolved import Resolved
+from libra.config.launchers import abilities_of
 from libra.core import events as ev
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.serving.step_time import ReplicaCost
-from libra.cost.training._groups import groups_s
-from libra.cost.training._shared_prompts import Group
+from libra.cost.training.groups import groups_s
+from libra.cost.training.shared_prompts import Group
 from libra.cost.training.step_time import TrainCost
-from libra.workloads._shaping.equal_rewards import are_equal
+from libra.job.choices import is_chosen
+from libra.job.resolved import Resolved
+from libra.job.workload import opened_workload
 from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.shaping.equal_rewards import are_equal
 from libra.workloads.table import WorkloadSource
 
 _MAX_TRAJECTORIES: Final = 2000

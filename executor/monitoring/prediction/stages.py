@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from executor.runtime._prediction.prices import Prices, Tolerance, TrainedGroup
+from executor.monitoring.prediction.predicted_times import Prices, Tolerance, TrainedGroup
 from libra.core import events as ev
 from libra.core.actions import AccumulateGradients, DropTrajectory, SubmitTurn, WakeReplica
 from libra.core.step import Step

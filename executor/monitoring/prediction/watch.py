@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from executor.runtime._prediction.departures import Departures
-from executor.runtime._prediction.prices import Prices, TrainedGroup
-from executor.runtime._prediction.stages import GENERATION, KINDS, Stage, StageTimer, TrainStep
+from executor.monitoring.prediction.departures import Departures
+from executor.monitoring.prediction.predicted_times import Prices, TrainedGroup
+from executor.monitoring.prediction.stages import GENERATION, KINDS, Stage, StageTimer, TrainStep
 from executor.tasks.episodes import Episode
-from libra.config.resolved import Resolved
 from libra.core.errors import UserError
 from libra.core.step import Step
+from libra.job.resolved import Resolved
 
 _FIRST_SHOWN: Final = (2, 5)
 _PERIOD_STEPS: Final = 10

@@ -1,4 +1,4 @@
-"""The engine side of colocated weight sync. `_bucket_sender` describes the protocol."""
+"""The engine side of colocated weight sync. `bucket_sender` describes the protocol."""
 
 import json
 import socket
@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from executor.sharing.colocation._device_index import device_index
-from executor.sharing.colocation._in_place import arriving_weights, loading_in_place
 from executor.sharing.colocation.buffers import mapped
+from executor.sharing.colocation.device_index import device_index
+from executor.sharing.colocation.in_place import arriving_weights, loading_in_place
 
 
 class BucketLoader:

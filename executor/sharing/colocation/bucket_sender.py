@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 
 from executor.sharing.colocation.buffers import allocated
-from executor.trainer._byte_stream import PIECES_PER_BUCKET, aligned, pack
-from executor.trainer._common.exchange import all_gather_json
-from executor.trainer._common.transfer import Snapshot
+from executor.trainer.byte_stream import PIECES_PER_BUCKET, aligned, pack
+from executor.trainer.common.exchange import all_gather_json
+from executor.trainer.common.transfer import Snapshot
 
 
 class BucketSender:

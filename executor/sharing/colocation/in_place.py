@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from executor.trainer._byte_stream import PIECES_PER_BUCKET, ByteReader, unpack
+from executor.trainer.byte_stream import PIECES_PER_BUCKET, ByteReader, unpack
 
 _PLAIN_METHODS: Final = ("UnquantizedLinearMethod", "UnquantizedEmbeddingMethod")
 _PLAIN_EXPERT_KERNELS: Final = ("TRITON", "BATCHED_TRITON")

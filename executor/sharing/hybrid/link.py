@@ -20,7 +20,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from executor.trainer._common.transfer import rendezvous_store
+from executor.trainer.common.transfer import rendezvous_store
 
 _DISTRIBUTED: Any = torch.distributed
 _SIZE, _JSON, _TENSOR = range(3)

@@ -9,10 +9,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
-from executor.engines._http.client import ModelInfo, is_up
 from executor.engines.errors import LoadFailed
-from executor.engines.lives import Life
+from executor.engines.http.client import ModelInfo, is_up
 from executor.engines.replica import RealReplica
+from executor.engines.replica_state import Life
 from executor.engines.rollout import VllmEngines
 from libra.core import actions as act
 from libra.core.ids import ActionId, FailureKind, ReplicaId

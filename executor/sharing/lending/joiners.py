@@ -17,8 +17,8 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeAlias
 
+from executor.backend.trainer import BetweenSteps, ResizeFailed
 from executor.engines.replica import together
-from executor.runtime.world.trainer import BetweenSteps, ResizeFailed
 from executor.sharing.lending.workers import Slot, Worker
 from executor.trainer.client import TrainerLost
 from libra.core.errors import UserError

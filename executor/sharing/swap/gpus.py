@@ -1,12 +1,12 @@
 """Tracking of the trainer's GPU indices on each node. The controller only counts GPUs.
 
-A GPU belongs to the trainer, belongs to an engine (`executor.engines.lives`) or is free. On a CPU, all index
+A GPU belongs to the trainer, belongs to an engine (`executor.engines.replica_state`) or is free. On a CPU, all index
 tuples are empty.
 """
 
 from collections.abc import Collection, Iterable
 
-from executor.engines.lives import Lives
+from executor.engines.replica_state import Lives
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 

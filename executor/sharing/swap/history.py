@@ -8,14 +8,14 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-from executor.runtime.store.plan_file import Entry, PlanFile, StoredPlan
+from executor.storage.plan_file import Entry, PlanFile, StoredPlan
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import NO_ACTION
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.planner.transition import STEP_OF_PLAN
-from libra.record._summary.changes import predicted_loss
+from libra.record.summary.changes import predicted_loss
 
 _STEPS = (act.DrainReplica, act.StopReplica, act.StartReplica, act.ResizeTrainer)
 

@@ -8,14 +8,14 @@ import subprocess
 from dataclasses import asdict
 from typing import Final
 
-from executor.startup._checks.memory import Verdict
+from executor.startup.checks.memory import Verdict
 from executor.startup.plan import RunPlan
-from executor.system.launchers._containers import uses_container
 from executor.system.launchers.base import import_path
-from libra.config._deriving.algorithm import SECTION
-from libra.config._executor.algorithms import ESTIMATORS, LOSSES
+from executor.system.launchers.containers import uses_container
+from libra.config.executor.algorithms import ESTIMATORS, LOSSES
 from libra.core.errors import UserError
-from libra.system._usercode.shadowing import module_command
+from libra.job.deriving.algorithm import SECTION
+from libra.usercode.shadowing import module_command
 
 _NEEDS_GPU: Final = re.compile(r"cuda|nvidia|triton", re.IGNORECASE)
 
@@ -32,7 +32,7 @@ def try_plugins(plan: RunPlan) -> list[Verdict]:
     if plan.on_slurm and uses_container(plan.slurm):
         return [Verdict("plug-ins", "skipped", "they run in the job's container")]
     argv = [
-        *module_command(plan.config.trainer_python, "executor.trainer._algorithms.trial"),
+        *module_command(plan.config.trainer_python, "executor.trainer.algorithms.trial"),
         json.dumps(asdict(grpo)),
     ]
     argv.append(str(plan.resolved.experiment.n_samples))

@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.engines.command import EngineCommand, supported_versions
-from executor.engines.vllm_plugins import _dry_start
-from executor.startup._checks.memory import Verdict
+from executor.engines.vllm_plugins import dry_start
+from executor.startup.checks.memory import Verdict
 from executor.startup.launching import vllm_launcher
 from executor.startup.plan import RunPlan
 from executor.system.launchers.local import LocalLauncher
-from libra.config._runnable.vllm import Device
 from libra.core.errors import UserError
-from libra.cost._architectures import architecture_of
+from libra.cost.architectures import architecture_of
 from libra.cost.hardware import GIB, find_gpu
-from libra.system._usercode.shadowing import module_command
-from libra.system.slurm._options import for_containers
+from libra.job.runnable.vllm import Device
+from libra.system.slurm.options import for_containers
+from libra.usercode.shadowing import module_command
 
 _ENGINE: Final = "heterogeneous_rollout.engine"
 _EXTRA_ARGS: Final = "executor.engines.extra_args"
@@ -74,7 +74,7 @@ def ask_vllm(plan: RunPlan) -> list[Verdict]:
         return [
             Verdict("engines", "warning", f"{vllm} could not check their settings on this host ({message})")
         ]
-    if causes == [_dry_start.MODEL]:
+    if causes == [dry_start.MODEL]:
         raise UserError(
             f"{vllm} cannot serve {plan.model_path} ({message}); use another model, or a newer vLLM (Libra "
             f"supports {supported_versions()})",
@@ -139,7 +139,7 @@ def _dry_run(plan: RunPlan, commands: Sequence[EngineCommand]) -> dict[str, Any]
         container = (*container, "env", f"PYTHONPATH={commands[0].env['PYTHONPATH']}")
     try:
         done = subprocess.run(
-            [*container, *module_command(config.python, _dry_start.__name__), json.dumps(question)],
+            [*container, *module_command(config.python, dry_start.__name__), json.dumps(question)],
             env=os.environ | commands[0].env,
             stdin=subprocess.DEVNULL,
             capture_output=True,

@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
-from executor.trainer._models.shape import shard_names, weight_files
-from libra.config._runnable.speculation import check_draft_model
+from executor.trainer.models.shape import shard_names, weight_files
 from libra.core.errors import UserError
-from libra.cost._families import has_mtp_head, text_part
+from libra.cost.families import has_mtp_head, text_part
 from libra.cost.hardware import Model
 from libra.cost.model_config import ModelConfig
-from libra.cost.serving._speculation import KEY, SpeculationConfig
+from libra.cost.serving.speculation import KEY, SpeculationConfig
+from libra.job.runnable.speculation import check_draft_model
 
 
 def check_draft(

@@ -3,13 +3,13 @@
 from pathlib import Path
 from typing import Final
 
-from executor.startup._checks.memory import Verdict
-from executor.startup._pointless import lost_updates
+from executor.startup.checks.memory import Verdict
 from executor.startup.plan import RunPlan
-from libra.config._findings.fast_rollouts import unused_draft
-from libra.config._runnable.fp8 import rounding_warnings
-from libra.config._runnable.vllm import Device
+from executor.startup.pointless import lost_updates
 from libra.cost.model_config import ModelConfig
+from libra.job.findings.fast_rollouts import unused_draft
+from libra.job.runnable.fp8 import rounding_warnings
+from libra.job.runnable.vllm import Device
 
 _LAYERS: Final = "eagle_aux_hidden_state_layer_ids"
 

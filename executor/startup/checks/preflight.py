@@ -21,11 +21,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from executor.engines.errors import EngineError, RequestRefused
 from executor.engines.launch import StaticLauncher
-from executor.runtime.results.dashboards import check_dashboards
-from executor.runtime.store.run_folder import CHECKPOINTS
-from executor.startup._checks.algorithm import check_loss
-from executor.startup._checks.engine_warnings import check_engine_settings
-from executor.startup._checks.memory import (
+from executor.monitoring.dashboards import check_dashboards
+from executor.startup.checks.algorithm import check_loss
+from executor.startup.checks.engine_warnings import check_engine_settings
+from executor.startup.checks.memory import (
     Verdict,
     check_host_memory,
     host_parts_gib,
@@ -33,41 +32,42 @@ from executor.startup._checks.memory import (
     smaller_gpu_fit,
     trainer_fit,
 )
-from executor.startup._checks.prompts import check_prompts
-from executor.startup._checks.site import check_mounts, device_mismatch
-from executor.startup._hub_copy import needs_copy
-from executor.startup._start_adapter import start_tokens
+from executor.startup.checks.prompts import check_prompts
+from executor.startup.checks.site import check_mounts, device_mismatch
+from executor.startup.hub_copy import needs_copy
 from executor.startup.model_source import ModelSource
 from executor.startup.plan import RunPlan
 from executor.startup.planning import swaps_trainer
+from executor.startup.start_adapter import start_tokens
 from executor.startup.tasks import by_source
-from executor.system._awaiting import await_all
-from executor.system.launchers._containers import uses_container
+from executor.storage.run_folder import CHECKPOINTS
+from executor.system.awaiting import await_all
 from executor.system.launchers.agent import Agent
 from executor.system.launchers.base import Launcher, Node, Process, Program, last_words
+from executor.system.launchers.containers import uses_container
 from executor.system.launchers.port_pool import check_host
-from executor.tasks._prompts.chat import ChatTokens, import_tokenizers_only
-from executor.tasks.environments._deadline import OverdueError, await_in_time
-from executor.tasks.environments._lifetime import close_environment as _close_environment
 from executor.tasks.environments.base import Environment, Prepared, describe_error
+from executor.tasks.environments.deadline import OverdueError, await_in_time
+from executor.tasks.environments.lifetime import close_environment as _close_environment
 from executor.tasks.environments.mixed import parts_of
+from executor.tasks.prompts.chat import ChatTokens, import_tokenizers_only
 from executor.tasks.tools.sandbox import NotConfined, Sandbox
-from executor.trainer._models.fast_kernels import SLOW_PATH
+from executor.trainer.models.fast_kernels import SLOW_PATH
 from executor.trainer.processes import NUM_PORTS, rank_environment
-from libra.config._deriving.model import SIMULATED_MODEL, model_mismatch
-from libra.config._findings.idle import layout_warnings
-from libra.config._runnable.caches import check_shared_memory
-from libra.config._runnable.sampling import PROCESSED_LOGPROBS
-from libra.config.choices import KEPT_DEFAULT
 from libra.config.unchecked import origin_at
-from libra.core._error_parts import ANOTHER_OUT, OUT, Key
+from libra.core.error_parts import ANOTHER_OUT, OUT, Key
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
-from libra.system._usercode.shadowing import module_command
+from libra.job.choices import KEPT_DEFAULT
+from libra.job.deriving.model import SIMULATED_MODEL, model_mismatch
+from libra.job.findings.idle import layout_warnings
+from libra.job.runnable.caches import check_shared_memory
+from libra.job.runnable.sampling import PROCESSED_LOGPROBS
+from libra.usercode.shadowing import module_command
 from libra.workloads.mix import about_source
 
 if TYPE_CHECKING:
-    from executor.engines._http.client import EngineHttp
+    from executor.engines.http.client import EngineHttp
 
 HEALTH_TIMEOUT_S: Final = 3.0
 PREFLIGHT_S: Final = 3000.0
@@ -214,7 +214,7 @@ async def close_environment(environment: Environment) -> None:
 
 async def knock(endpoints: Sequence[str], key: str = "") -> None:
     """Health-check each external engine once, and raise UserError for the first that fails."""
-    from executor.engines._http.client import EngineHttp, new_session  # Deferred, as it loads aiohttp.
+    from executor.engines.http.client import EngineHttp, new_session  # Deferred, as it loads aiohttp.
 
     async with new_session(key) as session:
         answers = await asyncio.gather(
@@ -246,8 +246,8 @@ async def check_logprobs_mode(endpoints: Sequence[str], timeout_s: float, key: s
 
     The test request allows only one token, whose processed log-prob must be 0.
     """
-    from executor.engines._http.client import EngineClient, new_session  # Deferred, as it loads aiohttp.
-    from executor.engines._http.wire import GenerateRequest
+    from executor.engines.http.client import EngineClient, new_session  # Deferred, as it loads aiohttp.
+    from executor.engines.http.wire import GenerateRequest
 
     async with new_session(key) as session:
         for endpoint in endpoints:
@@ -490,7 +490,7 @@ async def check_kernels(plan: RunPlan, launcher: Launcher) -> list[Verdict]:
 
 
 async def _probe_gpu(plan: RunPlan, node: Node, log_path: Path) -> str:
-    argv = module_command(plan.config.trainer_python, "executor.trainer._gpu_probe")
+    argv = module_command(plan.config.trainer_python, "executor.trainer.gpu_probe")
     argv += [str(plan.model_path)] * plan.trainer.fsdp
     timeout_s, env = plan.config.engines.startup_timeout_s, rank_environment(0, 0, on_gpus=True)
     probe = await node.start(Program("the GPU probe", argv, log_path, env, (0,)))

@@ -8,16 +8,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from executor.startup._checks.trial import Trial
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks._rewards.groups import Completion
-from executor.tasks._rewards.weighted_rewards import WeightedRewards, rewards_of
-from executor.tasks.environments._lifetime import checked, fault_of
-from executor.tasks.environments._oversized import is_oversized
+from executor.startup.checks.trial import Trial
 from executor.tasks.environments.base import End, Environment, Observation, Task, ToolCall, call_tool
+from executor.tasks.environments.lifetime import checked, fault_of
+from executor.tasks.environments.oversized import is_oversized
+from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.rewards.groups import Completion
+from executor.tasks.rewards.weighted_rewards import WeightedRewards, rewards_of
 from executor.tasks.tools.queueing import WorkLimit
 from executor.tasks.tools.result import EnvironmentFailed
-from libra.config._executor.block import ExecutorConfig
+from libra.config.executor.block import ExecutorConfig
 
 _ANSWER_FORMATS: Final = (
     "{}",

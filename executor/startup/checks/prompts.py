@@ -3,14 +3,14 @@
 import logging
 from typing import Final
 
-from executor.startup._checks.trial import Trial
+from executor.startup.checks.trial import Trial
 from executor.startup.plan import RunPlan
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks.environments._hosting import HostsPrograms
-from executor.tasks.environments._lifetime import fault_of
-from executor.tasks.environments._oversized import is_oversized, most_characters
 from executor.tasks.environments.base import Observation, Task
-from libra.core._error_parts import Key
+from executor.tasks.environments.hosting import HostsPrograms
+from executor.tasks.environments.lifetime import fault_of
+from executor.tasks.environments.oversized import is_oversized, most_characters
+from executor.tasks.prompts.chat import ChatTokens
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 
 _LOG: Final = logging.getLogger(__name__)

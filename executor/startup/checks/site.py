@@ -8,14 +8,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from executor.system.launchers._containers import uses_container
 from executor.system.launchers.base import Node, Program, import_path
-from libra.config._launchers import abilities_of
-from libra.config._runnable.vllm import Device, Installed, vllm_on_paper
-from libra.config.resolved import Resolved
+from executor.system.launchers.containers import uses_container
+from libra.config.launchers import abilities_of
 from libra.core.errors import UserError
-from libra.system.slurm._options import for_containers
+from libra.job.resolved import Resolved
+from libra.job.runnable.vllm import Device, Installed, vllm_on_paper
 from libra.system.slurm.config import SlurmConfig
+from libra.system.slurm.options import for_containers
 
 _CONTAINER_START_TIMEOUT_S: Final = 1800.0
 """The container start timeout, which allows for downloading and unpacking the image."""

@@ -4,18 +4,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from libra.config._reading.origin import Origin
-from libra.config._reading.tree import Document
-from libra.config._runnable.speculation import drafts_fully
-from libra.config._runnable.vllm import Device, Installed
-from libra.config.choices import EVERY_KIND
-from libra.config.resolved import Resolved
+from libra.config.reading.origin import Origin
+from libra.config.reading.tree import Document
 from libra.config.schema import EngineConfig, ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
 from libra.cost.hardware import Model
-from libra.cost.serving._speculation import KEY, schedule_of, step_ratio
+from libra.cost.serving.speculation import KEY, schedule_of, step_ratio
 from libra.cost.serving.step_time import ReplicaCost
+from libra.job.choices import EVERY_KIND
+from libra.job.resolved import Resolved
+from libra.job.runnable.speculation import drafts_fully
+from libra.job.runnable.vllm import Device, Installed
 
 _LENGTHS: Final = f"{KEY}.num_speculative_tokens_per_batch_size"
 _ONE_LENGTH: Final = Origin("the fastest single length, since vLLM before 0.32 takes no more")

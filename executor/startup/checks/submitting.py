@@ -5,16 +5,16 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from executor.startup._checks.memory import Verdict
-from executor.startup._checks.mounts import mount_of, own_scratch
-from executor.startup._checks.preflight import look_at_environment
+from executor.startup.checks.memory import Verdict
+from executor.startup.checks.mounts import mount_of, own_scratch
+from executor.startup.checks.preflight import look_at_environment
 from executor.startup.plan import RunPlan
-from executor.system.launchers._containers import uses_container
-from executor.tasks.tools._view import BadFolder
+from executor.system.launchers.containers import uses_container
 from executor.tasks.tools.sandbox import NotConfined
-from libra.core._error_parts import OUT, Part, Subject
+from executor.tasks.tools.view import BadFolder
+from libra.core.error_parts import OUT, Part, Subject
 from libra.core.errors import UserError
-from libra.system.slurm._clusters import clusters_asked
+from libra.system.slurm.clusters import clusters_asked
 from libra.system.slurm.commands import ask, on_cluster
 
 

@@ -7,16 +7,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from typing import Any
 
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks.environments._hosting import HostsPrograms
-from executor.tasks.environments._lifetime import (
+from executor.tasks.environments.base import Environment, Observation
+from executor.tasks.environments.hosting import HostsPrograms
+from executor.tasks.environments.lifetime import (
     IS_TRIAL,
     OpenEpisodes,
     checked,
     close_environment,
     reset_in_time,
 )
-from executor.tasks.environments.base import Environment, Observation
+from executor.tasks.prompts.chat import ChatTokens
 from libra.core.streams import stream
 
 

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from executor.system.launchers._network import address_towards, is_loopback
+from executor.system.launchers.network import address_towards, is_loopback
 from libra.core.errors import UserError
 from libra.system.slurm.commands import ask
 from libra.system.slurm.jobs import Job, find_job

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.system.clock import unless_silent
-from executor.system.launchers._containers import StepCommand, step_command
 from executor.system.launchers.agent import NOTICE
 from executor.system.launchers.allocation import AllocatedNode, Allocation
 from executor.system.launchers.base import NodeLost, Program, import_path
+from executor.system.launchers.containers import StepCommand, step_command
 from executor.system.launchers.local import ManagedProcess
 from executor.system.launchers.steps import (
     SlurmStep,
@@ -29,7 +29,7 @@ from executor.system.launchers.steps import (
     srun_command,
     step_environment,
 )
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
 from libra.system.slurm.config import SlurmConfig

@@ -8,5 +8,5 @@
     conversation   Converts calls to episode turns, using `history` and `replies`.
     recorder       Implements `libra record`, using `proxy` and `trace`.
 
-`executor.runtime.world._agents` only converts a conversation to controller events.
+`executor.backend.agents` only converts a conversation to controller events.
 """

@@ -6,25 +6,25 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
-from executor.tasks._agents.environment import Agent
-from executor.tasks._agents.history import History, Node, tool_outcome
-from executor.tasks._agents.protocols import protocol
-from executor.tasks._agents.protocols.protocol import ApiError, ChatMessage, ChatRequest, ContextFull
-from executor.tasks._agents.protocols.replies import first_stop, fits_its_tool, reply_of
-from executor.tasks._agents.protocols.system_messages import with_system_joined
-from executor.tasks._agents.session import Call, Session
-from executor.tasks._prompts.actions import ActionReader, action_end
-from executor.tasks._prompts.chat import NO_CHAT, ChatTokens
-from executor.tasks._prompts.tool_calls import INVALID
-from executor.tasks._prompts.written_calls import has_malformed_call
-from executor.tasks.environments._endings import cutting_limit
-from executor.tasks.environments._failures import at_limit, is_quoted
-from executor.tasks.environments._faults import REFUSED
-from executor.tasks.environments._oversized import least_tokens
+from executor.tasks.agents.environment import Agent
+from executor.tasks.agents.history import History, Node, tool_outcome
+from executor.tasks.agents.protocols import protocol
+from executor.tasks.agents.protocols.protocol import ApiError, ChatMessage, ChatRequest, ContextFull
+from executor.tasks.agents.protocols.replies import first_stop, fits_its_tool, reply_of
+from executor.tasks.agents.protocols.system_messages import with_system_joined
+from executor.tasks.agents.session import Call, Session
 from executor.tasks.environments.base import Observation
+from executor.tasks.environments.endings import cutting_limit
+from executor.tasks.environments.failures import at_limit, is_quoted
+from executor.tasks.environments.faults import REFUSED
+from executor.tasks.environments.oversized import least_tokens
 from executor.tasks.episodes import Episode, TokenSequence, Turn
 from executor.tasks.outcomes import Failure
-from libra.config._executor.overlong import is_side_call
+from executor.tasks.prompts.actions import ActionReader, action_end
+from executor.tasks.prompts.chat import NO_CHAT, ChatTokens
+from executor.tasks.prompts.tool_calls import INVALID
+from executor.tasks.prompts.written_calls import has_malformed_call
+from libra.config.executor.overlong import is_side_call
 from libra.core.errors import UserError
 
 _MAX_NAME_CHARACTERS: Final = 64

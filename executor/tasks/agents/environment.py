@@ -10,18 +10,18 @@ from typing import Any, Final
 import numpy as np
 
 from executor.system.launchers.base import Launcher
-from executor.tasks._agents.protocols.protocol import SAMPLING, ApiError, ChatRequest
-from executor.tasks._agents.protocols.system_messages import with_system_joined
-from executor.tasks._agents.runner import AgentRunner
-from executor.tasks._agents.session import Session, StartedAgent
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks._rewards.weighted_rewards import WeightedRewards
+from executor.tasks.agents.protocols.protocol import SAMPLING, ApiError, ChatRequest
+from executor.tasks.agents.protocols.system_messages import with_system_joined
+from executor.tasks.agents.runner import AgentRunner
+from executor.tasks.agents.session import Session, StartedAgent
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import Row
 from executor.tasks.environments.base import Observation, Task, TurnRules
+from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.rewards.weighted_rewards import WeightedRewards
 from libra.config.tasks.agent import AgentConfig
 from libra.core.errors import UserError
-from libra.system._usercode.loading import is_file
+from libra.usercode.loading import is_file
 
 _MAX_NOTES: Final = 32
 _REWARD_CONCURRENCY: Final = 8

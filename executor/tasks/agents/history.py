@@ -7,7 +7,7 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from executor.tasks._agents.protocols.protocol import ChatMessage, decoded, split_thought
+from executor.tasks.agents.protocols.protocol import ChatMessage, decoded, split_thought
 from libra.workloads.formats import messages as logs
 
 

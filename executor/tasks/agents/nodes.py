@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from executor.system.launchers._reverse_connection import abort_when_lost, call_from
 from executor.system.launchers.base import Launcher, Node, Process, Program, last_words
-from executor.tasks._agents import worker
+from executor.system.launchers.reverse_connection import abort_when_lost, call_from
+from executor.tasks.agents import worker
 from executor.tasks.tools.result import EnvironmentFailed
 
 

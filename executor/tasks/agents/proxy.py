@@ -8,10 +8,10 @@ from typing import Any, Final
 import aiohttp
 from aiohttp import web
 
-from executor.tasks._agents.endpoint import CHAT_PATH, refuse_unknown_path
-from executor.tasks._agents.protocols import protocol
-from executor.tasks._agents.protocols.protocol import ApiError
-from executor.tasks._agents.trace import Exchange
+from executor.tasks.agents.endpoint import CHAT_PATH, refuse_unknown_path
+from executor.tasks.agents.protocols import protocol
+from executor.tasks.agents.protocols.protocol import ApiError
+from executor.tasks.agents.trace import Exchange
 
 _UNFORWARDED_HEADERS: Final = frozenset(
     (

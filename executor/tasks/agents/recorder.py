@@ -16,10 +16,10 @@ from typing import Any, Final
 import aiohttp
 from aiohttp import web
 
-from executor.tasks._agents.endpoint import Endpoint
-from executor.tasks._agents.proxy import Proxy
-from executor.tasks._agents.runner import AgentRunner
-from executor.tasks._agents.trace import Trace, Trajectory
+from executor.tasks.agents.endpoint import Endpoint
+from executor.tasks.agents.proxy import Proxy
+from executor.tasks.agents.runner import AgentRunner
+from executor.tasks.agents.trace import Trace, Trajectory
 from executor.tasks.datasets.loading import load
 from executor.tasks.tools.result import EnvironmentFailed
 from libra.config.tasks.agent import MAX_BODY_BYTES, AgentConfig

@@ -15,16 +15,16 @@ from typing import IO, Any, Final
 from urllib.parse import urlsplit
 
 from executor.system.access import SECRET_VARIABLE
-from executor.system.launchers._reverse_connection import address_seen_from
 from executor.system.launchers.base import Launcher, Node, NodeLost
 from executor.system.launchers.local import ManagedProcess
-from executor.tasks._agents import nodes, worker
-from executor.tasks._agents.endpoint import Endpoint, Handler
-from executor.tasks.environments._faults import STALLED
+from executor.system.launchers.reverse_connection import address_seen_from
+from executor.tasks.agents import nodes, worker
+from executor.tasks.agents.endpoint import Endpoint, Handler
+from executor.tasks.environments.faults import STALLED
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import CallFailed
 from libra.config.tasks.agent import AgentConfig
-from libra.system._usercode.loading import is_file
+from libra.usercode.loading import is_file
 
 _IMPORT_S: Final = 600.0
 _ENDED: Final = "the process that starts the agents has ended, or its node was lost"

@@ -9,15 +9,15 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from executor.tasks._agents.endpoint import APIS, COUNTS, Handler, json_response, local_models, path_of
-from executor.tasks._agents.protocols import protocol
-from executor.tasks._agents.protocols.apis import Api, Json
-from executor.tasks._agents.protocols.protocol import ApiError, ChatRequest
-from executor.tasks._agents.runner import AgentRunner
-from executor.tasks.environments._faults import STALLED, UNKNOWN
+from executor.tasks.agents.endpoint import APIS, COUNTS, Handler, json_response, local_models, path_of
+from executor.tasks.agents.protocols import protocol
+from executor.tasks.agents.protocols.apis import Api, Json
+from executor.tasks.agents.protocols.protocol import ApiError, ChatRequest
+from executor.tasks.agents.runner import AgentRunner
 from executor.tasks.environments.base import Observation
+from executor.tasks.environments.faults import STALLED, UNKNOWN
 from libra.config.tasks.agent import AgentConfig
-from libra.core._endings import Ending
+from libra.core.endings import Ending
 
 _KEEP_ALIVE_S: Final = 5.0
 _RETRY_HEADER: Final = "X-Stainless-Retry-Count"

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any, Final
 
-from executor.tasks._agents.history import History, Node, tool_outcome
-from executor.tasks._agents.protocols.protocol import ChatMessage, ChatRequest
+from executor.tasks.agents.history import History, Node, tool_outcome
+from executor.tasks.agents.protocols.protocol import ChatMessage, ChatRequest
 from libra.system.tables.writing import csv_bytes
 from libra.workloads.formats.tokens import CHARS_PER_TOKEN
 

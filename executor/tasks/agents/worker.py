@@ -66,10 +66,8 @@ def _describe_error(error: BaseException) -> str:
 
 def _load(source: str, attribute: str) -> Callable[..., Any] | str:
     """Import and return the agent function, or return an error message."""
-    runpy.run_path(str(Path(__file__).parents[3] / "libra/system/_usercode/submitted.py"))[
-        "redirect_imports"
-    ]()
-    loader = runpy.run_path(str(Path(__file__).parents[3] / "libra/system/_usercode/loading.py"))
+    runpy.run_path(str(Path(__file__).parents[3] / "libra/usercode/submitted.py"))["redirect_imports"]()
+    loader = runpy.run_path(str(Path(__file__).parents[3] / "libra/usercode/loading.py"))
     try:
         module = loader["load_module"](source, shadows=True)
     except BaseException as error:
@@ -104,7 +102,7 @@ class _Server:
         self._descendants = runpy.run_path(str(Path(__file__).parents[2] / "system/launchers/guard.py"))[
             "descendants"
         ]
-        self._faults = runpy.run_path(str(Path(__file__).parents[1] / "environments/_faults.py"))
+        self._faults = runpy.run_path(str(Path(__file__).parents[1] / "environments/faults.py"))
         self._function: Any = None
         self._settings: dict[str, Any] = {}
 

@@ -8,16 +8,16 @@ from typing import Any, Final
 
 import numpy as np
 
-from executor.tasks._prompts.actions import ANSWER, ActionReader, action_end
-from executor.tasks._prompts.tool_calls import HALF_CALL, failed_call
-from executor.tasks._prompts.written_calls import TAGGED, without_thoughts
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.prompts.actions import ANSWER, ActionReader, action_end
+from executor.tasks.prompts.tool_calls import HALF_CALL, failed_call
+from executor.tasks.prompts.written_calls import TAGGED, without_thoughts
 from executor.tasks.tools.calculator import CalculatorError, evaluate
 from executor.tasks.tools.python_tool import calculate
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
 from libra.config.tasks.generated import ArithmeticConfig
-from libra.core._endings import Ending
+from libra.core.endings import Ending
 from libra.core.ids import ToolStatus
 from libra.core.streams import stream
 

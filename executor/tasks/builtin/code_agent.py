@@ -8,8 +8,24 @@ from typing import Final
 
 import numpy as np
 
-from executor.tasks._prompts.actions import ActionReader, action_end
-from executor.tasks._prompts.tool_calls import (
+from executor.tasks.datasets.loading import load
+from executor.tasks.datasets.rows import Row
+from executor.tasks.environments.base import (
+    End,
+    Observation,
+    ParsedCall,
+    StepOutcome,
+    Task,
+    TurnRules,
+)
+from executor.tasks.environments.dialogue import described_tools, opening_messages
+from executor.tasks.environments.endings import graded
+from executor.tasks.environments.task_data import read_prompt
+from executor.tasks.programs.judge import judge, long_integers
+from executor.tasks.programs.made import made_tasks
+from executor.tasks.programs.tasks import ProgramTask, read_task
+from executor.tasks.prompts.actions import ActionReader, action_end
+from executor.tasks.prompts.tool_calls import (
     HALF_CALL,
     BadCall,
     Call,
@@ -22,29 +38,13 @@ from executor.tasks._prompts.tool_calls import (
     tool_messages,
     unfinished_thought,
 )
-from executor.tasks._prompts.written_calls import is_closed, without_thoughts
-from executor.tasks.datasets.loading import load
-from executor.tasks.datasets.rows import Row
-from executor.tasks.environments._endings import graded
-from executor.tasks.environments.base import (
-    End,
-    Observation,
-    ParsedCall,
-    StepOutcome,
-    Task,
-    TurnRules,
-)
-from executor.tasks.environments.dialogue import described_tools, opening_messages
-from executor.tasks.environments.task_data import read_prompt
-from executor.tasks.programs.judge import judge, long_integers
-from executor.tasks.programs.made import made_tasks
-from executor.tasks.programs.tasks import ProgramTask, read_task
+from executor.tasks.prompts.written_calls import is_closed, without_thoughts
 from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
 from libra.config.tasks.coding import CodeAgentConfig
 from libra.config.tasks.parts import ColumnsConfig
-from libra.core._endings import Ending
+from libra.core.endings import Ending
 from libra.core.ids import ToolStatus
 
 TOOLS: Final = (

@@ -13,25 +13,25 @@ from typing import Final
 
 import numpy as np
 
-from executor.tasks._prompts.tool_calls import Call, Parameter, Tool
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.rows import LeftOut, Row
-from executor.tasks.environments._references import accepted_answers
 from executor.tasks.environments.answers import has_whole_math_answer, math_score
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
+from executor.tasks.environments.references import accepted_answers
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
     load_tasks,
     read_prompt,
     required_answer_column,
 )
+from executor.tasks.prompts.tool_calls import Call, Parameter, Tool
 from executor.tasks.tools.math_grader import MathGrader
 from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
 from libra.config.tasks.questions import DapoMathConfig
-from libra.core._endings import Ending
+from libra.core.endings import Ending
 from libra.core.ids import ToolStatus
 
 PYTHON: Final = Tool("python", "Run a program.", {"code": Parameter("the program")})

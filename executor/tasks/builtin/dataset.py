@@ -7,23 +7,23 @@ from typing import Final
 
 import numpy as np
 
-from executor.tasks._rewards.groups import GroupEnd
-from executor.tasks._rewards.weighted_rewards import WeightedRewards
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import BadRow, Row
-from executor.tasks.environments._stored_tasks import StoredTasks
 from executor.tasks.environments.base import End, Observation, Task, TurnRules
 from executor.tasks.environments.dialogue import opening_messages
+from executor.tasks.environments.stored_tasks import StoredTasks
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
     answer_column,
     read_prompt,
     required_answer_column,
 )
+from executor.tasks.rewards.groups import GroupEnd
+from executor.tasks.rewards.weighted_rewards import WeightedRewards
 from executor.tasks.tools.result import ToolResult
 from libra.config.tasks.parts import Part
 from libra.config.tasks.questions import DatasetConfig
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 
 _PROMPTS: Final = ("prompt", "messages", "question", "problem")

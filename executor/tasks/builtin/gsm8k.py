@@ -13,10 +13,10 @@ import numpy as np
 
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.rows import BadRow, Row
-from executor.tasks.environments._references import accepted_answers
 from executor.tasks.environments.answers import has_whole_math_answer, math_score
 from executor.tasks.environments.base import Task, TurnRules
 from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
+from executor.tasks.environments.references import accepted_answers
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
     load_tasks,

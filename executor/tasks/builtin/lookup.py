@@ -15,9 +15,9 @@ from typing import Final
 
 import numpy as np
 
-from executor.tasks._prompts.written_calls import without_thoughts
 from executor.tasks.environments.base import Task, TurnRules
 from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
+from executor.tasks.prompts.written_calls import without_thoughts
 from libra.config.tasks.generated import COLORS, LookupConfig
 from libra.config.tasks.parts import DialogueConfig
 from libra.core.streams import stream

@@ -7,15 +7,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
-from executor.tasks.environments._endings import graded
-from executor.tasks.repos._nodes.link import ServerEnded
-from executor.tasks.repos._startup_check import have_started, last_words, wait_for_the_repair
+from executor.tasks.environments.endings import graded
+from executor.tasks.repos.nodes.link import ServerEnded
 from executor.tasks.repos.outcomes import credit, read_outcomes
-from executor.tasks.repos.places import Place
+from executor.tasks.repos.startup_check import have_started, last_words, wait_for_the_repair
 from executor.tasks.repos.tasks import RepairTask
+from executor.tasks.repos.workspaces import Place
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
-from libra.core._endings import Ending
+from libra.core.endings import Ending
 from libra.core.ids import ToolStatus
 
 _Step: TypeAlias = Callable[[Place], Awaitable[ToolResult]]

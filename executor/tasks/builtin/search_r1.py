@@ -12,7 +12,6 @@ from typing import Final
 
 import numpy as np
 
-from executor.tasks._prompts.tool_calls import Call, Parameter, Tool
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.corpus import open_corpus, page_of
 from executor.tasks.datasets.rows import Row
@@ -25,6 +24,7 @@ from executor.tasks.environments.task_data import (
     read_prompt,
     required_answer_column,
 )
+from executor.tasks.prompts.tool_calls import Call, Parameter, Tool
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.search.base import SearchBackend, search_tool
 from executor.tasks.tools.search.fts5 import Fts5Search, build_index

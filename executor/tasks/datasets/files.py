@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from executor.tasks.datasets.rows import BadRow, Row
-from executor.tasks.tools._private import DATA, hide
+from executor.tasks.tools.private import DATA, hide
 from libra.core.errors import MissingFile, UserError
 from libra.system.tables import streams
 

@@ -15,8 +15,8 @@ from executor.tasks.datasets.copies import refuse_copies
 from executor.tasks.datasets.files import data_files, read_rows
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
 from executor.tasks.datasets.splits import task_files
-from executor.tasks.tools._private import DATA, hide
-from libra.core._error_parts import Key
+from executor.tasks.tools.private import DATA, hide
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.names import folded
 

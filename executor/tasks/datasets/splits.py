@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.tasks.datasets.files import data_files, tables_among
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 
 _HELD_OUT: Final = (

@@ -17,7 +17,7 @@ import types
 from collections.abc import Callable, Generator
 from typing import Any, Final
 
-from executor.system import _progress
+from executor.system import progress
 from executor.tasks.tools.queueing import WorkLimit
 from executor.tasks.tools.result import CallFailed
 
@@ -54,7 +54,7 @@ def _with_alarm[T](what: str, limit_s: float, function: Callable[..., T], *argum
     """
     if limit_s > _MAX_ALARM_S or threading.current_thread() is not threading.main_thread():
         return function(*arguments)
-    stage = _progress.Stage("environment", f"blocked by {what}")
+    stage = progress.Stage("environment", f"blocked by {what}")
     began_s, handler = time.monotonic(), signal.signal(signal.SIGALRM, _interrupt)
     delay_s, interval_s = signal.setitimer(signal.ITIMER_REAL, limit_s, _ALARM_INTERVAL_S)
     try:

@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from executor.tasks._prompts.actions import ANSWER, ActionReader, action_end
-from executor.tasks._prompts.tool_calls import Call, Tool, closing_tags, tool_call, tool_messages
 from executor.tasks.environments.base import (
     End,
     Message,
@@ -19,9 +17,11 @@ from executor.tasks.environments.base import (
     ToolCall,
     TurnRules,
 )
+from executor.tasks.prompts.actions import ANSWER, ActionReader, action_end
+from executor.tasks.prompts.tool_calls import Call, Tool, closing_tags, tool_call, tool_messages
 from executor.tasks.tools.result import ToolResult
 from libra.config.tasks.parts import DialogueConfig
-from libra.core._endings import Ending
+from libra.core.endings import Ending
 from libra.system.tables.names import value_at
 
 

@@ -6,18 +6,18 @@ from dataclasses import replace
 from typing import Final
 
 from executor.system.launchers.base import NodeLost
-from executor.tasks.environments._faults import (
+from executor.tasks.environments.faults import (
     DECLARED,
     FRAMEWORK_LIMITS,
     REFUSED,
     UNKNOWN,
     fault_kind_of,
 )
-from executor.tasks.environments._lifetime import fault_of
+from executor.tasks.environments.lifetime import fault_of
 from executor.tasks.outcomes import Cause, Failure
-from libra.core._endings import Ending
+from libra.core.endings import Ending
 from libra.core.errors import UserError
-from libra.system._secrets.removing import without_secrets
+from libra.system.secrets.removing import without_secrets
 
 _MAX_TRACEBACK_CHARACTERS: Final = 4000
 UNREPEATABLE: Final = Failure(

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from executor.system.launchers.base import Launcher
-from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.prompts.chat import ChatTokens
 
 
 @runtime_checkable

@@ -6,8 +6,8 @@ Tokenizing such a prompt would take over 100 bytes of memory per character.
 from collections.abc import Sequence
 from typing import Final
 
-from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments.base import Observation
+from executor.tasks.prompts.chat import ChatTokens
 
 _MIN_CHARACTER_LIMIT: Final = 1_000_000
 _CHUNK_CHARACTERS: Final = 32_768

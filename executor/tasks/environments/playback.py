@@ -11,17 +11,17 @@ from typing import Final
 
 import numpy as np
 
-from executor.tasks.environments._playback_slots import PlayedSlots
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.environments.playback_slots import PlayedSlots
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import ToolResult
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply, ToolStatus
 from libra.core.streams import stream
-from libra.workloads._job_load import EpisodeSlots
-from libra.workloads._shaping.requeued import sample_again
-from libra.workloads._shaping.sequences import ROUNDING_TOKENS
+from libra.workloads.job_load import EpisodeSlots
+from libra.workloads.shaping.requeued import sample_again
+from libra.workloads.shaping.sequences import ROUNDING_TOKENS
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, WorkloadSource
 
 _KEY: Final = "executor.playback"

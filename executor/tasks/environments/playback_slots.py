@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from executor.tasks.tools.queueing import Slots, waiting_for_slot
-from libra.workloads._job_load import EpisodeSlots
+from libra.workloads.job_load import EpisodeSlots
 
 
 @dataclass(slots=True)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from executor.tasks._prompts.chat import ChatTokens, declared_end_tokens
+from executor.tasks.prompts.chat import ChatTokens, declared_end_tokens
 from libra.system import atomic
 
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json")

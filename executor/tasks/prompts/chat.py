@@ -25,12 +25,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.system.importing import lasting_imports, without_torch
-from executor.tasks._prompts.dialects import Dialect, dialect_of
-from executor.tasks._prompts.tags import masked
-from executor.tasks._prompts.tool_calls import INVALID
-from executor.tasks._prompts.written_calls import without_thoughts
 from executor.tasks.environments.base import Message, Observation
-from libra.core._error_parts import Key
+from executor.tasks.prompts.dialects import Dialect, dialect_of
+from executor.tasks.prompts.tags import masked
+from executor.tasks.prompts.tool_calls import INVALID
+from executor.tasks.prompts.written_calls import without_thoughts
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 
 NO_CHAT: Final = "set chat: false"

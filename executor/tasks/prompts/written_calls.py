@@ -17,9 +17,9 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from executor.tasks._prompts.arguments import typed_argument
-from executor.tasks._prompts.tags import masked
 from executor.tasks.environments.base import ParsedCall
+from executor.tasks.prompts.arguments import typed_argument
+from executor.tasks.prompts.tags import masked
 
 THOUGHT = re.compile(r"<think>.*?(?:</think>|\Z)", re.DOTALL)
 TAGGED = re.compile(r"<tool_call>(.*?)(?:</tool_call>|\Z)", re.DOTALL)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from executor.tasks.tools._private import REPOSITORY, private_paths
+from executor.tasks.tools.private import REPOSITORY, private_paths
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from executor.tasks.repos.outcomes import read_outcomes
-from executor.tasks.repos.places import STARTED
+from executor.tasks.repos.workspaces import STARTED
 
 _MISSING_NAME: Final = re.compile(
     r"(?:cannot import name |module '[\w.]+' has no attribute |No module named '\w+\.)(?!.*-packages)"

@@ -12,10 +12,10 @@ from typing import Final
 
 from executor.tasks.datasets.loading import Loaded, load
 from executor.tasks.datasets.rows import BadRow, Row
-from executor.tasks.repos._history import history_folders
 from executor.tasks.repos.files import Files
+from executor.tasks.repos.history import history_folders
 from executor.tasks.repos.outcomes import read_expected
-from executor.tasks.tools._private import REPOSITORY, hide
+from executor.tasks.tools.private import REPOSITORY, hide
 
 _ISSUE = re.compile(r"\[ISSUE\](.*?)\[/ISSUE\]", re.DOTALL)
 IMAGE_TESTS: Final = "python -m pytest -q"

@@ -5,7 +5,7 @@ import weakref
 
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
 from executor.tasks.repos.files import Files
-from executor.tasks.repos.places import LocalPlace, Place
+from executor.tasks.repos.workspaces import LocalPlace, Place
 from executor.tasks.tools.sandbox import Sandbox
 from executor.tasks.tools.workspace import Workspaces
 from libra.config.tasks.containers import ContainerCommands

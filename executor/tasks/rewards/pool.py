@@ -22,13 +22,13 @@ from collections import deque
 from pathlib import Path
 from typing import Any, Final, Self, TypeAlias
 
-from executor.tasks._rewards import worker as _reward_worker
-from executor.tasks._rewards.worker import HEADER_BYTES, framed
-from executor.tasks.environments._faults import UNKNOWN
+from executor.tasks.environments.faults import UNKNOWN
+from executor.tasks.rewards import worker as _reward_worker
+from executor.tasks.rewards.worker import HEADER_BYTES, framed
 from executor.tasks.tools.queueing import waiting_for_slot
 from executor.tasks.tools.result import EnvironmentFailed
-from libra.system._usercode.loading import is_file, module_name
-from libra.system._usercode.submitted import as_submitted
+from libra.usercode.loading import is_file, module_name
+from libra.usercode.submitted import as_submitted
 
 _IMPORT_TIMEOUT_S: Final = 900.0
 """The import timeout, which is long because the user's file may load a reward model."""
@@ -46,7 +46,7 @@ class FailedCall(str):
     Attributes:
         raised: The exception's class name, if any.
         has_place: Whether the message includes a source location.
-        kind: The failure's category, from `executor.tasks.environments._faults`.
+        kind: The failure's category, from `executor.tasks.environments.faults`.
     """
 
     raised: str

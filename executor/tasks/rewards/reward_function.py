@@ -22,10 +22,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from executor.tasks._prompts.written_calls import without_open_thought, without_thoughts
-from executor.tasks._rewards.groups import Completion, Schedule, trial_group
-from executor.tasks._rewards.pool import FailedCall, RewardPool
-from executor.tasks._rewards.worker import (
+from executor.tasks.environments.base import Task, describe_error
+from executor.tasks.environments.deadline import OverdueError, await_in_time
+from executor.tasks.environments.faults import STALLED, kind_of
+from executor.tasks.prompts.written_calls import without_open_thought, without_thoughts
+from executor.tasks.rewards.groups import Completion, Schedule, trial_group
+from executor.tasks.rewards.pool import FailedCall, RewardPool
+from executor.tasks.rewards.worker import (
     GIVEN_AS_TRLS,
     GROUP,
     GroupCall,
@@ -35,15 +38,12 @@ from executor.tasks._rewards.worker import (
     scores_in,
     signature_of,
 )
-from executor.tasks.environments._deadline import OverdueError, await_in_time
-from executor.tasks.environments._faults import STALLED, kind_of
-from executor.tasks.environments.base import Task, describe_error
 from executor.tasks.tools.queueing import Slots
 from executor.tasks.tools.result import CallFailed, EnvironmentFailed
-from libra.core._error_parts import Function
+from libra.core.error_parts import Function
 from libra.core.errors import Text, UserError
-from libra.system._usercode.loading import is_file
-from libra.system._usercode.snapshot import identity
+from libra.usercode.loading import is_file
+from libra.usercode.snapshot import identity
 
 _ARGUMENTS: Final[dict[str, Callable[[Task, str], Any]]] = {
     "response": lambda task, text: without_thoughts(text),

@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 from statistics import fmean
 from typing import Any, Final, Self
 
-from executor.tasks._rewards.groups import Completion, Reward, Schedule, Scores, trial_group
-from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
 from executor.tasks.environments.base import Task
+from executor.tasks.rewards.groups import Completion, Reward, Schedule, Scores, trial_group
+from executor.tasks.rewards.reward_function import RewardFailed, RewardFunction
 from libra.config.tasks.parts import Part
-from libra.core._error_parts import Function
+from libra.core.error_parts import Function
 from libra.core.errors import UserError
 
 _LOG: Final = logging.getLogger(__name__)

@@ -194,10 +194,10 @@ def _exit_with_driver(pipe: int) -> None:
 
 
 def _serve(connection: socket.socket) -> None:
-    from libra.system._usercode.reads import watching_reads
-    from libra.system._usercode.snapshot import identity
+    from libra.usercode.reads import watching_reads
+    from libra.usercode.snapshot import identity
 
-    kind_of = runpy.run_path(os.path.normpath(f"{__file__}/../../environments/_faults.py"))["kind_of"]
+    kind_of = runpy.run_path(os.path.normpath(f"{__file__}/../../environments/faults.py"))["kind_of"]
     incoming = connection.makefile("rb")
 
     def receive() -> bytes:

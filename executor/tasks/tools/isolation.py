@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from executor.tasks.tools import confine
-from executor.tasks.tools._view import View
 from executor.tasks.tools.process import OutputLimits, run_program
+from executor.tasks.tools.view import View
 
 _TRIAL_TIMEOUT_S = 60.0
 """The trial run's timeout. It is long, because a timeout on a busy machine would have the job refused."""

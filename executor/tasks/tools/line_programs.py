@@ -7,9 +7,9 @@ import signal
 from collections.abc import Sequence
 from typing import Final
 
-from executor.tasks.tools._threads import ONE_THREAD
 from executor.tasks.tools.process import wait_killed
 from executor.tasks.tools.queueing import Slots
+from executor.tasks.tools.threads import ONE_THREAD
 from libra.core.errors import UserError
 
 READY: Final = b"ready\n"

@@ -15,7 +15,7 @@ class CallFailed(EnvironmentFailed):
     """Libra's report of a failed call of an environment, a reward function or an agent, whatever its cause.
 
     Attributes:
-        fault_kind: Its category, from `executor.tasks.environments._faults`.
+        fault_kind: Its category, from `executor.tasks.environments.faults`.
         traceback: That of the original exception, which may come from another process.
     """
 

@@ -9,16 +9,16 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from executor.tasks.tools._slots import slots_of
-from executor.tasks.tools._threads import ONE_THREAD
-from executor.tasks.tools._view import check_folders
 from executor.tasks.tools.isolation import FoundOnce, Isolation
 from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.queueing import Slots
 from executor.tasks.tools.result import ToolResult
+from executor.tasks.tools.slots import slots_of
+from executor.tasks.tools.threads import ONE_THREAD
+from executor.tasks.tools.view import check_folders
 from executor.tasks.tools.workspace import remove_tree
 from libra.config.tasks.parts import SandboxConfig
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 
 _ORPHAN_GRACE_S = 2

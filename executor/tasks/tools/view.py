@@ -1,6 +1,6 @@
 """The file system that a sandboxed program sees: an empty root, with the folders that it needs bound in.
 
-Everything keeps its path on the host. Private paths (`_private`) inside those folders are covered.
+Everything keeps its path on the host. Private paths (`private`) inside those folders are covered.
 """
 
 import glob
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.tasks.tools import confine
-from executor.tasks.tools._private import is_within, private_in
+from executor.tasks.tools.private import is_within, private_in
 from libra.core.errors import UserError
 
 _SYSTEM: Final = "/usr /bin /sbin /lib /lib32 /lib64 /sys/devices/system/cpu"

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from executor.tasks.tools._reaper import Reaper, removal
+from executor.tasks.tools.reaper import Reaper, removal
 from libra.system.locks import in_use, is_in_use
 
 _PREFIX: Final = "libra-episodes-"

@@ -8,9 +8,9 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from executor.trainer._algorithms.plugin import Plugin
-from libra.config._deriving.algorithm import traits_of
-from libra.config._executor.algorithms import ESTIMATORS, Traits
+from executor.trainer.algorithms.plugin import Plugin
+from libra.config.executor.algorithms import ESTIMATORS, Traits
+from libra.job.deriving.algorithm import traits_of
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]

@@ -1,6 +1,6 @@
 """Policy losses, each returning one value per trained token of a packed micro-batch.
 
-The caller applies the importance weight, adds the KL term and averages (`executor.trainer._common.loss`).
+The caller applies the importance weight, adds the KL term and averages (`executor.trainer.common.loss`).
 """
 
 import functools
@@ -11,8 +11,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from executor.trainer._algorithms.plugin import Plugin
-from libra.config._executor.trainer import GrpoConfig
+from executor.trainer.algorithms.plugin import Plugin
+from libra.config.executor.trainer import GrpoConfig
 from libra.core.errors import UserError
 
 SequenceMean = Callable[[Tensor], Tensor]

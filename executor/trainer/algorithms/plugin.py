@@ -4,10 +4,10 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from libra.core._error_parts import Function
+from libra.core.error_parts import Function
 from libra.core.errors import UserError
 from libra.policies.guard import described
-from libra.system._usercode.loading import load_module, module_name
+from libra.usercode.loading import load_module, module_name
 
 
 class Plugin:

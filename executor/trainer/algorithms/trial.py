@@ -1,6 +1,6 @@
 """A smoke test of a user-defined advantage estimator and loss on a small batch.
 
-Usage: `python -m executor.trainer._algorithms.trial GRPO_JSON SIZE`, where SIZE is the group size. The last
+Usage: `python -m executor.trainer.algorithms.trial GRPO_JSON SIZE`, where SIZE is the group size. The last
 line of output is JSON with either `error` or `notes`.
 """
 
@@ -12,9 +12,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from executor.trainer._algorithms.advantages import estimate
-from libra.config._executor.algorithms import ESTIMATORS, LOSSES
-from libra.config._executor.trainer import GrpoConfig
+from executor.trainer.algorithms.advantages import estimate
+from libra.config.executor.algorithms import ESTIMATORS, LOSSES
+from libra.config.executor.trainer import GrpoConfig
 from libra.core.errors import UserError
 
 _TOKENS, _SEQUENCES = 5, 4
@@ -32,7 +32,7 @@ def _try_loss(config: GrpoConfig) -> str:
         return f"skipped: {config.loss} needs torch, which {sys.executable} lacks"
     import torch
 
-    from executor.trainer._algorithms import losses
+    from executor.trainer.algorithms import losses
 
     plugin, generator = losses.load_loss(config.loss), torch.Generator().manual_seed(0)
     logprobs = (-3 * torch.rand(_SEQUENCES * _TOKENS, generator=generator)).requires_grad_()

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim.adamw import adamw
 
-from libra.config._executor.trainer import OptimizerConfig
+from libra.config.executor.trainer import OptimizerConfig
 
 _DITHER_CHUNK: Final = 2**22
 _NORM_CHUNK: Final = 2**21

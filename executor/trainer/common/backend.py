@@ -11,10 +11,10 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from executor.trainer._common.work import Split, Work
 from executor.trainer.batch import RAW, Softmax
+from executor.trainer.common.work import Split, Work
 from executor.trainer.packing import Packed, Packer
-from libra.config._executor.trainer import GrpoConfig, OptimizerConfig
+from libra.config.executor.trainer import GrpoConfig, OptimizerConfig
 
 
 @dataclass(frozen=True, slots=True)

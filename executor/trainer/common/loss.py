@@ -10,9 +10,9 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
-from executor.trainer._algorithms.losses import SequenceMean, bounded_exp, policy_loss
+from executor.trainer.algorithms.losses import SequenceMean, bounded_exp, policy_loss
 from executor.trainer.packing import Packed
-from libra.config._executor.trainer import GrpoConfig
+from libra.config.executor.trainer import GrpoConfig
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from libra.config._executor.trainer import TrainerConfig
+from libra.config.executor.trainer import TrainerConfig
 
 
 def long_ropes(described: Any, longest: int) -> list[dict[str, Any]]:

@@ -16,12 +16,12 @@ import torch
 from torch import Tensor, nn
 
 from executor.system.launchers.cgroups import memory_limit_bytes
-from executor.trainer._common.pretrained import from_pretrained
-from executor.trainer._models.shape import float32_weights
 from executor.trainer.batch import Sample
+from executor.trainer.common.pretrained import from_pretrained
+from executor.trainer.models.shape import float32_weights
 from executor.trainer.spec import TrainerSpec
-from libra.config._loading.adapter import ADAPTER_WEIGHTS, matrix_key
 from libra.cost.model_config import ModelConfig
+from libra.job.loading.adapter import ADAPTER_WEIGHTS, matrix_key
 
 
 def score_written(

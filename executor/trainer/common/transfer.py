@@ -18,9 +18,9 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from executor.trainer._byte_stream import pack
-from executor.trainer._communicators import ABORT_KEY, Abortable, GlooCommunicator, join_unless
 from executor.trainer.buckets import buckets
+from executor.trainer.byte_stream import pack
+from executor.trainer.communicators import ABORT_KEY, Abortable, GlooCommunicator, join_unless
 from libra.core.errors import UserError
 
 _DISTRIBUTED: Any = torch.distributed

@@ -11,9 +11,9 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
-from libra.config._loading.adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, hub_snapshot, matrix_key
 from libra.core.errors import UserError
-from libra.cost._lora import LoraConfig
+from libra.cost.lora import LoraConfig
+from libra.job.loading.adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, hub_snapshot, matrix_key
 from libra.system import atomic
 
 _NAME: Final = "default"

@@ -16,22 +16,22 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from executor.trainer._common.backend import Backend, Place
-from executor.trainer._common.blocks import writer
-from executor.trainer._common.loss import Tokens, micro_batch_loss, total_sums
-from executor.trainer._fsdp.check import ModelCheck, random_adapter
-from executor.trainer._fsdp.loading import ShardedModel, local
-from executor.trainer._fsdp.optimizer import ShardAdam, read_state
-from executor.trainer._fsdp.weights import ShardStream
-from executor.trainer._models.any_family import probe_tokens
-from executor.trainer._models.shape import ModelShape
-from executor.trainer._resuming import check_resumable, fsdp_facts
 from executor.trainer.batch import Softmax
 from executor.trainer.checkpoint_facts import read_facts, write_facts
+from executor.trainer.common.backend import Backend, Place
+from executor.trainer.common.blocks import writer
+from executor.trainer.common.loss import Tokens, micro_batch_loss, total_sums
+from executor.trainer.fsdp.check import ModelCheck, random_adapter
+from executor.trainer.fsdp.loading import ShardedModel, local
+from executor.trainer.fsdp.optimizer import ShardAdam, read_state
+from executor.trainer.fsdp.weights import ShardStream
+from executor.trainer.models.any_family import probe_tokens
+from executor.trainer.models.shape import ModelShape
 from executor.trainer.packing import Packed, packer_of
+from executor.trainer.resuming import check_resumable, fsdp_facts
 from executor.trainer.spec import TrainerSpec
-from libra.config._executor.trainer import OptimizerConfig, TrainerConfig
-from libra.cost._lora import target_names
+from libra.config.executor.trainer import OptimizerConfig, TrainerConfig
+from libra.cost.lora import target_names
 
 
 def init_ranks(config: TrainerConfig, timeout_s: float) -> Place:

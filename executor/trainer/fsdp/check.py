@@ -14,12 +14,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from executor.trainer._common.loss import on_device
-from executor.trainer._fsdp import attention
-from executor.trainer._fsdp.loading import ShardedModel, cause_of, local, refusing
-from executor.trainer._fsdp.scorer import computing
-from executor.trainer._models.any_family import MAX_PROBE_ERROR, PROBE_TOKENS, random_sample, short_tokens
 from executor.trainer.batch import RAW, Sample
+from executor.trainer.common.loss import on_device
+from executor.trainer.fsdp import attention
+from executor.trainer.fsdp.loading import ShardedModel, cause_of, local, refusing
+from executor.trainer.fsdp.scorer import computing
+from executor.trainer.models.any_family import MAX_PROBE_ERROR, PROBE_TOKENS, random_sample, short_tokens
 from executor.trainer.packing import Packed, Packer
 from libra.core.errors import UserError
 

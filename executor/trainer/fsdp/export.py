@@ -5,15 +5,15 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from executor.tasks.environments._serving import write_own_stop_tokens
-from executor.trainer._fsdp.loading import ShardedModel
-from executor.trainer._fsdp.optimizer import read_state
-from executor.trainer._fsdp.weights import ShardStream
-from executor.trainer._models.shape import read_shape, refuse_adapter
-from executor.trainer._resuming import check_resumable
+from executor.tasks.environments.serving import write_own_stop_tokens
 from executor.trainer.checkpoint_facts import read_facts
-from libra.config._executor.trainer import TrainerConfig
-from libra.cost._lora import LoraConfig, target_names
+from executor.trainer.fsdp.loading import ShardedModel
+from executor.trainer.fsdp.optimizer import read_state
+from executor.trainer.fsdp.weights import ShardStream
+from executor.trainer.models.shape import read_shape, refuse_adapter
+from executor.trainer.resuming import check_resumable
+from libra.config.executor.trainer import TrainerConfig
+from libra.cost.lora import LoraConfig, target_names
 
 
 def write_final(checkpoint: Path, model: Path, folder: Path) -> None:

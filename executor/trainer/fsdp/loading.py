@@ -15,11 +15,11 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.utils.checkpoint import checkpoint
 from transformers.core_model_loading import Chunk
 
-from executor.trainer._common.pretrained import from_pretrained, long_ropes
-from executor.trainer._fsdp import attention
-from executor.trainer._fsdp.adapter import Adapter
-from executor.trainer._fsdp.scorer import Scorer
-from libra.config._executor.trainer import TrainerConfig
+from executor.trainer.common.pretrained import from_pretrained, long_ropes
+from executor.trainer.fsdp import attention
+from executor.trainer.fsdp.adapter import Adapter
+from executor.trainer.fsdp.scorer import Scorer
+from libra.config.executor.trainer import TrainerConfig
 from libra.core.errors import UserError
 
 _KNOWN_LAYERS: Final = {"full_attention", "sliding_attention", "linear_attention"}

@@ -9,13 +9,13 @@ import torch
 from torch import Tensor
 
 from executor.sharing.colocation.offload import host_tensor
-from executor.trainer._checkpoint_reader import CheckpointReader
-from executor.trainer._common.adam import adam_update, dither, squared_norm
-from executor.trainer._common.blocks import Block, read_blocks
-from executor.trainer._fsdp.loading import local, own_rows
 from executor.trainer.buckets import buckets
+from executor.trainer.checkpoint_reader import CheckpointReader
 from executor.trainer.checkpoint_weights import DAMAGE, damaged
-from libra.config._executor.trainer import OptimizerConfig
+from executor.trainer.common.adam import adam_update, dither, squared_norm
+from executor.trainer.common.blocks import Block, read_blocks
+from executor.trainer.fsdp.loading import local, own_rows
+from libra.config.executor.trainer import OptimizerConfig
 from libra.core.errors import UserError
 
 _MOMENTS: Final = ("exp_avg", "exp_avg_sq")

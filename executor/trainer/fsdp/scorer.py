@@ -10,13 +10,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from executor.trainer._common.kernels import VocabLogprobs
-from executor.trainer._common.loss import Tokens, on_device, restricted
-from executor.trainer._fsdp import attention
-from executor.trainer._models.any_family import random_sample
 from executor.trainer.batch import RAW, Softmax
+from executor.trainer.common.kernels import VocabLogprobs
+from executor.trainer.common.loss import Tokens, on_device, restricted
+from executor.trainer.fsdp import attention
+from executor.trainer.models.any_family import random_sample
 from executor.trainer.packing import Packed, Packer
-from libra.config._executor.trainer import TrainerConfig
+from libra.config.executor.trainer import TrainerConfig
 from libra.cost.training.memory import FSDP_CHUNK_TOKENS
 
 _WHOLE_VOCABULARY: Final = SimpleNamespace(rank=lambda: 0, size=lambda: 1)

@@ -17,11 +17,11 @@ from safetensors import safe_open
 from torch import Tensor
 from transformers.core_model_loading import revert_weight_conversion
 
-from executor.trainer._byte_stream import ALIGNMENT
-from executor.trainer._common.blocks import write_gathered
-from executor.trainer._fsdp.loading import ShardedModel, local
-from executor.trainer._models.hf_folder import copy_small_files, stream_hf
-from executor.trainer._models.shape import TOKENIZER_PREFIXES, float32_weights, weight_files
+from executor.trainer.byte_stream import ALIGNMENT
+from executor.trainer.common.blocks import write_gathered
+from executor.trainer.fsdp.loading import ShardedModel, local
+from executor.trainer.models.hf_folder import copy_small_files, stream_hf
+from executor.trainer.models.shape import TOKENIZER_PREFIXES, float32_weights, weight_files
 from libra.core.errors import UserError
 
 

@@ -9,10 +9,10 @@ from typing import Any
 
 from torch import Tensor
 
-from executor.sharing.colocation._bucket_sender import BucketSender
+from executor.sharing.colocation.bucket_sender import BucketSender
 from executor.sharing.colocation.offload import host_tensor
-from executor.trainer._common.backend import Stream
-from executor.trainer._common.transfer import DirectTransfer, Snapshot
+from executor.trainer.common.backend import Stream
+from executor.trainer.common.transfer import DirectTransfer, Snapshot
 from libra.core.errors import UserError
 
 

@@ -21,9 +21,9 @@ from typing import Any
 
 from executor.system.access import SECRET_VARIABLE
 from executor.system.importing import lasting_imports
-from executor.trainer._memory_errors import says_out_of_memory
-from executor.trainer._models.fast_kernels import missing_kernels
 from executor.trainer.batch import TrainBatch, pack_arrays
+from executor.trainer.memory_errors import says_out_of_memory
+from executor.trainer.models.fast_kernels import missing_kernels
 from executor.trainer.spec import TrainerSpec
 from libra.core.errors import UserError
 
@@ -59,13 +59,13 @@ def _run(spec: TrainerSpec, rank: int) -> None:
         import torch
         import torch.distributed as dist
 
-        from executor.trainer._common.transfer import rendezvous_store
-        from executor.trainer._gpu_probe import check_gpu
+        from executor.trainer.common.transfer import rendezvous_store
+        from executor.trainer.gpu_probe import check_gpu
 
         if spec.config.fsdp:
-            importlib.import_module("executor.trainer._fsdp.backend")
+            importlib.import_module("executor.trainer.fsdp.backend")
         elif not spec.on_gpus:
-            importlib.import_module("executor.trainer._megatron.megatron_cpu").install()
+            importlib.import_module("executor.trainer.megatron.megatron_cpu").install()
     on_gpu, local_rank = torch.cuda.is_available(), int(os.environ.get("LOCAL_RANK", rank))
     if spec.on_gpus:
         check_gpu(local_rank)
@@ -88,15 +88,15 @@ def _run(spec: TrainerSpec, rank: int) -> None:
 
 
 def _serve(spec: TrainerSpec) -> None:
-    from executor.trainer._common.transfer import DirectTransfer
-    from executor.trainer._loop.publishing import Publisher
-    from executor.trainer._loop.server import Server
-    from executor.trainer._loop.training import Trainer
+    from executor.trainer.common.transfer import DirectTransfer
+    from executor.trainer.loop.publishing import Publisher
+    from executor.trainer.loop.server import Server
+    from executor.trainer.loop.training import Trainer
 
     if spec.config.fsdp:
-        from executor.trainer._fsdp.backend import init_ranks
+        from executor.trainer.fsdp.backend import init_ranks
     else:
-        from executor.trainer._megatron.model import init_ranks
+        from executor.trainer.megatron.model import init_ranks
 
     place = init_ranks(spec.config, spec.timeout_s)
     trainer = Trainer(spec, place)
@@ -142,9 +142,9 @@ def _serve_joiner(spec: TrainerSpec) -> None:
     """
     from executor.sharing.hybrid.joiner import Joiner
     from executor.sharing.hybrid.link import Address
-    from executor.trainer._common.transfer import DirectTransfer
-    from executor.trainer._loop.server import Server
-    from executor.trainer._megatron.model import init_ranks
+    from executor.trainer.common.transfer import DirectTransfer
+    from executor.trainer.loop.server import Server
+    from executor.trainer.megatron.model import init_ranks
 
     place = init_ranks(spec.config, spec.timeout_s)
     joiner = Joiner(spec, place)
@@ -172,8 +172,8 @@ def _command_loop(
 
     `server` is None except on rank 0. The callback `afterwards` runs after each response.
     """
-    from executor.trainer._common.exchange import broadcast_bytes
-    from executor.trainer._loop.server import Command
+    from executor.trainer.common.exchange import broadcast_bytes
+    from executor.trainer.loop.server import Command
 
     while True:
         taken = server.next(_KEEPALIVE_INTERVAL_S) if server else None

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from executor.system import access
-from executor.trainer._common.transfer import DirectTransfer
+from executor.trainer.common.transfer import DirectTransfer
 from libra.core.errors import UserError
 
 COLLECTIVE = (

@@ -19,15 +19,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from executor.sharing.hybrid.members import Members
-from executor.trainer._algorithms import losses
-from executor.trainer._algorithms.advantages import load_estimator
-from executor.trainer._common.backend import Backend, Place
-from executor.trainer._common.exchange import all_gather_json
-from executor.trainer._common.loss import SUMS
-from executor.trainer._common.reload import score_written
-from executor.trainer._common.work import Split, Work, add_sums
-from executor.trainer._models.shape import ModelShape, read_shape, refuse_adapter
-from executor.trainer._plans import parts_of, plan_of
+from executor.trainer.algorithms import losses
+from executor.trainer.algorithms.advantages import load_estimator
 from executor.trainer.batch import (
     Sample,
     Softmax,
@@ -37,9 +30,16 @@ from executor.trainer.batch import (
     TrainBatch,
     divisor_of,
 )
+from executor.trainer.common.backend import Backend, Place
+from executor.trainer.common.exchange import all_gather_json
+from executor.trainer.common.loss import SUMS
+from executor.trainer.common.reload import score_written
+from executor.trainer.common.work import Split, Work, add_sums
+from executor.trainer.models.shape import ModelShape, read_shape, refuse_adapter
+from executor.trainer.plans import parts_of, plan_of
 from executor.trainer.spec import TrainerSpec
-from libra.config._executor.algorithms import ESTIMATORS, LOSSES
-from libra.config._executor.trainer import GrpoConfig
+from libra.config.executor.algorithms import ESTIMATORS, LOSSES
+from libra.config.executor.trainer import GrpoConfig
 from libra.core.errors import UserError
 from libra.cost.hardware import GIB
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
@@ -451,10 +451,10 @@ def _backend_of(spec: TrainerSpec, place: Place, shape: ModelShape, folder: str 
     """Build the configured backend (FSDP or Megatron) without importing the other."""
     adam = spec.config.optimizer.as_run(colocated=spec.colocated)
     if spec.config.fsdp:
-        from executor.trainer._fsdp.backend import FsdpBackend
+        from executor.trainer.fsdp.backend import FsdpBackend
 
         return FsdpBackend(spec, place, shape, adam)
-    from executor.trainer._megatron.backend import MegatronBackend
+    from executor.trainer.megatron.backend import MegatronBackend
 
     return MegatronBackend(spec, place, shape, folder, adam)
 

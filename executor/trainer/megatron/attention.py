@@ -2,7 +2,7 @@
 
 Sequences are isolated, except for a shared prompt. In bfloat16 on a GPU, one variable-length FlashAttention
 call handles the micro-batch, but on Hopper and later, long sequences go individually to the faster cuDNN.
-Otherwise each sequence is a separate call. `executor.trainer._megatron.kernels.attention` replaces this path
+Otherwise each sequence is a separate call. `executor.trainer.megatron.kernels.attention` replaces this path
 when possible.
 """
 
@@ -19,7 +19,7 @@ from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from executor.trainer._token_spans import Run
+from executor.trainer.token_spans import Run
 
 _FUSED: Final = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION]
 CUDNN_FROM_TOKENS: Final = 2048

@@ -9,23 +9,23 @@ from typing import Any
 from torch import Tensor
 
 from executor.sharing.colocation.offload import Offloader
-from executor.trainer._common.backend import Backend, Place
-from executor.trainer._common.blocks import write_gathered
-from executor.trainer._megatron import checkpoint, grpo
-from executor.trainer._megatron.export import WeightStream
-from executor.trainer._megatron.kernels.trials import choose_kernels
-from executor.trainer._megatron.layers import use_kernels
-from executor.trainer._megatron.model import build_model, for_training, unwrapped
-from executor.trainer._megatron.optimizer import ShardedAdam
-from executor.trainer._megatron.shards import shards_of
-from executor.trainer._models.base_model import base_digest, check_base
-from executor.trainer._models.hf_folder import stream_hf
-from executor.trainer._models.shape import ModelShape
 from executor.trainer.batch import Softmax
 from executor.trainer.checkpoint_facts import read_facts
+from executor.trainer.common.backend import Backend, Place
+from executor.trainer.common.blocks import write_gathered
+from executor.trainer.megatron import checkpoint, grpo
+from executor.trainer.megatron.export import WeightStream
+from executor.trainer.megatron.kernels.trials import choose_kernels
+from executor.trainer.megatron.layers import use_kernels
+from executor.trainer.megatron.model import build_model, for_training, unwrapped
+from executor.trainer.megatron.optimizer import ShardedAdam
+from executor.trainer.megatron.shards import shards_of
+from executor.trainer.models.base_model import base_digest, check_base
+from executor.trainer.models.hf_folder import stream_hf
+from executor.trainer.models.shape import ModelShape
 from executor.trainer.packing import Packed, packer_of
 from executor.trainer.spec import TrainerSpec
-from libra.config._executor.trainer import OptimizerConfig, TrainerConfig
+from libra.config.executor.trainer import OptimizerConfig, TrainerConfig
 
 
 class MegatronBackend(Backend):

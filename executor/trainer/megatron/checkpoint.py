@@ -13,16 +13,16 @@ import torch
 from megatron.core import parallel_state
 from torch import Tensor
 
-from executor.trainer._checkpoint_reader import CheckpointReader
-from executor.trainer._common.blocks import Block, read_blocks, writer
-from executor.trainer._megatron.model import unwrapped
-from executor.trainer._megatron.optimizer import MASTER, MOMENTS, Piece, ShardedAdam, set_rates, spread
-from executor.trainer._megatron.shards import shards_of
-from executor.trainer._models import mapping
-from executor.trainer._models.shape import ModelShape
 from executor.trainer.checkpoint_facts import read_facts, write_facts
+from executor.trainer.checkpoint_reader import CheckpointReader
 from executor.trainer.checkpoint_weights import DAMAGE, damaged, stored_name
-from libra.config._executor.trainer import OptimizerConfig
+from executor.trainer.common.blocks import Block, read_blocks, writer
+from executor.trainer.megatron.model import unwrapped
+from executor.trainer.megatron.optimizer import MASTER, MOMENTS, Piece, ShardedAdam, set_rates, spread
+from executor.trainer.megatron.shards import shards_of
+from executor.trainer.models import mapping
+from executor.trainer.models.shape import ModelShape
+from libra.config.executor.trainer import OptimizerConfig
 from libra.core.errors import UserError
 
 

@@ -13,12 +13,12 @@ import torch.distributed as dist
 from megatron.core import parallel_state
 from torch import Tensor
 
-from executor.trainer._byte_stream import ALIGNMENT
-from executor.trainer._common.exchange import all_gather_json
-from executor.trainer._megatron.model import Place, unwrapped
-from executor.trainer._megatron.shards import Shard, shards_of
-from executor.trainer._models import mapping
-from executor.trainer._models.shape import ModelShape
+from executor.trainer.byte_stream import ALIGNMENT
+from executor.trainer.common.exchange import all_gather_json
+from executor.trainer.megatron.model import Place, unwrapped
+from executor.trainer.megatron.shards import Shard, shards_of
+from executor.trainer.models import mapping
+from executor.trainer.models.shape import ModelShape
 
 
 class WeightStream:

@@ -16,19 +16,19 @@ from megatron.core.tensor_parallel import checkpoint, gather_from_sequence_paral
 from numpy.typing import NDArray
 from torch import Tensor
 
-from executor.trainer._common.kernels import VocabLogprobs
-from executor.trainer._common.loss import (
+from executor.trainer.batch import RAW, Softmax
+from executor.trainer.common.kernels import VocabLogprobs
+from executor.trainer.common.loss import (
     Tokens,
     micro_batch_loss,
     on_device,
     restricted,
     total_sums,
 )
-from executor.trainer._megatron.attention import Sequences
-from executor.trainer._megatron.model import HiddenStateGPT, unwrapped
-from executor.trainer.batch import RAW, Softmax
+from executor.trainer.megatron.attention import Sequences
+from executor.trainer.megatron.model import HiddenStateGPT, unwrapped
 from executor.trainer.packing import Packed
-from libra.config._executor.trainer import GrpoConfig
+from libra.config.executor.trainer import GrpoConfig
 
 
 def _score(gpt: HiddenStateGPT, rows: Tensor, targets: Tensor, softmax: Softmax) -> Tokens:

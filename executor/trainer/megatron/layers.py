@@ -20,12 +20,12 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 from torch.utils.checkpoint import checkpoint
 
-from executor.trainer._common import kernels
-from executor.trainer._megatron.attention import FlashAttention, Sequences
-from executor.trainer._megatron.kernels import PLAIN, Kernels
-from executor.trainer._megatron.kernels.head_exchange import attend_by_heads
-from executor.trainer._models.shape import ModelShape
-from libra.config._executor.trainer import TrainerConfig
+from executor.trainer.common import kernels
+from executor.trainer.megatron.attention import FlashAttention, Sequences
+from executor.trainer.megatron.kernels import PLAIN, Kernels
+from executor.trainer.megatron.kernels.head_exchange import attend_by_heads
+from executor.trainer.models.shape import ModelShape
+from libra.config.executor.trainer import TrainerConfig
 
 
 def block_spec(shape: ModelShape, config: TrainerConfig) -> Any:

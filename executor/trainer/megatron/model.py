@@ -1,6 +1,6 @@
 """Construction of a sharded Megatron GPT model from Qwen or Llama weights in Hugging Face format.
 
-TransformerEngine is not needed (`executor.trainer._megatron.layers`). The rank order is TP, then CP, DP and
+TransformerEngine is not needed (`executor.trainer.megatron.layers`). The rank order is TP, then CP, DP and
 PP.
 """
 
@@ -29,12 +29,12 @@ from megatron.core.transformer.moe import moe_utils
 from safetensors import safe_open
 from torch import Tensor
 
-from executor.trainer._common.backend import Place
-from executor.trainer._megatron.layers import block_spec
-from executor.trainer._megatron.shards import shards_of
-from executor.trainer._models import mapping
-from executor.trainer._models.shape import ModelShape, weight_files
-from libra.config._executor.trainer import TrainerConfig
+from executor.trainer.common.backend import Place
+from executor.trainer.megatron.layers import block_spec
+from executor.trainer.megatron.shards import shards_of
+from executor.trainer.models import mapping
+from executor.trainer.models.shape import ModelShape, weight_files
+from libra.config.executor.trainer import TrainerConfig
 from libra.core.errors import UserError
 
 

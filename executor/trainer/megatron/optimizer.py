@@ -15,10 +15,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from executor.sharing.colocation.offload import host_tensor
-from executor.trainer._common.adam import adam_update, dither, squared_norm
-from executor.trainer._megatron.model import unwrapped
-from executor.trainer._megatron.shards import Shard, shards_of
-from libra.config._executor.trainer import OptimizerConfig
+from executor.trainer.common.adam import adam_update, dither, squared_norm
+from executor.trainer.megatron.model import unwrapped
+from executor.trainer.megatron.shards import Shard, shards_of
+from libra.config.executor.trainer import OptimizerConfig
 
 MASTER: Final = "fp32_param"
 MOMENTS: Final = ("exp_avg", "exp_avg_sq")

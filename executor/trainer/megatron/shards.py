@@ -8,8 +8,8 @@ from typing import Any, Final
 from megatron.core import parallel_state
 from torch import Tensor
 
-from executor.trainer._models import mapping
-from executor.trainer._models.shape import ModelShape
+from executor.trainer.models import mapping
+from executor.trainer.models.shape import ModelShape
 
 _LAYER: Final = re.compile(r"decoder\.layers\.(\d+)\.(.+)")
 _EXPERTS: Final = "mlp.experts."
@@ -55,7 +55,7 @@ class Shard:
         return parallel_state.get_expert_model_parallel_rank() * len(self.weight)
 
     def full_name(self, expert: int = 0) -> str:
-        """Return the global Megatron parameter name, as used by `executor.trainer._models.mapping`."""
+        """Return the global Megatron parameter name, as used by `executor.trainer.models.mapping`."""
         name = self.name
         if self.is_experts:
             name = f"{_EXPERTS}local_experts.{expert}.{name.removeprefix(_EXPERTS)}.weight"

@@ -14,7 +14,7 @@ import numpy as np
 
 from executor.trainer.batch import Sample
 from libra.core.errors import UserError
-from libra.cost import _families
+from libra.cost import families
 from libra.cost.hardware import Model
 from libra.cost.model_config import QUANTIZATION_KEYS, QUANTIZED, ModelConfig, UnsupportedModel
 
@@ -45,7 +45,7 @@ def read_any_model(config: ModelConfig) -> tuple[Model, int]:
 
     The sizes are approximate for an unknown model family. Raises `UserError` for an unsupported model.
     """
-    text, name = _families.text_part(config), Path(config.source).parent.name
+    text, name = families.text_part(config), Path(config.source).parent.name
     for key in QUANTIZATION_KEYS:
         if text.fields.get(key) is not None:
             config.refuse(key, QUANTIZED)
@@ -55,10 +55,10 @@ def read_any_model(config: ModelConfig) -> tuple[Model, int]:
     if not str(named[0]).endswith(("ForCausalLM", "ForConditionalGeneration", "LMHeadModel")):
         config.refuse("architectures", f"{named[0]} is not supported; use a model that generates text")
     try:
-        fields = _families.model_fields(config, name)
+        fields = families.model_fields(config, name)
     except UnsupportedModel:
         try:
-            fields = _families.model_fields(config, name, is_approximate=True)
+            fields = families.model_fields(config, name, is_approximate=True)
         except UserError as unknown:
             raise UserError(
                 (unknown.statement, ", so Libra cannot size this unlisted family"), fix="use another model"
@@ -78,7 +78,7 @@ def probe_tokens(folder: str | Path, longest: int, model: Model, *, on_gpus: boo
     reach = (
         _LONGEST_WINDOW if on_gpus else min(_LONGEST_WINDOW, max(32, _CPU_PARAM_TOKENS // model.num_params))
     )
-    limits = _limits(_families.text_part(ModelConfig.read(Path(folder))).fields)
+    limits = _limits(families.text_part(ModelConfig.read(Path(folder))).fields)
     passed = max((each for each in limits if each < longest and each <= reach), default=0)
     return min(longest, passed + min(reach, PROBE_TOKENS))
 

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from executor.trainer._models.any_family import digest_of_tensors
-from executor.trainer._models.shape import shard_names
-from libra.core._error_parts import ANOTHER_OUT
+from executor.trainer.models.any_family import digest_of_tensors
+from executor.trainer.models.shape import shard_names
+from libra.core.error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 
 

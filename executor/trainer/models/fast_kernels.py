@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
-from libra.cost import _families
+from libra.cost import families
 from libra.cost.model_config import ModelConfig
 
 SLOW_PATH: Final = "transformers takes a much slower path"
@@ -21,7 +21,7 @@ def missing_kernels(folder: str | Path) -> tuple[str, ...]:
     """Return a warning that lists the model's optional kernel packages that cannot be imported, if any."""
     auto: Any = importlib.import_module("transformers.models.auto.configuration_auto")
     config, models = ModelConfig.read(Path(folder)), Path(auto.__file__).parents[1]
-    types = {str(each.fields.get("model_type")) for each in (config, _families.text_part(config))}
+    types = {str(each.fields.get("model_type")) for each in (config, families.text_part(config))}
     sources = [
         path
         for each in types

@@ -13,10 +13,10 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
-from executor.tasks.environments._serving import write_own_stop_tokens
-from executor.trainer._models.shape import small_files
+from executor.tasks.environments.serving import write_own_stop_tokens
 from executor.trainer.buckets import buckets
-from libra.config._loading.adapter import ADAPTER_CONFIG
+from executor.trainer.models.shape import small_files
+from libra.job.loading.adapter import ADAPTER_CONFIG
 from libra.system import atomic
 
 _FILE_BYTES = 3 * 10**9

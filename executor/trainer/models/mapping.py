@@ -12,7 +12,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from executor.trainer._models.shape import ModelShape
+from executor.trainer.models.shape import ModelShape
 
 EMBEDDING = "embedding.word_embeddings.weight"
 OUTPUT = "output_layer.weight"

@@ -15,13 +15,13 @@ from typing import Any, Final, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from executor.trainer._models.any_family import read_any_model
-from libra.config._loading.adapter import ADAPTER_CONFIG
-from libra.config._models.safetensors import read_header
-from libra.core._error_parts import Key
+from executor.trainer.models.any_family import read_any_model
+from libra.config.models.safetensors import read_header
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 from libra.cost.hardware import Model
 from libra.cost.model_config import QUANTIZED, ModelConfig
+from libra.job.loading.adapter import ADAPTER_CONFIG
 
 _ORIGINAL_LENGTH_KEY: Final = "original_max_position_embeddings"
 _COMMON: Final = ("rope_type", "type", "rope_theta", "partial_rotary_factor")

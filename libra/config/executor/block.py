@@ -4,11 +4,11 @@ import sys
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from libra.config._executor.engines import EnginesConfig
-from libra.config._executor.overlong import OverlongConfig
-from libra.config._executor.sampling import SamplingConfig
-from libra.config._executor.trainer import TrainerConfig
-from libra.config._launchers import abilities_of
+from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.overlong import OverlongConfig
+from libra.config.executor.sampling import SamplingConfig
+from libra.config.executor.trainer import TrainerConfig
+from libra.config.launchers import abilities_of
 
 
 @dataclass(frozen=True, slots=True)

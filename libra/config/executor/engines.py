@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from libra.core.errors import UserError
-from libra.system._ports import parse_ports
+from libra.system.ports import parse_ports
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,9 +8,9 @@ import math
 from dataclasses import dataclass, field
 from typing import Literal, Self
 
-from libra.config._executor.algorithms import check_name
+from libra.config.executor.algorithms import check_name
 from libra.core.errors import UserError
-from libra.cost.training._keys import TrainerKeys
+from libra.cost.training.keys import TrainerKeys
 from libra.cost.training.layout import Recompute
 from libra.cost.training.layout_search import TrainerOptimizerConfig
 

@@ -5,7 +5,7 @@ import zipfile
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._models.safetensors import read_header
+from libra.config.models.safetensors import read_header
 from libra.core.errors import UserError
 from libra.cost.hardware import Model
 from libra.cost.model_config import ModelConfig

@@ -10,7 +10,7 @@ from typing import Any
 from libra.core.errors import UserError
 from libra.cost.hardware import catalogue_name_of_hub_id, config_keys
 from libra.cost.model_config import ModelConfig, is_hub_id, is_model_path
-from libra.system._hub_retries import retried
+from libra.system.hub_retries import retried
 
 _first_cache: ContextVar[Path | None] = ContextVar("first_cache", default=None)
 

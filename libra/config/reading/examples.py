@@ -7,9 +7,9 @@ import difflib
 from pathlib import Path
 from typing import Final
 
-from libra.config._install_paths import ROOT
-from libra.core._names import alternatives
+from libra.config.install_paths import ROOT
 from libra.core.errors import UserError
+from libra.core.names import alternatives
 
 _PACKAGE: Final = Path(__file__).resolve().parents[2]
 PACKAGED: Final = _PACKAGE / "_build" / "experiments"

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, cast
 
-from libra.config._key_tree import leaves
+from libra.config.key_tree import leaves
 
 _COMMENT_PREFIX: Final = "# If this file is moved: "
 _CODE: Final = (".py", ".pickle")

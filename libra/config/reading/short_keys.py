@@ -7,9 +7,9 @@ import os
 from pathlib import Path
 from typing import Any, Final, cast
 
-from libra.config._reading.origin import Origin
-from libra.config._reading.sources import source_places, workload_keys
-from libra.config._reading.tree import Document
+from libra.config.reading.origin import Origin
+from libra.config.reading.sources import source_places, workload_keys
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
 from libra.system.attempts import ATTEMPTS
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Any, cast
 
-from libra.config._reading.tree import Document, KeyPath, copied
+from libra.config.reading.tree import Document, KeyPath, copied
 
 
 def source_places(document: Document) -> dict[str, KeyPath]:

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias, cast
 
 import yaml
 
-from libra.config._reading.origin import Origin, typed
+from libra.config.reading.origin import Origin, typed
 from libra.core.errors import UserError
 from libra.system.bounded_yaml import MAX_DEPTH
 

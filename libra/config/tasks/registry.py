@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
-from libra.config._reading.tree import Document, KeyPath
+from libra.config.reading.tree import Document, KeyPath
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
 from libra.config.tasks.generated import ArithmeticConfig, CipherConfig, CompareConfig, LookupConfig

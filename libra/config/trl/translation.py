@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final, cast
 
-from libra.config._trl.table import (
+from libra.config.trl.table import (
     ADAM,
     GRPO,
     LORA,

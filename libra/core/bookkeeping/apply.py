@@ -7,8 +7,8 @@ handling the same event already see it.
 from typing import Final, assert_never
 
 from libra.core import actions as act
-from libra.core._bookkeeping.entities import Group, Trajectory
-from libra.core._bookkeeping.resources import (
+from libra.core.bookkeeping.entities import Group, Trajectory
+from libra.core.bookkeeping.resources import (
     drain_replica,
     known_replica,
     require_vacant_gpus,

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from libra.core._bookkeeping.entities import Group
+from libra.core.bookkeeping.entities import Group
 from libra.core.ids import GroupId
 from libra.core.views import GroupProgress
 

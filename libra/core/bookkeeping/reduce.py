@@ -17,17 +17,6 @@ training loop. These events may then arrive although no action requested them:
 from typing import Final, assert_never
 
 from libra.core import events as ev
-from libra.core._bookkeeping.entities import NO_VERSION, Group, Trajectory
-from libra.core._bookkeeping.resources import (
-    goes_on,
-    replica_drained,
-    replica_gone,
-    replica_ready,
-    replicas_sampled,
-    resize_failed,
-    start_failed,
-    trainer_resized,
-)
 from libra.core.actions import (
     CLOSING_EVENTS,
     AccumulateGradients,
@@ -48,6 +37,17 @@ from libra.core.actions import (
     StartTrajectory,
     StopReplica,
     WakeReplica,
+)
+from libra.core.bookkeeping.entities import NO_VERSION, Group, Trajectory
+from libra.core.bookkeeping.resources import (
+    goes_on,
+    replica_drained,
+    replica_gone,
+    replica_ready,
+    replicas_sampled,
+    resize_failed,
+    start_failed,
+    trainer_resized,
 )
 from libra.core.events import (
     ReplicaReady,

@@ -2,8 +2,6 @@
 
 from math import prod
 
-from libra.core._bookkeeping.entities import Replica
-from libra.core._bookkeeping.ranks import dp_ranks_by_replica
 from libra.core.actions import (
     Action,
     DrainReplica,
@@ -13,6 +11,8 @@ from libra.core.actions import (
     StopReplica,
     WakeReplica,
 )
+from libra.core.bookkeeping.entities import Replica
+from libra.core.bookkeeping.ranks import dp_ranks_by_replica
 from libra.core.events import LAYOUT, MetricsSampled, ReplicaReady, TrainerResized
 from libra.core.ids import ReplicaId, ReplicaStatus
 from libra.core.invariants import InvariantViolation, require

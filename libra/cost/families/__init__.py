@@ -9,7 +9,7 @@ import re
 from typing import Any, Final, NoReturn, cast
 
 from libra.core.errors import UserError
-from libra.cost._families import (
+from libra.cost.families import (
     approximate,
     deepseek,
     gemma,
@@ -22,7 +22,7 @@ from libra.cost._families import (
     phi,
     qwen3_next,
 )
-from libra.cost._layers import Layer
+from libra.cost.layers import Layer
 from libra.cost.model_config import QUANTIZATION_KEYS, ModelConfig
 
 _LAYERS: Final = {

@@ -4,8 +4,8 @@ import re
 from dataclasses import replace
 from typing import Any, cast
 
-from libra.cost._families import blocks as _blocks
-from libra.cost._layers import FeedForward, Layer
+from libra.cost.families import blocks as _blocks
+from libra.cost.layers import FeedForward, Layer
 from libra.cost.model_config import ModelConfig
 
 _EXPERT_COUNTS = ("num_local_experts", "n_routed_experts", "num_experts")

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast
 
-from libra.cost import _layers
-from libra.cost._layers import FeedForward, Layer, Mixer
+from libra.cost import layers
+from libra.cost.layers import FeedForward, Layer, Mixer
 from libra.cost.model_config import ModelConfig
 
 _MAX_LAYERS = 10_000
@@ -63,7 +63,7 @@ def attention(
     if heads % kv_heads:
         config.refuse("num_key_value_heads", f"{kv_heads} must divide {heads} attention heads")
     head_dim = optional(config, "head_dim") or max(1, hidden // heads)
-    return _layers.attention(
+    return layers.attention(
         hidden, heads, kv_heads, head_dim, bias=bias, qk_norm=qk_norm, gated=gated, window=window
     )
 
@@ -72,7 +72,7 @@ def latent_attention(config: ModelConfig) -> Mixer:
     """Return the multi-head latent attention block that the config describes."""
     if "q_lora_rank" not in config.fields:
         config.refuse("q_lora_rank", "is missing", "use a complete config.json")
-    return _layers.latent_attention(
+    return layers.latent_attention(
         config.size("hidden_size"),
         config.size("num_attention_heads"),
         q_rank=optional(config, "q_lora_rank"),
@@ -85,13 +85,13 @@ def latent_attention(config: ModelConfig) -> Mixer:
 
 def dense(config: ModelConfig) -> FeedForward:
     """Return the gated dense FFN that the config describes."""
-    return _layers.dense(config.size("hidden_size"), config.size("intermediate_size"))
+    return layers.dense(config.size("hidden_size"), config.size("intermediate_size"))
 
 
 def fused_dense(config: ModelConfig) -> FeedForward:
     """Return a gated FFN whose gate and up projections are fused into one matrix."""
     ffn = dense(config)
-    return replace(ffn, projections=_layers.fused(ffn.projections, "gate_up_proj", "gate_proj", "up_proj"))
+    return replace(ffn, projections=layers.fused(ffn.projections, "gate_up_proj", "gate_proj", "up_proj"))
 
 
 def experts(config: ModelConfig, width_key: str, *, shared_width: int = 0, gated: bool = True) -> FeedForward:
@@ -102,7 +102,7 @@ def experts(config: ModelConfig, width_key: str, *, shared_width: int = 0, gated
     if chosen > count:
         config.refuse(chosen_key, f"must be at most {count_key}, {count}")
     hidden, width = config.size("hidden_size"), config.size(width_key)
-    return _layers.experts(hidden, width, count, chosen, shared_width=shared_width, gated=gated)
+    return layers.experts(hidden, width, count, chosen, shared_width=shared_width, gated=gated)
 
 
 def dense_then_experts(config: ModelConfig) -> list[FeedForward]:

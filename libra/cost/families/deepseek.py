@@ -5,8 +5,8 @@ They use latent attention, with a few dense layers followed by MoE layers.
 
 from dataclasses import replace
 
-from libra.cost._families import blocks as _blocks
-from libra.cost._layers import Layer, Mixer, with_indexer
+from libra.cost.families import blocks as _blocks
+from libra.cost.layers import Layer, Mixer, with_indexer
 from libra.cost.model_config import ModelConfig
 
 MODEL_TYPES = ("deepseek_v2", "deepseek_v3", "deepseek_v32", "kimi_k2")

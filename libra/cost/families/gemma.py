@@ -6,8 +6,8 @@ experts alongside the dense FFN.
 
 from dataclasses import replace
 
-from libra.cost._families import blocks as _blocks
-from libra.cost._layers import Layer, Mixer, dense
+from libra.cost.families import blocks as _blocks
+from libra.cost.layers import Layer, Mixer, dense
 from libra.cost.model_config import ModelConfig
 
 MODEL_TYPES = ("gemma", "gemma2", "gemma3", "gemma4")

@@ -4,9 +4,9 @@ This covers GLM-4 (dense), GLM-4.5 to 4.7 (MoE), GLM-4.7-Flash (latent attention
 attention).
 """
 
-from libra.cost._families import blocks as _blocks
-from libra.cost._families import deepseek
-from libra.cost._layers import Layer
+from libra.cost.families import blocks as _blocks
+from libra.cost.families import deepseek
+from libra.cost.layers import Layer
 from libra.cost.model_config import ModelConfig
 
 MODEL_TYPES = ("glm", "glm4", "glm4v", "glm4_moe", "glm4v_moe", "glm4_moe_lite", "glm_moe_dsa")

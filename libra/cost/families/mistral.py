@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from libra.cost._families import blocks as _blocks
-from libra.cost._layers import Layer
+from libra.cost.families import blocks as _blocks
+from libra.cost.layers import Layer
 from libra.cost.model_config import ModelConfig
 
 MODEL_TYPES = ("mistral", "ministral", "ministral3", "mixtral")

@@ -3,8 +3,8 @@
 from dataclasses import replace
 from typing import Any, cast
 
-from libra.cost._families import blocks as _blocks
-from libra.cost._layers import FeedForward, Layer, Mixer, dense, recurrence
+from libra.cost.families import blocks as _blocks
+from libra.cost.layers import FeedForward, Layer, Mixer, dense, recurrence
 from libra.cost.model_config import ModelConfig
 
 MODEL_TYPES = ("nemotron_h",)

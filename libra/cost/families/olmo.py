@@ -5,8 +5,8 @@ OLMo 3 uses sliding-window attention in three of every four layers.
 
 from dataclasses import replace
 
-from libra.cost._families import blocks as _blocks
-from libra.cost._layers import Layer
+from libra.cost.families import blocks as _blocks
+from libra.cost.layers import Layer
 from libra.cost.model_config import ModelConfig
 
 MODEL_TYPES = ("olmo2", "olmo3")

@@ -6,9 +6,9 @@ on H100, H200, B200 and GB200. `python -m benchmarks.published.fp8_kernels` repr
 
 from typing import Final, NamedTuple
 
-from libra.cost._architectures import architecture_of
-from libra.cost._layers import Layer
+from libra.cost.architectures import architecture_of
 from libra.cost.hardware import Gpu, Model
+from libra.cost.layers import Layer
 
 _WEIGHTS_SHARE: Final = 0.91
 """The memory bandwidth that an FP8 matmul achieves, relative to a bfloat16 matmul."""

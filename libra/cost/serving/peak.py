@@ -7,10 +7,10 @@ on another GPU.
 from dataclasses import replace
 from typing import Final
 
-from libra.cost._architectures import is_cpu
-from libra.cost._layers import count_lookup_params
+from libra.cost.architectures import is_cpu
 from libra.cost.hardware import BF16_BYTES, Gpu, Model
-from libra.cost.serving._fp8 import has_fp8_products
+from libra.cost.layers import count_lookup_params
+from libra.cost.serving.fp8 import has_fp8_products
 from libra.cost.serving.step_time import ReplicaCost
 
 _ROUNDING: Final = 1 + 1e-12

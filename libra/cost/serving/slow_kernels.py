@@ -7,7 +7,7 @@ The constants are fitted to aiconfigurator-core 0.12.0's timings of vLLM 0.24 ke
 from math import inf
 from typing import Final
 
-from libra.cost._architectures import architecture_of
+from libra.cost.architectures import architecture_of
 from libra.cost.hardware import Gpu, Model
 
 _INDEXER_S: Final = 92e-6

@@ -13,12 +13,12 @@ from functools import lru_cache
 from itertools import groupby, pairwise
 from typing import Final, Literal, NamedTuple
 
-from libra.cost._architectures import architecture_of
+from libra.cost.architectures import architecture_of
 from libra.cost.hardware import Gpu, Model
-from libra.cost.serving._group_drafts import DELIVERY_PERIOD_S
-from libra.cost.serving._trained_draft import pass_cost
 from libra.cost.serving.analytic import SHARES
+from libra.cost.serving.group_drafts import DELIVERY_PERIOD_S
 from libra.cost.serving.step_time import DraftStep, ReplicaCost, captured_tokens
+from libra.cost.serving.trained_draft import pass_cost
 
 KEY: Final = "heterogeneous_rollout.engine.speculation"
 MAX_DRAFT_TOKENS: Final = 32

@@ -26,7 +26,7 @@ A step with prefill cannot end before the host has spent H launching it. It is l
 to `capture_tokens` tokens and kernel by kernel above that, so H has two levels. H also grows with the number
 of sequences. With asynchronous scheduling, the launch starts while the previous step is still on the GPU, so
 the host matters only if it is slower than both steps together. The simulator's exact rule for step
-durations is E6 in `sim.model.engine.base`.
+durations is E6 in `sim.engine.base`.
 
 This form was derived from a log of 18,000 scheduler steps on H200 (Qwen3-4B, 8B, 14B; TP 1 and 2; vLLM
 0.26.0). It matches the log within 0.4 % in total, and 1 to 3 % over windows of 20 steps (docs/evidence.md).
@@ -367,7 +367,7 @@ class ReplicaCost:
             attention = chunk * (before + chunk / 2)
             gpu_s = self.prefill_gpu_s(0, 0, chunk, attention) + self.crowded_prefill_s(1, chunk, attention)
             # The host launches the next chunk while the previous one runs (rule E6 of
-            # `sim.model.engine.base`).
+            # `sim.engine.base`).
             wait_s = self.host_s(chunk * self.attention_ranks, self.attention_ranks) - head_start_s
             step_s = max(gpu_s, wait_s)
             if self.async_scheduling:

@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final
 
 from libra.core.errors import UserError
-from libra.cost import _layers
+from libra.cost import layers
 from libra.cost.hardware import BF16_BYTES, Gpu, Model
 from libra.cost.serving.analytic import SHARES, analytic_cost
 from libra.cost.serving.step_time import ReplicaCost
@@ -37,9 +37,9 @@ def draft_of(model: Model, method: str) -> Model:
         inputs, own = 2 * hidden * hidden, model
     else:
         heads, kv_heads, width = model.num_heads, model.num_kv_heads, model.head_dim
-        mixer = _layers.attention(hidden, heads, kv_heads, width, bias=False, qk_norm=False)
+        mixer = layers.attention(hidden, heads, kv_heads, width, bias=False, qk_norm=False)
         ffn = 3 * hidden if model.num_experts else model.ffn
-        layer = _layers.Layer(mixer, _layers.dense(hidden, ffn), 3 * hidden)
+        layer = layers.Layer(mixer, layers.dense(hidden, ffn), 3 * hidden)
         # EAGLE-3 merges three hidden states, and its attention also takes the token embedding as input.
         inputs = hidden * (3 * hidden + (heads + 2 * kv_heads) * width)
         vocabulary = min(model.vocabulary, _EAGLE_VOCABULARY)

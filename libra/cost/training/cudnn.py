@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from libra.cost._architectures import reference_of
+from libra.cost.architectures import reference_of
 from libra.cost.hardware import Gpu
 
 CUDNN_FROM_TOKENS: Final = 2048

@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from libra.cost.training._lengths import priced_length
-from libra.cost.training._shared_prompts import Group, sharing_factors
+from libra.cost.training.lengths import priced_length
+from libra.cost.training.shared_prompts import Group, sharing_factors
 from libra.cost.training.step_time import TrainCost
 from libra.cost.training.streaming import part_s
 

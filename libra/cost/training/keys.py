@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from libra.cost._lora import LoraConfig
+from libra.cost.lora import LoraConfig
 from libra.cost.training.layout import Attention, Recompute
 
 

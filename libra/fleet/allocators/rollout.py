@@ -6,7 +6,7 @@ from typing import TypeAlias
 
 from libra.fleet.allocators.draft import Draft, ranks_on
 from libra.fleet.allocators.holders import Holder, Holders, Place, Refusal
-from libra.fleet.dues import next_told_s
+from libra.fleet.fair_shares import next_told_s
 from libra.fleet.gpus import GpuSet
 
 Victims: TypeAlias = list[tuple[str, int]]

@@ -9,8 +9,23 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra._frameworks.fitted import COSTS, eager_factor
-from libra._frameworks.job import (
+from libra.config.document import apply_overrides
+from libra.config.reading.tree import Document
+from libra.config.validate import validate
+from libra.core.errors import UserError
+from libra.core.layouts import instances_of
+from libra.cost.config import CostConfig
+from libra.cost.gpu_config import read_gpu_file
+from libra.cost.hardware import Gpu, Model, find_gpu, find_model, kv_capacity_tokens
+from libra.cost.lora import target_names
+from libra.cost.training.layout import TrainLayout, check_layout
+from libra.cost.training.layout_search import Degrees, TrainerLayoutConfig, layout_with
+from libra.cost.training.memory import TrainMemory, train_memory
+from libra.cost.training.step_time import ComputeConfig
+from libra.frameworks.cost_models.memory import buffers_of
+from libra.frameworks.cost_models.stages import Stages
+from libra.frameworks.fitted import COSTS, eager_factor
+from libra.frameworks.job import (
     BATCHED_TOKENS,
     Deployment,
     Engines,
@@ -19,23 +34,8 @@ from libra._frameworks.job import (
     Trainer,
     nodes_of,
 )
-from libra._frameworks.pricing.memory import buffers_of
-from libra._frameworks.pricing.stages import Stages
-from libra._frameworks.settings import Routine, holding
-from libra.config._loading.profiles import with_profile
-from libra.config._reading.tree import Document
-from libra.config.document import apply_overrides
-from libra.config.validate import validate
-from libra.core._layouts import instances_of
-from libra.core.errors import UserError
-from libra.cost._lora import target_names
-from libra.cost.config import CostConfig
-from libra.cost.gpu_config import read_gpu_file
-from libra.cost.hardware import Gpu, Model, find_gpu, find_model, kv_capacity_tokens
-from libra.cost.training.layout import TrainLayout, check_layout
-from libra.cost.training.layout_search import Degrees, TrainerLayoutConfig, layout_with
-from libra.cost.training.memory import TrainMemory, train_memory
-from libra.cost.training.step_time import ComputeConfig
+from libra.frameworks.settings import Routine, holding
+from libra.job.loading.profiles import with_profile
 from libra.planner.history import TrajectorySizes
 
 _LOGITS_CHUNK_TOKENS: Final = 1024

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from libra._frameworks.job import Job, MicroBatch, Scorer
-from libra._frameworks.pricing.memory import Buffers, kept_gib, model_memory, waiting_gib
 from libra.cost.hardware import BF16_BYTES, GIB, Gpu, Model
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.memory import MOMENTS_BYTES, OPTIMIZER_BYTES, TrainMemory
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
+from libra.frameworks.cost_models.memory import Buffers, kept_gib, model_memory, waiting_gib
+from libra.frameworks.job import Job, MicroBatch, Scorer
 
 _IMBALANCE_FACTOR: Final = 1.25
 """A safety factor for imbalance: the tokens in the largest part of a mini-batch, relative to the mean part."""

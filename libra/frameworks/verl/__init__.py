@@ -3,10 +3,10 @@
 Built-in defaults come from `verl/trainer/config` at the last release of each version, up to v0.9.0.
 """
 
-from libra._frameworks.verl.changing import changes, modes, refusals
-from libra._frameworks.verl.keys import CLUSTER_KEYS, DIALECT, MODEL_KEY, NAME, NOT_MODELLED
-from libra._frameworks.verl.reading import read
-from libra._frameworks.verl.versions import release
+from libra.frameworks.verl.changing import changes, modes, refusals
+from libra.frameworks.verl.keys import CLUSTER_KEYS, DIALECT, MODEL_KEY, NAME, NOT_MODELLED
+from libra.frameworks.verl.reading import read
+from libra.frameworks.verl.versions import release
 
 __all__ = [
     "CLUSTER_KEYS",

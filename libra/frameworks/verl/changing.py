@@ -2,12 +2,12 @@
 
 from dataclasses import replace
 
-from libra._frameworks import job as jobs
-from libra._frameworks.graphs import graph_changes
-from libra._frameworks.job import Deployment, Job, Mode, Trainer
-from libra._frameworks.settings import ENTRY, Changes, Settings, holding
-from libra._frameworks.verl import keys, sampler, versions
-from libra._frameworks.verl.keys import ACTOR, MEGATRON, MODEL, RECOMPUTE, ROLLOUT, V1
+from libra.frameworks import job as jobs
+from libra.frameworks.graphs import graph_changes
+from libra.frameworks.job import Deployment, Job, Mode, Trainer
+from libra.frameworks.settings import ENTRY, Changes, Settings, holding
+from libra.frameworks.verl import keys, sampler, versions
+from libra.frameworks.verl.keys import ACTOR, MEGATRON, MODEL, RECOMPUTE, ROLLOUT, V1
 
 
 def refusals(settings: Settings, job: Job) -> list[str]:

@@ -4,15 +4,15 @@ import math
 import re
 from typing import Any
 
-from libra._frameworks import job as jobs
-from libra._frameworks.graphs import with_graphs
-from libra._frameworks.job import Deployment, Engines, Mode, Trainer
-from libra._frameworks.settings import Settings, holding
-from libra._frameworks.verl import keys
-from libra._frameworks.verl.keys import ACTOR, MEGATRON, MODEL, RECOMPUTE, ROLLOUT, V1
-from libra._frameworks.verl.sampler import as_verl_runs, batches_of, sampled_mode
-from libra._frameworks.verl.versions import NEWEST, has_key, minor_of
-from libra.core._asynchrony import NO_AGE_LIMIT
+from libra.core.asynchrony import NO_AGE_LIMIT
+from libra.frameworks import job as jobs
+from libra.frameworks.graphs import with_graphs
+from libra.frameworks.job import Deployment, Engines, Mode, Trainer
+from libra.frameworks.settings import Settings, holding
+from libra.frameworks.verl import keys
+from libra.frameworks.verl.keys import ACTOR, MEGATRON, MODEL, RECOMPUTE, ROLLOUT, V1
+from libra.frameworks.verl.sampler import as_verl_runs, batches_of, sampled_mode
+from libra.frameworks.verl.versions import NEWEST, has_key, minor_of
 
 
 def read_deployment(

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from libra._frameworks import dialect
+from libra.frameworks import dialect
 
 NAME: str = "verl"
 ACTOR: Final = "actor_rollout_ref.actor."

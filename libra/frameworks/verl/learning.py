@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from libra._frameworks.algorithm import Algorithm, coefficient, is_true
-from libra._frameworks.job import learning_settings
-from libra._frameworks.settings import Settings, holding
-from libra._frameworks.verl.keys import ACTOR, ROLLOUT
-from libra._frameworks.verl.versions import has_key, minor_of
+from libra.frameworks.algorithm import Algorithm, coefficient, is_true
+from libra.frameworks.job import learning_settings
+from libra.frameworks.settings import Settings, holding
+from libra.frameworks.verl.keys import ACTOR, ROLLOUT
+from libra.frameworks.verl.versions import has_key, minor_of
 
 
 def read_learning(settings: Settings) -> dict[str, Any]:

@@ -4,20 +4,20 @@
 import re
 from typing import Any, Final
 
-from libra._frameworks import job as jobs
-from libra._frameworks.algorithm import is_true
-from libra._frameworks.fitted import verl_costs, verl_host
-from libra._frameworks.job import Deployment, Job, MicroBatch, Scorer, Trainer, Turns
-from libra._frameworks.settings import ENTRY, Routine, Settings, holding
-from libra._frameworks.verl import keys
-from libra._frameworks.verl.deployment import (
+from libra.frameworks import job as jobs
+from libra.frameworks.algorithm import is_true
+from libra.frameworks.fitted import verl_costs, verl_host
+from libra.frameworks.job import Deployment, Job, MicroBatch, Scorer, Trainer, Turns
+from libra.frameworks.settings import ENTRY, Routine, Settings, holding
+from libra.frameworks.verl import keys
+from libra.frameworks.verl.deployment import (
     fixed_settings,
     is_padded,
     prompts_in_flight,
     read_deployment,
     read_drafts,
 )
-from libra._frameworks.verl.keys import (
+from libra.frameworks.verl.keys import (
     ACTOR,
     MEGATRON,
     MODEL,
@@ -26,9 +26,9 @@ from libra._frameworks.verl.keys import (
     REFERENCE,
     ROLLOUT,
 )
-from libra._frameworks.verl.learning import read_learning, read_objective
-from libra._frameworks.verl.switches import with_switches
-from libra._frameworks.verl.versions import NEWEST, has_key, minor_of, program_of, strategy_of
+from libra.frameworks.verl.learning import read_learning, read_objective
+from libra.frameworks.verl.switches import with_switches
+from libra.frameworks.verl.versions import NEWEST, has_key, minor_of, program_of, strategy_of
 
 _AGENT_FILES: Final = (
     "multi_turn.tool_config_path",

@@ -4,10 +4,10 @@ from dataclasses import replace
 from math import ceil
 from typing import Final
 
-from libra._frameworks.job import MAX_STALENESS, Mode
-from libra._frameworks.settings import Settings
-from libra._frameworks.verl.keys import V1
-from libra.core._asynchrony import NO_AGE_LIMIT, plain_number
+from libra.core.asynchrony import NO_AGE_LIMIT, plain_number
+from libra.frameworks.job import MAX_STALENESS, Mode
+from libra.frameworks.settings import Settings
+from libra.frameworks.verl.keys import V1
 
 THRESHOLD: Final = f"{V1}sampler.max_off_policy_threshold"
 STRATEGY: Final = f"{V1}sampler.max_off_policy_strategy"

@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
-from libra._frameworks import job as jobs
-from libra._frameworks.job import Job
-from libra._frameworks.settings import Changes, Settings
-from libra._frameworks.verl.keys import ACTOR, MEGATRON, MODEL, REFERENCE, ROLLOUT
-from libra._frameworks.verl.versions import has_engine_workers, minor_of
+from libra.frameworks import job as jobs
+from libra.frameworks.job import Job
+from libra.frameworks.settings import Changes, Settings
+from libra.frameworks.verl.keys import ACTOR, MEGATRON, MODEL, REFERENCE, ROLLOUT
+from libra.frameworks.verl.versions import has_engine_workers, minor_of
 
 
 def with_switches(job: Job, settings: Settings, strategy: str) -> Job:

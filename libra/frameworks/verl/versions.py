@@ -6,10 +6,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from libra._frameworks.files import config_file, is_file, program_file, read_text, roots_of, search
-from libra._frameworks.options import VERSION
-from libra._frameworks.settings import ENTRY, Entry, Release, Settings, read_yaml
-from libra._frameworks.verl.keys import (
+from libra.core.errors import UserError
+from libra.frameworks.files import config_file, is_file, program_file, read_text, roots_of, search
+from libra.frameworks.options import VERSION
+from libra.frameworks.settings import ENTRY, Entry, Release, Settings, read_yaml
+from libra.frameworks.verl.keys import (
     ACTOR,
     MAIN,
     MEGATRON,
@@ -19,7 +20,6 @@ from libra._frameworks.verl.keys import (
     ROLLOUT,
     V1,
 )
-from libra.core.errors import UserError
 
 NEWEST: Final = 9
 _KEY_VERSION_RANGES: Final = {

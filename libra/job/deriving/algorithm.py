@@ -10,12 +10,12 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Final
 
-from libra.config._executor.algorithms import ESTIMATORS, LOSSES, Traits
-from libra.config._spec.sections import GrpoSpec
-from libra.config._spec.spec import Spec
+from libra.config.executor.algorithms import ESTIMATORS, LOSSES, Traits
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
-from libra.system._usercode.loading import is_file, located
+from libra.job.spec.sections import GrpoSpec
+from libra.job.spec.spec import Spec
+from libra.usercode.loading import is_file, located
 
 SECTION: Final = "executor.trainer.grpo"
 

@@ -2,24 +2,24 @@
 
 from dataclasses import replace
 
-from libra.config._deriving.asynchrony import check_starts_ahead, check_work_ahead
-from libra.config._deriving.engines import derive_api_server, derive_kv_cache
-from libra.config._deriving.episodes import derive_episodes
-from libra.config._deriving.executor_block import executor_of, with_derived_settings
-from libra.config._deriving.memory import derive_memory, derive_trainer_costs
-from libra.config._deriving.mix import derive_mix_episodes
-from libra.config._deriving.policies import choose_policies, derive_planner
-from libra.config._deriving.trainer import derive_training_costs, runs_as_libra
-from libra.config._executor.block import ExecutorConfig
-from libra.config._loading.aliases import SYNC_MODE
-from libra.config._reading.origin import Origin
-from libra.config._spec.spec import Spec
-from libra.config.policies._start_ahead import check_admission
-from libra.config.resolved import Resolved
+from libra.config.executor.block import ExecutorConfig
+from libra.config.reading.origin import Origin
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
-from libra.core._asynchrony import AHEAD
+from libra.core.asynchrony import AHEAD
 from libra.core.errors import UserError
+from libra.job.deriving.asynchrony import check_starts_ahead, check_work_ahead
+from libra.job.deriving.engines import derive_api_server, derive_kv_cache
+from libra.job.deriving.episodes import derive_episodes
+from libra.job.deriving.executor_block import executor_of, with_derived_settings
+from libra.job.deriving.memory import derive_memory, derive_trainer_costs
+from libra.job.deriving.mix import derive_mix_episodes
+from libra.job.deriving.policies import choose_policies, derive_planner
+from libra.job.deriving.trainer import derive_training_costs, runs_as_libra
+from libra.job.loading.aliases import SYNC_MODE
+from libra.job.policies.start_ahead import check_admission
+from libra.job.resolved import Resolved
+from libra.job.spec.spec import Spec
 
 
 def assemble(spec: Spec) -> Resolved:

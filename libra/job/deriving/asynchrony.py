@@ -3,13 +3,13 @@
 from math import ceil
 from typing import Any, Final
 
-from libra.config._reading.tree import Document
-from libra.config._spec.spec import Spec
-from libra.config.choices import CHOSEN
+from libra.config.reading.tree import Document
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.config.unchecked import origin_at
-from libra.core._asynchrony import AGE, AHEAD, NO_LIMIT_IN_FLIGHT, groups_ahead
+from libra.core.asynchrony import AGE, AHEAD, NO_LIMIT_IN_FLIGHT, groups_ahead
 from libra.core.errors import UserError
+from libra.job.choices import CHOSEN
+from libra.job.spec.spec import Spec
 from libra.policies.registry import PolicyEntry
 
 IN_FLIGHT: Final = "max_concurrent_rollouts"

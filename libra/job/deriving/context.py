@@ -5,19 +5,19 @@ from dataclasses import replace
 from math import ceil
 from typing import Final, NamedTuple
 
-from libra.config._deriving.episodes import task_limits
-from libra.config._deriving.model_traits import longest_context, stated_context, thinks
-from libra.config._deriving.presets import task_presets
-from libra.config._deriving.table import RecordedSizes
-from libra.config._executor.sampling import SamplingConfig
-from libra.config._loading.profiles import VERSIONS
-from libra.config._spec.section import default_of
-from libra.config._spec.spec import Spec
-from libra.config.choices import CHOSEN, FROM_TABLE
+from libra.config.executor.sampling import SamplingConfig
 from libra.config.schema import HeterogeneousRolloutConfig
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
 from libra.config.tasks.questions import DapoMathConfig, SearchR1Config
+from libra.job.choices import CHOSEN, FROM_TABLE
+from libra.job.deriving.episodes import task_limits
+from libra.job.deriving.model_traits import longest_context, stated_context, thinks
+from libra.job.deriving.presets import task_presets
+from libra.job.deriving.table import RecordedSizes
+from libra.job.loading.profiles import VERSIONS
+from libra.job.spec.section import default_of
+from libra.job.spec.spec import Spec
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource

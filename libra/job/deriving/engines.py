@@ -2,12 +2,12 @@
 
 from typing import Final
 
-from libra.config._deriving.model import other_model
-from libra.config._executor.block import ExecutorConfig
-from libra.config._launchers import abilities_of
-from libra.config._reading.origin import DEFAULT
-from libra.config._spec.spec import Spec
+from libra.config.executor.block import ExecutorConfig
+from libra.config.launchers import abilities_of
+from libra.config.reading.origin import DEFAULT
 from libra.config.unchecked import origin_at
+from libra.job.deriving.model import other_model
+from libra.job.spec.spec import Spec
 
 CPU_KV_BYTES: Final = 2**28
 """The default KV cache size of a CPU engine. vLLM's default is a fraction of all memory, too much for several

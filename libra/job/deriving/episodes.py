@@ -4,9 +4,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from libra.config._executor.block import ExecutorConfig
-from libra.config._reading.origin import Origin, Rank
-from libra.config._spec.spec import Spec
+from libra.config.executor.block import ExecutorConfig
+from libra.config.reading.origin import Origin, Rank
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
 from libra.config.tasks.generated import ArithmeticConfig, CipherConfig, CompareConfig, LookupConfig
@@ -20,9 +19,10 @@ from libra.config.tasks.questions import (
     SearchR1Config,
 )
 from libra.config.tasks.registry import TaskConfig
-from libra.system.slurm._options import option_values
-from libra.workloads._job_load import EpisodeSlots, EvaluationLoad
-from libra.workloads._shaping.episodes import EpisodeLimits
+from libra.job.spec.spec import Spec
+from libra.system.slurm.options import option_values
+from libra.workloads.job_load import EpisodeSlots, EvaluationLoad
+from libra.workloads.shaping.episodes import EpisodeLimits
 
 SLOTS: Final = "workload.slots"
 EVALUATION: Final = "workload.evaluation"

@@ -3,12 +3,12 @@
 from dataclasses import asdict, fields, replace
 from typing import Final
 
-from libra.config._executor.block import ExecutorConfig
-from libra.config._executor.trainer import TrainerConfig
-from libra.config._spec.spec import Spec
+from libra.config.executor.block import ExecutorConfig
+from libra.config.executor.trainer import TrainerConfig
 from libra.config.schema import ExperimentConfig
 from libra.cost.hardware import GIB
-from libra.cost.training._keys import TrainerKeys
+from libra.cost.training.keys import TrainerKeys
+from libra.job.spec.spec import Spec
 
 _COMPILE_S: Final = 300.0
 _LOAD_S_PER_GIB: Final = 20.0
@@ -26,9 +26,7 @@ def executor_of(spec: Spec) -> ExecutorConfig:
         block.trainer.grpo.mini_batches = shared.trainer.mini_batches
     if shared.cost.sync.mode not in (None, "host"):
         block.weight_sync.mode = shared.cost.sync.mode
-    if lacks_sync_waiver(
-        spec
-    ):  # Only a real run needs the waiver, so `libra.config._runnable` checks for it.
+    if lacks_sync_waiver(spec):  # Only a real run needs the waiver, so `libra.job.runnable` checks for it.
         block.weight_sync.required = False
     return block.built(spec.document, ("executor",))
 

@@ -5,12 +5,12 @@ from contextlib import suppress
 from typing import Final
 
 from libra.config import this_machine
-from libra.config._launchers import abilities_of
-from libra.config._reading.short_keys import short_key_errors
-from libra.config._spec.spec import Spec
-from libra.config.choices import CHOSEN
+from libra.config.launchers import abilities_of
+from libra.config.reading.short_keys import short_key_errors
 from libra.core.errors import UserError, all_of
 from libra.cost.hardware import find_gpu
+from libra.job.choices import CHOSEN
+from libra.job.spec.spec import Spec
 
 _EXAMPLES: Final = {
     "workload": "{kind: preset, preset: dapo_math}",

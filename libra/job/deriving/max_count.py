@@ -6,9 +6,9 @@
 
 from math import lcm, prod
 
-from libra.config._spec.sections import InstanceSpec
-from libra.config._spec.spec import Spec
 from libra.config.schema import InstanceConfig
+from libra.job.spec.sections import InstanceSpec
+from libra.job.spec.spec import Spec
 
 
 def expand_max_counts(spec: Spec) -> None:

@@ -2,12 +2,12 @@
 
 from typing import Any, Final
 
-from libra.config._executor.block import ExecutorConfig
-from libra.config._launchers import abilities_of
-from libra.config._spec.spec import Spec
-from libra.config.choices import is_chosen
+from libra.config.executor.block import ExecutorConfig
+from libra.config.launchers import abilities_of
 from libra.config.schema import ExperimentConfig
-from libra.cost._memory_plan import LEAN_CHUNK_TOKENS, EngineMemory
+from libra.cost.memory_plan import LEAN_CHUNK_TOKENS, EngineMemory
+from libra.job.choices import is_chosen
+from libra.job.spec.spec import Spec
 
 PLANS_MEMORY: Final = "trainer.plan_memory"
 _RECOMPUTE: Final = "trainer.recompute"

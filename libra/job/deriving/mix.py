@@ -5,8 +5,11 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from libra.config._deriving.asynchrony import derive_limits
-from libra.config._deriving.context import (
+from libra.config.executor.block import ExecutorConfig
+from libra.config.reading.sources import take_back
+from libra.job.choices import CHOSEN, FROM_TABLE
+from libra.job.deriving.asynchrony import derive_limits
+from libra.job.deriving.context import (
     CONTEXT,
     NEW_TOKENS,
     cut_at_model_limit,
@@ -14,13 +17,10 @@ from libra.config._deriving.context import (
     short_context_warnings,
     turns_of,
 )
-from libra.config._deriving.episodes import derive_episodes
-from libra.config._deriving.presets import derive_preset
-from libra.config._deriving.table import RecordedSizes, derive_sizes, derive_tokenizer, played_table, table_of
-from libra.config._executor.block import ExecutorConfig
-from libra.config._reading.sources import take_back
-from libra.config._spec.spec import Spec
-from libra.config.choices import CHOSEN, FROM_TABLE
+from libra.job.deriving.episodes import derive_episodes
+from libra.job.deriving.presets import derive_preset
+from libra.job.deriving.table import RecordedSizes, derive_sizes, derive_tokenizer, played_table, table_of
+from libra.job.spec.spec import Spec
 from libra.workloads.mix import SOURCES, MixWorkload, about_source, in_source
 from libra.workloads.turn_table import TurnTableWorkload
 

@@ -8,14 +8,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._models.hub_config import locate_model, model_folder
-from libra.config._spec.spec import Spec
-from libra.config.choices import KEPT_DEFAULT
+from libra.config.models.hub_config import locate_model, model_folder
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
 from libra.cost.hardware import Model, catalogue, catalogue_name, catalogue_name_of_hub_id, find_model
 from libra.cost.model_config import is_hub_id
+from libra.job.choices import KEPT_DEFAULT
+from libra.job.spec.spec import Spec
 
 SIMULATED_MODEL: Final = "model_arch_config"
 _TRAINED: Final = "executor.model_path"

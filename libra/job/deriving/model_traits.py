@@ -5,11 +5,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from libra.config._deriving.model import trained_folder
-from libra.config._spec.spec import Spec
 from libra.core.errors import UserError
 from libra.cost.hardware import catalogue_name, find_model
 from libra.cost.model_config import ModelConfig, is_model_path
+from libra.job.deriving.model import trained_folder
+from libra.job.spec.spec import Spec
 
 _CONTEXTS: Final = {
     "Qwen2.5-Math": 4096,

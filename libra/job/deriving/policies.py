@@ -6,21 +6,21 @@ from functools import partial, reduce
 from math import ceil
 from typing import Any, Final
 
-from libra.config._reading.tree import Document, KeyPath
-from libra.config._spec.spec import Spec
-from libra.config.policies.sections import SECTIONS, kind_key
-from libra.config.resolved import ChosenPolicy, to_plain
-from libra.config.router_files import locate_evidence
+from libra.config.reading.tree import Document, KeyPath
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.config.validate import named_field, nearest_hint, validate
-from libra.core._asynchrony import AGE, AHEAD
-from libra.core._error_parts import Subject
+from libra.core.asynchrony import AGE, AHEAD
+from libra.core.error_parts import Subject
 from libra.core.errors import UserError
-from libra.policies._user_code_checks import place_of_class
+from libra.job.policies.sections import SECTIONS, kind_key
+from libra.job.resolved import ChosenPolicy, to_plain
+from libra.job.router_files import locate_evidence
+from libra.job.spec.spec import Spec
 from libra.policies.base import SHARED_SETTINGS
 from libra.policies.guard import described
 from libra.policies.registry import PolicyEntry, Role, find_policy
+from libra.policies.user_code_checks import place_of_class
 
 _PLANNER: Final = "global_resource_planner"
 _PREFETCH: Final = "prefetch_trajectories"

@@ -3,9 +3,9 @@
 from dataclasses import replace
 from typing import Final
 
-from libra.config._spec.spec import Spec
-from libra.config._workload import own_preset, preset_context
-from libra.config.choices import CHOSEN
+from libra.job.choices import CHOSEN
+from libra.job.spec.spec import Spec
+from libra.job.workload import own_preset, preset_context
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload
 

@@ -4,19 +4,19 @@ from contextlib import suppress
 from operator import attrgetter
 from typing import Final
 
-from libra.config._deriving.algorithm import SECTION, checked_estimator, derive_loss_defaults
-from libra.config._deriving.episodes import has_graded_rewards
-from libra.config._deriving.model import other_model
-from libra.config._executor.block import ExecutorConfig
-from libra.config._launchers import abilities_of
-from libra.config._loading.aliases import shown
-from libra.config._loading.steps import is_real_job
-from libra.config._reading.origin import DEFAULT
-from libra.config._spec.spec import Spec
+from libra.config.executor.block import ExecutorConfig
+from libra.config.launchers import abilities_of
+from libra.config.reading.origin import DEFAULT
 from libra.config.unchecked import has_key, origin_at
 from libra.core.errors import UserError
 from libra.cost.hardware import find_model
 from libra.cost.training.layout_search import FSDP_SETTINGS
+from libra.job.deriving.algorithm import SECTION, checked_estimator, derive_loss_defaults
+from libra.job.deriving.episodes import has_graded_rewards
+from libra.job.deriving.model import other_model
+from libra.job.loading.aliases import shown
+from libra.job.loading.steps import is_real_job
+from libra.job.spec.spec import Spec
 from libra.workloads.synthetic import PresetWorkload
 
 _OFFLOAD: Final = "trainer.optimizer.optimizer_cpu_offload"

@@ -5,13 +5,13 @@ The simulator accepts such settings, so a search for the fastest setup reports t
 
 from dataclasses import replace
 
-from libra.config._runnable.fp8 import fp8_keys, why_no_fp8
-from libra.config._runnable.rules import refusal_warnings
-from libra.config._runnable.speculation import check_draft_model
-from libra.config._runnable.vllm import vllm_on_paper
-from libra.config.resolved import Resolved
 from libra.core.errors import UserError
-from libra.cost.serving._speculation import KEY, SpeculationConfig
+from libra.cost.serving.speculation import KEY, SpeculationConfig
+from libra.job.resolved import Resolved
+from libra.job.runnable.fp8 import fp8_keys, why_no_fp8
+from libra.job.runnable.rules import refusal_warnings
+from libra.job.runnable.speculation import check_draft_model
+from libra.job.runnable.vllm import vllm_on_paper
 
 
 def rollout_warnings(resolved: Resolved) -> list[str]:

@@ -1,6 +1,6 @@
 """Warnings about unassigned GPUs, and about C-MLFQ routing among replicas of a single size."""
 
-from libra.config.resolved import Resolved
+from libra.job.resolved import Resolved
 
 
 def layout_warnings(resolved: Resolved) -> list[str]:

@@ -6,13 +6,13 @@ Task keys are under `workload.environment`, and have the same meaning in every t
 
 from typing import Final
 
-from libra.config._deriving.episodes import ASSUMED_CORES_PER_GPU, PER_NODE, SLOTS, requested_cores
-from libra.config._install_paths import manual_page
-from libra.config._key_tree import dotted, leaves
-from libra.config.choices import is_chosen
-from libra.config.resolved import Resolved, to_plain
+from libra.config.install_paths import manual_page
+from libra.config.key_tree import dotted, leaves
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import R2EGymConfig
+from libra.job.choices import is_chosen
+from libra.job.deriving.episodes import ASSUMED_CORES_PER_GPU, PER_NODE, SLOTS, requested_cores
+from libra.job.resolved import Resolved, to_plain
 from libra.workloads.environment import EnvironmentWorkload, episode_slots
 from libra.workloads.mix import under_source
 

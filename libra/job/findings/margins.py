@@ -5,11 +5,11 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from libra.config.schema import ExperimentConfig
-from libra.core._layouts import name_of
-from libra.cost._accuracy import cost_error
+from libra.core.layouts import name_of
+from libra.cost.accuracy import cost_error
 from libra.cost.hardware import find_gpu
 from libra.cost.serving.step_time import ReplicaCost
-from libra.migrations._tree import value_of
+from libra.migrations.tree import value_of
 
 TOO_CLOSE: Final = "too close to call"
 FITTED_PERCENT: Final = 10.0

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from libra.config._workload import filters_groups, with_mean_skipping
-from libra.config.planning import problem_of, workload_sizes
-from libra.config.problem import planning_problem
-from libra.config.resolved import Resolved
 from libra.config.schema import DEFAULT_KINDS
 from libra.core.errors import UserError
+from libra.job.planning import problem_of, workload_sizes
+from libra.job.problem import planning_problem
+from libra.job.resolved import Resolved
+from libra.job.workload import filters_groups, with_mean_skipping
 from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Problem
 from libra.planner.search import solve

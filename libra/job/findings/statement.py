@@ -6,11 +6,11 @@ The line gives the batch size, group size, staleness bound, concurrency and GPU 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
-from libra.config.choices import PLANNED, is_chosen, recorded_choices
-from libra.config.resolved import Resolved
 from libra.config.unchecked import origin_at
-from libra.core._asynchrony import AGE, AHEAD, NO_LIMIT_IN_FLIGHT, describe_limits, stored_batches_ahead
-from libra.core._layouts import gpus_of, name_of
+from libra.core.asynchrony import AGE, AHEAD, NO_LIMIT_IN_FLIGHT, describe_limits, stored_batches_ahead
+from libra.core.layouts import gpus_of, name_of
+from libra.job.choices import PLANNED, is_chosen, recorded_choices
+from libra.job.resolved import Resolved
 
 Stated: TypeAlias = tuple[Mapping[str, Any], Mapping[str, Any]]
 """A job's resolved config and its annotations from `marks_of`, if it has them."""

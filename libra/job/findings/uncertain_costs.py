@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final
 
-from libra.config._findings.margins import FITTED_PERCENT, error_of
-from libra.config.resolved import hash_tree
 from libra.config.schema import ExperimentConfig
-from libra.cost._accuracy import STEP_PERCENT
+from libra.cost.accuracy import STEP_PERCENT
 from libra.cost.hardware import find_gpu
+from libra.job.findings.margins import FITTED_PERCENT, error_of
+from libra.job.resolved import hash_tree
 
 NUM_SEEDS: Final = 2
 """The number of seeds simulated for each cost perturbation."""

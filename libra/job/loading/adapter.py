@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, cast
 
-from libra.config._models.safetensors import read_header
-from libra.config._reading.tree import Document
-from libra.config.choices import fill
+from libra.config.models.safetensors import read_header
+from libra.config.reading.tree import Document
 from libra.config.unchecked import origin_at, value_at
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
-from libra.cost._lora import MAX_RANK, LoraConfig
+from libra.cost.lora import MAX_RANK, LoraConfig
 from libra.cost.model_config import is_hub_id
+from libra.job.choices import fill
 
 ADAPTER_CONFIG: Final = "adapter_config.json"
 ADAPTER_WEIGHTS: Final = "adapter_model.safetensors"

@@ -3,10 +3,10 @@
 from dataclasses import fields
 from typing import Any, Final, cast
 
-from libra.config._reading.tree import Document, Tree
+from libra.config.reading.tree import Document, Tree
 from libra.config.unchecked import has_key, origin_at, value_at
 from libra.core.errors import UserError
-from libra.cost.training._keys import TrainerKeys
+from libra.cost.training.keys import TrainerKeys
 from libra.cost.training.layout_search import TrainerOptimizerConfig
 
 SYNC_MODE: Final = "cost.sync.mode"

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from libra.config._reading.tree import Document
+from libra.config.reading.tree import Document
 from libra.config.unchecked import has_key, value_at
 from libra.cost.hardware import catalogue
 

@@ -5,17 +5,17 @@ from math import ceil, inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from libra.config._models.hub_config import locate_model
-from libra.config._reading.short_keys import is_record
-from libra.config._reading.sources import workload_keys
-from libra.config._reading.tree import Document
-from libra.config.choices import FROM_RECORD
+from libra.config.models.hub_config import locate_model
+from libra.config.reading.short_keys import is_record
+from libra.config.reading.sources import workload_keys
+from libra.config.reading.tree import Document
 from libra.config.unchecked import has_key
-from libra.core._asynchrony import AGE, AHEAD, stored_batches_ahead
+from libra.core.asynchrony import AGE, AHEAD, stored_batches_ahead
+from libra.job.choices import FROM_RECORD
 from libra.system.attempts import HOST_JOB_FILE
 
 if TYPE_CHECKING:
-    from libra._frameworks.hosted import HostedJob
+    from libra.frameworks.hosted import HostedJob
 
 _LAYOUT: Final = tuple(f"trainer.train_{name}_size" for name in ("tp", "pp", "cp", "ep"))
 _PLACEMENT: Final = ("train_gpus", "heterogeneous_rollout.instances", "colocate")
@@ -53,9 +53,9 @@ def complete_from_record(document: Document, path: Path, *, fills: bool) -> None
         UserError: If the record is unreadable.
     """
     # Imported lazily, because these load pyarrow, which most configs do not need.
-    from libra._frameworks.hosted import HostedJob, stored_job, unreadable
+    from libra.frameworks.hosted import HostedJob, stored_job, unreadable
     from libra.record.reader import Run
-    from libra.record.results._attempts import attempts_of
+    from libra.results.attempts import attempts_of
     from libra.workloads.recorded import num_finished, record_folder
 
     attempts_of(path)
@@ -98,7 +98,7 @@ def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dic
     The concurrency limit is rescaled to this experiment's batch size and staleness. The experiment's GPU and
     model are used if the record lacks them.
     """
-    from libra._frameworks.hosted_experiment import settings_of
+    from libra.frameworks.hosted_experiment import settings_of
 
     if hosted.hardware is None:
         hosted = replace(hosted, hardware=document.tree.get("hardware_config"))

@@ -2,19 +2,19 @@
 
 from pathlib import Path
 
-from libra.config._key_tree import dotted, leaves
-from libra.config._loading.adapter import follow_adapter
-from libra.config._loading.aliases import merge_mirrored, rename_aliases
-from libra.config._loading.profiles import with_profile
-from libra.config._loading.recorded_job import fill_from_record
-from libra.config._reading.short_keys import expand_short_keys, names_task
-from libra.config._reading.tree import Document, Tree
-from libra.config._sizes import check_sizes
-from libra.config.choices import refuse_ambiguous_files
-from libra.config.policies.sections import with_full_policy_names
+from libra.config.key_tree import dotted, leaves
+from libra.config.reading.short_keys import expand_short_keys, names_task
+from libra.config.reading.tree import Document, Tree
 from libra.config.unchecked import origin_at
-from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT
+from libra.core.asynchrony import AGE, AHEAD, NO_AGE_LIMIT
 from libra.core.errors import UserError
+from libra.job.choices import refuse_ambiguous_files
+from libra.job.loading.adapter import follow_adapter
+from libra.job.loading.aliases import merge_mirrored, rename_aliases
+from libra.job.loading.profiles import with_profile
+from libra.job.loading.recorded_job import fill_from_record
+from libra.job.policies.sections import with_full_policy_names
+from libra.job.sizes import check_sizes
 
 
 def load(document: Document) -> None:

@@ -6,18 +6,18 @@ from itertools import accumulate, combinations
 from math import prod
 from typing import Any, Final
 
-from libra.config._deriving.assembly import assemble, configs_of
-from libra.config._deriving.asynchrony import batches_ahead
-from libra.config._deriving.context import CONTEXT, NEW_TOKENS
-from libra.config._runnable.caches import state_blocks
-from libra.config._runnable.engines import check_engine_tp
-from libra.config._spec.spec import INSTANCES, Spec
-from libra.config.choices import PLANNED
-from libra.config.problem import ROLLOUT_TP
-from libra.config.resolved import Resolved
 from libra.config.schema import ClusterConfig, ExperimentConfig
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
+from libra.job.choices import PLANNED
+from libra.job.deriving.assembly import assemble, configs_of
+from libra.job.deriving.asynchrony import batches_ahead
+from libra.job.deriving.context import CONTEXT, NEW_TOKENS
+from libra.job.problem import ROLLOUT_TP
+from libra.job.resolved import Resolved
+from libra.job.runnable.caches import state_blocks
+from libra.job.runnable.engines import check_engine_tp
+from libra.job.spec.spec import INSTANCES, Spec
 
 SEQUENCES: Final = "heterogeneous_rollout.engine.max_num_seqs"
 PLACEMENT_KEYS: Final = ("colocate", "train_gpus", INSTANCES)

@@ -8,10 +8,16 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
-from libra.config._deriving.assembly import assemble, configs_of
-from libra.config._deriving.memory import without_savings
-from libra.config._dp_attention import with_best_layouts
-from libra.config._placing.candidates import (
+from libra.config.schema import EngineConfig, ExperimentConfig
+from libra.core.asynchrony import describe_limits
+from libra.core.errors import UserError
+from libra.core.layouts import gpus_of, instances_of
+from libra.cost.hardware import find_gpu, find_model
+from libra.job.choices import PLANNED
+from libra.job.deriving.assembly import assemble, configs_of
+from libra.job.deriving.memory import without_savings
+from libra.job.dp_attention import with_best_layouts
+from libra.job.placing.candidates import (
     SEQUENCES,
     Settings,
     cache_blocks,
@@ -19,16 +25,10 @@ from libra.config._placing.candidates import (
     placed,
     trainers_beside,
 )
-from libra.config._placing.refusal import first_fitting
-from libra.config._spec.spec import INSTANCES, Spec
-from libra.config._workload import with_mean_skipping
-from libra.config.choices import PLANNED
-from libra.config.planning import problem_of, workload_sizes
-from libra.config.schema import EngineConfig, ExperimentConfig
-from libra.core._asynchrony import describe_limits
-from libra.core._layouts import gpus_of, instances_of
-from libra.core.errors import UserError
-from libra.cost.hardware import find_gpu, find_model
+from libra.job.placing.refusal import first_fitting
+from libra.job.planning import problem_of, workload_sizes
+from libra.job.spec.spec import INSTANCES, Spec
+from libra.job.workload import with_mean_skipping
 from libra.planner.plan import Plan
 from libra.planner.search import solve
 from libra.planner.sharing import best_shared

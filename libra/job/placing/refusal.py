@@ -10,18 +10,18 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from libra.config._placing.candidates import SEQUENCES, Settings, candidates, fitting, on_cluster
-from libra.config._runnable.trainer import check_trainable
-from libra.config._spec.spec import INSTANCES, Spec
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at
-from libra.core._error_parts import Place, Subject
+from libra.core.error_parts import Place, Subject
 from libra.core.errors import UserError
-from libra.cost._lora import LoraConfig
-from libra.cost._memory_plan import with_offloaded_optimizer
 from libra.cost.hardware import find_model
+from libra.cost.lora import LoraConfig
+from libra.cost.memory_plan import with_offloaded_optimizer
 from libra.cost.training.layout_search import choose_layout
 from libra.cost.training.memory import AUTO_MEMORY_SHARE
+from libra.job.placing.candidates import SEQUENCES, Settings, candidates, fitting, on_cluster
+from libra.job.runnable.trainer import check_trainable
+from libra.job.spec.spec import INSTANCES, Spec
 
 _SUGGESTED_GPU_COUNTS: Final = (2, 4, 8, 16, 32, 64)
 """The GPU counts that an error may suggest if the job does not fit, with up to 8 per node."""

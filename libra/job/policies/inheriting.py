@@ -3,11 +3,11 @@
 from dataclasses import Field
 from typing import Any
 
-from libra.config._policy_fields import policy_fields
-from libra.config._reading.tree import Document, Tree
 from libra.config.document import apply_overrides
-from libra.config.policies.sections import SECTIONS, kind_key, section_key
+from libra.config.policy_fields import policy_fields
+from libra.config.reading.tree import Document, Tree
 from libra.config.unchecked import origin_at, value_at
+from libra.job.policies.sections import SECTIONS, kind_key, section_key
 from libra.policies.registry import ROUTER_ALIASES, Role
 
 

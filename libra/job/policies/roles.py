@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from libra.config.policies.sections import kind_key, section_key
 from libra.core.errors import UserError
+from libra.job.policies.sections import kind_key, section_key
 from libra.policies.registry import BUILT_IN, ROUTER_ALIASES, PolicyEntry, Role
-from libra.system._usercode.digest import code_of
+from libra.usercode.digest import code_of
 
 ARGUMENTS: Final[dict[Role, str]] = {
     "routing": "policy",

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 from typing import Any, Final
 
-from libra.config._reading.tree import Document, KeyPath
+from libra.config.reading.tree import Document, KeyPath
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 from libra.policies.registry import ROUTER_ALIASES, Role
-from libra.system._usercode.loading import located
+from libra.usercode.loading import located
 
 SECTIONS: Final[dict[Role, KeyPath]] = {
     "recovery": ("policies", "recovery"),

@@ -8,19 +8,19 @@ from functools import cache
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from libra.config._reading.sources import source_places, workload_keys
-from libra.config._reading.tree import Document
-from libra.config.policies.sections import kind_key, own_kinds, section_key
+from libra.config.reading.sources import source_places, workload_keys
+from libra.config.reading.tree import Document
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
+from libra.job.policies.sections import kind_key, own_kinds, section_key
 from libra.policies.registry import PolicyEntry, Role, find_policy, saved_entry
 from libra.record.own_files import POLICIES_FILE
 from libra.system import atomic
-from libra.system._usercode.classes import is_as_imported, load_class
-from libra.system._usercode.digest import code_of
-from libra.system._usercode.loading import located, module_name
-from libra.system._usercode.pickling import Call, with_hints
-from libra.system._usercode.snapshot import SUFFIX, Snapshot, capture, is_saved, load_saved
+from libra.usercode.classes import is_as_imported, load_class
+from libra.usercode.digest import code_of
+from libra.usercode.loading import located, module_name
+from libra.usercode.pickling import Call, with_hints
+from libra.usercode.snapshot import SUFFIX, Snapshot, capture, is_saved, load_saved
 
 Key: TypeAlias = tuple[Role, str]
 """A policy's role and its name in the config."""

@@ -1,12 +1,12 @@
 """The limits of sandbox prewarming (`start_ahead`), and a check that the admission policy supports it."""
 
-from libra.config._executor.block import EvaluationConfig
-from libra.config._reading.tree import Document
+from libra.config.executor.block import EvaluationConfig
+from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
-from libra.policies._start_ahead import AheadLimits
 from libra.policies.registry import PolicyEntry
+from libra.policies.start_ahead import AheadLimits
 
 
 def ahead_limits(experiment: ExperimentConfig) -> AheadLimits | None:

@@ -7,7 +7,7 @@ from typing import Any, Final, get_args
 from libra.core.actions import Action
 from libra.core.errors import UserError
 from libra.policies.registry import PolicyEntry
-from libra.system._usercode.digest import code_of, nested_code
+from libra.usercode.digest import code_of, nested_code
 
 _SUPPORTED_ACTIONS: Final = frozenset({"SubmitTurn", "SetTimer", "EvictTrajectory"})
 _OPTIONAL: Final = {

@@ -7,14 +7,14 @@ could meet is an error. One that fails only by the cost model's estimate is a wa
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from libra.config._engine_layouts import block_tokens
-from libra.config._executor.engines import EnginesConfig
-from libra.config._runnable.vllm import Installed
+from libra.config.engine_layouts import block_tokens
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig, ExperimentConfig
-from libra.core._layouts import layout_name
 from libra.core.errors import UserError
+from libra.core.layouts import layout_name
 from libra.cost.hardware import GIB, Model, find_gpu
 from libra.cost.serving.kv_cache import CacheGroups
+from libra.job.runnable.vllm import Installed
 
 _CONTEXT_GIB: Final = 0.25
 """A lower bound on the GPU memory that a CUDA context uses.

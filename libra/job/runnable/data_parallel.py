@@ -1,9 +1,9 @@
 """Checks that the executor supports a job whose engines use data-parallel attention."""
 
-from libra.config._launchers import abilities_of
-from libra.config._runnable.vllm import Installed, has_own_worker_extension
-from libra.config.resolved import Resolved
+from libra.config.launchers import abilities_of
 from libra.core.errors import UserError
+from libra.job.resolved import Resolved
+from libra.job.runnable.vllm import Installed, has_own_worker_extension
 
 _ENGINE = "heterogeneous_rollout.engine"
 

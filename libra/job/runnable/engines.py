@@ -3,17 +3,17 @@
 import re
 from collections.abc import Iterable
 
-from libra.config._launchers import abilities_of
-from libra.config._runnable.caches import check_caches
-from libra.config._runnable.fp8 import as_served
-from libra.config._runnable.vllm import Device, Installed, flag_name
-from libra.config.resolved import Resolved
-from libra.core._error_parts import Key
-from libra.core._layouts import layout_name
+from libra.config.launchers import abilities_of
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
+from libra.core.layouts import layout_name
 from libra.cost.colocation import share_beside_trainer
 from libra.cost.hardware import Model, find_gpu, kv_capacity_tokens, shares_kv_heads
+from libra.job.resolved import Resolved
+from libra.job.runnable.caches import check_caches
+from libra.job.runnable.fp8 import as_served
+from libra.job.runnable.vllm import Device, Installed, flag_name
 from libra.planner.placement import first_fit, train_gpus_at_start
 
 _INSTANCES = "heterogeneous_rollout.instances"

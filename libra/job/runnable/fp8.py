@@ -5,13 +5,13 @@ from collections import Counter
 from dataclasses import replace
 from typing import Final
 
-from libra.config._executor.block import ExecutorConfig
-from libra.config._runnable.vllm import FP8_WEIGHTS, Device, Installed
+from libra.config.executor.block import ExecutorConfig
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
-from libra.cost._layers import Layer
 from libra.cost.hardware import Model, find_gpu
-from libra.cost.serving._adapter import FUSED_WITH
+from libra.cost.layers import Layer
+from libra.cost.serving.adapter import FUSED_WITH
+from libra.job.runnable.vllm import FP8_WEIGHTS, Device, Installed
 
 MAX_FP8_PROBE_ERROR: Final = 1.0
 """The largest mean gap between engine and trainer log-probs that FP8 rounding can explain.

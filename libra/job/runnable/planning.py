@@ -2,13 +2,13 @@
 
 from typing import Final
 
-from libra.config._launchers import abilities_of
-from libra.config.planning import problem_of
-from libra.config.resolved import Resolved
+from libra.config.launchers import abilities_of
 from libra.config.unchecked import origin_at
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError, changed
 from libra.cost.training.layout import TrainLayout
+from libra.job.planning import problem_of
+from libra.job.resolved import Resolved
 from libra.planner.infeasible import require_plan
 from libra.planner.plan import Plan
 from libra.planner.problem import TrainerAbilities

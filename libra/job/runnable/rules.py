@@ -12,29 +12,20 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, TypeAlias
 
-from libra.config._deriving.algorithm import SECTION
-from libra.config._deriving.executor_block import lacks_sync_waiver
-from libra.config._launchers import abilities_of
-from libra.config._loading.aliases import SYNC_MODE
-from libra.config._loading.profiles import PROFILE
-from libra.config._runnable import (
-    data_parallel,
-    engines,
-    fp8,
-    planning,
-    sampling,
-    speculation,
-    tasks,
-    trainer,
-)
-from libra.config._runnable.data_parallel import dp_obstacle
-from libra.config._runnable.simulated import check_real_profile, check_real_values
-from libra.config._runnable.vllm import Device, Installed, check_block_size, vllm_on_paper
-from libra.config.resolved import Resolved
-from libra.core._error_parts import Place
+from libra.config.launchers import abilities_of
+from libra.core.error_parts import Place
 from libra.core.errors import UserError, changed
 from libra.cost.hardware import Model, find_model
-from libra.system._usercode.loading import located
+from libra.job.deriving.algorithm import SECTION
+from libra.job.deriving.executor_block import lacks_sync_waiver
+from libra.job.loading.aliases import SYNC_MODE
+from libra.job.loading.profiles import PROFILE
+from libra.job.resolved import Resolved
+from libra.job.runnable import data_parallel, engines, fp8, planning, sampling, speculation, tasks, trainer
+from libra.job.runnable.data_parallel import dp_obstacle
+from libra.job.runnable.simulated import check_real_profile, check_real_values
+from libra.job.runnable.vllm import Device, Installed, check_block_size, vllm_on_paper
+from libra.usercode.loading import located
 
 Rule: TypeAlias = Callable[[], object]
 """A check that raises UserError if the job is invalid."""

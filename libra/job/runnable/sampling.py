@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from libra.config._executor.engines import EnginesConfig
-from libra.config._executor.sampling import SamplingConfig
-from libra.config._executor.trainer import GrpoConfig
+from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.sampling import SamplingConfig
+from libra.config.executor.trainer import GrpoConfig
 from libra.core.errors import UserError
 
 _TEMPERATURES: Final = (0.01, 2.0)

@@ -1,8 +1,8 @@
 """Checks for settings that exist only in the simulator."""
 
-from libra.config._loading.aliases import SYNC_MODE
-from libra.config._loading.profiles import PROFILE
-from libra.config._spec.spec import Spec
+from libra.job.loading.aliases import SYNC_MODE
+from libra.job.loading.profiles import PROFILE
+from libra.job.spec.spec import Spec
 
 
 def check_real_profile(spec: Spec) -> None:

@@ -5,19 +5,19 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Literal
 
-from libra.config._executor.block import ExecutorConfig
-from libra.config._models.draft_files import draft_problem
-from libra.config._runnable.vllm import (
+from libra.config.executor.block import ExecutorConfig
+from libra.config.models.draft_files import draft_problem
+from libra.config.schema import ExperimentConfig
+from libra.core.errors import UserError
+from libra.cost.hardware import Model
+from libra.cost.serving.speculation import KEY, SpeculationConfig
+from libra.job.runnable.vllm import (
     SPECULATIVE_FLAG,
     VLLM_RANGE,
     Device,
     Installed,
     has_own_worker_extension,
 )
-from libra.config.schema import ExperimentConfig
-from libra.core.errors import UserError
-from libra.cost.hardware import Model
-from libra.cost.serving._speculation import KEY, SpeculationConfig
 
 _EXTRA_ARGS: Final = "executor.engines.extra_args"
 _FULL_SUPPORT_VERSION: Final = (0, 32)

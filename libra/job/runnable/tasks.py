@@ -1,9 +1,9 @@
 """Checks that a job has a trainer and the tasks needed for training and evaluation."""
 
-from libra.config.policies._start_ahead import lacks_evaluation_room
-from libra.config.resolved import Resolved
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
+from libra.job.policies.start_ahead import lacks_evaluation_room
+from libra.job.resolved import Resolved
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.mix import in_source
 

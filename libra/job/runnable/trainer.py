@@ -1,12 +1,12 @@
 """Checks that the executor's trainer can train a job's model with its settings."""
 
-from libra.config._deriving.algorithm import traits_of
-from libra.config._executor.engines import EnginesConfig
-from libra.config._executor.trainer import GrpoConfig, TrainerConfig
-from libra.config._runnable.vllm import Installed, has_own_worker_extension
-from libra.config.resolved import Resolved
+from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.trainer import GrpoConfig, TrainerConfig
 from libra.core.errors import UserError
 from libra.cost.hardware import Model
+from libra.job.deriving.algorithm import traits_of
+from libra.job.resolved import Resolved
+from libra.job.runnable.vllm import Installed, has_own_worker_extension
 
 
 def check_trainable(model: Model, *, fsdp: bool) -> None:

@@ -4,10 +4,10 @@ import re
 from dataclasses import dataclass
 from enum import StrEnum
 
-from libra.config._executor.engines import EnginesConfig
-from libra.config.resolved import Resolved
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
+from libra.job.resolved import Resolved
 
 FP8_WEIGHTS = "fp8_per_channel"
 """The vLLM method that quantizes weights to FP8 on load, with one scale per row. Per-block scales would need

@@ -13,26 +13,26 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from libra.config._reading import origin
-from libra.config._reading.origin import SET
-from libra.config._reading.short_keys import expand_short_keys
-from libra.config._reading.tree import Document
-from libra.config._sizes import MAX_CELLS
-from libra.config._sources.methods import method_settings
 from libra.config.document import apply_overrides, load_document, mapping_document
-from libra.config.policies._inheriting import inherit_settings
-from libra.config.policies._roles import check_built_in_role, check_role
-from libra.config.policies.sections import SECTIONS, kind_key, section_key
+from libra.config.reading import origin
+from libra.config.reading.origin import SET
+from libra.config.reading.short_keys import expand_short_keys
+from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.config.validate import nearest_hint
-from libra.core._error_parts import Option
+from libra.core.error_parts import Option
 from libra.core.errors import UserError
+from libra.job.policies.inheriting import inherit_settings
+from libra.job.policies.roles import check_built_in_role, check_role
+from libra.job.policies.sections import SECTIONS, kind_key, section_key
+from libra.job.sizes import MAX_CELLS
+from libra.job.sources.methods import method_settings
 from libra.policies.base import SHARED_SETTINGS
 from libra.policies.registry import BUILT_IN, Role, find_policy
-from libra.system._usercode.loading import config_class, located
 from libra.system.bounded_yaml import MAX_DEPTH
-from libra.system.tables._frames import is_frame, stored_frame
+from libra.system.tables.frames import is_frame, stored_frame
+from libra.usercode.loading import config_class, located
 
 Experiment: TypeAlias = str | os.PathLike[str] | Mapping[str, Any]
 Policy: TypeAlias = type[Any] | str | Mapping[str, Any] | tuple[type[Any] | str, Any]

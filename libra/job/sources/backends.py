@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from libra.config._sources.arguments import plain
 from libra.core.errors import UserError
+from libra.job.sources.arguments import plain
 
 BackendName: TypeAlias = str | Mapping[str, Any]
 """Either `local`, `slurm` or `ray`, or a mapping with one of these as `kind` plus its settings."""

@@ -14,13 +14,21 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
-from libra.config._install_paths import manual_page
-from libra.config._loading.adapter import base_model
-from libra.config._loading.steps import is_real_job
-from libra.config._reading.origin import Rank
-from libra.config._reading.short_keys import expand_short_keys
-from libra.config._reading.tree import Document
-from libra.config._sources.env_table import (
+from libra.config.document import apply_overrides, apply_sets
+from libra.config.install_paths import manual_page
+from libra.config.reading.origin import Rank
+from libra.config.reading.short_keys import expand_short_keys
+from libra.config.reading.tree import Document
+from libra.config.schema import ClusterConfig
+from libra.config.unchecked import origin_at, router_defaults, value_at
+from libra.config.validate import validate
+from libra.core.errors import UserError
+from libra.cost.hardware import catalogue_name, catalogue_name_of_hub_id, find_model
+from libra.cost.model_config import is_hub_id
+from libra.job.choices import fill
+from libra.job.loading.adapter import base_model
+from libra.job.loading.steps import is_real_job
+from libra.job.sources.env_table import (
     CPU_SCALE,
     FORCED_TP_LIST,
     INITIAL_TP_LIST,
@@ -34,15 +42,7 @@ from libra.config._sources.env_table import (
     Refusal,
     Variable,
 )
-from libra.config._sources.rehearsal import ON_CPU, shrink
-from libra.config.choices import fill
-from libra.config.document import apply_overrides, apply_sets
-from libra.config.schema import ClusterConfig
-from libra.config.unchecked import origin_at, router_defaults, value_at
-from libra.config.validate import validate
-from libra.core.errors import UserError
-from libra.cost.hardware import catalogue_name, catalogue_name_of_hub_id, find_model
-from libra.cost.model_config import is_hub_id
+from libra.job.sources.rehearsal import ON_CPU, shrink
 
 Program: TypeAlias = Literal["sim", "executor"]
 

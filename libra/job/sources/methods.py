@@ -8,9 +8,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._reading.examples import EXAMPLES
-from libra.config.cells import points_of
 from libra.config.document import load_document
+from libra.config.reading.examples import EXAMPLES
+from libra.job.cells import points_of
 from libra.policies.registry import BUILT_IN
 
 METHODS: Final = EXAMPLES / "benchmark" / "methods.yaml"

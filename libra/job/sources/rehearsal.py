@@ -5,13 +5,13 @@ The test keeps the number of nodes, but runs a tiny model.
 
 from typing import Any, Final, cast
 
-from libra.config._reading.origin import DEFAULT, Rank
-from libra.config._reading.tree import Document, Tree
-from libra.config._sources.env_table import CPU_SCALE, PLANNER, ROLLOUT, ROUTER
-from libra.config.choices import fill
-from libra.config.resolved import to_plain
+from libra.config.reading.origin import DEFAULT, Rank
+from libra.config.reading.tree import Document, Tree
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import has_key, origin_at, router_defaults, value_at
+from libra.job.choices import fill
+from libra.job.resolved import to_plain
+from libra.job.sources.env_table import CPU_SCALE, PLANNER, ROLLOUT, ROUTER
 
 ON_CPU: Final[dict[str, Any]] = {
     "hardware_config": "CPU",

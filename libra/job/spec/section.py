@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from copy import copy
 from typing import Any, ClassVar, Final, Optional, Self, cast, get_args, get_type_hints
 
-from libra.config._reading.tree import Document, KeyPath
+from libra.config.reading.tree import Document, KeyPath
 from libra.config.validate import construct
 from libra.core.errors import UserError, all_of
 

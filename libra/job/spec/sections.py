@@ -3,12 +3,11 @@
 from dataclasses import dataclass
 from typing import Any
 
-from libra.config._executor.block import EvaluationConfig, ExecutorConfig, WeightSyncConfig
-from libra.config._executor.engines import EnginesConfig
-from libra.config._executor.overlong import OverlongConfig
-from libra.config._executor.sampling import SamplingConfig
-from libra.config._executor.trainer import GrpoConfig, TrainerConfig
-from libra.config._spec.section import Section
+from libra.config.executor.block import EvaluationConfig, ExecutorConfig, WeightSyncConfig
+from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.overlong import OverlongConfig
+from libra.config.executor.sampling import SamplingConfig
+from libra.config.executor.trainer import GrpoConfig, TrainerConfig
 from libra.config.schema import (
     ClusterConfig,
     EngineConfig,
@@ -19,13 +18,14 @@ from libra.config.schema import (
     check_counts,
 )
 from libra.config.validate import at_least
-from libra.cost._lora import LoraConfig
 from libra.cost.config import CostConfig
-from libra.cost.serving._speculation import SpeculationConfig
+from libra.cost.lora import LoraConfig
 from libra.cost.serving.sources import RolloutCostConfig
+from libra.cost.serving.speculation import SpeculationConfig
 from libra.cost.sync import SyncCostConfig
 from libra.cost.training.layout_search import TrainerLayoutConfig, TrainerOptimizerConfig
 from libra.cost.training.step_time import ComputeConfig, TrainCostConfig
+from libra.job.spec.section import Section
 from libra.planner.config import PlannerConfig
 from libra.workloads.opening import WorkloadConfig
 

@@ -5,12 +5,10 @@ from dataclasses import dataclass, field, replace
 from functools import reduce
 from typing import Any, Final
 
-from libra.config._reading.origin import Origin
-from libra.config._reading.sources import source_document, source_places
-from libra.config._reading.tree import Document, Tree
-from libra.config._spec.section import default_of
-from libra.config._spec.sections import ExecutorSpec, ExperimentSpec, InstanceSpec
 from libra.config.document import locate_files
+from libra.config.reading.origin import Origin
+from libra.config.reading.sources import source_document, source_places
+from libra.config.reading.tree import Document, Tree
 from libra.config.schema import ClusterConfig, ExperimentConfig, InstanceConfig
 from libra.config.tasks.registry import (
     PLACE,
@@ -24,6 +22,8 @@ from libra.config.tasks.registry import (
 from libra.config.unchecked import origin_at
 from libra.config.validate import PRIVATE_BLOCKS, nearest_hint, validate
 from libra.core.errors import UserError, all_of
+from libra.job.spec.section import default_of
+from libra.job.spec.sections import ExecutorSpec, ExperimentSpec, InstanceSpec
 from libra.system.slurm.config import SlurmConfig
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.mix import MixSource, MixWorkload, in_source

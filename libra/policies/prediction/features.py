@@ -1,7 +1,7 @@
 """The features and scales of the regression that predicts a trajectory's log remaining length.
 
-`libra.policies.causal.window` computes them for all turns of the fitting window at once, and
-`libra.policies.causal.predictor` for one trajectory in flight. Both use the definitions in this module.
+`libra.policies.prediction.window` computes them for all turns of the fitting window at once, and
+`libra.policies.prediction.predictor` for one trajectory in flight. Both use the definitions in this module.
 """
 
 import math
@@ -9,8 +9,8 @@ from typing import Final
 
 import numpy as np
 
-from libra.policies.causal.evidence import MAX_TURNS
-from libra.policies.causal.regression import Floats
+from libra.policies.prediction.prompt_statistics import MAX_TURNS
+from libra.policies.prediction.regression import Floats
 
 BAND_STARTS: Final = (0, 1, 2, 3, 4, 6, 9, 14, 23)
 """The first turn of each band of turns that share coefficients. Early turns each have a band, then the starts

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from libra.core import events as ev
 from libra.core.ids import PromptId, TrajectoryId
 from libra.core.views import ClusterView
-from libra.policies.causal.history import ToolReturn
-from libra.policies.causal.predictor import RestPredictor, ReturnSums
-from libra.policies.causal.rest import Rest
+from libra.policies.prediction.history import ToolReturn
+from libra.policies.prediction.predictor import RestPredictor, ReturnSums
+from libra.policies.prediction.remaining_length import Rest
 
 
 class _Group:

@@ -22,7 +22,7 @@ from typing import Final
 from libra.core.events import Event
 from libra.core.ids import PromptId
 from libra.core.views import ClusterView, TrajectoryView
-from libra.policies.causal.history import CompletedTrajectory, Histories
+from libra.policies.prediction.history import CompletedTrajectory, Histories
 
 MAX_PROMPTS: Final = 16_384
 """The maximum number of prompts stored. It exceeds the prompts per epoch of a day-long run, and takes a few MiB."""

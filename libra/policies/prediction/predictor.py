@@ -9,8 +9,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from libra.core.ids import PromptId, ToolStatus
-from libra.policies.causal.evidence import MAX_TURNS, TURNS_COLUMN, PromptEvidence
-from libra.policies.causal.features import (
+from libra.policies.prediction.features import (
     BANDS,
     FAILURES_WEIGHT,
     FAR,
@@ -21,11 +20,12 @@ from libra.policies.causal.features import (
     prompt_feature,
     so_far_feature,
 )
-from libra.policies.causal.history import CompletedTrajectory, ToolReturn
-from libra.policies.causal.rest import Rest, Shape
-from libra.policies.causal.signals import ANY, CausalState, SignalConfig, Signals
-from libra.policies.causal.spread import known_class
-from libra.policies.causal.window import Estimates, Fit, Prior, Sample, no_estimates
+from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
+from libra.policies.prediction.prompt_statistics import MAX_TURNS, TURNS_COLUMN, PromptEvidence
+from libra.policies.prediction.remaining_length import Rest, Shape
+from libra.policies.prediction.signals import ANY, CausalState, SignalConfig, Signals
+from libra.policies.prediction.spread import known_class
+from libra.policies.prediction.window import Estimates, Fit, Prior, Sample, no_estimates
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class RestPredictor:
     """Predicts a trajectory's remaining output length, learning online from finished trajectories.
 
     The prediction starts from the mean log remaining length at the current turn, or from a prior if there is
-    no data. A regression (`libra.policies.causal.window`) then adds corrections for:
+    no data. A regression (`libra.policies.prediction.window`) then adds corrections for:
 
     - The trajectory's progress: its tokens so far, last tool result, tokens per turn and failed tool calls.
       The last two are relative to the norm for its tools.
@@ -115,7 +115,7 @@ class RestPredictor:
 
     Corrections with little data are shrunk towards 0. Their weights are learned, separately for early and
     late turns. The predicted distribution mixes the regression's errors with the remaining lengths of the
-    prompt's other samples (`libra.policies.causal.spread`). In fitting, a trajectory is left out of its own
+    prompt's other samples (`libra.policies.prediction.spread`). In fitting, a trajectory is left out of its own
     prompt's statistics, because a prediction also sees only the other samples.
 
     The model is fitted to the last `window` trajectories. A prompt's older samples decay over
@@ -188,7 +188,7 @@ class RestPredictor:
         Args:
             output_tokens: The tokens generated so far.
             returns: The tool results so far, oldest first.
-            shift: An amount to add to the predicted log length (`libra.policies.causal.group_progress`).
+            shift: An amount to add to the predicted log length (`libra.policies.prediction.group_progress`).
             group_num: The number of the prompt's other samples in flight.
             group_excess: The summed rise in those samples' expected log lengths, given their progress.
             own_sums: A cache of sums over `returns`, which the caller keeps between queries.

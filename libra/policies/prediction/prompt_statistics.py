@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 
 from libra.core.ids import PromptId
-from libra.policies.causal.regression import Floats, Ints
+from libra.policies.prediction.regression import Floats, Ints
 
 MAX_TURNS: Final = 64
 """The number of turns modeled separately.

@@ -16,9 +16,16 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from libra.policies.causal.features import BAND_STARTS
-from libra.policies.causal.regression import Floats, Ints
-from libra.policies.causal.rest import BIN_WIDTH, NUM_BINS, SIBLING_SIGMA, Shape, bins_of, normal_mass
+from libra.policies.prediction.features import BAND_STARTS
+from libra.policies.prediction.regression import Floats, Ints
+from libra.policies.prediction.remaining_length import (
+    BIN_WIDTH,
+    NUM_BINS,
+    SIBLING_SIGMA,
+    Shape,
+    bins_of,
+    normal_mass,
+)
 
 PRIOR_ROWS: Final = 20.0
 """The weight of the prior, in regression rows (turns). It equals one or two trajectories."""

@@ -6,7 +6,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from libra.policies.causal.predictor import MAX_TOOLS
+from libra.policies.prediction.predictor import MAX_TOOLS
 
 Floats = npt.NDArray[np.float64]
 

@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from libra.policies.causal import features as ft
-from libra.policies.causal.evidence import MAX_TURNS, TURNS_COLUMN, PromptEvidence
-from libra.policies.causal.regression import Floats, Ints, banded_ridge
-from libra.policies.causal.spread import PRIOR_ROWS, Spread, fit_spread, no_spread, sibling_density
+from libra.policies.prediction import features as ft
+from libra.policies.prediction.prompt_statistics import MAX_TURNS, TURNS_COLUMN, PromptEvidence
+from libra.policies.prediction.regression import Floats, Ints, banded_ridge
+from libra.policies.prediction.spread import PRIOR_ROWS, Spread, fit_spread, no_spread, sibling_density
 
 _STATE_WEIGHT: Final = 20.0
 """The weight of the overall mean, in tool results, against one result category's mean. Rows of one trajectory

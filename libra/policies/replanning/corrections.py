@@ -12,9 +12,9 @@ from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.step_model import StepModel
-from libra.policies.planning._filtering import Filtering
-from libra.policies.planning._step_times import StepTimes
-from libra.policies.planning._trials import Trials
+from libra.policies.replanning.filtering import Filtering
+from libra.policies.replanning.step_times import StepTimes
+from libra.policies.replanning.trials import Trials
 
 _MIN_STANDARD_ERRORS: Final = 1.5
 """The number of standard errors of the mean trajectory length that a predicted gain must exceed."""

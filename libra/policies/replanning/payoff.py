@@ -18,9 +18,9 @@ from libra.planner.config import PlannerConfig
 from libra.planner.plan import Plan
 from libra.planner.step_model import StepModel
 from libra.planner.transition import Transition
-from libra.policies.planning._corrections import Corrections
-from libra.policies.planning.lending import Drains
-from libra.policies.planning.length_history import LengthHistory
+from libra.policies.replanning.corrections import Corrections
+from libra.policies.replanning.lending import Drains
+from libra.policies.replanning.length_history import LengthHistory
 
 _MODEL_ERROR: Final = 0.12
 """The fraction of a step by which the step time model may misjudge a gain. It is about the model's worst

@@ -37,7 +37,7 @@ from libra.planner.transition import (
     Transition,
     TransitionRun,
 )
-from libra.policies.planning.lending import Drains, Lending
+from libra.policies.replanning.lending import Drains, Lending
 
 _DRAIN_KEY: Final = "replan-drain:"
 

@@ -1,7 +1,7 @@
 """The `replan` policy, which re-divides the GPUs between training and rollout during a run.
 
-`_payoff` weighs a plan's gain against its cost, `plan_change` applies plans, and `_trials` finds changes to
-undo. `measured` and `_corrections` calibrate the predicted times. `borrowing` and `lending` lend rollout
+`payoff` weighs a plan's gain against its cost, `plan_change` applies plans, and `trials` finds changes to
+undo. `measured` and `corrections` calibrate the predicted times. `borrowing` and `lending` lend rollout
 replicas to the trainer.
 """
 
@@ -28,14 +28,14 @@ from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.transition import plan_transition
 from libra.policies.colocation import Spreading
-from libra.policies.planning._corrections import Corrections
-from libra.policies.planning._payoff import Offer, Payoff, stall_s
-from libra.policies.planning._routed_shares import RoutedShares
-from libra.policies.planning.borrowing import Borrower
-from libra.policies.planning.lending import Drains, Lending, drains
-from libra.policies.planning.length_history import History, LengthHistory
-from libra.policies.planning.measured import Measurements
-from libra.policies.planning.plan_change import PlanChange, all_serve
+from libra.policies.replanning.borrowing import Borrower
+from libra.policies.replanning.corrections import Corrections
+from libra.policies.replanning.lending import Drains, Lending, drains
+from libra.policies.replanning.length_history import History, LengthHistory
+from libra.policies.replanning.measured import Measurements
+from libra.policies.replanning.payoff import Offer, Payoff, stall_s
+from libra.policies.replanning.plan_change import PlanChange, all_serve
+from libra.policies.replanning.routed_shares import RoutedShares
 
 _MIN_GROUPS_FOR_DRIFT: Final = 16
 """The minimum number of groups in each of the two samples that are compared to detect length drift.

@@ -21,8 +21,8 @@ from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import TransitionCost
 from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Problem
-from libra.policies._user_code_checks import WrongAnswer, place_of, takes
-from libra.policies.planning.replan import Replan, ReplanConfig
+from libra.policies.replanning.replan import Replan, ReplanConfig
+from libra.policies.user_code_checks import WrongAnswer, place_of, takes
 
 _PARAMETERS: Final = "split, sizes, view"
 

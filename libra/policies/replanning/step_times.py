@@ -3,7 +3,7 @@
 The calibration is three scale factors, on the predicted times of training, weight broadcasts and rollout.
 
 - Training is measured directly. Its factor is the ratio of measured to predicted time over recent steps,
-  each modelled with its own tokens and layout (`_train_ratios`).
+  each modelled with its own tokens and layout (`train_ratios`).
 - A broadcast blocks the trainer while the engines load the weights, so their loads give its factor.
 - Rollout is visible only in how long the trainer waits. Its factor is the value that makes the model predict
   the measured step time. If the trainer never waits, that is only an upper bound, so a lower earlier factor
@@ -22,13 +22,13 @@ from libra.core import events as ev
 from libra.core.ids import ReplicaStatus
 from libra.core.views import ClusterView
 from libra.cost.training.layout import TrainLayout
-from libra.planner._train_length import priced_tokens
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.step_model import StepModel, broadcast_s, modelled_train_s, unscaled_train_s
-from libra.policies.planning._settled_steps import Mean, SettledSteps
-from libra.policies.planning._train_ratios import TrainRatios
+from libra.planner.train_length import priced_tokens
+from libra.policies.replanning.settled_steps import Mean, SettledSteps
+from libra.policies.replanning.train_ratios import TrainRatios
 
 _BROADCASTS: Final = 5
 _WAIT_STEPS: Final = 16

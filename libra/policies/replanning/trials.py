@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 
 from libra.planner.plan import Plan
 from libra.planner.step_model import StepModel
-from libra.policies.planning._settled_steps import Mean
+from libra.policies.replanning.settled_steps import Mean
 
 _MIN_STANDARD_ERRORS: Final = 2.0
 """The number of standard errors by which two plans' step times must differ to be significant."""

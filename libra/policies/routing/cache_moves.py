@@ -29,7 +29,7 @@ from libra.core.ids import (
     WeightVersion,
 )
 from libra.core.views import ClusterView, TrajectoryView
-from libra.cost.migration import MigrationCost
+from libra.cost.kv_transfer import MigrationCost
 from libra.policies.routing.finish_time import Chosen, CopyPrices, FinishTimes
 from libra.policies.routing.replica_loads import Floats, Load, ReplicaLoads
 

@@ -6,9 +6,9 @@ from itertools import pairwise
 from math import inf
 from typing import Final, Literal
 
-from libra.policies.causal.signals import CHARACTERS_PER_TOKEN, SignalConfig
-from libra.policies.causal.tree import TreeConfig
-from libra.policies.routing._bucket_sizes import derived_sizes
+from libra.policies.prediction.signals import CHARACTERS_PER_TOKEN, SignalConfig
+from libra.policies.prediction.tree import TreeConfig
+from libra.policies.routing.bucket_sizes import derived_sizes
 from libra.policies.routing.buckets import DEFAULT_BUCKETS, Bucket, check_buckets
 
 _SMALL_TOKENS: Final = 500

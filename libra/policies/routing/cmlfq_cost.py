@@ -9,12 +9,12 @@ import numpy as np
 from libra.core import events as ev
 from libra.core.actions import Action
 from libra.core.views import ClusterView, TrajectoryView
-from libra.cost.migration import MigrationCost
+from libra.cost.kv_transfer import MigrationCost
 from libra.cost.serving.step_time import ReplicaCost
-from libra.policies.causal.group_progress import GroupProgress
-from libra.policies.causal.history import CompletedTrajectory, Histories
-from libra.policies.causal.predictor import PredictorConfig, RestPredictor
-from libra.policies.causal.tool_waits import ToolWaits
+from libra.policies.prediction.group_progress import GroupProgress
+from libra.policies.prediction.history import CompletedTrajectory, Histories
+from libra.policies.prediction.predictor import PredictorConfig, RestPredictor
+from libra.policies.prediction.tool_waits import ToolWaits
 from libra.policies.routing.cache_moves import CacheMoves
 from libra.policies.routing.cmlfq_config import check_shared_load
 from libra.policies.routing.finish_time import FinishTimes
@@ -92,7 +92,7 @@ class CmlfqCost:
 
     - `cmlfq` predicts only if the mean and P90 of matching past trajectories fall in the same length bucket.
       This router uses the whole history, shrinking small samples towards larger ones
-      (`libra.policies.causal.predictor`), and the progress of the trajectory and its group.
+      (`libra.policies.prediction.predictor`), and the progress of the trajectory and its group.
     - It chooses the replica by modelling queueing, decoding under load and migration cost
       (`libra.policies.routing.soonest_finish`), not from a table of lengths and TP sizes.
     - A trajectory never migrates for a gain below the migration cost. If engines can copy KV caches, a

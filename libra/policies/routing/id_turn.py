@@ -11,8 +11,8 @@ from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import PromptId, ReplicaId
 from libra.core.views import ClusterView, TrajectoryView
-from libra.policies.causal.history import CompletedTrajectory, Histories
-from libra.policies.causal.length import MAX_PROMPTS
+from libra.policies.prediction.history import CompletedTrajectory, Histories
+from libra.policies.prediction.length import MAX_PROMPTS
 from libra.policies.routing.buckets import DEFAULT_BUCKETS, Bucket, bucket_of, check_buckets, choose_by_bucket
 from libra.policies.routing.placement import Placement
 

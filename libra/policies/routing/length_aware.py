@@ -10,8 +10,8 @@ from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView, TrajectoryView
-from libra.policies.causal.history import CompletedTrajectory
-from libra.policies.causal.length import OnlineLengths
+from libra.policies.prediction.history import CompletedTrajectory
+from libra.policies.prediction.length import OnlineLengths
 from libra.policies.routing.buckets import first_with_room, least_for_weight, least_resident_of
 from libra.policies.routing.placement import Placement
 
@@ -89,7 +89,7 @@ class LengthAware:
 
     Three thresholds divide lengths into categories. `rule` selects the length:
 
-    - `predicted_length` is the predicted total output (`libra.policies.causal.length`), which rises as a
+    - `predicted_length` is the predicted total output (`libra.policies.prediction.length`), which rises as a
       trajectory outlasts the rest of its group. The remaining length would fall towards the end, and cause a
       migration for the last few tokens. Until some trajectory has finished, the lowest load per GPU decides.
     - `input_tokens` is the next prompt's length, as in the Libra paper's public code.

@@ -7,8 +7,8 @@ from typing import Literal
 
 import numpy as np
 
-from libra.core._asynchrony import NO_LIMIT_IN_FLIGHT
 from libra.core.actions import Action
+from libra.core.asynchrony import NO_LIMIT_IN_FLIGHT
 from libra.core.events import Event
 from libra.core.ids import ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView, TrajectoryView

@@ -10,7 +10,7 @@ from libra.core.actions import Action
 from libra.core.events import Event, TurnFinished
 from libra.core.ports import Foresight
 from libra.core.views import ClusterView, TrajectoryView
-from libra.cost.migration import MigrationCost
+from libra.cost.kv_transfer import MigrationCost
 from libra.cost.serving.step_time import ReplicaCost
 from libra.policies.routing.cache_moves import CacheMoves
 from libra.policies.routing.finish_time import FinishTimes

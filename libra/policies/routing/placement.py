@@ -14,7 +14,7 @@ from libra.core import events as ev
 from libra.core.actions import Action, MigrateTrajectory, SubmitTurn
 from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, TrajectoryView
-from libra.policies._user_code_checks import WrongAnswer, check_callable
+from libra.policies.user_code_checks import WrongAnswer, check_callable
 
 
 class WaitingLine[T]:

@@ -8,13 +8,13 @@ import numpy as np
 import numpy.typing as npt
 
 from libra.core import events as ev
-from libra.core._asynchrony import NO_LIMIT_IN_FLIGHT
 from libra.core.actions import Action
+from libra.core.asynchrony import NO_LIMIT_IN_FLIGHT
 from libra.core.events import Event
 from libra.core.ids import ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, TrajectoryView
-from libra.policies.causal.history import CompletedTrajectory
-from libra.policies.causal.length import OnlineLengths
+from libra.policies.prediction.history import CompletedTrajectory
+from libra.policies.prediction.length import OnlineLengths
 from libra.policies.routing.placement import Placement
 
 Floats = npt.NDArray[np.float64]
@@ -144,7 +144,7 @@ class SrptConfig:
 class Srpt:
     """Serves the trajectories with the shortest, or longest, predicted remaining length first.
 
-    The remaining length is predicted for every turn (`libra.policies.causal.length`). It orders the router's
+    The remaining length is predicted for every turn (`libra.policies.prediction.length`). It orders the router's
     queue and, under `scheduling_policy: priority`, the engines' queues. `shortest` minimises the mean finish
     time. `longest` starts the tail early, so a batch ends sooner (Heddle, arXiv 2603.28101).
 

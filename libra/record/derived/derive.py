@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from libra.core import actions as ac
 from libra.core import events as ev
-from libra.core._endings import Ending
+from libra.core.endings import Ending
 from libra.core.ids import DropReason, FailureKind, Place, Supply
 from libra.core.step import Step
 from libra.record.derived.cluster import ACTIONS, EVENTS, ClusterRows

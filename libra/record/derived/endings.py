@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from libra.core._endings import AT_A_LIMIT, Ending
+from libra.core.endings import AT_A_LIMIT, Ending
 
 CUT_OFF_REMEDY: Final = (
     "raise executor.sampling.max_new_tokens or the environment's own limit, ask for shorter answers, or switch "

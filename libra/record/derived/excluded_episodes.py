@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from libra.record.derived._evaluations import counts_failures
+from libra.record.derived.evaluations import counts_failures
 
 
 def left_out_of(evaluation: Mapping[str, Any]) -> str:

@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from math import isfinite
 from typing import Any, Final, Literal, NamedTuple, cast
 
-from libra.core._endings import Ending
-from libra.record.derived._endings import unusual_endings
+from libra.core.endings import Ending
+from libra.record.derived.endings import unusual_endings
 
 Row = Mapping[str, Any]
 _MAX_NAME_CHARACTERS: Final = 40

@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from libra.core._averages import mean
+from libra.core.averages import mean
 from libra.record.fleet_runs.outcome import FleetRun, PipelineRun, Standing, StepTimes
 from libra.record.fleet_runs.timeline import Share, Use
 

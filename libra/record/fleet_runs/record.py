@@ -30,7 +30,7 @@ from libra.fleet.events import Command, FleetEvent
 from libra.fleet.gpus import GpuSet, gpu_ids, gpu_set
 from libra.migrations.config import config_version
 from libra.record.directory import RecordDraft, read_json
-from libra.record.fleet_runs.figures import FleetFigures, fleet_figures
+from libra.record.fleet_runs.metrics import FleetFigures, fleet_figures
 from libra.record.fleet_runs.outcome import FleetRun
 from libra.record.fleet_runs.timeline import Slice, Use
 from libra.record.manifest import HostInfo, RunInfo, manifest

@@ -10,8 +10,8 @@ from functools import cache
 from libra.core.ids import Word
 from libra.fleet import events as ev
 from libra.fleet.controller import FleetController, FleetStep
-from libra.fleet.dues import CLOSED
 from libra.fleet.events import Command, GrantGpus, SleepRank, StopPipeline, WakeRank
+from libra.fleet.fair_shares import CLOSED
 from libra.fleet.gpus import GpuSet
 from libra.fleet.names import Role
 from libra.fleet.pipeline import PipelineSpec

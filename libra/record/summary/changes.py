@@ -12,7 +12,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from libra.core._averages import mean
+from libra.core.averages import mean
 from libra.record.derived.cluster import ROLES
 from libra.record.derived.columns import Columns
 

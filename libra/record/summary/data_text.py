@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from math import isfinite, nan
 
-from libra.core._averages import mean
-from libra.record._summary.sources import by_source
+from libra.core.averages import mean
+from libra.record.summary.sources import by_source
 
 Metrics = Mapping[str, float]
 

@@ -1,6 +1,6 @@
 """Defines the metrics of a run's summary: meaning, unit, better direction and grouping.
 
-Tables, reports and `python -m sim list metrics` use these definitions; `libra.record._summary.metrics` computes the
+Tables, reports and `python -m sim list metrics` use these definitions; `libra.record.summary.metrics` computes the
 values. Training metrics are nan for a run without a train step.
 """
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from libra.record._summary.data_text import Metrics, mean_of
+from libra.record.summary.data_text import Metrics, mean_of
 
 
 def is_estimate(metrics: Metrics) -> bool:

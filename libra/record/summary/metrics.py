@@ -12,11 +12,14 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from libra.core._averages import mean, percentile
+from libra.core.averages import mean, percentile
 from libra.core.ids import FailureKind
 from libra.cost.hardware import GIB
-from libra.record._summary.changes import NO_CHANGES, change_figures, plan_changes
-from libra.record._summary.figures import (
+from libra.record.derived.columns import FINISHED_PLACES, SUMMARY_FIELDS
+from libra.record.derived.gpu_time import gpu_time, streamed_s
+from libra.record.derived.waits import Attempts
+from libra.record.summary.changes import NO_CHANGES, change_figures, plan_changes
+from libra.record.summary.definitions import (
     BOUNDS,
     METRICS,
     OF_EVALUATIONS,
@@ -26,12 +29,9 @@ from libra.record._summary.figures import (
     RANKS,
     TP_DEGREES,
 )
-from libra.record._summary.outside import PARTS, OutsideTimes
-from libra.record._summary.sources import SourceFigures
-from libra.record._summary.training_data import TrainingData
-from libra.record.derived._waits import Attempts
-from libra.record.derived.columns import FINISHED_PLACES, SUMMARY_FIELDS
-from libra.record.derived.gpu_time import gpu_time, streamed_s
+from libra.record.summary.outside import PARTS, OutsideTimes
+from libra.record.summary.sources import SourceFigures
+from libra.record.summary.training_data import TrainingData
 
 Floats = npt.NDArray[np.float64]
 TAIL_FRACTION: Final = 0.9

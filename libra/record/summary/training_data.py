@@ -16,7 +16,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from libra.core._averages import mean, percentile
+from libra.core.averages import mean, percentile
 from libra.core.ids import REQUEUE_ID_STEP
 from libra.record.derived.columns import FINISHED_PLACES
 

@@ -24,9 +24,9 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Rectangle
 
 from libra.record.frames import Frame
-from libra.record.results._arguments import Colour
-from libra.record.results._plots.crowding import labels_of
-from libra.record.results._plots.style import (
+from libra.results.arguments import Colour
+from libra.results.plots.crowding import labels_of
+from libra.results.plots.style import (
     IDLE,
     PALETTE,
     PAUSED,
@@ -38,7 +38,7 @@ from libra.record.results._plots.style import (
     place,
     styled,
 )
-from libra.record.results._steps import stragglers
+from libra.results.steps import stragglers
 
 MAX_BARS: Final = 300
 """The maximum number of bars to draw for one replica."""
@@ -173,7 +173,7 @@ def plot_gantt(
     """Plot a Gantt chart of turns by replica, largest TP size first, with any train steps on top.
 
     Args:
-        loads: The weight loads, from `libra.record.results._plots.utilisation.weight_loads`.
+        loads: The weight loads, from `libra.results.plots.utilisation.weight_loads`.
         colour: `age` colours by seconds since the trajectory started, and `group` by prompt group.
         window_s: The start and end time. The default is the longest window in which single turns are visible.
     """

@@ -11,8 +11,8 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogFormatter, NullFormatter
 
 from libra.record.frames import Frame
-from libra.record.results._plots.fonts import legible
-from libra.record.results._plots.style import (
+from libra.results.plots.fonts import legible
+from libra.results.plots.style import (
     MUTED,
     empty,
     legend_below,

@@ -6,7 +6,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from libra.record.frames import Frame
-from libra.record.results._plots.style import (
+from libra.results.plots.style import (
     IDLE,
     PALETTE,
     PAUSED,

@@ -19,7 +19,7 @@ from matplotlib.text import Text
 from matplotlib.textpath import text_to_path
 from matplotlib.transforms import ScaledTranslation
 
-from libra.core._names import shortened
+from libra.core.names import shortened
 
 POINTS_PER_INCH: Final = 72
 LINE: Final = 1.25

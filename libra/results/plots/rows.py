@@ -8,8 +8,8 @@ import numpy as np
 
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from libra.record.results._downtime import outages, weight_loads
-from libra.record.results._plots.utilisation import Floats, time_mean
+from libra.results.downtime import outages, weight_loads
+from libra.results.plots.utilisation import Floats, time_mean
 
 _MAX_REPLICA_ROWS: Final = 16
 """The maximum number of replica rows. Beyond it, several replicas are averaged into one row."""

@@ -8,8 +8,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from libra.record.frames import Frame
-from libra.record.results._plots.style import empty, ink, label_rows, note, palette, panels, place, styled
-from libra.record.results._sources import COLUMNS
+from libra.results.plots.style import empty, ink, label_rows, note, palette, panels, place, styled
+from libra.results.sources import COLUMNS
 
 _PANEL_IN: Final = 3.0
 

@@ -15,16 +15,16 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from libra.record._moves import MOVE_COLUMNS, moves
 from libra.record.frames import Frame
+from libra.record.moves import MOVE_COLUMNS, moves
 from libra.record.reader import Run
-from libra.record.results._arguments import check_window
-from libra.record.results._plots import style
-from libra.record.results._plots.fonts import legible
-from libra.record.results._plots.rows import Row, is_visible, replica_rows, waiting_rows
-from libra.record.results._plots.style import MUTED, PALETTE
-from libra.record.results._plots.utilisation import Floats
-from libra.record.results._steps import stragglers, without_numbers
+from libra.results.arguments import check_window
+from libra.results.plots import style
+from libra.results.plots.fonts import legible
+from libra.results.plots.rows import Row, is_visible, replica_rows, waiting_rows
+from libra.results.plots.style import MUTED, PALETTE
+from libra.results.plots.utilisation import Floats
+from libra.results.steps import stragglers, without_numbers
 
 _WIDTH_IN: Final = 9.5
 _NUM_BINS: Final = 900

@@ -24,10 +24,10 @@ from matplotlib.rcsetup import cycler
 from matplotlib.text import Text
 from matplotlib.transforms import ScaledTranslation, blended_transform_factory
 
-from libra.record.results._arguments import refuse
-from libra.record.results._plots import inline, room
-from libra.record.results._plots.crowding import Labels, labels_of
-from libra.record.results._plots.fonts import DEFAULT_FAMILY, legible, restore_characters, use_fallback_fonts
+from libra.results.arguments import refuse
+from libra.results.plots import inline, room
+from libra.results.plots.crowding import Labels, labels_of
+from libra.results.plots.fonts import DEFAULT_FAMILY, legible, restore_characters, use_fallback_fonts
 
 PALETTE: Final = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#D55E00", "#56B4E9", "#000000", "#8C6D1F")
 """The colour-blind-safe palette of M. Okabe and K. Ito, "Color Universal Design" (2008). Ochre replaces its

@@ -18,7 +18,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter
 
 from libra.record.frames import Frame
-from libra.record.results._plots.style import (
+from libra.results.plots.style import (
     IDLE,
     PAUSED,
     RUNNING,

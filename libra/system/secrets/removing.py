@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Any, Final, cast
 
-from libra.system._secrets.finding import (
+from libra.system.secrets.finding import (
     SHORTEST_SECRET,
     WELL_KNOWN,
     is_distinctive,

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from libra.system import atomic
-from libra.system.slurm._options import option_values
+from libra.system.slurm.options import option_values
 
 CLUSTER_FILE: Final = "job.cluster"
 """The file next to a batch script that stores sbatch's output, `ID;CLUSTER`, if the job went to a named cluster."""

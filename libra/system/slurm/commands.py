@@ -11,7 +11,7 @@ import subprocess
 import sys
 from collections.abc import Collection, Sequence
 
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import UserError
 
 TIMEOUT_S = 60.0

@@ -5,7 +5,7 @@ import shlex
 from dataclasses import dataclass, field
 from typing import Final
 
-from libra.system.slurm._options import for_containers
+from libra.system.slurm.options import for_containers
 
 SECRET_NAME: Final = re.compile(r"(\w*_)?(TOKEN|SECRET|PASSWORD|PASSWD|KEY|CREDENTIALS)(_ID)?")
 """Matches the names of environment variables that hold secrets, whose values are never stored."""

@@ -7,8 +7,8 @@ import re
 from dataclasses import dataclass, replace
 
 from libra.core.errors import UserError
-from libra.system.slurm._waiting import ENDED_STATES
 from libra.system.slurm.commands import ask, on_cluster
+from libra.system.slurm.waiting import ENDED_STATES
 
 _SHARE = re.compile(r"^\s*Nodes=(\S+) CPU_IDs=\S+ Mem=\d+ GRES(?:_IDX)?=(.*)$", re.MULTILINE)
 _GPU_INDICES = re.compile(r"gpu[^(,]*\(IDX:([\d,-]+)\)")

@@ -4,11 +4,11 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from libra.core._error_parts import Key
+from libra.core.error_parts import Key
 from libra.core.errors import Text
-from libra.system.slurm._waiting import NeverStarts
 from libra.system.slurm.commands import ask, note, on_cluster
 from libra.system.slurm.jobs import Job, job_on
+from libra.system.slurm.waiting import NeverStarts
 
 _REQUEST: Final = (Key("slurm.time"), " and ", Key("slurm.options"))
 _PERMANENT_REASONS: Final[dict[str, tuple[str, Text]]] = {

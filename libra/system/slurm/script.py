@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from libra.core.errors import UserError
-from libra.system.slurm._clusters import clusters_asked, store_cluster
-from libra.system.slurm._options import quoted
-from libra.system.slurm._pending import PendingReasons
-from libra.system.slurm._variables import overriding_variables
-from libra.system.slurm._waiting import NeverStarts
+from libra.system.slurm.clusters import clusters_asked, store_cluster
 from libra.system.slurm.commands import ask, note, on_cluster
 from libra.system.slurm.config import SlurmConfig
 from libra.system.slurm.jobs import job_on
+from libra.system.slurm.options import quoted
+from libra.system.slurm.pending import PendingReasons
+from libra.system.slurm.variables import overriding_variables
+from libra.system.slurm.waiting import NeverStarts
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
 

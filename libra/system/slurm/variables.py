@@ -8,7 +8,7 @@ import re
 from contextlib import suppress
 from typing import Final
 
-from libra.system.slurm._options import GPU_OPTIONS, MEMORY_OPTIONS, names_gpu, parse_options
+from libra.system.slurm.options import GPU_OPTIONS, MEMORY_OPTIONS, names_gpu, parse_options
 
 _IRREGULAR: Final = {
     "SBATCH_ARRAY_INX": "--array",

@@ -20,7 +20,7 @@ import pyarrow.csv
 
 from libra.core.errors import UserError
 from libra.system.tables import limits
-from libra.system.tables._arrow import compute, to_numbers
+from libra.system.tables.arrow import compute, to_numbers
 from libra.system.tables.names import folded
 from libra.system.tables.streams import CONTAINERS, SAMPLE_BYTES, Stream, Unreadable, not_utf8
 

@@ -19,7 +19,7 @@ import pyarrow as pa
 
 from libra.core.errors import UserError
 from libra.system.tables import limits
-from libra.system.tables._cells import csv_value as _cell
+from libra.system.tables.cells import csv_value as _cell
 from libra.system.tables.delimited import Irregular, find_layout
 from libra.system.tables.json_values import document_values, line_values, with_tables_unpacked
 from libra.system.tables.names import find_name, top_name, value_at

@@ -20,7 +20,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from libra.core.errors import Text, UserError
-from libra.system.tables._arrow import compute, from_floats, to_numbers
+from libra.system.tables.arrow import compute, from_floats, to_numbers
 from libra.system.tables.names import find_name, listed
 from libra.system.tables.streams import BadRecord
 

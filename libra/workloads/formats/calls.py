@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any, Final, cast
 
 from libra.system.tables.limits import bounded_json
-from libra.workloads.formats._marks import Marks
+from libra.workloads.formats.marks import Marks
 
 _THOUGHT: Final = re.compile(r"<think>[^<]*+(?:<(?!/think>)[^<]*+)*+</think>")
 _OPENING: Final = re.compile(

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from libra.system.tables.names import items_of, value_at
 from libra.workloads.arrivals import LATEST_UNIX_S
-from libra.workloads.formats._calls import (
+from libra.workloads.formats.calls import (
     called_in,
     decoded,
     failure_in,
@@ -23,7 +23,7 @@ from libra.workloads.formats._calls import (
     return_code_in,
     stated_failure,
 )
-from libra.workloads.formats._marks import Marks
+from libra.workloads.formats.marks import Marks
 from libra.workloads.formats.tokens import TokenCounter
 
 USER_REPLY: Final = "user_reply"

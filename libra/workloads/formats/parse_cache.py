@@ -23,7 +23,7 @@ import numpy as np
 import pyarrow as pa
 
 from libra.system import atomic
-from libra.system._cache_folder import cache_folder
+from libra.system.cache_folder import cache_folder
 from libra.system.tables.table import Cells, Table
 from libra.workloads.formats.tokens import load_tokenizer
 from libra.workloads.formats.trace import ReadOptions, Trace

@@ -16,7 +16,7 @@ from libra.core.errors import UserError
 from libra.system.tables.names import folded, listed
 from libra.system.tables.reader import RowFilter, TableFile
 from libra.system.tables.table import Cells, Lines, Table
-from libra.workloads.formats._rollouts.folders import step_of
+from libra.workloads.formats.rollouts.folders import step_of
 
 
 class _Line(int):

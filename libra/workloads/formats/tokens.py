@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import UserError
-from libra.system._hub_retries import retried
-from libra.workloads.formats._estimate import estimated_tokens
+from libra.system.hub_retries import retried
+from libra.workloads.formats.estimate import estimated_tokens
 
 CHARS_PER_TOKEN: Final = 4
 ESTIMATED: Final = "lengths are estimated from"

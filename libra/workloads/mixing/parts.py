@@ -10,8 +10,8 @@ from dataclasses import replace
 import numpy as np
 
 from libra.core.ids import Supply
-from libra.workloads._shaping.groups import group_of
 from libra.workloads.mix import MixWorkload
+from libra.workloads.shaping.groups import group_of
 from libra.workloads.table import Chunk, Ints, WorkloadSource
 
 
@@ -52,7 +52,7 @@ class MixPart:
 class MixedSource:
     """A mix as one workload source, whose groups come evenly spaced in their shares, until a source ends.
 
-    Estimates read it so. A run instead draws from `parts`, as `libra.workloads._mixing.rule` decides.
+    Estimates read it so. A run instead draws from `parts`, as `libra.workloads.mixing.rule` decides.
     """
 
     supply = Supply.PULL

@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from libra.workloads._shaping.sequences import with_forks_of
+from libra.workloads.shaping.sequences import with_forks_of
 from libra.workloads.table import Chunk, Ints
 
 _TRIES_PER_SAMPLE: Final = 16

@@ -11,9 +11,9 @@ import numpy as np
 from libra.core.errors import UserError
 from libra.core.streams import stream
 from libra.system.tables.table import Table
-from libra.workloads._shaping.filling import Filler, filling_notes, with_first_prompts
-from libra.workloads._shaping.limits import chunks_of
-from libra.workloads._shaping.steps import num_played, sampled_turns
+from libra.workloads.shaping.filling import Filler, filling_notes, with_first_prompts
+from libra.workloads.shaping.limits import chunks_of
+from libra.workloads.shaping.steps import num_played, sampled_turns
 from libra.workloads.table import Chunk, Ints, WorkloadSource, agent_columns
 
 _GROUPS_PER_CHUNK = 64

@@ -12,8 +12,8 @@ from typing import Final, Protocol
 import numpy as np
 
 from libra.core.errors import UserError
-from libra.workloads._shaping.episodes import EpisodeLimits
-from libra.workloads._shaping.sequences import with_forks_of
+from libra.workloads.shaping.episodes import EpisodeLimits
+from libra.workloads.shaping.sequences import with_forks_of
 from libra.workloads.table import Chunk, Floats, Ints, Prefix, TurnData, WorkloadSource, agent_columns
 
 _TOKEN_LIMITS: Final = {"max_new_tokens": 1, "max_context_tokens": 2}

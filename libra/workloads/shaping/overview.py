@@ -6,8 +6,8 @@ from typing import cast
 
 import numpy as np
 
-from libra.workloads._shaping.groups import size_range
-from libra.workloads._shaping.sequences import fork_lengths
+from libra.workloads.shaping.groups import size_range
+from libra.workloads.shaping.sequences import fork_lengths
 from libra.workloads.table import Chunk, Ints, TurnData
 
 _MAX_LISTED_SOURCES = 10

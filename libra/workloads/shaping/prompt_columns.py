@@ -20,19 +20,19 @@ from typing import Any, Final, TypeAlias, cast
 import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
-from libra.system.tables._cells import csv_value
+from libra.system.tables.cells import csv_value
 from libra.system.tables.names import find_name, listed
 from libra.system.tables.reader import read_table
 from libra.system.tables.streams import open_stream
 from libra.system.tables.table import Cells, Table
-from libra.workloads._shaping.limits import chunks_of
 from libra.workloads.environment import EnvironmentWorkload
-from libra.workloads.formats._rollout_table import ROLLOUT_TABLE
+from libra.workloads.formats.rollout_table import ROLLOUT_TABLE
 from libra.workloads.formats.trace import COLUMNS, REWARD_COLUMNS, SOURCE_COLUMNS, TASK_COLUMNS
 from libra.workloads.mix import MixWorkload, in_source, source_seed
 from libra.workloads.opening import WorkloadConfig
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import is_recorded_run, record_folder
+from libra.workloads.shaping.limits import chunks_of
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload, facts_beside
 

@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 
 from libra.core.streams import stream
-from libra.workloads._shaping.groups import concat_chunks, recorded_groups, reordered, select_trajectories
+from libra.workloads.shaping.groups import concat_chunks, recorded_groups, reordered, select_trajectories
 from libra.workloads.table import Chunk, Floats, Ints, WorkloadSource
 
 GOLDEN: Final = (5**0.5 - 1) / 2

@@ -8,11 +8,11 @@ from collections.abc import Container
 from dataclasses import replace
 
 from libra.core.ids import REQUEUE_ID_STEP
-from libra.workloads._mixing.parts import MixedSource, MixPart
-from libra.workloads._shaping.groups import group_of
-from libra.workloads._shaping.representative import RepresentativeSource
-from libra.workloads._shaping.thinning import ThinnedSource
+from libra.workloads.mixing.parts import MixedSource, MixPart
 from libra.workloads.opening import NamingSource
+from libra.workloads.shaping.groups import group_of
+from libra.workloads.shaping.representative import RepresentativeSource
+from libra.workloads.shaping.thinning import ThinnedSource
 from libra.workloads.synthetic import SyntheticSource
 from libra.workloads.table import Chunk, WorkloadSource
 

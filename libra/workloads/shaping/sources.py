@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from libra.workloads._shaping.repairs import usual_size
+from libra.workloads.shaping.repairs import usual_size
 from libra.workloads.table import Ints
 
 _MAX_LISTED_SOURCES = 6

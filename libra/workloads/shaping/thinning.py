@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from libra.workloads._shaping.groups import concat_chunks, select_trajectories
-from libra.workloads._shaping.representative import GOLDEN, durations_s, first_groups
+from libra.workloads.shaping.groups import concat_chunks, select_trajectories
+from libra.workloads.shaping.representative import GOLDEN, durations_s, first_groups
 from libra.workloads.table import Chunk, Floats, Ints, WorkloadSource
 
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from libra.workloads._shaping.repairs import Rollouts, surplus, usual_size
 from libra.workloads.formats.trace import AS_WRITTEN, Trace
+from libra.workloads.shaping.repairs import Rollouts, surplus, usual_size
 from libra.workloads.table import Ints
 
 

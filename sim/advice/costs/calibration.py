@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any, Final
 
-from libra._frameworks.options import GPU, GPUS
-from libra.config._reading.tree import Document
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
-from sim.advice._readers.logs import Log
-from sim.advice._steps import Calibration, StepTimer, StepTimes
-from sim.advice._studies import FrameworkStudy, LibraStudy, Study
+from libra.frameworks.options import GPU, GPUS
+from sim.advice.readers.logs import Log
+from sim.advice.steps import Calibration, StepTimer, StepTimes
+from sim.advice.studies import FrameworkStudy, LibraStudy, Study
 
 MOST_FACTOR: Final = 2.0
 """The largest factor by which calibration may scale a stage's predicted time."""

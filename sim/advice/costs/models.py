@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from libra._frameworks.files import is_file
-from libra._frameworks.job import Job, Scorer
-from libra._frameworks.options import MODEL, setting
-from libra._frameworks.settings import Routine
-from libra.config._models.hub_config import locate_model
+from libra.config.models.hub_config import locate_model
 from libra.core.errors import UserError
 from libra.cost.hardware import Model, catalogue, catalogue_name_of_hub_id, find_model, model_names
 from libra.cost.model_config import is_hub_id
-from sim.advice._readers.source import Source
+from libra.frameworks.files import is_file
+from libra.frameworks.job import Job, Scorer
+from libra.frameworks.options import MODEL, setting
+from libra.frameworks.settings import Routine
+from sim.advice.readers.source import Source
 
 _NO_SHAPE: Final = {"num_hidden_layers": 0, "hidden_size": 0}
 

@@ -14,15 +14,15 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra._frameworks import job as jobs
-from libra._frameworks.job import Deployment, Framework, Job, Trainer
-from libra._frameworks.pricing.experiment import Pricing
-from libra._frameworks.settings import Settings
 from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
-from sim.advice._readers.source import Source
-from sim.advice._steps import StepTimer
+from libra.frameworks import job as jobs
+from libra.frameworks.cost_models.experiment import Pricing
+from libra.frameworks.job import Deployment, Framework, Job, Trainer
+from libra.frameworks.settings import Settings
+from sim.advice.readers.source import Source
+from sim.advice.steps import StepTimer
 
 SAFE_MEMORY_SHARE: Final = 0.9
 """The fraction of GPU memory that a trainer may use, unless the user's own trainer fits and uses more."""

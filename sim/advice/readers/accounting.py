@@ -5,11 +5,11 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from libra._frameworks.dialect import SAMPLES
-from libra._frameworks.job import Framework, Job
-from libra._frameworks.options import setting
-from libra._frameworks.settings import ENTRY, Settings, split_outside
 from libra.core.errors import UserError
+from libra.frameworks.dialect import SAMPLES
+from libra.frameworks.job import Framework, Job
+from libra.frameworks.options import setting
+from libra.frameworks.settings import ENTRY, Settings, split_outside
 
 _PARALLELISM: Final = re.compile(r"(?<=[-_.])e?[tpdec]p(?=[-_])")
 OTHER_PURPOSE: Final = (

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from libra._frameworks.job import Framework
-from libra._frameworks.settings import Entry, flat_entries
-from sim.advice._readers.frameworks import framework_of_command, framework_of_keys
+from libra.frameworks.job import Framework
+from libra.frameworks.settings import Entry, flat_entries
+from sim.advice.readers.frameworks import framework_of_command, framework_of_keys
 
 _START: Final = re.compile(
     r"""(\(\w[^()]*pid=[^()]*\) )?(Model config after override: \w+ )?(\{(?:'\w+': .*)?)\s*"""

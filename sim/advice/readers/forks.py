@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from libra._frameworks.dialect import SAMPLES
-from libra._frameworks.job import UNLIMITED_TURNS, Framework, Job
-from libra._frameworks.options import setting
-from libra._frameworks.settings import ENTRY, Settings
-from sim.advice._readers.accounting import OTHER_PURPOSE, is_foreign, suspects
-from sim.advice._readers.trainers import Loop, loop_of, parse_python
+from libra.frameworks.dialect import SAMPLES
+from libra.frameworks.job import UNLIMITED_TURNS, Framework, Job
+from libra.frameworks.options import setting
+from libra.frameworks.settings import ENTRY, Settings
+from sim.advice.readers.accounting import OTHER_PURPOSE, is_foreign, suspects
+from sim.advice.readers.trainers import Loop, loop_of, parse_python
 
 _TURNS: Final = r"[._-](max|n|num|total)[_-](\w+[_-])?turns?(_num)?$|turn[_-]limit$|hops$"
 _CALLS: Final = r"max[_-][\w-]*(calls?|search(es)?)([_-](times|num|count))?$|(llm|tool)_calls|call[_-]limit$"

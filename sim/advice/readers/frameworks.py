@@ -9,12 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from libra._frameworks import verl
-from libra._frameworks.files import config_file, program_file, read_text
-from libra._frameworks.job import Framework
-from libra._frameworks.settings import read_yaml
 from libra.core.errors import UserError
-from sim.advice._readers.dialects import easyr1, nemo_rl, slime, trl
+from libra.frameworks import verl
+from libra.frameworks.files import config_file, program_file, read_text
+from libra.frameworks.job import Framework
+from libra.frameworks.settings import read_yaml
+from sim.advice.readers.dialects import easyr1, nemo_rl, slime, trl
 
 FRAMEWORKS: Final[tuple[Framework, ...]] = (easyr1, verl, slime, trl, nemo_rl)
 """The supported frameworks. The first match wins, so a fork must precede its upstream project."""

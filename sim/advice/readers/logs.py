@@ -15,16 +15,16 @@ from pathlib import Path
 from statistics import median
 from typing import IO, TYPE_CHECKING, Any, Final, TextIO, cast
 
-from libra._frameworks.files import require_file
-from libra._frameworks.settings import Routine, holding, leaves, to_number
 from libra.core.errors import UserError
+from libra.frameworks.files import require_file
+from libra.frameworks.settings import Routine, holding, leaves, to_number
 from libra.system.tables.streams import BadRecord
 from libra.system.text import text_stream
-from sim.advice._readers.dumps import Dump, DumpFinder
-from sim.advice._readers.frameworks import FRAMEWORKS, TITLES
+from sim.advice.readers.dumps import Dump, DumpFinder
+from sim.advice.readers.frameworks import FRAMEWORKS, TITLES
 
 if TYPE_CHECKING:
-    from libra._frameworks.hosted import HostedJob
+    from libra.frameworks.hosted import HostedJob
 
 _METRICS: Final = [each.DIALECT.metrics for each in FRAMEWORKS]
 _METRIC_NAMES: Final = {

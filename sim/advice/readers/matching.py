@@ -9,13 +9,13 @@ from itertools import pairwise
 from statistics import mean
 from typing import Final
 
-from libra._frameworks.files import read_text
-from libra._frameworks.job import Job
-from libra._frameworks.settings import Settings
 from libra.core.errors import UserError
-from sim.advice._readers.logs import Log
-from sim.advice._readers.source import Source, priced_job
-from sim.advice._readers.syntax.shell import ORIGIN_MARK
+from libra.frameworks.files import read_text
+from libra.frameworks.job import Job
+from libra.frameworks.settings import Settings
+from sim.advice.readers.logs import Log
+from sim.advice.readers.source import Source, priced_job
+from sim.advice.readers.syntax.shell import ORIGIN_MARK
 
 _FACTS: Final = ("zero_stage", "vllm_server_gpus", "logging_steps")
 """`--set` keys that supply facts from outside the job's file, rather than changing the job."""

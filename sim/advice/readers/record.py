@@ -4,16 +4,16 @@ from pathlib import Path
 
 import numpy as np
 
-from libra._frameworks import verl
-from libra._frameworks.hosted import HostedJob, stored_job
-from libra._frameworks.hosted_steps import steps_of
-from libra._frameworks.settings import flat_entries
 from libra.core.errors import UserError
+from libra.frameworks import verl
+from libra.frameworks.hosted import HostedJob, stored_job
+from libra.frameworks.hosted_steps import steps_of
+from libra.frameworks.settings import flat_entries
 from libra.planner.history import sizes_of
-from libra.record.results._attempts import attempts_of
+from libra.results.attempts import attempts_of
 from libra.workloads.recorded import RecordedSource, record_folder
-from sim.advice._readers.dumps import Dump
-from sim.advice._readers.logs import Log
+from sim.advice.readers.dumps import Dump
+from sim.advice.readers.logs import Log
 
 
 def read_record(path: Path) -> Log:

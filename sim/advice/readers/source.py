@@ -13,9 +13,12 @@ from typing import Final
 
 import yaml
 
-from libra._frameworks.algorithm import Algorithm
-from libra._frameworks.dialect import Dialect
-from libra._frameworks.files import (
+from libra.config.reading.tree import Document
+from libra.core.error_parts import Option
+from libra.core.errors import UserError
+from libra.frameworks.algorithm import Algorithm
+from libra.frameworks.dialect import Dialect
+from libra.frameworks.files import (
     config_file,
     default_config_file,
     hydra_call,
@@ -24,8 +27,8 @@ from libra._frameworks.files import (
     program_file,
     read_text,
 )
-from libra._frameworks.job import Framework, Job
-from libra._frameworks.settings import (
+from libra.frameworks.job import Framework, Job
+from libra.frameworks.settings import (
     ENTRY,
     Changes,
     Entry,
@@ -35,19 +38,16 @@ from libra._frameworks.settings import (
     members,
     read_yaml,
 )
-from libra._frameworks.shell_expansion import Span, Word, edited
-from libra.config._reading.tree import Document
-from libra.core._error_parts import Option
-from libra.core.errors import UserError
-from libra.system._secrets.removing import holds_secret
-from sim.advice._readers.accounting import is_foreign, misspellings, require_sizes
-from sim.advice._readers.dialects import trl
-from sim.advice._readers.dialects.trl_program import TRAINER_KEY, UNDECIDED, Program, literal
-from sim.advice._readers.dumps import Dump
-from sim.advice._readers.forks import Fork, fork_of
-from sim.advice._readers.frameworks import TITLES, framework_of_command, framework_of_keys, imports_trl
-from sim.advice._readers.syntax.shell import ORIGIN_MARK, Launch, Reading, folders_of, follow
-from sim.advice._readers.trainers import parse_python
+from libra.frameworks.shell_expansion import Span, Word, edited
+from libra.system.secrets.removing import holds_secret
+from sim.advice.readers.accounting import is_foreign, misspellings, require_sizes
+from sim.advice.readers.dialects import trl
+from sim.advice.readers.dialects.trl_program import TRAINER_KEY, UNDECIDED, Program, literal
+from sim.advice.readers.dumps import Dump
+from sim.advice.readers.forks import Fork, fork_of
+from sim.advice.readers.frameworks import TITLES, framework_of_command, framework_of_keys, imports_trl
+from sim.advice.readers.syntax.shell import ORIGIN_MARK, Launch, Reading, folders_of, follow
+from sim.advice.readers.trainers import parse_python
 
 _SWITCHES: Final = {"true": "", "false": None}
 _OUTSIDE_CONFIG: Final = ("--zero_stage", "--use_peft", "--lora_", "--vllm_server_gpus")

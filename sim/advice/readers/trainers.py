@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from libra._frameworks.files import is_file, read_text, roots_of
-from libra._frameworks.settings import Settings
 from libra.core.errors import UserError
+from libra.frameworks.files import is_file, read_text, roots_of
+from libra.frameworks.settings import Settings
 
 _NON_TRAINING_METHODS: Final = r"(^|_)(val|eval|test|save|load|dump)"
 _MAX_FILES: Final = 10

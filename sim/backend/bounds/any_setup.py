@@ -12,14 +12,14 @@ from numpy.typing import NDArray
 
 from libra.config.schema import ExperimentConfig
 from libra.cost.training.step_time import TrainCost
-from libra.workloads._shaping.equal_rewards import in_equal_groups
+from libra.workloads.shaping.equal_rewards import in_equal_groups
 from libra.workloads.table import Floats, WorkloadSource
-from sim.model.bounds import makespan
-from sim.model.bounds.prices import best_prices
-from sim.model.bounds.work import Work, WorkColumns
-from sim.model.clock import TICKS_PER_S
-from sim.model.world.episodes import ChunkLists
-from sim.model.world.plan import ReplicaPlan
+from sim.backend.bounds import makespan
+from sim.backend.bounds.unit_times import best_prices
+from sim.backend.bounds.work import Work, WorkColumns
+from sim.backend.episodes import ChunkLists
+from sim.backend.plan import ReplicaPlan
+from sim.engine.clock import TICKS_PER_S
 
 PATH_WEIGHTS: Final = (0.0, 0.01, 0.02, 0.035, 0.05, 0.075, 0.1, 0.15, 0.2, 0.3, 0.5, 0.7, 1.0)
 FIXED_SHARES: Final = (0.5, 0.75, 1.0)

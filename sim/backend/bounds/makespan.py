@@ -22,13 +22,13 @@ import numpy as np
 import numpy.typing as npt
 
 from libra.workloads.table import Floats
-from sim.model.bounds._schedule import Needs, Samples, earliest_end_s
-from sim.model.bounds.prices import Amount, Prices, best_prices, prefill_bases
-from sim.model.bounds.work import Work
-from sim.model.clock import TICKS_PER_S
-from sim.model.engine.cost import CostTable
-from sim.model.engine.spec import EngineSpec
-from sim.model.world.plan import ReplicaPlan
+from sim.backend.bounds.schedule import Needs, Samples, earliest_end_s
+from sim.backend.bounds.unit_times import Amount, Prices, best_prices, prefill_bases
+from sim.backend.bounds.work import Work
+from sim.backend.plan import ReplicaPlan
+from sim.engine.clock import TICKS_PER_S
+from sim.engine.cost import CostTable
+from sim.engine.spec import EngineSpec
 
 ROUNDING: Final = 1.0 - 1e-8
 """A safety factor on the bounds. Its margin far exceeds the error from rounding times and cost tables to
@@ -105,7 +105,7 @@ def most_at_once(
 def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done) -> dict[str, float]:
     """Return lower bounds on a run's total duration, in seconds, with NaN for any that cannot be computed.
 
-    The keys are the metric names in `libra.record._summary.figures.BOUNDS`.
+    The keys are the metric names in `libra.record.summary.definitions.BOUNDS`.
     """
     names = ("schedule_bound_s", "makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
     count = done.num_consumed

@@ -2,7 +2,7 @@
 
 Take a step with B decoding sequences and P prompt tokens. The decoding contexts total C tokens, of which U
 are not shared between sequences. The step lasts as follows, where the other symbols are coefficients of the
-step-time model (`sim.model.engine.cost`):
+step-time model (`sim.engine.cost`):
 
     P = 0    A(B) + c C
     P > 0    max(least, w + s B + l P) + c C + a (sum of the prompt tokens' positions)
@@ -27,9 +27,9 @@ import numpy as np
 import numpy.typing as npt
 
 from libra.workloads.table import Floats
-from sim.model.clock import TICKS_PER_S
-from sim.model.engine.cost import CostTable
-from sim.model.engine.spec import EngineSpec
+from sim.engine.clock import TICKS_PER_S
+from sim.engine.cost import CostTable
+from sim.engine.spec import EngineSpec
 
 KV_SHARES: Final = np.linspace(0.0, 1.0, 9)
 DECODE_SHARES: Final = np.array([0.0, 0.5, 0.8, 0.9, 0.96, 1.0])

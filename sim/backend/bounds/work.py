@@ -12,9 +12,9 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from libra.workloads._shaping.sequences import predecessors
+from libra.workloads.shaping.sequences import predecessors
 from libra.workloads.table import Chunk, Floats, Ints, Prefix
-from sim.model.world.episodes import ChunkLists
+from sim.backend.episodes import ChunkLists
 
 MAX_TURNS: Final = 2_000_000
 """The most turns that are stored. At five numbers each, that is about 80 MB, and a hundred times the largest

@@ -6,7 +6,7 @@ Unless `--simulate` sets the number of plans, it is limited by a budget on the t
 from collections.abc import Iterable
 from typing import Final
 
-from libra.config.resolved import Resolved
+from libra.job.resolved import Resolved
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem

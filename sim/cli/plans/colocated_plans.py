@@ -4,17 +4,17 @@ import sys
 from dataclasses import dataclass, replace
 from typing import Any
 
-from libra.config._reading.tree import Document
-from libra.config.planning import plan_settings
-from libra.config.resolved import Resolved
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
+from libra.job.planning import plan_settings
+from libra.job.resolved import Resolved
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.search import Solution, solve
 from libra.planner.sharing import SharedModel, best_shared
 from libra.planner.step_model import Prediction
-from sim.search.setups import sync_setting
+from sim.searches.setups import sync_setting
 
 _OPEN_SIZES = dict.fromkeys(("train_tp_size", "train_pp_size", "train_dp_size", "train_ep_size"), 0)
 

@@ -9,21 +9,21 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._dp_attention import with_best_layouts
-from libra.config._findings.concurrency import staleness_window
-from libra.config._findings.margins import error_of
-from libra.config._findings.planner_limits import bucket_cost, unmodelled_warnings
-from libra.config._loading.aliases import ready_for_plan
-from libra.config._reading.tree import Document
-from libra.config._workload import kept_share, with_mean_skipping
-from libra.config.choices import PLANNED
 from libra.config.document import apply_overrides
-from libra.config.planned_file import PLAN_HEADER, planned_experiment
-from libra.config.planning import configured_plan, problem_of
-from libra.config.resolve import resolve, spec_of
-from libra.config.resolved import Resolved, to_plain
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
 from libra.cost.training.memory import feasibility, fit_recompute
+from libra.job.choices import PLANNED
+from libra.job.dp_attention import with_best_layouts
+from libra.job.findings.concurrency import staleness_window
+from libra.job.findings.margins import error_of
+from libra.job.findings.planner_limits import bucket_cost, unmodelled_warnings
+from libra.job.loading.aliases import ready_for_plan
+from libra.job.planned_file import PLAN_HEADER, planned_experiment
+from libra.job.planning import configured_plan, problem_of
+from libra.job.resolve import resolve, spec_of
+from libra.job.resolved import Resolved, to_plain
+from libra.job.workload import kept_share, with_mean_skipping
 from libra.planner.history import TrajectorySizes, sizes_of
 from libra.planner.host_memory import HostMemory, host_memory
 from libra.planner.plan import Plan
@@ -31,23 +31,23 @@ from libra.planner.problem import Problem
 from libra.planner.search import Solution, solve
 from libra.planner.sharing import SharedModel, best_shared
 from libra.planner.step_model import Prediction, StepModel, predict
-from libra.record.results._attempts import last_attempt
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
+from libra.results.attempts import last_attempt
 from libra.system.outputs import Output
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.recorded import RecordedSource
-from sim.cli._notes import Notes, notes_for
-from sim.cli._one_run import show_config
-from sim.cli._plans.candidates import DEFAULT_PLANS, affordable_plans
-from sim.cli._plans.colocated_plans import Option, best_split, colocated_options, split_settings
-from sim.cli._plans.simulated_plans import MAX_PLAN, PlanSimulations, plan_content
+from sim.backend.config import SimConfig
 from sim.cli.loading import gather
-from sim.model.config import SimConfig
-from sim.results._data.conditions import describe_costs
+from sim.cli.notes import Notes, notes_for
+from sim.cli.one_run import show_config
+from sim.cli.plans.candidates import DEFAULT_PLANS, affordable_plans
+from sim.cli.plans.colocated_plans import Option, best_split, colocated_options, split_settings
+from sim.cli.plans.simulated_plans import MAX_PLAN, PlanSimulations, plan_content
+from sim.results.data.conditions import describe_costs
 from sim.results.text import columns_of_text
-from sim.runner._fitted_sizes import plan_warnings
-from sim.runner.inputs._checked import findings_of
-from sim.runner.inputs._defaults import opened_workload
+from sim.runner.fitted_sizes import plan_warnings
+from sim.runner.inputs.checked import findings_of
+from sim.runner.inputs.defaults import opened_workload
 
 _NOTABLE_GAIN: Final = 1.03
 

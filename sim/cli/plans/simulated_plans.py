@@ -7,19 +7,19 @@ from dataclasses import dataclass, field
 from math import isfinite
 from typing import Any, Final
 
-from libra.config.planning import plan_settings
-from libra.config.resolved import Resolved, to_plain
 from libra.core.errors import UserError
+from libra.job.planning import plan_settings
+from libra.job.resolved import Resolved, to_plain
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.search import Solution
 from libra.planner.step_model import StepModel
-from libra.record._summary.duration_text import describe_duration
-from libra.record._summary.figures import OF_JOBS
-from sim.cli._plans.candidates import colocated_candidates, promising
-from sim.cli._plans.colocated_plans import Option
-from sim.results._judging import judge
+from libra.record.summary.definitions import OF_JOBS
+from libra.record.summary.duration_text import describe_duration
+from sim.cli.plans.candidates import colocated_candidates, promising
+from sim.cli.plans.colocated_plans import Option
+from sim.results.judging import judge
 from sim.results.text import columns_of_text
 from sim.runner.evaluation.steps import FIXED_PLAN, drawn_source
 from sim.runner.measuring import Measurement, measure, usual_scale

@@ -7,11 +7,11 @@ from operator import attrgetter
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from libra.config._findings.margins import describe_error, least_certain
-from libra.config._findings.statement import PLACEMENT, job_lines, placement_of
-from libra.config._loading.profiles import VERSIONS
-from libra.core._names import listed
+from libra.core.names import listed
 from libra.cost.hardware import find_gpu
+from libra.job.findings.margins import describe_error, least_certain
+from libra.job.findings.statement import PLACEMENT, job_lines, placement_of
+from libra.job.loading.profiles import VERSIONS
 from libra.migrations.record import cost_methods_of
 
 if TYPE_CHECKING:  # This loads pandas, which would delay error messages.

@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
 
-from libra.config._findings.statement import placement_of
-from libra.config._key_tree import dotted, leaves
-from libra.config.policies.sections import SECTIONS, kind_key
-from libra.core._names import listed
+from libra.config.key_tree import dotted, leaves
+from libra.core.names import listed
+from libra.job.findings.statement import placement_of
+from libra.job.policies.sections import SECTIONS, kind_key
 from libra.policies.registry import Role
 
 Config: TypeAlias = Mapping[str, Any]

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from math import nan
 from typing import Any, Final
 
-from libra.config._key_tree import dotted, leaves
-from libra.config.policies.sections import SECTIONS, section_key
+from libra.config.key_tree import dotted, leaves
+from libra.job.policies.sections import SECTIONS, section_key
 from libra.policies.registry import Role
-from sim.results._data.job_differences import Config, own_roles
-from sim.results._data.sweep_files import CellKey
+from sim.results.data.job_differences import Config, own_roles
+from sim.results.data.sweep_files import CellKey
 
 _COLLISION_SUFFIX: Final = "_value"
 """The suffix for a column whose name collides with an axis or a metric."""

@@ -16,21 +16,21 @@ from typing import Any, Generic, TypeVar
 
 import pandas as pd
 
-from libra.config._sources.cell_files import cell_name, existing_cell_file
 from libra.core.errors import UserError
-from libra.record._summary.metrics import METRICS
+from libra.job.sources.cell_files import cell_name, existing_cell_file
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from libra.record.results._arguments import folder_of, refuse
-from libra.record.results.run import RecordedRun
-from sim.results._data.conditions import (
+from libra.record.summary.metrics import METRICS
+from libra.results.arguments import folder_of, refuse
+from libra.results.run import RecordedRun
+from sim.results.data.conditions import (
     costs_line,
     job_statement,
     setup_line,
 )
-from sim.results._data.job_differences import Config
-from sim.results._data.settings import Setting, setting_columns
-from sim.results._data.sweep_files import (
+from sim.results.data.job_differences import Config
+from sim.results.data.settings import Setting, setting_columns
+from sim.results.data.sweep_files import (
     CellKey,
     FailedCell,
     SweepFile,
@@ -38,7 +38,7 @@ from sim.results._data.sweep_files import (
     read_failed,
     read_sweep_file,
 )
-from sim.results._naming import Arm, meant_metric, points_of
+from sim.results.naming import Arm, meant_metric, points_of
 from sim.runner.endings import FINISHED
 from sim.sweeps.config import CELLS
 

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any, TypeAlias, cast
 
 from libra.core.errors import UserError
-from libra.record.results._arguments import folder_of
-from libra.record.results._attempts import last_attempt
-from libra.record.results.run import RecordedRun
 from libra.record.versions import stored_version
+from libra.results.arguments import folder_of
+from libra.results.attempts import last_attempt
+from libra.results.run import RecordedRun
 from sim.sweeps.config import CELLS, EARLIER, SWEEP_VERSION
 
 CellKey: TypeAlias = tuple[Any, ...]

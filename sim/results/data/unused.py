@@ -5,7 +5,7 @@ from math import isnan, nan
 from typing import Final
 
 from libra.record.reader import Run
-from sim.results._data.conditions import setting
+from sim.results.data.conditions import setting
 
 NEVER_ACTED: Final = "never acted"
 OUTCOME: Final = ("makespan_s", "gpu_time_s", "output_tokens", "ttft_mean_s", "turn_latency_p95_s", "step_s")

@@ -1,6 +1,6 @@
 """Diagnoses a run's largest bottleneck by fixed rules on its metrics, and suggests a setting.
 
-`sim.results._explaining.hints` then simulates the suggestion. Missing metrics are NaN, so rules that need
+`sim.results.explaining.hints` then simulates the suggestion. Missing metrics are NaN, so rules that need
 them do not apply.
 """
 
@@ -12,11 +12,11 @@ from math import floor, nan
 from typing import Any, Final, TypeAlias
 
 from libra.config.schema import DEFAULT_KINDS
-from libra.core._asynchrony import AHEAD, stored_batches_ahead
-from libra.record._summary.figures import TP_DEGREES
+from libra.core.asynchrony import AHEAD, stored_batches_ahead
 from libra.record.reader import Run
-from sim.results._data.conditions import setting
-from sim.results._explaining.non_gpu_bottlenecks import own_time_cause, slot_cause
+from libra.record.summary.definitions import TP_DEGREES
+from sim.results.data.conditions import setting
+from sim.results.explaining.non_gpu_bottlenecks import own_time_cause, slot_cause
 
 LARGE_SHARE: Final = 0.2
 """The minimum fraction of time at which an overhead counts as a bottleneck."""

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from math import isfinite
 from typing import Final
 
-from libra.record._summary.data_text import Metrics, mean_of
-from libra.record.results._gpu_time import GPU_PARTS, unit_for
+from libra.record.summary.data_text import Metrics, mean_of
+from libra.results.gpu_time import GPU_PARTS, unit_for
 
 _WORDS: Final = {
     "trainer waiting": "waiting in the trainer",

@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from libra.record._summary.changes import counted, describe_changes, saved_or_cost
 from libra.record.reader import Run
+from libra.record.summary.changes import counted, describe_changes, saved_or_cost
 from sim.results.labels import number
 
 

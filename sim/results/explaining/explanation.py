@@ -7,12 +7,12 @@ from dataclasses import replace
 from math import isfinite, nan
 from typing import TYPE_CHECKING, Final, Protocol
 
-from libra.core._averages import mean
-from libra.record._summary.figures import TP_DEGREES
+from libra.core.averages import mean
 from libra.record.reader import Run
-from libra.record.results._gpu_time import gpu_time_unit
-from sim.results._explaining.bottleneck import Bottleneck, find_bottleneck
-from sim.results._explaining.hints import checked
+from libra.record.summary.definitions import TP_DEGREES
+from libra.results.gpu_time import gpu_time_unit
+from sim.results.explaining.bottleneck import Bottleneck, find_bottleneck
+from sim.results.explaining.hints import checked
 from sim.results.labels import label, number
 from sim.results.stats import DECIDED, PairedDifference, direction
 

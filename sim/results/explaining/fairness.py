@@ -3,11 +3,11 @@
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from libra.core._names import listed
-from libra.record.results.run import RecordedRun
-from sim.results._compared_sweep import JudgedSweep
-from sim.results._data.job_differences import JobDifference, job_difference
-from sim.results._explaining.layout import better_layout
+from libra.core.names import listed
+from libra.results.run import RecordedRun
+from sim.results.compared_sweep import JudgedSweep
+from sim.results.data.job_differences import JobDifference, job_difference
+from sim.results.explaining.layout import better_layout
 from sim.results.labels import named
 from sim.results.stats import PairedDifference
 

@@ -3,18 +3,18 @@
 from dataclasses import replace
 from typing import Any
 
-from libra.config._findings.margins import TOO_CLOSE
-from libra.config._reading.tree import Document
-from libra.config.policies.sections import own_kinds
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
-from libra.record._summary.duration_text import describe_hours
-from libra.record._summary.figures import headline
+from libra.job.findings.margins import TOO_CLOSE
+from libra.job.policies.sections import own_kinds
 from libra.record.reader import Run
-from sim.results._data.conditions import setting
-from sim.results._explaining.bottleneck import Bottleneck
-from sim.results._explaining.reruns import baseline, first_prompts, remembered, rerun
-from sim.results._judging import judge
-from sim.runner._fitted_sizes import OUTSIDE
+from libra.record.summary.definitions import headline
+from libra.record.summary.duration_text import describe_hours
+from sim.results.data.conditions import setting
+from sim.results.explaining.bottleneck import Bottleneck
+from sim.results.explaining.reruns import baseline, first_prompts, remembered, rerun
+from sim.results.judging import judge
+from sim.runner.fitted_sizes import OUTSIDE
 from sim.runner.measuring import Measurement
 
 

@@ -4,19 +4,19 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from libra.config._findings.statement import PLACEMENT, placement_of
-from libra.config.planning import configured_plan, plan_settings, problem_of, workload_sizes
-from libra.config.policies.sections import section_key
-from libra.config.resolved import Resolved
 from libra.core.errors import UserError
+from libra.job.findings.statement import PLACEMENT, placement_of
+from libra.job.planning import configured_plan, plan_settings, problem_of, workload_sizes
+from libra.job.policies.sections import section_key
+from libra.job.resolved import Resolved
 from libra.planner.search import solve
 from libra.planner.sharing import SharedModel, best_shared
 from libra.planner.step_model import predict
 from libra.record.reader import Run
-from sim.results._data.conditions import setting
-from sim.results._data.job_differences import own_roles
-from sim.results._explaining.reruns import baseline, remembered, rerun, variant
-from sim.results._judging import judge
+from sim.results.data.conditions import setting
+from sim.results.data.job_differences import own_roles
+from sim.results.explaining.reruns import baseline, remembered, rerun, variant
+from sim.results.judging import judge
 
 _MIN_GAIN: Final = 0.1
 """The minimum relative gain, both predicted and simulated, for a GPU layout to count as better."""

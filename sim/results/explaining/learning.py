@@ -5,12 +5,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from libra.core._endings import Ending
-from libra.record.derived._agent_calls import describe_agent_calls
-from libra.record.derived._endings import CUT_OFF_REMEDY, describe_endings, endings_of, limits_warning
-from libra.record.derived._evaluations import OTHER_CURVES, describe_sources, failures_of, last_curve
-from libra.record.derived._excluded_episodes import describe_left_out
-from libra.record.derived._learning import (
+from libra.core.endings import Ending
+from libra.record.derived.agent_calls import describe_agent_calls
+from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
+from libra.record.derived.endings import CUT_OFF_REMEDY, describe_endings, endings_of, limits_warning
+from libra.record.derived.evaluations import OTHER_CURVES, describe_sources, failures_of, last_curve
+from libra.record.derived.excluded_episodes import describe_left_out
+from libra.record.derived.learning import (
     REWARD,
     Row,
     duration,
@@ -18,11 +19,10 @@ from libra.record.derived._learning import (
     is_cut_off,
     metrics_of,
 )
-from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
-from sim.results._data.conditions import setting, setup_line
-from sim.results._explaining.explanation import mean_bottleneck
-from sim.results._explaining.summary import ending_of, run_warnings, wrapped
+from sim.results.data.conditions import setting, setup_line
+from sim.results.explaining.explanation import mean_bottleneck
+from sim.results.explaining.summary import ending_of, run_warnings, wrapped
 from sim.results.text import columns_of_text
 
 _PRINTED_STEPS: Final = 6

@@ -10,12 +10,12 @@ from typing import Any, Final
 import numpy as np
 import pyarrow.parquet as pq
 
-from libra.config._deriving.episodes import SLOTS, slot_keys
 from libra.config.tasks.registry import stored_task
-from libra.core._asynchrony import stored_batches_ahead
-from libra.record._summary.data_text import percent
+from libra.core.asynchrony import stored_batches_ahead
+from libra.job.deriving.episodes import SLOTS, slot_keys
 from libra.record.reader import Run
-from sim.results._data.conditions import setting
+from libra.record.summary.data_text import percent
+from sim.results.data.conditions import setting
 
 _SLOT_SHARE: Final = 0.25
 """The fraction of the stragglers' time at which queueing for tool or reward calls counts as a bottleneck. The

@@ -9,24 +9,24 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._deriving.episodes import EVALUATION, SLOTS, slot_keys
-from libra.config._loading.aliases import SYNC_MODE
-from libra.config._reading.tree import Document
 from libra.config.document import apply_overrides
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved, hash_tree
+from libra.config.reading.tree import Document
 from libra.config.tasks.registry import stored_task
 from libra.core.errors import UserError
+from libra.job.deriving.episodes import EVALUATION, SLOTS, slot_keys
+from libra.job.loading.aliases import SYNC_MODE
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved, hash_tree
 from libra.migrations.config import recorded_config
-from libra.record._summary.duration_text import is_estimate
-from libra.record.evidence import read_given
 from libra.record.own_files import HINTS_FILE
 from libra.record.reader import Run
+from libra.record.summary.duration_text import is_estimate
+from libra.record.trajectory_history import read_given
 from libra.system import atomic
-from libra.system._usercode.trust import without_user_code
-from sim.model.config import SimConfig
-from sim.results._data.conditions import setting
-from sim.results._explaining.bottleneck import EVALUATION_INTERVAL, REAL_SYNC_MODE
+from libra.usercode.trust import without_user_code
+from sim.backend.config import SimConfig
+from sim.results.data.conditions import setting
+from sim.results.explaining.bottleneck import EVALUATION_INTERVAL, REAL_SYNC_MODE
 from sim.runner.estimating.sample import fewest_steps, reason_for_whole
 from sim.runner.measuring import Measurement, measure
 from sim.runner.provenance import provenance

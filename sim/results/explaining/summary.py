@@ -3,14 +3,14 @@
 import textwrap
 from collections.abc import Iterable, Sequence
 
-from libra.record._summary.data_text import describe_data
-from libra.record._summary.duration_text import describe_duration, is_estimate
-from libra.record._summary.figures import METRICS
 from libra.record.reader import Run
-from sim.results._data.conditions import costs_line, job_statement, setting, setup_line
-from sim.results._data.unused import unused_settings
-from sim.results._explaining.changes import change_lines
-from sim.results._explaining.explanation import mean_bottleneck
+from libra.record.summary.data_text import describe_data
+from libra.record.summary.definitions import METRICS
+from libra.record.summary.duration_text import describe_duration, is_estimate
+from sim.results.data.conditions import costs_line, job_statement, setting, setup_line
+from sim.results.data.unused import unused_settings
+from sim.results.explaining.changes import change_lines
+from sim.results.explaining.explanation import mean_bottleneck
 from sim.results.labels import number
 from sim.results.text import MAX_WIDTH
 from sim.results.work import Work, work_warnings

@@ -4,25 +4,25 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
-from libra.record._summary.data_text import describe_data
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from libra.record.results._arguments import refuse
-from libra.record.results._gpu_time import gpu_time_frame
-from sim.results._compared_sweep import JudgedSweep
-from sim.results._data.conditions import (
+from libra.record.summary.data_text import describe_data
+from libra.results.arguments import refuse
+from libra.results.gpu_time import gpu_time_frame
+from sim.results.compared_sweep import JudgedSweep
+from sim.results.data.conditions import (
     chosen_setup_warnings,
     mixed_cost_warnings,
     setting,
 )
-from sim.results._data.sweep import RunT
-from sim.results._data.sweep_files import points_in_order
-from sim.results._data.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
-from sim.results._explaining import explanation
-from sim.results._explaining.bottleneck import Bottleneck
-from sim.results._explaining.cause import cause
-from sim.results._naming import Arm
-from sim.results._verdicts import copies_warning
+from sim.results.data.sweep import RunT
+from sim.results.data.sweep_files import points_in_order
+from sim.results.data.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
+from sim.results.explaining import explanation
+from sim.results.explaining.bottleneck import Bottleneck
+from sim.results.explaining.cause import cause
+from sim.results.naming import Arm
+from sim.results.verdicts import copies_warning
 from sim.results.work import work_warnings
 
 

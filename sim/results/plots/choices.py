@@ -7,7 +7,7 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from libra.record.results._plots.style import ink, label_rows, legend_below, muted, palette, panels, styled
+from libra.results.plots.style import ink, label_rows, legend_below, muted, palette, panels, styled
 
 
 @styled

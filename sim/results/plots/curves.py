@@ -11,8 +11,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter
 
-from libra.record.results._plots import style
-from libra.record.results._plots.fonts import legible
+from libra.results.plots import style
+from libra.results.plots.fonts import legible
 from sim.results.stats import Interval
 
 _WIDTH_IN: Final = 6.0

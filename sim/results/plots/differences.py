@@ -7,8 +7,8 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from libra.record.results._plots.fonts import legible
-from libra.record.results._plots.style import (
+from libra.results.plots.fonts import legible
+from libra.results.plots.style import (
     beside,
     empty,
     ink,

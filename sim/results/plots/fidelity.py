@@ -5,7 +5,7 @@ import numpy.typing as npt
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatter
 
-from libra.record.results._plots.style import MUTED, PALETTE, empty, note, place, styled
+from libra.results.plots.style import MUTED, PALETTE, empty, note, place, styled
 
 
 @styled

@@ -8,9 +8,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator, PercentFormatter
 
-from libra.record.derived._evaluations import curve_of
-from libra.record.derived._learning import REWARD, TRUNCATED, Metric, metrics_of
-from libra.record.results._plots.style import (
+from libra.record.derived.evaluations import curve_of
+from libra.record.derived.learning import REWARD, TRUNCATED, Metric, metrics_of
+from libra.results.plots.style import (
     PALETTE,
     house_style,
     legend_below,

@@ -10,7 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from libra.record.frames import Frame
-from libra.record.results._plots.style import (
+from libra.results.plots.style import (
     legend_below,
     muted,
     note,

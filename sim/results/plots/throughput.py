@@ -9,9 +9,9 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, FuncFormatter
 
 from libra.record.frames import Frame
-from libra.record.results._plots.crowding import labels_of
-from libra.record.results._plots.fonts import legible
-from libra.record.results._plots.style import (
+from libra.results.plots.crowding import labels_of
+from libra.results.plots.fonts import legible
+from libra.results.plots.style import (
     MUTED,
     colours_of,
     empty,
@@ -22,7 +22,7 @@ from libra.record.results._plots.style import (
     place,
     styled,
 )
-from sim.results._grouping import grouped
+from sim.results.grouping import grouped
 from sim.results.stats import interval_over_seeds
 
 _BAR = 0.36

@@ -5,8 +5,8 @@ from typing import Final
 
 import pandas as pd
 
-from sim.results._shown_run import ShownRun
 from sim.results.report import page
+from sim.results.shown_run import ShownRun
 from sim.results.text import markup
 
 _MAX_REASONS: Final = 12

@@ -3,13 +3,13 @@
 from pathlib import Path
 from typing import Final
 
-from libra.record.derived._learning import KL
-from libra.record.results._plots.style import svg_bytes
-from sim.results._data.conditions import setting
-from sim.results._explaining.learning import Learning
+from libra.record.derived.learning import KL
+from libra.results.plots.style import svg_bytes
+from sim.results.data.conditions import setting
+from sim.results.explaining.learning import Learning
 from sim.results.plots.learning import plot_panel, plotted_metrics
 from sim.results.report import page
-from sim.results.report._samples import sample_rollouts
+from sim.results.report.samples import sample_rollouts
 from sim.results.text import markup
 
 _MAX_STEPS: Final = 200

@@ -6,9 +6,9 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.record.reader import Run
-from libra.record.results._plots.style import fix_layout, house_style, png_bytes, svg_bytes
-from libra.record.results._steps import stragglers
 from libra.record.timeline import ACTION_COLUMNS, EVENT_COLUMNS, trace_json
+from libra.results.plots.style import fix_layout, house_style, png_bytes, svg_bytes
+from libra.results.steps import stragglers
 from sim.results.labels import number
 from sim.results.report import page
 from sim.results.report.files import PAGE, TIMELINE, write_files

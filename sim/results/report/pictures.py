@@ -8,13 +8,13 @@ from typing import Final, Literal, TypeAlias
 from matplotlib.figure import Figure
 
 from libra.record.reader import Run
-from libra.record.results._plots.steps import plot_steps
-from sim.results._explaining.explanation import featured
-from sim.results._explaining.learning import Learning
-from sim.results._shown_run import ShownRun
-from sim.results._shown_sweep import AnySweep
+from libra.results.plots.steps import plot_steps
+from sim.results.explaining.explanation import featured
+from sim.results.explaining.learning import Learning
 from sim.results.plots.learning import plot_learning
 from sim.results.regret import regret_rows
+from sim.results.shown_run import ShownRun
+from sim.results.shown_sweep import AnySweep
 from sim.runner.endings import FINISHED
 
 MAX_CDF_FIGURES: Final = 4

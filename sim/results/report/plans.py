@@ -7,10 +7,10 @@ import numpy as np
 
 from libra.record.derived.cluster import ROLLED_BACK
 from libra.record.frames import Frame, changes_of_plan
-from sim.results._explaining.changes import change_lines
-from sim.results._shown_run import ShownRun
+from sim.results.explaining.changes import change_lines
 from sim.results.labels import number
 from sim.results.report import page
+from sim.results.shown_run import ShownRun
 from sim.results.text import markup
 
 _HEAD: Final = (

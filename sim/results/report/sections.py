@@ -5,21 +5,21 @@ from math import nan
 from types import MappingProxyType
 from typing import Final
 
-from libra.record._summary.data_text import describe_data
 from libra.record.frames import step_times
-from libra.record.results._sources import source_rows
-from libra.system._secrets.removing import without_secrets
-from sim.results._data.conditions import setup_line
-from sim.results._explaining.explanation import featured, gpu_time_rows, movers
-from sim.results._explaining.fairness import difference_lines, reservations
-from sim.results._shown_run import ShownRun
-from sim.results._shown_sweep import AnySweep, ShownSweep
-from sim.results._sweep_text import cause_of
+from libra.record.summary.data_text import describe_data
+from libra.results.sources import source_rows
+from libra.system.secrets.removing import without_secrets
+from sim.results.data.conditions import setup_line
+from sim.results.explaining.explanation import featured, gpu_time_rows, movers
+from sim.results.explaining.fairness import difference_lines, reservations
 from sim.results.labels import HEADLINE, label, number, sentence
 from sim.results.regret import BOUND, LOOSE_BOUND, regret_notes, regret_rows
 from sim.results.report import page
 from sim.results.report.plans import plan_sections
+from sim.results.shown_run import ShownRun
+from sim.results.shown_sweep import AnySweep, ShownSweep
 from sim.results.stats import DECIDED
+from sim.results.sweep_text import cause_of
 from sim.results.text import markup, paragraphs
 from sim.results.wins import duels, win_notes, win_rows, win_title
 from sim.runner.endings import FINISHED

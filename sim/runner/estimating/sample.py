@@ -6,19 +6,19 @@ from typing import Final
 
 import numpy as np
 
-from libra.config._workload import opened_workload
-from libra.config.resolved import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.ids import Supply
-from libra.workloads._shaping.epochs import LimitedSource
-from libra.workloads._shaping.groups import group_sizes
-from libra.workloads._shaping.representative import RepresentativeSource, durations_s, first_groups
+from libra.job.resolved import Resolved
+from libra.job.workload import opened_workload
 from libra.workloads.environment import EnvironmentWorkload, prompt_limit
 from libra.workloads.opening import trace_of
+from libra.workloads.shaping.epochs import LimitedSource
+from libra.workloads.shaping.groups import group_sizes
+from libra.workloads.shaping.representative import RepresentativeSource, durations_s, first_groups
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from libra.workloads.table import Chunk, WorkloadSource
-from sim.model.config import FaultConfig
-from sim.runner._run_checks import history_readers
+from sim.backend.config import FaultConfig
+from sim.runner.run_checks import history_readers
 
 SHORT: Final = "it is short"
 

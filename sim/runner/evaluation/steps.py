@@ -6,16 +6,16 @@ from math import inf
 from statistics import fmean
 from typing import Any, Final
 
-from libra.config._workload import kept_share
-from libra.config.choices import EVERY_KIND
-from libra.config.planning import plan_settings
-from libra.config.resolved import Resolved
 from libra.core.events import TrainStepFinished
 from libra.core.step import Step
+from libra.job.choices import EVERY_KIND
+from libra.job.planning import plan_settings
+from libra.job.resolved import Resolved
+from libra.job.workload import kept_share
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.workloads.environment import episode_slots
-from sim.model.cluster import build_world
+from sim.backend.cluster import build_world
 from sim.runner.assembly import both, make_driver
 from sim.runner.evaluation.drawn import DrawnSource
 from sim.runner.extent import Extent

@@ -6,23 +6,23 @@ Every result of the job carries these warnings.
 from dataclasses import dataclass
 from typing import Any
 
-from libra.config._deriving.model import model_warnings
-from libra.config._deriving.table import contradictions
-from libra.config._findings.fast_rollouts import unused_draft
-from libra.config._findings.idle import layout_warnings
-from libra.config._findings.key_effects import unpriced_warnings
-from libra.config._findings.statement import job_lines, marks_of
-from libra.config._runnable.rules import faults, refusal_warnings, simulated_only
-from libra.config.choices import is_chosen
-from libra.config.resolved import Resolved
 from libra.config.unchecked import has_key
 from libra.core.errors import UserError
+from libra.job.choices import is_chosen
+from libra.job.deriving.model import model_warnings
+from libra.job.deriving.table import contradictions
+from libra.job.findings.fast_rollouts import unused_draft
+from libra.job.findings.idle import layout_warnings
+from libra.job.findings.key_effects import unpriced_warnings
+from libra.job.findings.statement import job_lines, marks_of
+from libra.job.resolved import Resolved
+from libra.job.runnable.rules import faults, refusal_warnings, simulated_only
 from libra.workloads.mix import about_source, in_source
 from libra.workloads.opening import sources_of, trace_of, workload_warnings
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import WorkloadSource
 from libra.workloads.turn_table import TurnTableSource
-from sim.runner.inputs._hosted import hosted_warnings
+from sim.runner.inputs.hosted import hosted_warnings
 
 
 @dataclass(frozen=True, slots=True)

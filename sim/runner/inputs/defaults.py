@@ -2,17 +2,17 @@
 
 import numpy as np
 
-from libra.config._workload import workload_of
-from libra.config.resolved import Resolved
-from libra.workloads._mixing.parts import MixedSource
-from libra.workloads._shaping.overview import overview
+from libra.job.resolved import Resolved
+from libra.job.workload import workload_of
 from libra.workloads.formats.detect import OWN_FORMAT
 from libra.workloads.mix import about_source
+from libra.workloads.mixing.parts import MixedSource
 from libra.workloads.opening import known_turns, sources_of, trace_of, workload_notes
+from libra.workloads.shaping.overview import overview
 from libra.workloads.table import WorkloadSource
 from libra.workloads.turn_table import TurnTableSource
-from sim.model.tool_timeout import sim_config
-from sim.runner.inputs._hosted import hosted_notes
+from sim.backend.tool_timeout import sim_config
+from sim.runner.inputs.hosted import hosted_notes
 
 
 def input_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:

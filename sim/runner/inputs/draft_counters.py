@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import UserError
-from libra.cost.serving._speculation import KEY, AcceptanceConfig, SpeculationConfig
+from libra.cost.serving.speculation import KEY, AcceptanceConfig, SpeculationConfig
 from libra.record.derived.curves import STEPS_FILE, read_curve
 from libra.system.attempts import RUN_FILE
 from libra.system.tables.names import value_at

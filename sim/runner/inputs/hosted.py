@@ -3,7 +3,7 @@
 The verl config reader is imported lazily, so other runs do not load it.
 """
 
-from libra.config.resolved import Resolved
+from libra.job.resolved import Resolved
 from libra.workloads.parquet import RunWorkload
 
 
@@ -11,7 +11,7 @@ def hosted_notes(resolved: Resolved) -> list[str]:
     """Return the assumptions made in simulating a recorded verl job, if any."""
     if not isinstance(resolved.experiment.workload, RunWorkload):
         return []
-    from libra._frameworks import hosted_caveats
+    from libra.frameworks import hosted_caveats
 
     return hosted_caveats.hosted_notes(resolved)
 
@@ -20,6 +20,6 @@ def hosted_warnings(resolved: Resolved) -> list[str]:
     """Return a warning for each difference between the simulated job and the recorded verl job."""
     if not isinstance(resolved.experiment.workload, RunWorkload):
         return []
-    from libra._frameworks import hosted_caveats
+    from libra.frameworks import hosted_caveats
 
     return hosted_caveats.hosted_warnings(resolved)

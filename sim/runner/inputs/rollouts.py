@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from libra.core._error_parts import Key, option
+from libra.core.error_parts import Key, option
 from libra.core.errors import UserError, changed
 from libra.system.attempts import RUN_FILE
 from libra.system.tables.names import items_of, value_at
@@ -16,7 +16,7 @@ from libra.system.tables.reader import TableFile
 from libra.workloads.formats import logs, tokens
 from libra.workloads.formats.messages import BadMessage, Message, parse_messages, parse_rollout, text_of
 from libra.workloads.formats.trace import TASK_COLUMNS, ReadOptions
-from sim.model.engine._acceptance import Rollout
+from sim.engine.acceptance import Rollout
 
 _OMITTED: Final = re.compile(r"\[\.\.\. [\d,]+ characters omitted \.\.\.\]")
 _TOKENIZER: Final = option("tokenizer")

@@ -2,17 +2,17 @@
 
 import sys
 
-from libra.config._reading.tree import Document
-from libra.config._sources.backends import ChosenBackend
 from libra.config.document import apply_overrides
+from libra.config.reading.tree import Document
 from libra.config.validate import validate
+from libra.job.sources.backends import ChosenBackend
 from libra.record.host import cpu_count
-from libra.system._progress_bar import Bar
+from libra.system.progress_bar import Bar
 from libra.system.slurm.config import SlurmConfig
-from sim.sweeps._workers.ray_tasks import RayTasks
-from sim.sweeps._workers.slurm_array import SlurmArray
 from sim.sweeps.execute import Backend, LocalProcesses
 from sim.sweeps.inputs import Inputs
+from sim.sweeps.workers.ray_tasks import RayTasks
+from sim.sweeps.workers.slurm_array import SlurmArray
 
 
 def open_backend(

@@ -1,6 +1,6 @@
 """The entry point of one Slurm array task, which runs its part of a sweep's simulations.
 
-Usage: `python -m sim.sweeps._workers.element FOLDER`. It reads the simulations as submitted, because the
+Usage: `python -m sim.sweeps.workers.element FOLDER`. It reads the simulations as submitted, because the
 config file may be edited while the job is queued. Results go to the sweep's directory, so the submitting
 process is not needed. Exit status 0 means that every simulation has a result, even if that is a failure.
 """

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Sequence
 
-from libra.system.slurm._options import (
+from libra.system.slurm.options import (
     CORE_OPTIONS,
     GPU_OPTIONS,
     SHAPE_OPTIONS,

@@ -3,8 +3,8 @@
 from numbers import Integral
 
 from libra.core.errors import UserError
-from sim.sweeps._workers.when_worthwhile import WorkersWhenWorthwhile
 from sim.sweeps.execute import Backend, LocalProcesses
+from sim.sweeps.workers.when_worthwhile import WorkersWhenWorthwhile
 
 
 def num_jobs(jobs: int | None) -> int:

@@ -10,11 +10,11 @@ try:
     import pyarrow.compute  # noqa: F401
 
     import sim.sweeps.execute  # noqa: F401
-    from libra.config._reading.tree import Document
+    from libra.config.reading.tree import Document
     from libra.config.schema import ExperimentConfig
     from libra.config.validate import validate
     from libra.core.errors import UserError
-    from sim.model.config import SimConfig
+    from sim.backend.config import SimConfig
 
     for block in (ExperimentConfig, SimConfig):
         with suppress(UserError):  # The first validation builds the pydantic model, even if it fails.

@@ -27,7 +27,7 @@ from types import ModuleType
 from typing import Any, cast
 
 from libra.record.host import cpu_count
-from libra.system._usercode.shadowing import is_shadowed
+from libra.usercode.shadowing import is_shadowed
 
 _START_TIMEOUT_S = 120.0
 _MANAGER_TIMEOUT_S = 5.0

@@ -13,14 +13,14 @@ from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
 
-from libra.core._error_parts import RAY
+from libra.core.error_parts import RAY
 from libra.core.errors import UserError
-from sim.sweeps._policy_snapshots import with_policies
-from sim.sweeps._workers.ray_instance import start_instance
 from sim.sweeps.config import SWEEP_FILE
 from sim.sweeps.execute import CellResult, Output, run_cell
 from sim.sweeps.grid import Cell
 from sim.sweeps.inputs import Inputs
+from sim.sweeps.policy_snapshots import with_policies
+from sim.sweeps.workers.ray_instance import start_instance
 
 
 class RayTasks:

@@ -15,24 +15,24 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from libra.core._error_parts import SLURM, option
+from libra.core.error_parts import SLURM, option
 from libra.core.errors import UserError
 from libra.system import atomic
-from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import script
-from libra.system.slurm._clusters import clusters_asked, stored_cluster
-from libra.system.slurm._options import MEMORY_OPTIONS, option_values
-from libra.system.slurm._pending import PendingReasons
-from libra.system.slurm._waiting import ENDED_STATES, poll
+from libra.system.slurm.clusters import clusters_asked, stored_cluster
 from libra.system.slurm.commands import ask, is_here, on_cluster
 from libra.system.slurm.config import SlurmConfig
-from sim.sweeps._policy_snapshots import with_policies
-from sim.sweeps._workers import element as program
-from sim.sweeps._workers.one_core import for_one_core
+from libra.system.slurm.options import MEMORY_OPTIONS, option_values
+from libra.system.slurm.pending import PendingReasons
+from libra.system.slurm.waiting import ENDED_STATES, poll
+from libra.usercode.shadowing import module_command
 from sim.sweeps.config import DEFAULT_ELEMENTS
 from sim.sweeps.execute import CellResult, Output, forget_failure, stored_results
 from sim.sweeps.grid import Cell
 from sim.sweeps.inputs import Inputs
+from sim.sweeps.policy_snapshots import with_policies
+from sim.sweeps.workers import element as program
+from sim.sweeps.workers.one_core import for_one_core
 
 ARRAYS: Final = "slurm"
 _FILE_DELAY_S: Final = 60.0

@@ -7,12 +7,12 @@ from math import ceil
 from time import process_time
 from typing import Final
 
-from libra.config.policies._snapshots import CapturedPolicies
 from libra.core.errors import UserError
-from sim.sweeps._policy_snapshots import with_snapshots
-from sim.sweeps._workers.processes import has_fork_server, usable_cores
+from libra.job.policies.snapshots import CapturedPolicies
 from sim.sweeps.execute import CellResult, LocalProcesses, Output, run_cell
 from sim.sweeps.grid import Cell
+from sim.sweeps.policy_snapshots import with_snapshots
+from sim.sweeps.workers.processes import has_fork_server, usable_cores
 
 # CPU times on an AMD EPYC.
 _FIRST_START_S: Final = 2.5

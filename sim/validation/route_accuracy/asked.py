@@ -10,7 +10,7 @@ import numpy as np
 
 from libra.core.errors import UserError
 from libra.core.ids import PromptId, ToolStatus
-from libra.policies.causal.history import CompletedTrajectory, ToolReturn
+from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
 from libra.workloads.check import drain, open_trace
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource

@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 import numpy as np
 
-from libra.policies.causal.predictor import PredictorConfig, RestPredictor
-from libra.policies.causal.signals import SignalConfig
+from libra.policies.prediction.predictor import PredictorConfig, RestPredictor
+from libra.policies.prediction.signals import SignalConfig
 from sim.validation.route_accuracy.asked import Asked
 from sim.validation.route_accuracy.scores import Answers, bucket_of
 

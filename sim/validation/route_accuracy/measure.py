@@ -6,8 +6,8 @@ from typing import Any, Final, Protocol
 
 import numpy as np
 
-from libra.policies.causal.predictor import PredictorConfig
-from libra.policies.causal.signals import SignalConfig
+from libra.policies.prediction.predictor import PredictorConfig
+from libra.policies.prediction.signals import SignalConfig
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload
 from sim.validation.route_accuracy.asked import Asked, rows_of

@@ -7,7 +7,7 @@ import tarfile
 
 import pytest
 
-from executor._selftest.checks import CHECKS
+from executor.selftest.checks import CHECKS
 from tests.real.slurm.hosts import ADDRESSES
 from tests.support.slurm import until
 

@@ -6,8 +6,8 @@ import os
 import signal
 
 from executor.config import resolve_for_executor
-from executor.runtime.store.run_state import request_stop
 from executor.startup.plan import make_plan
+from executor.storage.run_state import request_stop
 from executor.testing.tiny_model import make_tiny_model
 from libra.config.document import apply_sets, load_document
 from sim.validation.replay import replay

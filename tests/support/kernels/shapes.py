@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from executor.trainer._models.shape import ModelShape
+from executor.trainer.models.shape import ModelShape
 
 QWEN3_4B = ModelShape(36, 2560, 32, 8, 128, 9728, 151936, True, 0, 0, False, 1e6, 1e-6, 40960)
 SMOLLM2 = replace(

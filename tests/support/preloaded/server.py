@@ -53,10 +53,10 @@ _LATER_IMPORTS = {
         *("vllm.entrypoints.openai.chat_completion.api_router", "vllm.entrypoints.generate.api_router"),
     ),
     "megatron": (
-        *("executor.trainer._megatron.backend", "executor.trainer._loop.training", "torch._dynamo"),
+        *("executor.trainer.megatron.backend", "executor.trainer.loop.training", "torch._dynamo"),
         "transformers.models.qwen3.modeling_qwen3",  # The check of the final model needs it.
     ),
-    "fsdp": ("executor.trainer._fsdp.backend", "executor.trainer._loop.training", "peft", "torch._dynamo"),
+    "fsdp": ("executor.trainer.fsdp.backend", "executor.trainer.loop.training", "peft", "torch._dynamo"),
     "gpu_engine": (
         *("flashinfer", "flashinfer.comm", "vllm.distributed.device_communicators.cuda_communicator"),
         *(
@@ -137,7 +137,7 @@ def _preload(name):
         importlib.import_module("executor.engines.cpu_server")._import_server()
         del sys.modules["executor.engines.cpu_server"]
     elif name == "megatron":
-        importlib.import_module("executor.trainer._megatron.megatron_cpu").install()
+        importlib.import_module("executor.trainer.megatron.megatron_cpu").install()
         sys.modules["torch"].overrides._pop_mode()  # The program installs it again.
     with lasting_imports(), _without_starting_cuda():
         for module in _LATER_IMPORTS[name]:

@@ -11,19 +11,19 @@ import torch
 import torch.distributed as dist
 
 import executor
+from executor.backend.group_rewards import group_input_of, score_group
+from executor.backend.outages import Outages
+from executor.backend.trainer import _samples_of
+from executor.backend.trials import Trials
 from executor.config import resolve_for_executor
-from executor.runtime.world._group_rewards import group_input_of, score_group
-from executor.runtime.world.outages import Outages
-from executor.runtime.world.trainer import _samples_of
-from executor.runtime.world.trials import Trials
 from executor.startup.plan import make_plan
-from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks._rewards.groups import Schedule
 from executor.tasks.episodes import Episode, Turn, TurnTokens
 from executor.tasks.outcomes import Report
-from executor.trainer._fsdp.loading import local
-from executor.trainer._plans import plan_of
+from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.rewards.groups import Schedule
 from executor.trainer.batch import Softmax, TrainBatch
+from executor.trainer.fsdp.loading import local
+from executor.trainer.plans import plan_of
 from executor.trainer.spec import TrainerSpec
 from libra.config.document import load_document
 
@@ -37,7 +37,7 @@ def planned(name, case):
         f"{Path(__file__).with_name('rewards.py')}:{each}" for each in ("shortest_first", "even_tokens")
     ]
     own = {"trainer.fsdp": BACKEND == "fsdp", "heterogeneous_rollout.max_model_len": 128}
-    with mock.patch("executor._calls.train._run"):
+    with mock.patch("executor.api.train._run"):
         run = executor.train(
             ROOT / "model",
             case["rows"],
@@ -72,7 +72,7 @@ async def played(plan, step):
 
 
 async def trained(plan, place):
-    from executor.trainer._loop.training import Trainer
+    from executor.trainer.loop.training import Trainer
 
     trainer = Trainer(TrainerSpec(plan.trainer, str(ROOT / "model"), 0, 0), place)
     found = {key: [] for key in ("prompts", "rewards", "advantages", "gradients", "rates")}
@@ -109,12 +109,12 @@ async def trained(plan, place):
 
 
 if BACKEND == "fsdp":
-    from executor.trainer._fsdp.backend import init_ranks
+    from executor.trainer.fsdp.backend import init_ranks
 else:
-    from executor.trainer._megatron import megatron_cpu
+    from executor.trainer.megatron import megatron_cpu
 
     megatron_cpu.install()
-    from executor.trainer._megatron.model import init_ranks
+    from executor.trainer.megatron.model import init_ranks
 
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 place = None

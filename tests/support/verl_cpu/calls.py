@@ -18,10 +18,10 @@ from transformers import AutoTokenizer
 from verl.workers.rollout.llm_server import LLMServerClient
 from verl.workers.rollout.router import get_router_handle
 
-from executor.verl import _hooks
-from executor.verl._callback import begin, hook_settings, plain_config
-from executor.verl._link import GroupArrived
-from executor.verl._turns import Engines, Sample
+from executor.verl import hooks
+from executor.verl.callback import begin, hook_settings, plain_config
+from executor.verl.link import GroupArrived
+from executor.verl.turns import Engines, Sample
 from libra.core.ids import EndReason
 from libra.record.reader import Run
 from tests.support import verl_stand_in
@@ -45,7 +45,7 @@ class Session:
         self.attempt, job = begin(given, plain_config(config))
         OmegaConf.update(config, "libra", hook_settings(self.attempt, job), force_add=True)
         self.balancer, self.out, self._num_groups = get_router_handle(servers), Path(name), 0
-        self.client = _hooks.start_driver(config, LLMServerClient(config, self.balancer))
+        self.client = hooks.start_driver(config, LLMServerClient(config, self.balancer))
         self.link = self.client.connect(engines)
 
     def start(self, prompts, sampling):
@@ -61,7 +61,7 @@ class Session:
         return tasks
 
     async def _call(self, sample, name, prompt, sampling):
-        _hooks.SAMPLE.set(sample)
+        hooks.SAMPLE.set(sample)
         try:
             return await self.client.generate(name, prompt_ids=prompt, sampling_params=sampling)
         finally:

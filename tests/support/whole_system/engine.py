@@ -16,7 +16,7 @@ _ROUTES = [
 ]
 _PARSER_ROUTE = "/v1/chat/completions/derender"
 _VERSION_ROUTES = ["/weight_info", "/update_weight_version"]
-_EXTENSION = "executor.engines.vllm_plugins._weight_sync.WeightSyncExtension"
+_EXTENSION = "executor.engines.vllm_plugins.weight_sync.WeightSyncExtension"
 _NEEDED_FLAGS = {
     _PARSER_ROUTE: "--tool-call-parser",
     "/sleep": "--enable-sleep-mode",

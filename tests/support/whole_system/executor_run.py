@@ -9,19 +9,19 @@ import shutil
 import signal
 import sys
 
-from executor.cli._resuming import check_folder
+from executor.backend.planner import RealPlanner
 from executor.cli.loading import load
+from executor.cli.resuming import check_folder
 from executor.runtime import attempt
 from executor.runtime.assembly import RealWorld
-from executor.runtime.store.run_folder import RunFolder
-from executor.runtime.store.run_state import Exit, RunState, request_stop
 from executor.runtime.supervisor import Supervisor
-from executor.runtime.world.planner import RealPlanner
 from executor.startup.plan import make_plan
-from executor.tasks._prompts.chat import ChatTokens
+from executor.storage.run_folder import RunFolder
+from executor.storage.run_state import Exit, RunState, request_stop
+from executor.tasks.prompts.chat import ChatTokens
 from libra.core.actions import SleepReplica
 from libra.core.errors import RunFinished, UserError
-from libra.record.results._attempts import last_attempt
+from libra.results.attempts import last_attempt
 from sim.results.run import RunResult
 from tests.support.fake_run import host_of
 from tests.support.whole_system import environment, speeds, tokens  # noqa: F401  (for a job's task.py)

@@ -6,13 +6,13 @@ A new key must either join `draw.py` or be listed here, or `tests/property/test_
 import dataclasses
 import typing
 
-from libra.config._findings import key_effects
 from libra.config.schema import ExperimentConfig
+from libra.job.findings import key_effects
 from libra.policies.admission import AdmissionConfig
 from libra.policies.recovery import RecoveryConfig
 from libra.policies.train_loop import TrainLoopConfig
-from libra.workloads._job_load import EpisodeSlots
 from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.job_load import EpisodeSlots
 
 
 def _under(section, names):

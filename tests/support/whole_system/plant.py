@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.support.whole_system.draw import draw
 from tests.support.whole_system.play import play
 
-FOLDERS = ("executor/runtime/world", "executor/runtime/store", "executor/runtime/results", "executor/engines")
+FOLDERS = ("executor/backend", "executor/storage", "executor/monitoring", "executor/engines")
 _SWAPS = {
     ast.Add: (" + ", " - "),
     ast.Sub: (" - ", " + "),

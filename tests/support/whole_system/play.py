@@ -10,7 +10,7 @@ import sim
 from libra.core.errors import UserError
 from libra.record.derived.curves import read_curve
 from libra.record.reader import Run
-from libra.record.results._attempts import last_attempt
+from libra.results.attempts import last_attempt
 from sim.results.run import RunResult
 from tests.support.whole_system.executor_run import ExecutorRun, StuckError
 from tests.support.whole_system.job import Job

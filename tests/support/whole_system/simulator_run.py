@@ -4,13 +4,13 @@ import random
 from dataclasses import replace
 
 from libra.config.document import load_document
-from libra.config.resolve import resolve
 from libra.cost.serving.step_time import ReplicaCost
+from libra.job.resolve import resolve
 from libra.record.reader import Run
-from sim.model.clock import to_ticks
-from sim.model.cluster import build_world
-from sim.model.config import SimConfig
-from sim.model.engine.cost import CostTable
+from sim.backend.cluster import build_world
+from sim.backend.config import SimConfig
+from sim.engine.clock import to_ticks
+from sim.engine.cost import CostTable
 from sim.runner.simulation import simulate
 from tests.support.whole_system import speeds
 

@@ -9,7 +9,7 @@ import yaml
 import sim
 from benchmarks.accuracy import cmlfq_authors as authors
 from executor.cli.loading import load
-from executor.runtime.store.run_folder import RunFolder
+from executor.storage.run_folder import RunFolder
 from libra.core.errors import UserError
 from libra.methods.residual_cost import ResidualCost
 from libra.migrations.config import migrated

@@ -11,7 +11,7 @@ from functools import cache
 import numpy as np
 import pytest
 
-from benchmarks.studies._h200 import ttft_error_at
+from benchmarks.studies.h200 import ttft_error_at
 from libra.cost.serving.calibration import COEFFICIENTS
 from libra.cost.serving.fit import read_points
 from libra.cost.serving.sources import committed_calibrations

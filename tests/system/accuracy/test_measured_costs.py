@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 
 import sim
-from benchmarks.studies import _h200_costs
+from benchmarks.studies import h200_costs
 from benchmarks.studies.random_jobs.grid import placeholder
 from benchmarks.studies.random_jobs.jobs import draw_job
 from benchmarks.studies.random_jobs.simulating import resolved_of
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.training._lengths import priced_length
 from libra.cost.training.layout import TrainLayout
+from libra.cost.training.lengths import priced_length
 from libra.cost.training.step_time import ComputeConfig, TrainCostConfig, forward_time
 
 EXPLAINED = {
@@ -24,7 +24,7 @@ EXPLAINED = {
 
 @pytest.mark.parametrize("part", ["steps", "shared_gpu", "chunks", "ranks"])
 def test_every_stored_measurement_is_met_within_a_tenth(part):
-    rows = list(getattr(_h200_costs, part)())
+    rows = list(getattr(h200_costs, part)())
     assert len(rows) >= 2
     assert {row.name: row.error for row in rows if abs(row.error) > EXPLAINED.get(row.name, 0.10)} == {}
 

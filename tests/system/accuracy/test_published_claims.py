@@ -4,10 +4,10 @@ import pytest
 import yaml
 
 import sim
-from benchmarks._results.store import ROOT
 from benchmarks.asynchrony import published
-from benchmarks.asynchrony._published_runs import PublishedRun, facts_of
-from benchmarks.studies._recipe import step_s
+from benchmarks.asynchrony.published_runs import PublishedRun, facts_of
+from benchmarks.publishing.store import ROOT
+from benchmarks.studies.recipe import step_s
 from libra.cost.hardware import catalogue
 
 RECIPE_STEP_S = 8.84 * 3600 / 40

@@ -8,7 +8,7 @@ import pytest
 import sim
 from benchmarks.accuracy.chunks import job, rollout_seconds, slowdowns
 from libra.cost.serving.calibration import load_calibration
-from sim.model.engine.base import Request
+from sim.engine.base import Request
 from sim.validation.calibrate_run import calibrate_run
 from sim.validation.traces import client, fitting, records, scores
 from tests.support.examples import soak_except

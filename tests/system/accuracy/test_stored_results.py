@@ -6,23 +6,23 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from benchmarks._results import suite
-from benchmarks._results.store import ROOT, read_results
+from benchmarks.publishing import suite
+from benchmarks.publishing.store import ROOT, read_results
 from benchmarks.quality.suite import shipped_outcomes
-from benchmarks.studies import _cpu_runs
-from benchmarks.studies.mechanisms import _summary as mechanisms
-from benchmarks.studies.random_jobs import _summary as random_jobs
+from benchmarks.studies import cpu_runs
+from benchmarks.studies.mechanisms import summary as mechanisms
 from benchmarks.studies.random_jobs import replanning
-from sim._benchmark import shipped
-from sim._benchmark.result import BenchmarkResult
+from benchmarks.studies.random_jobs import summary as random_jobs
+from sim.benchmarking import shipped
+from sim.benchmarking.result import BenchmarkResult
 
 STUDIES = ROOT / "benchmarks/studies"
 SUMMARIES = {
     "static_split": lambda: mechanisms.summary(pd.read_csv(STUDIES / "mechanisms/throughput.csv")),
     "random_jobs": lambda: random_jobs.summary(pd.read_csv(STUDIES / "random_jobs/ratios.csv")),
     "replanning": lambda: replanning.summary(pd.read_csv(replanning.TABLE)),
-    "ranking": lambda: _cpu_runs.ranking(Path(), 1),
-    "learning": lambda: _cpu_runs.learning(Path(), 1),
+    "ranking": lambda: cpu_runs.ranking(Path(), 1),
+    "learning": lambda: cpu_runs.learning(Path(), 1),
     "benchmark": lambda: suite.summary(
         BenchmarkResult(shipped_outcomes(), "", Path(), ties=shipped.read_ties())
     ),

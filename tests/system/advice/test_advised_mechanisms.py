@@ -7,12 +7,12 @@ import yaml
 
 import sim
 from libra.config.document import load_document
-from sim.advice._preparing import prepare
-from sim.advice._request import Request, read_inputs
+from sim.advice.preparing import prepare
+from sim.advice.request import Request, read_inputs
 from sim.cli.main import main
-from sim.search._notes import search_notes
-from sim.search.setups import FP8, GROUP_DRAFTS, SPECULATION
-from sim.search.space import Space
+from sim.searches.notes import search_notes
+from sim.searches.setups import FP8, GROUP_DRAFTS, SPECULATION
+from sim.searches.space import Space
 from tests.support.advice import shrink_search
 from tests.system.tiny import write_experiment
 

@@ -4,7 +4,7 @@ import pytest
 
 import sim
 from benchmarks.asynchrony import advice
-from libra.core._asynchrony import NO_AGE_LIMIT
+from libra.core.asynchrony import NO_AGE_LIMIT
 from tests.support.advice import shrink_search
 from tests.unit.sim.advice.jobs import prepared, step_s
 

@@ -6,8 +6,8 @@ import pytest
 
 import sim
 from libra.core.errors import UserError
-from sim.advice._preparing import prepare
-from sim.advice._request import Request, read_inputs
+from sim.advice.preparing import prepare
+from sim.advice.request import Request, read_inputs
 from tests.support.advice import shrink_search
 from tests.unit.sim.advice import jobs
 

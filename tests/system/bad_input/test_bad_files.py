@@ -7,11 +7,11 @@ import shutil
 import pytest
 
 from libra.config.document import load_document
-from libra.config.resolve import resolve
 from libra.core.errors import UserError
+from libra.job.resolve import resolve
 from libra.record.schema import SCHEMA_VERSION
+from sim.backend.config import SimConfig
 from sim.cli.main import main
-from sim.model.config import SimConfig
 from tests.support.examples import soak_except
 from tests.system.tiny import files_below, write_experiment
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from benchmarks._results.store import ROOT
+from benchmarks.publishing.store import ROOT
 
 
 @pytest.mark.parametrize(

@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 
 import sim
-from executor.cli import _recording
 from executor.cli import main as executor_cli
+from executor.cli import recording
 from executor.tasks.datasets.__main__ import main as datasets
 from libra.core.errors import UserError
 from libra.system.outputs import Output
-from sim.cli._commands import COMMANDS, ONLY_IN_LIBRA
+from sim.cli.commands import COMMANDS, ONLY_IN_LIBRA
 from sim.cli.main import _parser, main
 from sim.results.report.files import write_files
 from tests.support import measured
@@ -155,9 +155,9 @@ def test_the_executor_has_no_output_but_its_guarded_folders_and_the_recorded_tra
     flags = {f"{name} {flag}" for name, parser in commands.items() for flag in path_flags(parser)}
     flags -= {"images --archives", "run --as-submitted"}
     assert flags == {f"{name} --out" for name in ("run", "submit", "check", "selftest", "export")}
-    assert path_flags(_recording._parser()) == ["--out"]
+    assert path_flags(recording._parser()) == ["--out"]
     (mine := tmp_path / "mine.csv").write_text("mine")
-    assert _recording.main(["--upstream", "http://127.0.0.1:1/v1", "--out", str(mine)]) == 2
+    assert recording.main(["--upstream", "http://127.0.0.1:1/v1", "--out", str(mine)]) == 2
     assert mine.read_text() == "mine"
 
 

@@ -10,10 +10,10 @@ import executor
 import sim
 from libra.api import Placement
 from libra.core.errors import UserError
-from sim._benchmark.result import BenchmarkResult, Outcome
-from sim._benchmark.suite import Scenario
 from sim.advice.result import Advice
 from sim.api import SearchResult
+from sim.benchmarking.result import BenchmarkResult, Outcome
+from sim.benchmarking.suite import Scenario
 from sim.results import RunResult, SweepResult, compare_runs, open_result
 from tests.support import fake_run
 from tests.system.tiny import write_experiment

@@ -15,8 +15,8 @@ from libra import api
 from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
 from libra.record.reader import Run
-from sim._benchmark import rules, suite
-from sim._benchmark.result import BenchmarkResult, Outcome
+from sim.benchmarking import rules, suite
+from sim.benchmarking.result import BenchmarkResult, Outcome
 from tests.support.examples import soak_except
 from tests.system.benchmark.test_benchmark_suite import SCENARIO
 from tests.system.tiny import write_experiment

@@ -9,7 +9,7 @@ import yaml
 import sim
 from benchmarks.accuracy.ranking import compare, paired_ratios, schedule
 from libra.core.errors import UserError
-from sim._benchmark import running, suite
+from sim.benchmarking import running, suite
 from sim.cli.main import main
 from sim.runner.provenance import Provenance
 

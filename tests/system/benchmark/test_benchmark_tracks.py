@@ -16,10 +16,10 @@ from benchmarks.quality.suite import halved, shipped_outcomes
 from libra import api
 from libra.core.errors import UserError
 from libra.workloads.preset import load_preset
-from sim._benchmark import shipped, suite
-from sim._benchmark.result import BenchmarkResult
-from sim._benchmark.runner import Simulations
-from sim._benchmark.suite import EXAMPLES
+from sim.benchmarking import shipped, suite
+from sim.benchmarking.result import BenchmarkResult
+from sim.benchmarking.runner import Simulations
+from sim.benchmarking.suite import EXAMPLES
 from sim.cli.main import main
 from sim.runner.provenance import provenance
 from sim.sweeps.execute import LocalProcesses

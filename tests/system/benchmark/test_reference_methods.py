@@ -7,10 +7,10 @@ import pytest
 
 import sim
 from libra import api
-from libra.core._bookkeeping.apply import apply
-from libra.core._bookkeeping.reduce import reduce
+from libra.core.bookkeeping.apply import apply
+from libra.core.bookkeeping.reduce import reduce
 from libra.core.state import ClusterState
-from sim._benchmark import suite
+from sim.benchmarking import suite
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from executor.runtime import supervisor
-from executor.runtime.store.run_state import Exit
+from executor.storage.run_state import Exit
 from libra.record.derived.curves import read_curve
 from tests.support.whole_system import executor_run, speeds, trainer
 from tests.support.whole_system.job import Script, Turn, plain_job

@@ -16,8 +16,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from executor.runtime import driver
-from executor.runtime.store.run_state import RunState
-from executor.startup._checks import preflight
+from executor.startup.checks import preflight
+from executor.storage.run_state import RunState
 from executor.trainer.batch import TrainBatch
 from executor.trainer.client import TrainerClient, TrainerLost
 from libra.core.errors import UserError
@@ -33,7 +33,7 @@ WATCHED = """
 import os, re, sys, time
 from pathlib import Path
 from executor.system import liveness
-from executor.runtime.store.run_state import RunState
+from executor.storage.run_state import RunState
 
 def score():
     re.match("(a+)+b", "a" * 64)  # never releases the interpreter's lock

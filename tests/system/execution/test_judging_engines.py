@@ -2,7 +2,7 @@
 
 import pytest
 
-from executor.runtime.store.run_state import Exit
+from executor.storage.run_state import Exit
 from tests.support.whole_system.engine import Engine
 from tests.support.whole_system.executor_run import ExecutorRun
 from tests.support.whole_system.job import Script, Turn, plain_job

@@ -6,8 +6,8 @@ import numpy as np
 
 from executor.tasks.builtin.dapo_math import DapoMath
 from executor.tasks.builtin.gsm8k import Gsm8k
-from executor.tasks.environments._endings import ending_in
 from executor.tasks.environments.base import End, Task
+from executor.tasks.environments.endings import ending_in
 from executor.tasks.tools.math_grader import MathGrader
 from libra.config.tasks.parts import GraderConfig
 from libra.config.tasks.questions import DapoMathConfig, Gsm8kConfig

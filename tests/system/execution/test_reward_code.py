@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from executor.tasks._rewards.reward_function import RewardFailed
+from executor.tasks.rewards.reward_function import RewardFailed
 from tests.unit.executor.tasks.test_own_data import episode_of, make
 
 ROW = {"prompt": "What is 6 x 7?", "answer": "42"}

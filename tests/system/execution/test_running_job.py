@@ -7,9 +7,9 @@ import pytest
 import yaml
 
 import sim
-from executor.runtime.store import run_folder
-from executor.runtime.store.journal import recover
-from libra.record.results._attempts import last_attempt
+from executor.storage import run_folder
+from executor.storage.journal import recover
+from libra.results.attempts import last_attempt
 from libra.system.locks import take_lock
 from sim.cli.main import main
 from sim.results import open_result
@@ -123,7 +123,7 @@ def test_a_journal_may_become_a_record_while_it_is_read(live, monkeypatch):
         recover(directory / "attempts")
         return True
 
-    monkeypatch.setattr("libra.record.results._attempts._has_driver", recovered_meanwhile)
+    monkeypatch.setattr("libra.results.attempts._has_driver", recovered_meanwhile)
     assert last_attempt(folder) == folder / "attempts" / "001"
 
 

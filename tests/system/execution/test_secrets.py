@@ -14,7 +14,7 @@ import yaml
 
 import executor
 import sim
-from executor._calls import train as _train
+from executor.api import train as _train
 from executor.cli.main import main as executor_main
 from executor.engines.command import Installed
 from libra.core.errors import UserError

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from libra.config.document import apply_overrides, load_document
-from libra.config.fleet import resolve_fleet
-from libra.record.fleet_runs.figures import fleet_figures
+from libra.job.fleet import resolve_fleet
+from libra.record.fleet_runs.metrics import fleet_figures
 from libra.record.fleet_runs.outcome import FleetRun
+from sim.backend.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
-from sim.model.config import SimConfig
 
 FLEET = Path(__file__).parents[3] / "experiments" / "fleet" / "two_pipelines.yaml"
 ROUTER = "fleet.pipelines.{}.set.heterogeneous_rollout.scheduling.scheduler_type"

@@ -12,7 +12,7 @@ from libra.config.document import load_document
 from libra.core.errors import UserError
 from sim.cli.main import main
 from sim.results import SweepResult
-from sim.results._explaining.bottleneck import Bottleneck
+from sim.results.explaining.bottleneck import Bottleneck
 from sim.sweeps.grid import expand
 from tests.support.full_size import for_simulator
 from tests.system.tiny import write_experiment
@@ -178,7 +178,7 @@ def test_the_hint_for_a_sync_through_the_disk_gives_the_time_that_it_states(libr
 
 def test_a_hint_that_gains_nothing_is_not_printed(tmp_path, monkeypatch):
     useless = Bottleneck("sync", "Slow", {"cost.sync.storage_write_gib_per_s": 9.0})
-    monkeypatch.setattr("sim.results._explaining.explanation.find_bottleneck", lambda *_: useless)
+    monkeypatch.setattr("sim.results.explaining.explanation.find_bottleneck", lambda *_: useless)
     found = sim.run(write_experiment(tmp_path), record="summary").bottleneck
     assert (found.settings, "storage" in str(found), "gains nothing" in str(found)) == ({}, False, True)
 

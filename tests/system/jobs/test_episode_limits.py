@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 
 import sim
 from executor.tasks.environments import registry
-from libra.config._deriving.episodes import task_limits
 from libra.config.document import mapping_document
-from libra.config.resolve import resolve
 from libra.core.errors import UserError
+from libra.job.deriving.episodes import task_limits
+from libra.job.resolve import resolve
 from libra.record.reader import Run
-from libra.workloads._shaping.episodes import EpisodeLimits
+from libra.workloads.shaping.episodes import EpisodeLimits
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from sim.cli.main import main
 from tests.support.examples import soak_except

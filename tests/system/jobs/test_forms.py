@@ -4,9 +4,9 @@ import pytest
 
 import sim
 from libra.config.document import mapping_document
-from libra.config.resolve import resolve
 from libra.core.errors import UserError
-from sim.model.config import SimConfig
+from libra.job.resolve import resolve
+from sim.backend.config import SimConfig
 from tests.support.agent_table import agent_table
 
 CLUSTER = {"hardware_config": "H100", "cluster": {"num_nodes": 1, "gpus_per_node": 2}}

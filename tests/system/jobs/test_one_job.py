@@ -12,8 +12,8 @@ import yaml
 
 import sim
 from executor.cli.main import main as executor_main
-from libra.config._placing import placement
 from libra.core.errors import ResultWarning, UserError
+from libra.job.placing import placement
 from sim.cli.main import main
 from tests.support.examples import soak_except
 

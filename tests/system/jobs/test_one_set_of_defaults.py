@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 import sim
-from executor.cli._resuming import check_folder
 from executor.cli.main import main as executor_main
+from executor.cli.resuming import check_folder
 from libra.config.document import mapping_document
-from libra.config.resolve import REAL_RUN, resolve
 from libra.core.errors import UserError
-from sim.model.config import SimConfig
+from libra.job.resolve import REAL_RUN, resolve
+from sim.backend.config import SimConfig
 from tests.support.fake_run import plan_with
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")

@@ -8,11 +8,11 @@ import pytest
 
 import sim
 from libra.config.document import Document
-from libra.config.planning import workload_sizes
-from libra.config.resolve import resolve
 from libra.core.errors import UserError
+from libra.job.planning import workload_sizes
+from libra.job.resolve import resolve
 from libra.workloads.check import check_trace
-from sim.model.config import SimConfig
+from sim.backend.config import SimConfig
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 JOB = {

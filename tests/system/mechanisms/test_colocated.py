@@ -6,8 +6,8 @@ import pytest
 
 import sim
 from libra.config.document import load_document
-from libra.config.resolve import resolve
 from libra.core.invariants import InvariantViolation
+from libra.job.resolve import resolve
 from libra.record.reader import Run
 from sim.validation.validate import action_durations, validate
 from tests.system.tiny import write_experiment

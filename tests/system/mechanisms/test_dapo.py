@@ -9,8 +9,8 @@ import pytest
 from executor.config import resolve_for_executor
 from executor.tasks.environments.base import End, Observation, Task, TurnRules
 from executor.tasks.episodes import Episode, TokenSequence, Turn
-from libra.config._executor.overlong import OverlongConfig
 from libra.config.document import load_document
+from libra.config.executor.overlong import OverlongConfig
 from libra.core.ids import EndReason
 from libra.record.reader import Run
 from sim.cli.main import main

@@ -8,10 +8,10 @@ from benchmarks.studies.mechanisms import setups
 from benchmarks.studies.mechanisms.measuring import Study
 from benchmarks.studies.mechanisms.picture import draw, ratios
 from libra.config.document import apply_overrides, load_document
-from libra.config.planning import configured_plan, with_initial_plan
-from libra.config.resolve import resolve
+from libra.job.planning import configured_plan, with_initial_plan
+from libra.job.resolve import resolve
+from sim.backend.config import SimConfig
 from sim.cli.main import main
-from sim.model.config import SimConfig
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

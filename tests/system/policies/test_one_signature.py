@@ -11,14 +11,14 @@ import pytest
 
 import executor
 import sim
-from executor._calls import train as _train
-from executor.cli._resuming import check_folder
+from executor.api import train as _train
+from executor.cli.resuming import check_folder
 from libra.config.document import load_document
 from libra.config.unchecked import value_at
 from libra.core.errors import ResultWarning, UserError
 from libra.policies.registry import find_policy
 from libra.system.slurm import commands
-from sim.sweeps._workers import slurm_array
+from sim.sweeps.workers import slurm_array
 from tests.support import fake_run
 from tests.system.policies import test_own_policies
 from tests.system.policies.test_own_policies import CELL, ROOT
@@ -182,7 +182,7 @@ def test_a_cells_class_and_the_module_that_it_uses_reach_another_machine(
         assert "--partition=cpu" in (folder / "job.sbatch").read_text()
         env = {"SLURM_ARRAY_TASK_ID": "0", "PYTHONPATH": str(ROOT)}
         subprocess.run(
-            [sys.executable, "-m", "sim.sweeps._workers.element", folder], env=env, cwd=tmp_path, check=True
+            [sys.executable, "-m", "sim.sweeps.workers.element", folder], env=env, cwd=tmp_path, check=True
         )
         assert sim.reopen("runs/tiny").wait().status == "done"
         here = sim.run(experiment, policy)

@@ -15,8 +15,8 @@ from executor.cli.main import main as executor_main
 from libra.core.errors import UserError
 from libra.migrations.hashes import differs
 from libra.policies.registry import find_policy
-from libra.system._usercode.digest import code_of
-from libra.system._usercode.snapshot import identity
+from libra.usercode.digest import code_of
+from libra.usercode.snapshot import identity
 from sim.cli.main import main
 from tests.system.tiny import write_experiment
 
@@ -32,7 +32,7 @@ from typing import Literal
 import numpy as np
 
 from libra.policies.admission import Admission, AdmissionConfig
-from libra.policies.planning.splitter import Split
+from libra.policies.replanning.splitter import Split
 from libra.policies.routing.placement import Placement
 
 OFFSETS = np.array([0, 0])

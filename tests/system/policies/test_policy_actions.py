@@ -22,12 +22,12 @@ from libra.api import (
     TrajectoryArrived,
     TrajectoryStarted,
 )
-from libra.core._remedies import BY_ACTION
 from libra.core.errors import UserError
 from libra.core.invariants import InvariantViolation
+from libra.core.remedies import BY_ACTION
 from libra.record.reader import Run
-from libra.workloads._shaping.prompt_columns import workload_columns
-from libra.workloads._shaping.requeued import sample_again
+from libra.workloads.shaping.prompt_columns import workload_columns
+from libra.workloads.shaping.requeued import sample_again
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from libra.workloads.turn_table import TurnTableWorkload
 from tests.support.acting import Acts, Chunks, check_actions, check_chunks

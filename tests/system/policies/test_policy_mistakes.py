@@ -11,9 +11,9 @@ import pytest
 
 import sim
 from libra.api import Admission
-from libra.config._sources.arguments import _points
 from libra.core.errors import PolicyError, ResultWarning, UserError
 from libra.core.invariants import InvariantViolation
+from libra.job.sources.arguments import _points
 from libra.methods.overlap import OverlapTraining
 from sim.cli.main import main
 from tests.system.tiny import EXPERIMENT
@@ -304,7 +304,7 @@ def test_a_script_shows_the_users_frames_and_none_of_libras(tmp_path):
     ids=["development mode", "a hook of the user's", "an error that Libra has not explained"],
 )
 def test_a_script_can_still_get_all_frames(options, first, call):
-    imports = "from libra.core.errors import UserError\nfrom libra.system._usercode.classes import load_class"
+    imports = "from libra.core.errors import UserError\nfrom libra.usercode.classes import load_class"
     code = f"import sys, traceback\n{first}\n{imports}\n{call}"
     done = subprocess.run([sys.executable, *options, "-c", code], capture_output=True, text=True)
     assert re.search(r'File ".*/libra/', done.stderr)

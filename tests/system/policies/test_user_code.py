@@ -10,7 +10,7 @@ import pytest
 import sim
 from executor.tasks.environments.registry import find_environment
 from libra.core.errors import UserError
-from libra.system._usercode.loading import load_module
+from libra.usercode.loading import load_module
 from tests.support.fake_run import run_fake
 from tests.system.project.test_contributing import ADMISSION, ENVIRONMENT, PLANNER, ROOT, ROUTER
 from tests.system.tiny import write_experiment

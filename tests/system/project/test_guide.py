@@ -10,11 +10,11 @@ import yaml
 
 import libra
 import sim
-from benchmarks._results.store import read_results
-from benchmarks.studies._recipe import SEARCH_OPTIONS
-from sim.cli._commands import QUICKSTART
+from benchmarks.publishing.store import read_results
+from benchmarks.studies.recipe import SEARCH_OPTIONS
+from sim.cli.commands import QUICKSTART
 from sim.cli.main import _parser
-from tools._examples import ROOT, Block, follow, missing_output, section
+from tools.examples import ROOT, Block, follow, missing_output, section
 
 TUTORIAL = "docs/start.md"
 GUIDE = {

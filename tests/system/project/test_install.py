@@ -11,10 +11,10 @@ import pytest
 
 import libra
 from executor.cli.main import main as executor_main
-from libra.config import _install_paths
-from libra.config._reading import examples
+from libra.config import install_paths
 from libra.config.document import load_document
-from libra.config.fleet import load_fleet
+from libra.config.reading import examples
+from libra.job.fleet import load_fleet
 from libra.record.host import code_hash
 from sim.cli.main import main
 
@@ -65,7 +65,7 @@ def test_a_packaged_example_looks_for_models_and_data_in_the_current_folder(site
 
 def test_the_wheel_has_the_examples_with_code_and_the_files_that_messages_name(site, tmp_path):
     script = """
-from libra.config._install_paths import install_vllm, manual_page
+from libra.config.install_paths import install_vllm, manual_page
 from sim.cli.main import main
 from executor.cli.main import main as executor
 assert main(["copy", "agent"]) == main(["copy", "own_reward"]) == main(["copy", "dapo"]) == 0
@@ -87,8 +87,8 @@ print(manual_page("reference/costs"), install_vllm(with_trainer=True), sep="\\n"
 
 def test_messages_name_the_versions_that_make_installs():
     makefile = (ROOT / "Makefile").read_text()
-    assert f"VLLM := {_install_paths.CPU_VLLM}\n" in makefile
-    assert f"GPU_PACKAGES := {_install_paths.GPU_PACKAGES}\n" in makefile
+    assert f"VLLM := {install_paths.CPU_VLLM}\n" in makefile
+    assert f"GPU_PACKAGES := {install_paths.GPU_PACKAGES}\n" in makefile
 
 
 @pytest.mark.parametrize(("words", "status"), [(["--help"], 0), (["check", "train/compare_cpu"], 2)])

@@ -12,7 +12,7 @@ PICTURES_OF_CELLS = {
     "import sim, matplotlib.pyplot as plt\nrun = sim.run('tiny.yaml')": 0,
     "run.plot_gantt()\nrun.plot_utilisation()\nplt.show()": 2,
     "run.plot_pools()": 1,
-    "from libra.record.results._plots.style import png_bytes\nexported = png_bytes(run.plot_pools())": 0,
+    "from libra.results.plots.style import png_bytes\nexported = png_bytes(run.plot_pools())": 0,
 }
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from executor.cli._resuming import open_folder
 from executor.cli.loading import load
+from executor.cli.resuming import open_folder
 from executor.startup.plan import make_plan
 from executor.testing.fake_engine import FakeConfig
 from tests.support.fake_run import run_fake

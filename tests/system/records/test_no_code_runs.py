@@ -11,7 +11,7 @@ from executor.cli.main import main as executor_main
 from libra.record.manifest import config_sha256
 from libra.record.reader import Run
 from sim.cli.main import main
-from sim.results._explaining.layout import better_layout
+from sim.results.explaining.layout import better_layout
 from tests.support.examples import soak_except
 from tests.support.fake_run import run_fake, write_model
 from tests.system.tiny import write_experiment
@@ -80,7 +80,7 @@ def test_export_refuses_a_checkpoint_with_code(capsys):
 @pytest.mark.filterwarnings("ignore:.*single process")
 def test_a_checkpoint_entry_that_is_no_tensor_is_not_unpickled():
     dcp = pytest.importorskip("torch.distributed.checkpoint")
-    from executor.trainer._checkpoint_reader import CheckpointReader
+    from executor.trainer.checkpoint_reader import CheckpointReader
 
     dcp.save({"weight": Marker()}, checkpoint_id="checkpoint", no_dist=True)
     with pytest.raises(dcp.CheckpointException, match="not a tensor"):

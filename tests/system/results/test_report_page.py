@@ -15,8 +15,8 @@ import pytest
 from matplotlib.colors import to_hex
 
 import sim
-from libra.record.results._plots import fonts
-from libra.record.results._plots.style import png_bytes, svg_bytes
+from libra.results.plots import fonts
+from libra.results.plots.style import png_bytes, svg_bytes
 from sim.cli.main import main
 from tests.support import fake_run
 from tests.support.advice import shrink_search
@@ -183,7 +183,7 @@ def real_report(tmp_path_factory):
     (run.root / "steps.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as printed:
         patch.setattr(
-            "sim.results._explaining.learning.has_fixed_lengths", lambda config: False
+            "sim.results.explaining.learning.has_fixed_lengths", lambda config: False
         )  # The cipher's are.
         assert main(["report", str(run.root)]) == 0
     return run.root / "report.html", printed.getvalue()

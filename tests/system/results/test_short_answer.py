@@ -9,10 +9,10 @@ import pytest
 
 import sim
 from sim.cli.main import main
-from sim.results import _progress
-from sim.results._explaining.cause import cause
+from sim.results import progress
+from sim.results.explaining.cause import cause
 from tests.system.tiny import write_experiment
-from tools._examples import missing_output, section
+from tools.examples import missing_output, section
 
 ROOT = Path(__file__).resolve().parents[3]
 VARIED = {
@@ -154,7 +154,7 @@ def test_progress_shows_only_where_somebody_watches(tmp_path, monkeypatch, where
     members = {"isatty": lambda _: where == "terminal", "__module__": __name__}
     members |= {"__module__": "ipykernel.iostream"} if where == "notebook" else {}
     monkeypatch.setattr(sys, "stderr", stream := type("Stream", (io.StringIO,), members)())
-    monkeypatch.setattr(_progress, "_DELAY_S", 0)
+    monkeypatch.setattr(progress, "_DELAY_S", 0)
     experiment = write_experiment(tmp_path, VARIED)
     sim.sweep(experiment, seeds=1, record="summary")
     sim.run(experiment, record="summary")

@@ -3,7 +3,7 @@
 import pytest
 
 import sim
-from sim.results._staleness import _untrained_share
+from sim.results.staleness import _untrained_share
 from tests.system.tiny import write_experiment
 
 

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 import sim
-from sim._benchmark import suite
+from sim.benchmarking import suite
 from tests.property.test_unchanged_policies import SameAdmission, SameRouter, SameTraining
 from tests.support.study import TailAwareRouter
 from tests.system.benchmark.test_benchmark_tracks import TINY

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 import sim
-from benchmarks.accuracy._policy_gains import ByGroup
+from benchmarks.accuracy.policy_gains import ByGroup
 from libra.core.errors import UserError
 from sim.results.labels import sentence
-from sim.sweeps import _cost_sensitivity
+from sim.sweeps import cost_sensitivity
 from tests.system.tiny import write_experiment
 
 REPLICAS = "heterogeneous_rollout.instances"
@@ -46,7 +46,7 @@ def test_a_small_difference_between_gpus_has_no_verdict_and_a_large_one_has(gpus
 
 
 def test_the_costs_are_moved_on_two_of_each_arms_three_seeds(gpus):
-    assert len(_cost_sensitivity.read_moved(gpus.directory)) == 2 * len(GPUS)
+    assert len(cost_sensitivity.read_moved(gpus.directory)) == 2 * len(GPUS)
 
 
 def test_only_times_and_rates_have_a_range(gpus):
@@ -63,10 +63,8 @@ def test_the_range_is_that_of_a_sweep_whose_cost_is_set_so(gpus, tmp_path):
 
 def test_a_sweep_that_is_too_dear_for_a_range_says_so_and_gets_it_when_asked(tmp_path, monkeypatch):
     arms = {name: GPUS[name] for name in ("H100", "H800")}
-    monkeypatch.setattr(
-        "sim.results._judging.margin_of", lambda *_: 0.0
-    )  # So that only the range can decide.
-    monkeypatch.setattr(_cost_sensitivity, "_CHEAP_TURNS", 100)
+    monkeypatch.setattr("sim.results.judging.margin_of", lambda *_: 0.0)  # So that only the range can decide.
+    monkeypatch.setattr(cost_sensitivity, "_CHEAP_TURNS", 100)
     sweep = swept(tmp_path, arms, "auto")
     assert (sweep.differences()[0].verdict, sweep.differences()[0].cost_low_percent) == ("worse", None)
     assert "Its interval covers only seeds" in " ".join(str(sweep).split())
@@ -111,7 +109,7 @@ def test_a_damaged_file_is_named(gpus, tmp_path, content):
 
 def test_version_1_of_the_file_is_read():
     folder = Path(__file__).parents[2] / "fixtures/moved-costs-v1"
-    ((moved,), *_) = _cost_sensitivity.read_moved(folder).values()
+    ((moved,), *_) = cost_sensitivity.read_moved(folder).values()
     stored = next(iter(json.loads((folder / "moved_costs.json").read_text())["cells"].values()))
     assert (moved.cost.name, moved.metrics) == ("the engines' step at TP 2", stored[0]["metrics"])
 
@@ -155,7 +153,7 @@ def test_a_routers_range_covers_a_slower_prefill_beside_the_same_decoding(tmp_pa
     )
     assert given.relative_percent + 1 < moved.relative_percent < given.cost_high_percent
     assert "depends most on" in given.across_costs
-    stored = _cost_sensitivity.read_moved(tmp_path / "given")
+    stored = cost_sensitivity.read_moved(tmp_path / "given")
     assert {each.cost.name for rows in stored.values() for each in rows} == {
         "decoding at TP 1",
         "prefill at TP 1",

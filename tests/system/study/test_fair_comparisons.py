@@ -11,9 +11,9 @@ import pytest
 import sim
 from libra.api import UserError
 from sim.cli.main import main
-from sim.results._data.job_differences import job_difference
-from sim.results._explaining.explanation import featured
-from sim.results._explaining.layout import better_layout
+from sim.results.data.job_differences import job_difference
+from sim.results.explaining.explanation import featured
+from sim.results.explaining.layout import better_layout
 from tests.support.study import JOB, SMALL, TailAwareRouter
 
 VALUES = (1536, 3072, 12288)

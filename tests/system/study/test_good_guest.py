@@ -38,7 +38,7 @@ multiprocessing.set_start_method("spawn")
 
 def test_only_one_module_imports_tqdm_whose_lock_would_fix_the_start_method():
     sources = [file for package in ("libra", "sim", "executor") for file in (ROOT / package).rglob("*.py")]
-    assert [file.name for file in sources if "from tqdm" in file.read_text()] == ["_progress_bar.py"]
+    assert [file.name for file in sources if "from tqdm" in file.read_text()] == ["progress_bar.py"]
 
 
 @pytest.mark.parametrize("package", [sim, executor])

@@ -9,7 +9,7 @@ import pytest
 import sim
 from executor.cli.main import main as executor_main
 from libra.config.document import load_document
-from libra.config.policies._snapshots import own_policies
+from libra.job.policies.snapshots import own_policies
 from tests.support import study
 from tests.support.study import JOB, SMALL
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import sim
-from sim.sweeps._workers import processes, when_worthwhile
 from sim.sweeps.execute import LocalProcesses
+from sim.sweeps.workers import processes, when_worthwhile
 from tests.system.tiny import write_experiment
 
 ROOT = Path(__file__).parents[3]
@@ -18,7 +18,7 @@ import os, threading
 from pathlib import Path
 import sim
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
-from sim.sweeps._workers import processes, when_worthwhile
+from sim.sweeps.workers import processes, when_worthwhile
 
 processes.cpu_count = lambda: 2
 when_worthwhile._FIRST_START_S = when_worthwhile._START_S = 0.0

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 import sim
 from libra.core.errors import UserError
 from sim.cli.main import main
-from sim.sweeps import _incremental, execute
+from sim.sweeps import execute, incremental
 from tests.support.examples import IS_SOAK, examples
 from tests.system.tiny import EXPERIMENT, write_experiment
 
@@ -189,7 +189,7 @@ def interrupting_at(patch, number):
         return call
 
     patch.setattr(os, "rename", counted(os.rename))
-    patch.setattr(_incremental.atomic, "write_file", counted(_incremental.atomic.write_file))
+    patch.setattr(incremental.atomic, "write_file", counted(incremental.atomic.write_file))
 
 
 @settings(max_examples=examples(80, in_ci=3), deadline=None, suppress_health_check=list(HealthCheck))

@@ -15,7 +15,8 @@ import pytest
 import sim
 from sim.cli.main import main
 from sim.runner import provenance
-from sim.sweeps import _stored, execute
+from sim.sweeps import execute
+from sim.sweeps import stored as stored_module
 from tests.support.examples import soak_except
 from tests.support.full_size import ROOT
 from tests.support.stored import unpack
@@ -229,7 +230,7 @@ def test_archived_cells_open_and_their_report_is_kept(capsys):
 def test_checking_a_finished_sweep_hashes_and_writes_nothing(monkeypatch):
     assert main(SWEEP) == 0
     written = {path: path.stat().st_mtime_ns for path in Path("out").rglob("*.*")}
-    monkeypatch.setattr(_stored, "file_sha256", pytest.fail)
+    monkeypatch.setattr(stored_module, "file_sha256", pytest.fail)
     assert main(SWEEP) == 0
     assert {path: path.stat().st_mtime_ns for path in Path("out").rglob("*.*")} == written
 
@@ -294,7 +295,7 @@ def test_what_an_earlier_release_began_is_finished_as_if_it_were_new(release, na
     ],
 )
 def test_a_folder_of_a_newer_libra_is_refused_untouched(command, pattern, refused, monkeypatch):
-    monkeypatch.setattr("sim.search._result.SearchResult.report", lambda self: "")
+    monkeypatch.setattr("sim.searches.result.SearchResult.report", lambda self: "")
     assert main(command) == 0
     Path("out/moved_costs.json").write_text('{"cells": {}}')
     file = max(Path("out").glob(pattern))
@@ -307,7 +308,7 @@ def test_a_folder_of_a_newer_libra_is_refused_untouched(command, pattern, refuse
 
 
 def test_a_search_repairs_a_trial_and_follows_its_data(simulated, monkeypatch):
-    monkeypatch.setattr("sim.search._result.SearchResult.report", lambda self: "")
+    monkeypatch.setattr("sim.searches.result.SearchResult.report", lambda self: "")
 
     def searched(out="out"):
         simulated.clear()

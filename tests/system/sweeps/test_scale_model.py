@@ -6,8 +6,8 @@ import sim
 from libra.core.errors import UserError
 from sim.runner.extent import SCALE_NOTE
 from sim.runner.measuring import Measurement
-from sim.search import _racing
-from sim.search.halving import Standings
+from sim.searches import racing
+from sim.searches.halving import Standings
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
@@ -97,12 +97,12 @@ def test_a_finalist_on_another_model_is_a_rival_if_the_leaders_error_exceeds_its
             "no finalist": [measured(99, 50)],
         }
     )
-    assert _racing.rival_of(standings, inflation) == rival
+    assert racing.rival_of(standings, inflation) == rival
 
 
 def test_a_rival_that_is_faster_on_all_replicas_wins(tmp_path, monkeypatch):
     job, best = JOB | {"total_steps": 2, "max_concurrent_rollouts": 16}, []
-    ranked = _racing.Race.ranked
+    ranked = racing.Race.ranked
 
     def with_the_slowest_first(self, checked):
         standings = ranked(self, checked)
@@ -111,9 +111,9 @@ def test_a_rival_that_is_faster_on_all_replicas_wins(tmp_path, monkeypatch):
         assert standings.score(standings.preferred) < 0.9 * standings.score(best[0])
         return standings
 
-    monkeypatch.setattr(_racing.Race, "ranked", with_the_slowest_first)
-    monkeypatch.setattr(_racing, "rival_of", lambda *_: best[0])
-    monkeypatch.setattr("sim.search._stages.Stages.explain", lambda *_: None)
+    monkeypatch.setattr(racing.Race, "ranked", with_the_slowest_first)
+    monkeypatch.setattr(racing, "rival_of", lambda *_: best[0])
+    monkeypatch.setattr("sim.searches.stages.Stages.explain", lambda *_: None)
     found = sim.search(
         job, candidates=3, seeds=2, static=True, choices=False, jobs=1, out=tmp_path / "search"
     )

@@ -12,8 +12,8 @@ import pytest
 import sim
 from sim.api import SearchResult
 from sim.cli.main import main
-from sim.search import _progress, _racing
-from sim.search._choices import Chooser
+from sim.searches import progress, racing
+from sim.searches.choices import Chooser
 from sim.sweeps import execute
 from tests.system.sweeps.test_search import SMALL
 from tests.system.sweeps.test_search_choices import TWO_GPUS, slow_tools, text_of
@@ -58,7 +58,7 @@ def agent(tmp_path_factory):
         contextlib.redirect_stderr(printed),
     ):
         patch.setattr(execute.LocalProcesses, "map", counting)
-        patch.setattr(_progress, "_LOG_PERIOD_S", float("inf"))
+        patch.setattr(progress, "_LOG_PERIOD_S", float("inf"))
         found = sim.search("coding_agent", set=AGENT, out=tmp_path_factory.mktemp("agent"), **QUICK)
     return found, printed.getvalue().splitlines(), batches
 
@@ -131,7 +131,7 @@ def test_a_colocated_winner_is_not_confirmed_again_under_another_name_for_its_sy
 
 
 def test_merged_turns_that_overstate_the_leader_are_replaced_by_whole_ones(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(_racing, "_MAX_MERGED_INFLATION", -0.5)
+    monkeypatch.setattr(racing, "_MAX_MERGED_INFLATION", -0.5)
     found = sim.search("coding_agent", set=AGENT, out=tmp_path, **QUICKEST)
     assert "the ranking is repeated with every turn" in capsys.readouterr().err
     assert found.confirmation["merged_turns"] == 0
@@ -181,7 +181,7 @@ def test_a_search_that_is_interrupted_in_its_choices_keeps_its_winner_and_contin
     assert f"winner: {kept.winner}\n" in capsys.readouterr().out
     assert "run it again to continue" in str(kept)
     assert "run it again to continue" in kept.report().read_text()
-    monkeypatch.setattr(_progress, "_LOG_PERIOD_S", 0.0)
+    monkeypatch.setattr(progress, "_LOG_PERIOD_S", 0.0)
     assert main(command) == 0
     assert "simulated steps; leader: " in capsys.readouterr().err
     assert "is_interrupted" not in SearchResult(out).confirmation

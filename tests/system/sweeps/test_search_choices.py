@@ -9,12 +9,12 @@ import pytest
 
 import sim
 from libra.core.errors import UserError
-from sim.search import _progress
-from sim.search._answer import closing_lines
-from sim.search._confirming import Confirmed
-from sim.search._files import _write_with_backup
-from sim.search._tables import best_choices
-from sim.search.space import Space
+from sim.searches import progress
+from sim.searches.answer import closing_lines
+from sim.searches.confirming import Confirmed
+from sim.searches.files import _write_with_backup
+from sim.searches.space import Space
+from sim.searches.tables import best_choices
 from tests.support.full_size import for_simulator
 from tests.system.sweeps.test_search import SMALL
 from tests.system.tiny import write_experiment
@@ -52,15 +52,15 @@ def bars():
 
 @pytest.fixture(scope="module")
 def found(tmp_path_factory, bars):
-    folder, count = tmp_path_factory.mktemp("choices"), _progress.Progress.on_trial
+    folder, count = tmp_path_factory.mktemp("choices"), progress.Progress.on_trial
 
     def on_trial(self, trial, error):
         count(self, trial, error)
         bars.append(str(self._bar))
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("sim.results._progress.is_watched", lambda: True)
-        patch.setattr(_progress.Progress, "on_trial", on_trial)
+        patch.setattr("sim.results.progress.is_watched", lambda: True)
+        patch.setattr(progress.Progress, "on_trial", on_trial)
         savings = {"optimizer": {"optimizer_cpu_offload": True}, "logits_chunk_tokens": 4096}
         return sim.search(slow_tools(folder, trainer=savings), out=folder / "out", **QUICK)
 
@@ -217,9 +217,9 @@ def test_a_smaller_cluster_that_a_rough_run_rules_out_is_not_simulated_exactly(t
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Confirmed, "rate", property(scaled))
-            patch.setattr("sim.search._choices.Chooser._screen_cluster", lambda *_: "")
-            patch.setattr("sim.search._choices._AHEAD", {})
-            patch.setattr("sim.search._choices._PROMISING_SHARE", 0.2)
+            patch.setattr("sim.searches.choices.Chooser._screen_cluster", lambda *_: "")
+            patch.setattr("sim.searches.choices._AHEAD", {})
+            patch.setattr("sim.searches.choices._PROMISING_SHARE", 0.2)
             sim.search(job, out=tmp_path / name, candidates=2, seeds=1, static=True, jobs=1)
         configs = [
             json.loads(each.read_text())["config"] for each in (tmp_path / name).rglob("manifest.json")

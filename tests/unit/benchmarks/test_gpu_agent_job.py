@@ -9,8 +9,8 @@ import pytest
 from benchmarks.gpu.plan import FULL, SMALL
 from benchmarks.gpu.shapes import shape_of, write_model
 from benchmarks.gpu.trace import Turn
-from benchmarks.gpu.whole_run._trl_script import Script
 from benchmarks.gpu.whole_run.e2e import _predict, other_work, step_times, write_experiment
+from benchmarks.gpu.whole_run.trl_script import Script
 from libra.config.document import load_document
 from libra.record.reader import Run
 

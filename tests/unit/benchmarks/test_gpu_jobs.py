@@ -11,10 +11,10 @@ import pytest
 from benchmarks.gpu import __main__ as benchmark
 from benchmarks.gpu.plan import FULL
 from benchmarks.gpu.shapes import write_model
-from benchmarks.gpu.whole_run import _choices, _chunks
-from benchmarks.gpu.whole_run._comparison import simulated
-from benchmarks.gpu.whole_run._policy import prediction
+from benchmarks.gpu.whole_run import choices, chunks
+from benchmarks.gpu.whole_run.comparison import simulated
 from benchmarks.gpu.whole_run.e2e import write_experiment
+from benchmarks.gpu.whole_run.policy import prediction
 from executor.config import resolve_for_executor
 from libra.config.document import apply_sets, load_document
 from libra.cost.hardware import find_model
@@ -106,7 +106,7 @@ def test_no_engine_that_sleeps_shares_the_gpu(tmp_path):
 
 
 def test_each_choice_of_the_agent_job_is_predicted_to_gain_more_than_the_error_that_is_allowed():
-    arms = _choices.prediction()
+    arms = choices.prediction()
     assert [arm["age"] > 0.5 for arm in arms.values()] == [False, False, True, True]
     assert 1.3 < arms["start_ahead"]["ratio"] < arms["ahead_1"]["ratio"] / 1.15
     assert arms["ahead_2"]["slot_wait_s"] > arms["as_given"]["slot_wait_s"]
@@ -125,11 +125,11 @@ def test_the_stored_prediction_is_for_the_job_policy_and_agrees_with_the_measure
 
 
 def test_the_job_chunks_cuts_each_step_into_its_own_size(tmp_path):
-    job, sizes = _chunks._JOB, _chunks._SIZES
+    job, sizes = chunks._JOB, chunks._SIZES
     model = write_model(tmp_path / "model", find_model("Qwen3-4B"), "bfloat16")
-    runs = simulated(_chunks._arms(job, sizes, [], tmp_path, "Qwen3-4B", "H200", str(model)), tmp_path)
+    runs = simulated(chunks._arms(job, sizes, [], tmp_path, "Qwen3-4B", "H200", str(model)), tmp_path)
     turns = Run.open(runs["chunks"]).turns
     longest = turns.groupby(turns["trajectory_id"] // job.batch_size)["output_tokens"].max()
     assert longest.tolist()[: job.steps] == [job.output_tokens, job.output_tokens, 64, 512, 4096]
-    slowdowns = _chunks._figures(sizes, runs, job)["slowdowns"]
+    slowdowns = chunks._figures(sizes, runs, job)["slowdowns"]
     assert slowdowns[64] > slowdowns[512] > 1

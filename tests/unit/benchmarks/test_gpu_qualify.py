@@ -9,9 +9,9 @@ import pytest
 
 from benchmarks.gpu import qualify
 from libra.config.document import load_document
-from libra.config.resolve import resolve
 from libra.core.errors import UserError
-from sim.model.config import SimConfig
+from libra.job.resolve import resolve
+from sim.backend.config import SimConfig
 
 
 def test_a_failed_check_stops_no_other_and_the_costs_hold_what_was_measured(tmp_path, monkeypatch, capsys):

@@ -15,7 +15,7 @@ import pytest
 from benchmarks.gpu.__main__ import parser
 from benchmarks.gpu.plan import SMALL
 from benchmarks.gpu.progress import Progress
-from benchmarks.gpu.whole_run import _trl_steps, peer
+from benchmarks.gpu.whole_run import peer, trl_steps
 
 TIMED = {"step_s": 2.0, "trained_tokens_per_s": 100.0}
 
@@ -129,7 +129,7 @@ def test_liger_is_not_blamed_for_a_process_that_was_ended_at_the_limit(host):
 def test_steps_that_leave_a_weight_not_finite_are_not_timed():
     """transformers logs a loss of 0 for them, and goes on."""
     torch = pytest.importorskip("torch")
-    steps = object.__new__(_trl_steps.Steps)
+    steps = object.__new__(trl_steps.Steps)
     steps._job, steps._trainer, steps._script = SMALL.job, mock.Mock(), mock.Mock()
     steps._trainer.model.parameters = lambda: [torch.ones(2), torch.tensor([1.0, torch.nan])]
     with pytest.raises(RuntimeError, match="no longer finite"):

@@ -11,13 +11,13 @@ from contextlib import closing
 import pandas as pd
 import pytest
 
-from benchmarks.gpu import _watchdog
+from benchmarks.gpu import watchdog
 from benchmarks.gpu.__main__ import measure, parser
 from benchmarks.gpu.plan import FULL
 from benchmarks.gpu.progress import Progress
-from benchmarks.gpu.whole_run._one_gpu import OneGpuLauncher
-from benchmarks.gpu.whole_run._trl_steps import Steps
 from benchmarks.gpu.whole_run.e2e import write_experiment
+from benchmarks.gpu.whole_run.one_gpu import OneGpuLauncher
+from benchmarks.gpu.whole_run.trl_steps import Steps
 from executor.system.launchers.base import Program
 from executor.trainer.processes import rank_environment
 from libra.config.document import load_document
@@ -25,7 +25,7 @@ from libra.core.errors import UserError
 
 HANGS = """
 import subprocess, sys, threading
-from benchmarks.gpu._watchdog import watched
+from benchmarks.gpu.watchdog import watched
 from benchmarks.gpu.progress import Progress
 
 class Clock(Progress):
@@ -53,9 +53,9 @@ def test_a_phase_that_hangs_ends_at_its_limit_with_the_stacks_of_all_its_process
 
 def test_a_silent_phase_gets_a_line(monkeypatch):
     progress, lines, said = Progress(), [], threading.Event()
-    monkeypatch.setattr(_watchdog, "_SILENCE_S", 0.0)
+    monkeypatch.setattr(watchdog, "_SILENCE_S", 0.0)
     monkeypatch.setattr(progress, "row", lambda *line: (lines.append(line), said.set()))
-    with _watchdog.watched("trl", 3600, progress):
+    with watchdog.watched("trl", 3600, progress):
         said.wait()
     assert lines[0][0] == "trl"
     assert lines[0][1].startswith("still running")

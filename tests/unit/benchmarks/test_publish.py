@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks._results.commands import STUDIES, Study
-from benchmarks._results.moved import moved_figures
-from benchmarks._results.store import ROOT, Result, hashes, publish, read_results
 from benchmarks.publish import publish_changed
+from benchmarks.publishing.commands import STUDIES, Study
+from benchmarks.publishing.moved import moved_figures
+from benchmarks.publishing.store import ROOT, Result, hashes, publish, read_results
 
 STUDY = """
 import sys
 from pathlib import Path
-from benchmarks._results.store import Result, hashes, publish
+from benchmarks.publishing.store import Result, hashes, publish
 
 name = sys.argv[1]
 with open("started", "a") as file:

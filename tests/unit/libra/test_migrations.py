@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 import libra.api
-from executor.cli._resuming import open_folder
-from executor.runtime.store.run_folder import RunFolder, stored_config
-from libra.config.resolve import REAL_RUN, resolve
+from executor.cli.resuming import open_folder
+from executor.storage.run_folder import RunFolder, stored_config
 from libra.core import events
+from libra.job.resolve import REAL_RUN, resolve
 from libra.migrations import config
-from libra.migrations._step import OldDefault, Step
-from libra.system._usercode.digest import code_of
+from libra.migrations.step import OldDefault, Step
+from libra.usercode.digest import code_of
 from tests.support.fake_run import document, write_model
 from tests.support.stored import FIXTURES
 
@@ -112,7 +112,7 @@ def test_a_hash_does_not_change_when_libras_modules_move(monkeypatch):
 MAY_KNOW = (
     "libra/migrations/",
     "executor/trainer/checkpoint_facts.py",
-    "executor/trainer/_megatron/checkpoint.py",
+    "executor/trainer/megatron/checkpoint.py",
 )
 NOTE = re.compile(
     r"\b(earlier|older|early|previous)[\s#]+(releases?|Libra)\b|\b(old|older)[\s#]+(records?|configs?|sweeps?)\b"

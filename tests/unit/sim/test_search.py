@@ -10,14 +10,14 @@ import pytest
 from libra.config.document import apply_sets, load_document
 from libra.workloads.synthetic import PresetWorkload
 from sim.runner.measuring import Measurement
-from sim.search import _budget
-from sim.search._same_data import SameData
-from sim.search._simplest import prefer_simplest
-from sim.search._workload_variants import workload_variants
-from sim.search.halving import fresh_seeds, rounds_of, search
-from sim.search.setups import COST_ROUTER, KV_AWARE, LENDING, PACE, START_AHEAD, STREAMING
-from sim.search.space import Space
-from sim.search.trials import Trial, Trials
+from sim.searches import budget
+from sim.searches.halving import fresh_seeds, rounds_of, search
+from sim.searches.same_data import SameData
+from sim.searches.setups import COST_ROUTER, KV_AWARE, LENDING, PACE, START_AHEAD, STREAMING
+from sim.searches.simplest import prefer_simplest
+from sim.searches.space import Space
+from sim.searches.trials import Trial, Trials
+from sim.searches.workload_variants import workload_variants
 from sim.sweeps.execute import Output
 from tests.system.tiny import write_experiment
 
@@ -244,8 +244,8 @@ def test_a_setup_that_refuses_more_than_the_given_one_is_left_out_even_if_other_
 def test_an_agent_with_large_batches_is_ranked_on_fewer_steps(batch_size, staleness, num_steps):
     experiment = SimpleNamespace(batch_size=batch_size, batches_ahead=staleness, total_steps=200)
     space = SimpleNamespace(given=SimpleNamespace(experiment=experiment), trial_steps=200)
-    with patch.object(_budget, "_mean_turns", return_value=20.0):
-        assert _budget.default_steps(space) == num_steps
+    with patch.object(budget, "_mean_turns", return_value=20.0):
+        assert budget.default_steps(space) == num_steps
 
 
 @pytest.mark.parametrize(

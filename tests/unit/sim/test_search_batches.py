@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from sim.search._batching import in_next_batch, together
+from sim.searches.batching import in_next_batch, together
 
 
 def part(run, name, num_batches):

@@ -66,5 +66,5 @@ def test_a_build_is_made_of_what_the_modules_import_at_whatever_remove(tmp_path,
 def test_events_and_what_vocabularies_they_use_are_among_what_a_build_is_made_of(monkeypatch):
     monkeypatch.chdir(ROOT)
     found = made_of(SOURCES)
-    assert {*SOURCES, "libra/core/events.py", "libra/core/ids.py", "sim/model/engine/spec.py"} <= found
+    assert {*SOURCES, "libra/core/events.py", "libra/core/ids.py", "sim/engine/spec.py"} <= found
     assert not [path for path in found if Path(path).parts[:2] == ("sim", "report")]

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks._results import store
-from benchmarks._results.store import (
+from benchmarks.publishing import store
+from benchmarks.publishing.store import (
     ROOT,
     SIMULATOR,
     Result,
@@ -18,7 +18,7 @@ from benchmarks._results.store import (
     read_results,
 )
 from libra.core.errors import UserError
-from tools._figures import BLOCK, END, VALUE, PageError, filled, pages
+from tools.figures import BLOCK, END, VALUE, PageError, filled, pages
 
 RESULTS = read_results()
 MINE = Result(
@@ -127,7 +127,7 @@ def test_a_bad_mark_is_named_with_its_line(text, problem):
 
 def test_an_unknown_result_fails_the_build_of_the_site():
     errors = pytest.importorskip("mkdocs.exceptions")
-    from tools._site import on_page_markdown
+    from tools.site_hooks import on_page_markdown
 
     page = SimpleNamespace(file=SimpleNamespace(src_uri="start.md"))
     with pytest.raises(errors.PluginError, match=r"docs/start.md:2: .* the nearest of \d+ are search.gain"):
@@ -136,7 +136,7 @@ def test_an_unknown_result_fails_the_build_of_the_site():
 
 def test_only_the_long_keys_of_a_table_may_wrap_on_the_site():
     pytest.importorskip("mkdocs")
-    from tools._site import on_page_content
+    from tools.site_hooks import on_page_content
 
     long, short = "<code>executor.trainer.micro_batch_size</code>", "<code>total_steps</code>"
     wrapped = "<code>executor.trainer.<wbr>micro_batch_size</code>"
@@ -165,10 +165,10 @@ def test_changed_code_and_data_are_listed_and_changed_comments_are_not(tmp_path)
 
 
 def test_simulations_of_other_code_are_not_published(tmp_path, monkeypatch):
-    monkeypatch.setattr(store, "hashes", lambda paths: {"sim/model": "before"})
+    monkeypatch.setattr(store, "hashes", lambda paths: {"sim/backend": "before"})
     for _ in range(2):
         store.claim_folder(tmp_path / "study", publishes=True)
-    monkeypatch.setattr(store, "hashes", lambda paths: {"sim/model": "after"})
+    monkeypatch.setattr(store, "hashes", lambda paths: {"sim/backend": "after"})
     store.claim_folder(tmp_path / "study", publishes=False)
     with pytest.raises(UserError, match="study: has simulations of other code; delete it"):
         store.claim_folder(tmp_path / "study", publishes=True)
@@ -176,10 +176,10 @@ def test_simulations_of_other_code_are_not_published(tmp_path, monkeypatch):
 
 def test_a_simulated_figure_depends_on_all_code_between_the_job_and_its_verdict():
     passed = (
-        "libra/record/_summary/metrics.py",
+        "libra/record/summary/metrics.py",
         "sim/runner/simulation.py",
         "sim/results/stats.py",
-        "sim/api/_run.py",
+        "sim/api/run_call.py",
     )
     hashed = {file for folder in SIMULATOR for file in _files(ROOT / folder)}
     assert {ROOT / each for each in passed} <= hashed

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from tools._key_lists import resume_keys
 from tools.config_tables import descriptions, without_repeats
+from tools.key_lists import resume_keys
 from tools.references import DOCS, MARKER, PAGES, STATUS, TABLES, page
 
 

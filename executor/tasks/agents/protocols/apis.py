@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from executor.tasks._agents.protocols import protocol
-from executor.tasks._agents.protocols.protocol import ApiError, invalid, unsupported
+from executor.tasks.agents.protocols import protocol
+from executor.tasks.agents.protocols.protocol import ApiError, invalid, unsupported
 
 Json = dict[str, Any]
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from executor.tasks._agents.protocols.apis import Api, Json, field, tool_call
-from executor.tasks._agents.protocols.tools import custom_arguments, custom_function, custom_input
+from executor.tasks.agents.protocols.apis import Api, Json, field, tool_call
+from executor.tasks.agents.protocols.tools import custom_arguments, custom_function, custom_input
 
 
 class ChatCompletions(Api):

@@ -5,7 +5,7 @@ import secrets
 from collections.abc import Iterator
 from typing import Any, Final
 
-from executor.tasks._agents.protocols.apis import (
+from executor.tasks.agents.protocols.apis import (
     Api,
     Json,
     Translation,
@@ -15,7 +15,7 @@ from executor.tasks._agents.protocols.apis import (
     text_of,
     tool_call,
 )
-from executor.tasks._agents.protocols.protocol import (
+from executor.tasks.agents.protocols.protocol import (
     WHOLE_HISTORY,
     ApiError,
     ContextFull,
@@ -26,8 +26,8 @@ from executor.tasks._agents.protocols.protocol import (
     unsupported,
     without_attribution,
 )
-from executor.tasks._agents.protocols.system_messages import SEPARATOR
-from executor.tasks._agents.protocols.tools import anthropic_tool
+from executor.tasks.agents.protocols.system_messages import SEPARATOR
+from executor.tasks.agents.protocols.tools import anthropic_tool
 
 _UNSUPPORTED_FIELDS: Final = {
     "thread": WHOLE_HISTORY,

@@ -1,7 +1,7 @@
 """Conversion of model output into an assistant message with tool calls.
 
 Calls come from the inference engine's tool parser if the run has one, and otherwise from the text (see
-`executor.tasks._prompts.written_calls`). A malformed call stays in the message content. Validating a call's
+`executor.tasks.prompts.written_calls`). A malformed call stays in the message content. Validating a call's
 arguments is left to the agent.
 """
 
@@ -9,9 +9,9 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from executor.tasks._agents.protocols.protocol import ChatMessage, ChatRequest, decoded
-from executor.tasks._prompts.written_calls import written_calls
+from executor.tasks.agents.protocols.protocol import ChatMessage, ChatRequest, decoded
 from executor.tasks.environments.base import ParsedCall
+from executor.tasks.prompts.written_calls import written_calls
 
 _Tools = Sequence[Mapping[str, Any]]
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from executor.tasks._agents.protocols.apis import (
+from executor.tasks.agents.protocols.apis import (
     Api,
     Json,
     Translation,
@@ -16,7 +16,7 @@ from executor.tasks._agents.protocols.apis import (
     text_of,
     tool_call,
 )
-from executor.tasks._agents.protocols.protocol import (
+from executor.tasks.agents.protocols.protocol import (
     MODEL,
     ApiError,
     decoded,
@@ -24,7 +24,7 @@ from executor.tasks._agents.protocols.protocol import (
     split_thought,
     unsupported,
 )
-from executor.tasks._agents.protocols.tools import (
+from executor.tasks.agents.protocols.tools import (
     OPENAIS,
     Offered,
     custom_arguments,

@@ -3,8 +3,8 @@
 from dataclasses import replace
 from typing import Final
 
-from executor.tasks._agents.protocols.protocol import ChatMessage, ChatRequest
-from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.agents.protocols.protocol import ChatMessage, ChatRequest
+from executor.tasks.prompts.chat import ChatTokens
 
 SEPARATOR: Final = "separator"
 """A message key that, if set to "", merges a system message without the usual blank line before it."""

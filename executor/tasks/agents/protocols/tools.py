@@ -4,8 +4,8 @@ import json
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from executor.tasks._agents.protocols.apis import Json, as_object, field
-from executor.tasks._agents.protocols.protocol import ApiError, decoded, unsupported
+from executor.tasks.agents.protocols.apis import Json, as_object, field
+from executor.tasks.agents.protocols.protocol import ApiError, decoded, unsupported
 
 SEPARATOR: Final = "__"
 """What joins a namespace and a function's name, as in vLLM."""

@@ -9,9 +9,9 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from executor.tasks.repos._images.names import SIF
-from executor.tasks.repos._runtime.replies import reason_of
 from executor.tasks.repos.containers import ContainerRuntime
+from executor.tasks.repos.images.names import SIF
+from executor.tasks.repos.runtime.replies import reason_of
 from executor.tasks.tools.workspace import remove_tree
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus

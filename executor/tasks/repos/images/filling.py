@@ -13,13 +13,13 @@ from typing import Final, NamedTuple
 from executor.tasks.datasets.files import read_rows
 from executor.tasks.datasets.loading import collect
 from executor.tasks.datasets.rows import Row
-from executor.tasks.repos._images.building import PARTIAL, archives_in, build, plain_name, size_bytes
-from executor.tasks.repos._images.folder import ImageFolder
-from executor.tasks.repos._images.loading import data_folder, located
-from executor.tasks.repos._images.names import source_of
-from executor.tasks.repos._images.true_fix import COLUMNS, Edit, problem_of_fix, read_fix
-from executor.tasks.repos._runtime.replies import needs_unpacking
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
+from executor.tasks.repos.images.building import PARTIAL, archives_in, build, plain_name, size_bytes
+from executor.tasks.repos.images.folder import ImageFolder
+from executor.tasks.repos.images.loading import data_folder, located
+from executor.tasks.repos.images.names import source_of
+from executor.tasks.repos.images.true_fix import COLUMNS, Edit, problem_of_fix, read_fix
+from executor.tasks.repos.runtime.replies import needs_unpacking
 from executor.tasks.repos.tasks import RepairTask, read_task
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.workspace import remove_tree

@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, cast
 
-from executor.tasks.repos._images.names import SIF, entry_name
+from executor.tasks.repos.images.names import SIF, entry_name
 from executor.tasks.repos.tasks import RepairTask
 from libra.record.versions import VERSION_KEY, stored_version
 

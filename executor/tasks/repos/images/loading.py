@@ -6,10 +6,10 @@ from typing import Final
 
 from executor.tasks.datasets.loading import Loaded, load
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
-from executor.tasks.repos._images.folder import FIXES_FILE, ImageFolder
-from executor.tasks.repos._images.names import beside, is_path
+from executor.tasks.repos.images.folder import FIXES_FILE, ImageFolder
+from executor.tasks.repos.images.names import beside, is_path
 from executor.tasks.repos.tasks import RepairTask, read_task
-from executor.tasks.tools._private import hide
+from executor.tasks.tools.private import hide
 
 FILL_COMMAND: Final = "python -m executor images JOB"
 _IMAGES: Final = "tasks' images, with their hidden tests"

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from executor.tasks.datasets.rows import BadRow, Row
-from executor.tasks.repos._runtime.replies import reason_of
-from executor.tasks.repos._startup_check import have_started, last_words
 from executor.tasks.repos.outcomes import credit, read_outcomes
-from executor.tasks.repos.places import Place
+from executor.tasks.repos.runtime.replies import reason_of
+from executor.tasks.repos.startup_check import have_started, last_words
 from executor.tasks.repos.tasks import RepairTask
+from executor.tasks.repos.workspaces import Place
 from libra.core.ids import ToolStatus
 
 COLUMNS: Final = ("parsed_commit_content", "patch")

@@ -9,19 +9,19 @@ from collections.abc import Hashable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from executor.system.launchers._reverse_connection import (
+from executor.system.launchers.base import Launcher, Node, NodeLost, Program, import_path
+from executor.system.launchers.local import last_lines
+from executor.system.launchers.reverse_connection import (
     Connection,
     abort_when_lost,
     address_seen_from,
     call_from,
 )
-from executor.system.launchers.base import Launcher, Node, NodeLost, Program, import_path
-from executor.system.launchers.local import last_lines
-from executor.tasks.repos._nodes import wire
+from executor.tasks.repos.nodes import wire
 from executor.tasks.tools.queueing import Slots
 from executor.tasks.tools.result import EnvironmentFailed
 
-_SERVER: Final = "executor.tasks.repos._nodes.server"
+_SERVER: Final = "executor.tasks.repos.nodes.server"
 _START_S: Final = 120.0
 _CLOSE_S: Final = 90.0
 

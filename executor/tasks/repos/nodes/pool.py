@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.system.launchers.base import Launcher, Node, NodeLost
-from executor.tasks.repos._nodes import wire
-from executor.tasks.repos._nodes.link import Link
 from executor.tasks.repos.files import Files
+from executor.tasks.repos.nodes import wire
+from executor.tasks.repos.nodes.link import Link
 from executor.tasks.repos.tasks import RepairTask
 from executor.tasks.tools.queueing import Slots, queued
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult

@@ -13,13 +13,13 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Final
 
-from executor.tasks.repos._nodes import wire
-from executor.tasks.repos._place_factory import Site
-from executor.tasks.repos._runtime.exposure import exposure_of, judge_exposure
 from executor.tasks.repos.containers import ContainerPlace
-from executor.tasks.repos.places import Place
-from executor.tasks.tools._private import hide_all
-from executor.tasks.tools._slots import slots_by_cores
+from executor.tasks.repos.nodes import wire
+from executor.tasks.repos.runtime.exposure import exposure_of, judge_exposure
+from executor.tasks.repos.workspace_factory import Site
+from executor.tasks.repos.workspaces import Place
+from executor.tasks.tools.private import hide_all
+from executor.tasks.tools.slots import slots_by_cores
 from libra.config.tasks.containers import ContainerCommands
 from libra.config.tasks.parts import SandboxConfig
 from libra.core.errors import UserError

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from executor.tasks.repos._images.damage import looks_damaged
-from executor.tasks.repos._images.loading import FILL_COMMAND
-from executor.tasks.repos._images.names import is_path
-from executor.tasks.repos._runtime.commands import NETWORK
-from executor.tasks.repos._runtime.exposure import Exposure, exposure_of, judge_exposure
-from executor.tasks.repos._runtime.replies import NETWORK_FIX, needs_unpacking
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
+from executor.tasks.repos.images.damage import looks_damaged
+from executor.tasks.repos.images.loading import FILL_COMMAND
+from executor.tasks.repos.images.names import is_path
+from executor.tasks.repos.runtime.commands import NETWORK
+from executor.tasks.repos.runtime.exposure import Exposure, exposure_of, judge_exposure
+from executor.tasks.repos.runtime.replies import NETWORK_FIX, needs_unpacking
 from executor.tasks.tools.result import EnvironmentFailed
 from libra.core.errors import UserError
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from executor.tasks.tools._reaper import Reaper, run_detached
+from executor.tasks.tools.reaper import Reaper, run_detached
 
 _WAIT_S: Final = 60.0
 # $0 is this host's log folder and $1 the container's name. The `*` matches the per-user subfolder.

@@ -4,9 +4,9 @@ import shlex
 from collections.abc import Mapping
 from typing import Final
 
-from executor.tasks.repos._history import EMPTY, REPLACE_HISTORY
-from executor.tasks.repos.places import STARTED
-from executor.tasks.tools._threads import ONE_THREAD
+from executor.tasks.repos.history import EMPTY, REPLACE_HISTORY
+from executor.tasks.repos.workspaces import STARTED
+from executor.tasks.tools.threads import ONE_THREAD
 
 WORKDIR: Final = "/testbed"
 

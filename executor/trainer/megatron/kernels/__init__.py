@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from executor.trainer._common import kernels as plain
+from executor.trainer.common import kernels as plain
 
 
 @dataclass(frozen=True, slots=True)

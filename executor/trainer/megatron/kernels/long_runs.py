@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from executor.trainer._megatron.attention import cudnn_padding
-from executor.trainer._token_spans import Run
+from executor.trainer.megatron.attention import cudnn_padding
+from executor.trainer.token_spans import Run
 
 _ATEN: Any = torch.ops.aten
 

@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from executor.trainer._common.loss import on_device
-from executor.trainer._token_spans import Run
+from executor.trainer.common.loss import on_device
+from executor.trainer.token_spans import Run
 
 
 class Tile(NamedTuple):

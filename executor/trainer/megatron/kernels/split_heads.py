@@ -10,7 +10,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from executor.trainer._megatron.kernels.wide import wide
+from executor.trainer.megatron.kernels.wide import wide
 
 _ROWS: Final = 16
 
@@ -20,7 +20,7 @@ def split_heads(
 ) -> Any:
     """Split a fused QKV tensor, applying RoPE and optional RMSNorm to the queries and keys.
 
-    This is the Triton version of `executor.trainer._common.kernels.split_heads`.
+    This is the Triton version of `executor.trainer.common.kernels.split_heads`.
     """
     return _SplitHeads.apply(qkv.contiguous(), cos, sin, query_norm, key_norm, eps)
 

@@ -4,11 +4,11 @@ from collections import Counter
 from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats._calls import decoded
-from libra.workloads.formats._rollouts.record import Rollout, identity_of
-from libra.workloads.formats._rollouts.spans import Span, count_of, turns_of_spans
-from libra.workloads.formats._rollouts.text import Texts
+from libra.workloads.formats.calls import decoded
 from libra.workloads.formats.messages import BadMessage, text_of
+from libra.workloads.formats.rollouts.record import Rollout, identity_of
+from libra.workloads.formats.rollouts.spans import Span, count_of, turns_of_spans
+from libra.workloads.formats.rollouts.text import Texts
 
 NAME: Final = "dump of AReaL"
 KEYS: Final = ("task_id", "seqlen", "prompt_len", "tail_version")

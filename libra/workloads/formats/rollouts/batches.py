@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from typing import Any, cast
 
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats._rollouts.fields import COMPLETION_FIELDS
 from libra.workloads.formats.messages import is_message
+from libra.workloads.formats.rollouts.fields import COMPLETION_FIELDS
 
 
 def rows_of_batch(record: Any, mapping: Mapping[str, str]) -> list[dict[str, Any]] | None:

@@ -9,21 +9,21 @@ from typing import Any, Final
 
 from libra.core.errors import UserError
 from libra.system.tables.names import find_name, listed, top_name, value_at
-from libra.workloads.formats._bad_records import MISSING_WORDS, Faults
-from libra.workloads.formats._rollouts import areal, prime_rl
-from libra.workloads.formats._rollouts.dumps import DUMPS
-from libra.workloads.formats._rollouts.episodes import Episodes
-from libra.workloads.formats._rollouts.fields import COMPLETION_FIELDS, FIELDS, FieldReader, keys_of, names_of
-from libra.workloads.formats._rollouts.folders import FROM_NAMES
-from libra.workloads.formats._rollouts.record import (
+from libra.workloads.formats.bad_records import MISSING_WORDS, Faults
+from libra.workloads.formats.messages import USER_REPLY, BadMessage, is_message, text_of
+from libra.workloads.formats.rollouts import areal, prime_rl
+from libra.workloads.formats.rollouts.dumps import DUMPS
+from libra.workloads.formats.rollouts.episodes import Episodes
+from libra.workloads.formats.rollouts.fields import COMPLETION_FIELDS, FIELDS, FieldReader, keys_of, names_of
+from libra.workloads.formats.rollouts.folders import FROM_NAMES
+from libra.workloads.formats.rollouts.record import (
     Rollout,
     date_groups_by_their_end,
     group_numbers,
     turn_table,
 )
-from libra.workloads.formats._rollouts.text import Speakers, Texts
-from libra.workloads.formats._rollouts.times import BadTimes
-from libra.workloads.formats.messages import USER_REPLY, BadMessage, is_message, text_of
+from libra.workloads.formats.rollouts.text import Speakers, Texts
+from libra.workloads.formats.rollouts.times import BadTimes
 from libra.workloads.formats.tokens import TokenCounter
 from libra.workloads.formats.trace import AS_WRITTEN, MAPPING_HINT, ReadOptions, Trace, counted
 

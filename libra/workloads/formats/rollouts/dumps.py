@@ -4,9 +4,9 @@ from collections.abc import Collection
 from typing import Any, Final, Protocol
 
 from libra.system.tables.names import find_name
-from libra.workloads.formats._rollouts import areal, nemo_rl, prime_rl, skyrl
-from libra.workloads.formats._rollouts.record import Rollout
-from libra.workloads.formats._rollouts.text import Texts
+from libra.workloads.formats.rollouts import areal, nemo_rl, prime_rl, skyrl
+from libra.workloads.formats.rollouts.record import Rollout
+from libra.workloads.formats.rollouts.text import Texts
 
 
 class Dump(Protocol):

@@ -8,7 +8,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from libra.workloads.formats._rollouts.record import Rollout
+from libra.workloads.formats.rollouts.record import Rollout
 
 _OPEN_EPISODES: Final = 256
 _HEADER_CHARS: Final = 32

@@ -8,11 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from libra.system.tables.names import find_name, items_of, listed, value_at
-from libra.workloads.formats import _agent_logs
-from libra.workloads.formats._rollouts import slime
-from libra.workloads.formats._rollouts.record import Rollout, identity_of
-from libra.workloads.formats._rollouts.text import TOOL_KEYS, Texts, stored_messages, tools_text
-from libra.workloads.formats._rollouts.usage import follow_summed_usage
+from libra.workloads.formats import agent_logs
 from libra.workloads.formats.messages import (
     BadMessage,
     Message,
@@ -23,6 +19,10 @@ from libra.workloads.formats.messages import (
     turns_of,
     unknown_roles,
 )
+from libra.workloads.formats.rollouts import slime
+from libra.workloads.formats.rollouts.record import Rollout, identity_of
+from libra.workloads.formats.rollouts.text import TOOL_KEYS, Texts, stored_messages, tools_text
+from libra.workloads.formats.rollouts.usage import follow_summed_usage
 from libra.workloads.formats.trace import ReadOptions
 
 MESSAGES: Final = "message log"
@@ -51,7 +51,7 @@ _GROUPS: Final = ("group_index", "uid", "group_id")
 """The field names for group ids. Unlike a prompt id, a group id changes every epoch."""
 _VERL_KEY: Final = re.compile(r"(.+)_\d+_(\d+)")
 """Matches a `uid` of verl's V1 trainer, which consists of the group, sample index and part index."""
-_ALSO_READ: Final = ("trial", "system", "tools", *_agent_logs.READ_KEYS)
+_ALSO_READ: Final = ("trial", "system", "tools", *agent_logs.READ_KEYS)
 
 
 def message_list(record: Any, options: ReadOptions) -> list[Any] | None:
@@ -86,13 +86,13 @@ class FieldReader:
         Raises:
             BadMessage: If the record does not match the log's format.
         """
-        if self._form not in (_agent_logs.ATIF, _agent_logs.RESPONSES):
+        if self._form not in (agent_logs.ATIF, agent_logs.RESPONSES):
             return record
-        if _agent_logs.agent_format(record) != self._form:
+        if agent_logs.agent_format(record) != self._form:
             raise BadMessage(f"is not a record of the {self._form} (it has {keys_of(record)})")
-        if self._form == _agent_logs.ATIF:
-            return _agent_logs.from_atif(record)
-        return _agent_logs.from_responses(record)
+        if self._form == agent_logs.ATIF:
+            return agent_logs.from_atif(record)
+        return agent_logs.from_responses(record)
 
     def read(self, record: Any, joined: list[Any] | None) -> Rollout:
         """Parse a log record into a rollout.
@@ -113,7 +113,7 @@ class FieldReader:
             rollout = Rollout(counted, is_counted=True)
         # A tokenizer cannot see hidden reasoning tokens, so even a single response is scaled to its recorded
         # usage.
-        is_response = self._form == _agent_logs.RESPONSES
+        is_response = self._form == agent_logs.RESPONSES
         if not rollout.is_counted and len(turns) > (0 if is_response else 1):
             follow_summed_usage(rollout, record, is_exact=self._texts.counter.is_exact)
         rollout.prompt = text_of(self.field(record, "prompt_id"))
@@ -159,7 +159,7 @@ class FieldReader:
     def _name(self, record: Any, task: str, *, is_session: bool) -> str:
         trial = text_of(value_at(record, "trial"))
         name = text_of(self.field(record, "trajectory_id")) or "_".join(filter(None, (task, task and trial)))
-        return (name or (_agent_logs.session_of(record) if is_session else "")).strip()
+        return (name or (agent_logs.session_of(record) if is_session else "")).strip()
 
     def _add_group(self, rollout: Rollout, record: Any) -> None:
         if "prompt_id" in self._options.columns:  # The user's mapping already defines the groups.

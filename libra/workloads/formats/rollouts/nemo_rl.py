@@ -6,11 +6,11 @@ NeMo RL's `log_batched_dict_as_jsonl` wraps each value in a one-element list.
 from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats._calls import called_in, decoded, failure_in
-from libra.workloads.formats._rollouts.record import Rollout, identity_of
-from libra.workloads.formats._rollouts.spans import count_of, spans_of_mask, turns_of_spans
-from libra.workloads.formats._rollouts.text import Texts
+from libra.workloads.formats.calls import called_in, decoded, failure_in
 from libra.workloads.formats.messages import BadMessage, Turn, text_of
+from libra.workloads.formats.rollouts.record import Rollout, identity_of
+from libra.workloads.formats.rollouts.spans import count_of, spans_of_mask, turns_of_spans
+from libra.workloads.formats.rollouts.text import Texts
 
 NAME: Final = "dump of NeMo RL"
 KEYS: Final = ("rewards", "input_lengths", "idx")

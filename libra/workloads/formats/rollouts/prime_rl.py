@@ -8,10 +8,10 @@ from math import inf, nan
 from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats._rollouts.record import Rollout, identity_of
-from libra.workloads.formats._rollouts.spans import count_of, spans_of_mask
-from libra.workloads.formats._rollouts.text import Texts
 from libra.workloads.formats.messages import BadMessage, Message, Turn, parse_messages, text_of, turns_of
+from libra.workloads.formats.rollouts.record import Rollout, identity_of
+from libra.workloads.formats.rollouts.spans import count_of, spans_of_mask
+from libra.workloads.formats.rollouts.text import Texts
 from libra.workloads.formats.tokens import TokenCounter
 
 NAME: Final = "dump of prime-rl"

@@ -6,10 +6,10 @@
 from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats._calls import decoded
-from libra.workloads.formats._rollouts.record import Rollout, identity_of
-from libra.workloads.formats._rollouts.spans import divided, turns_of_spans
-from libra.workloads.formats._rollouts.text import Texts
+from libra.workloads.formats.calls import decoded
+from libra.workloads.formats.rollouts.record import Rollout, identity_of
+from libra.workloads.formats.rollouts.spans import divided, turns_of_spans
+from libra.workloads.formats.rollouts.text import Texts
 
 NAME: Final = "dump of SkyRL"
 KEYS: Final = ("input_prompt", "output_response")

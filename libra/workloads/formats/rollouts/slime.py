@@ -9,9 +9,9 @@ from typing import Any, Final
 from libra.core.errors import UserError
 from libra.system.tables.limits import MAX_RECORD_BYTES, beyond_limit
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats._calls import decoded
-from libra.workloads.formats._rollouts.spans import Span, count_of, divided, spans_of_mask, turns_of_spans
+from libra.workloads.formats.calls import decoded
 from libra.workloads.formats.messages import BadMessage, Turn
+from libra.workloads.formats.rollouts.spans import Span, count_of, divided, spans_of_mask, turns_of_spans
 
 KEYS: Final = ("tokens", "response_length", "loss_mask")
 _NUMBERS: Final = {"f8": "<d", "f4": "<f", "f2": "<e", "i8": "<q", "i4": "<i", "b1": "<?"}

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from libra.workloads.formats._marks import Marks
+from libra.workloads.formats.marks import Marks
 
 _ROLES: Final = "user|tool|ipython|observation|environment|system"
 _SPECIAL_OPENING: Final = re.compile(

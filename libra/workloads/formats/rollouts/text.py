@@ -6,9 +6,8 @@ from contextlib import suppress
 from typing import Any, Final, Literal, TypeAlias
 
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats._agent_logs import with_items_joined
-from libra.workloads.formats._calls import decoded, failure_in
-from libra.workloads.formats._rollouts.speakers import Reply, replies_in
+from libra.workloads.formats.agent_logs import with_items_joined
+from libra.workloads.formats.calls import decoded, failure_in
 from libra.workloads.formats.messages import (
     BadMessage,
     Message,
@@ -19,6 +18,7 @@ from libra.workloads.formats.messages import (
     text_of,
     turns_of,
 )
+from libra.workloads.formats.rollouts.speakers import Reply, replies_in
 from libra.workloads.formats.tokens import TokenCounter
 
 Speakers: TypeAlias = Literal["output", "generated", "dialogue"]

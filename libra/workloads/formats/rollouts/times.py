@@ -2,7 +2,7 @@
 
 from math import isfinite
 
-from libra.workloads.formats._rollouts.record import Rollout
+from libra.workloads.formats.rollouts.record import Rollout
 
 
 class BadTimes:

@@ -3,8 +3,8 @@
 from typing import Any, Final
 
 from libra.system.tables.names import value_at
-from libra.workloads.formats._calls import decoded
-from libra.workloads.formats._rollouts.record import Rollout
+from libra.workloads.formats.calls import decoded
+from libra.workloads.formats.rollouts.record import Rollout
 
 _MIN_RECORDED_RATIO: Final = 0.75
 """The lowest plausible ratio of recorded to estimated tokens. A lower ratio exceeds the estimation error, so

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from libra._frameworks import dialect
-from libra._frameworks import job as jobs
-from libra._frameworks.algorithm import Algorithm, coefficient, is_true
-from libra._frameworks.graphs import graph_changes, with_graphs
-from libra._frameworks.job import Deployment, Engines, Job, Mode, Trainer, Turns
-from libra._frameworks.settings import Changes, Release, Settings, holding
 from libra.core.errors import UserError
+from libra.frameworks import dialect
+from libra.frameworks import job as jobs
+from libra.frameworks.algorithm import Algorithm, coefficient, is_true
+from libra.frameworks.graphs import graph_changes, with_graphs
+from libra.frameworks.job import Deployment, Engines, Job, Mode, Trainer, Turns
+from libra.frameworks.settings import Changes, Release, Settings, holding
 
 NAME: str = "nemo_rl"
 MODEL_KEY: str = "policy.model_name"

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from libra._frameworks import dialect
-from libra._frameworks import job as jobs
-from libra._frameworks.algorithm import Algorithm, coefficient
-from libra._frameworks.graphs import graph_changes, with_graphs
-from libra._frameworks.job import Deployment, Engines, Job, MicroBatch, Mode, Scorer, Trainer, Turns
-from libra._frameworks.settings import ENTRY, Changes, Release, Settings, holding
+from libra.frameworks import dialect
+from libra.frameworks import job as jobs
+from libra.frameworks.algorithm import Algorithm, coefficient
+from libra.frameworks.graphs import graph_changes, with_graphs
+from libra.frameworks.job import Deployment, Engines, Job, MicroBatch, Mode, Scorer, Trainer, Turns
+from libra.frameworks.settings import ENTRY, Changes, Release, Settings, holding
 
 NAME: str = "slime"
 MODEL_KEY: str = "--hf-checkpoint"

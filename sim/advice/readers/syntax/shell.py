@@ -18,9 +18,9 @@ from typing import Final
 
 from tree_sitter import Node
 
-from libra._frameworks.files import locate, read_text, roots_of, search
-from libra._frameworks.shell_expansion import ANY, Code, Expander, Span, Word
 from libra.core.errors import UserError
+from libra.frameworks.files import locate, read_text, roots_of, search
+from libra.frameworks.shell_expansion import ANY, Code, Expander, Span, Word
 
 ORIGIN_MARK: Final = "# Written by `libra advise` from "
 """The prefix of the comment linking a rewritten script to its original, so that sourced files can be found."""

@@ -3,8 +3,8 @@
 import copy
 import shutil
 
-from executor.runtime.store.run_folder import RunFolder
-from executor.runtime.store.run_state import RunState
+from executor.storage.run_folder import RunFolder
+from executor.storage.run_state import RunState
 from libra.core.errors import UserError
 from tests.support.whole_system.job import MODEL
 from tests.support.whole_system.properties.folder import trained_batches

@@ -5,7 +5,7 @@ import json
 from collections import Counter
 from statistics import fmean
 
-from executor.runtime.store.plan_file import PlanFile
+from executor.storage.plan_file import PlanFile
 from libra.record.derived.curves import read_curve
 from tests.support.whole_system import speeds, tokens
 from tests.support.whole_system.trainer import WEIGHTS_FILE

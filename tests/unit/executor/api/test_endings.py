@@ -5,13 +5,13 @@ import sys
 import pytest
 
 import executor
-from executor._calls import train
-from executor.runtime.store.run_state import RunState
+from executor.api import train
+from executor.storage.run_state import RunState
 from libra.core.errors import ResultWarning, UserError
 
 BEGINS = """
 import os, pathlib, signal, sys, time
-from executor.runtime.store.run_state import RunState, stop_requested
+from executor.storage.run_state import RunState, stop_requested
 root = pathlib.Path(sys.argv[-1])
 root.mkdir(exist_ok=True)
 RunState("running", step=2, total_steps=9).write(root)

@@ -7,9 +7,9 @@ from unittest import mock
 import pytest
 
 import executor
-from executor.cli._error_file import handed_over, report
+from executor.cli.error_file import handed_over, report
 from executor.testing.tiny_model import make_tiny_model
-from libra.core._error_parts import FRESH, Function
+from libra.core.error_parts import FRESH, Function
 from libra.core.errors import RunFinished, UserError
 
 ROWS = [{"prompt": "a"}] * 8

@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 import executor
-from executor._calls import train as _train
-from executor.startup._start_adapter import check_adapter
+from executor.api import train as _train
 from executor.startup.model_source import ModelSource
+from executor.startup.start_adapter import check_adapter
 from executor.testing.tiny_model import make_tiny_model
-from executor.trainer._models.shape import read_shape
-from libra.config._loading.adapter import read_adapter
+from executor.trainer.models.shape import read_shape
 from libra.config.document import load_document
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
+from libra.job.loading.adapter import read_adapter
 
 torch = peft = transformers = None
 TEMPLATE = "{% for m in messages %}[{{ m.role }}] {{ m.content }}{% endfor %}"

@@ -16,26 +16,26 @@ import pytest
 from tqdm import tqdm
 
 import executor
-from executor._calls import job_data as _job_data
-from executor._calls import train as _train
+from executor.api import job_data as _job_data
+from executor.api import train as _train
+from executor.backend.source import task_columns
 from executor.cli import running
 from executor.cli.main import main
 from executor.config import resolve_for_executor
-from executor.runtime.results.held_out import load_splits
-from executor.runtime.store.run_folder import RunFolder
-from executor.runtime.world.source import task_columns
+from executor.monitoring.held_out import load_splits
+from executor.storage.run_folder import RunFolder
 from executor.tasks.environments.registry import find_environment
 from executor.testing.tiny_model import make_tiny_model
-from libra.config._executor.block import EvaluationConfig
-from libra.config._runnable.fp8 import check_fp8
-from libra.config._runnable.sampling import check_sampling
-from libra.config._runnable.vllm import Installed
-from libra.config._trl.table import LORA, LORA_ONLY, MODIFIERS, NEUTRAL, ONLY, SETTINGS
 from libra.config.document import load_document
+from libra.config.executor.block import EvaluationConfig
+from libra.config.trl.table import LORA, LORA_ONLY, MODIFIERS, NEUTRAL, ONLY, SETTINGS
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
+from libra.job.runnable.fp8 import check_fp8
+from libra.job.runnable.sampling import check_sampling
+from libra.job.runnable.vllm import Installed
 from tests.support import light_reward
-from tests.unit.executor.calls.light_rewards import failing, score, wrapped
+from tests.unit.executor.api.light_rewards import failing, score, wrapped
 
 ROWS = [{"prompt": f"Say {n}."} for n in range(64)]
 MODEL = "Qwen/Qwen3-0.6B"

@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from executor.runtime.store.checkpoints import Progress
-from executor.runtime.store.run_folder import stored_config
-from executor.runtime.world.environment import RealEnvironment
-from executor.runtime.world.source import TaskOrder, TaskSource
+from executor.backend.environment import RealEnvironment
+from executor.backend.source import TaskOrder, TaskSource
 from executor.startup.plan import make_plan
+from executor.storage.checkpoints import Progress
+from executor.storage.run_folder import stored_config
 from executor.tasks.episodes import EpisodeStore
-from libra.config._executor.sampling import SamplingConfig
 from libra.config.document import apply_sets, load_document
-from libra.config.resolve import REAL_RUN, resolve
+from libra.config.executor.sampling import SamplingConfig
 from libra.core.actions import FetchPrompts, RequeueGroup
 from libra.core.errors import UserError
+from libra.job.resolve import REAL_RUN, resolve
 from libra.record.derived.curves import read_curve
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake, tokens_of
 from tests.support.levels import evaluated_prompts, trained_prompts

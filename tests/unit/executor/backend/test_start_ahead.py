@@ -21,12 +21,12 @@ from sim.validation.replay import replay
 from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 from tests.support.virtual_time import use_virtual_time
-from tests.unit.executor.runtime.world.repair_runs import ON, repairs, run_until_signalled
-from tests.unit.executor.runtime.world.sandboxes import Sandboxes
+from tests.unit.executor.backend.repair_runs import ON, repairs, run_until_signalled
+from tests.unit.executor.backend.sandboxes import Sandboxes
 from tests.unit.executor.tasks.agents.test_agents import train
 from tests.unit.executor.tasks.tools.test_containers import docker, make  # noqa: F401
 
-ROOT = Path(__file__).resolve().parents[5]
+ROOT = Path(__file__).resolve().parents[4]
 SYNCHRONOUS = ("max_head_offpolicyness=0", "max_concurrent_rollouts=8")
 
 

@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from executor.runtime.store.checkpoints import Checkpoints, Progress
-from executor.runtime.world.turn_taking import TrainerTurns
+from executor.backend.turn_taking import TrainerTurns
+from executor.storage.checkpoints import Checkpoints, Progress
 from libra.core.errors import UserError
 
 

@@ -7,19 +7,19 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from executor.engines._http.client import new_session
+from executor.backend.weights import PublishedWeights
 from executor.engines.command import EngineSpec, Transfer, check_engines, engine_command
 from executor.engines.errors import LoadFailed
+from executor.engines.http.client import new_session
 from executor.engines.launch import ReplicaPlan
 from executor.engines.replica import RealReplica, VersionBringer
 from executor.engines.weights import UNPACKED, DiskUpdate, Packing
-from executor.runtime.world.weights import PublishedWeights
 from executor.testing.fake_engine import FakeConfig
 from executor.trainer.client import TrainerLost
-from libra.config._executor.engines import EnginesConfig
-from libra.config._runnable.vllm import Device, Installed
+from libra.config.executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
+from libra.job.runnable.vllm import Device, Installed
 from tests.support.fake_parts import FakeLauncher, FakeRunning
 from tests.support.fake_run import FakeTrainer, this_machine
 from tests.support.virtual_time import VirtualLoop

@@ -4,15 +4,15 @@ import asyncio
 
 import pytest
 
-from executor.engines._http.wire import GenerateResult, VersionSpan
-from executor.runtime.store.checkpoints import Progress
-from executor.runtime.world.environment import RealEnvironment
-from executor.tasks._prompts.chat import ChatTokens
+from executor.backend.environment import RealEnvironment
+from executor.engines.http.wire import GenerateResult, VersionSpan
+from executor.storage.checkpoints import Progress
 from executor.tasks.builtin.arithmetic import Arithmetic
 from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.environments.base import End, ParsedCall, TurnRules
 from executor.tasks.episodes import Episode, EpisodeStore
-from libra.config._executor.sampling import SamplingConfig
+from executor.tasks.prompts.chat import ChatTokens
+from libra.config.executor.sampling import SamplingConfig
 from libra.config.tasks.generated import ArithmeticConfig
 from libra.config.tasks.questions import SearchR1Config
 from libra.core import actions as act

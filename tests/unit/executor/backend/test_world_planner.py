@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.runtime.world import planner
-from executor.runtime.world.planner import RealPlanner
-from executor.runtime.world.solving import solve_apart
+from executor.backend import planner
+from executor.backend.planner import RealPlanner
+from executor.backend.solving import solve_apart
 from libra.core.actions import SolvePlan
 from libra.core.errors import UserError
 from libra.core.events import ActionFailed, PlanReady

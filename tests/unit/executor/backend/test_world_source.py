@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from executor.runtime.store.checkpoints import Progress
-from executor.runtime.world.source import TaskOrder, TaskSource
+from executor.backend.source import TaskOrder, TaskSource
+from executor.storage.checkpoints import Progress
 from executor.tasks.episodes import EpisodeStore
-from libra.config._executor.sampling import SamplingConfig
+from libra.config.executor.sampling import SamplingConfig
 from libra.core import events as ev
 from libra.core.actions import FetchPrompts
 

@@ -7,17 +7,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.engines._http.client import ModelInfo
+from executor.backend.trainer import RealTrainer, TrainerHooks
+from executor.backend.weights import PublishedWeights
+from executor.engines.http.client import ModelInfo
 from executor.engines.launch import ReplicaPlan
 from executor.engines.replica import VersionBringer
 from executor.engines.weights import BroadcastUpdate, DiskUpdate
-from executor.runtime.store.checkpoints import Progress
-from executor.runtime.world.trainer import RealTrainer, TrainerHooks
-from executor.runtime.world.weights import PublishedWeights
+from executor.storage.checkpoints import Progress
 from executor.tasks.episodes import Episode, EpisodeStore, TurnTokens
 from executor.tasks.outcomes import Report
 from executor.trainer.client import weights_folder
-from libra.config._executor.sampling import SamplingConfig
+from libra.config.executor.sampling import SamplingConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.errors import UserError

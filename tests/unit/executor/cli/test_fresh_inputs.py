@@ -11,7 +11,7 @@ import yaml
 import executor
 from executor.cli import running
 from executor.cli.main import main
-from executor.runtime.store.run_folder import RunFolder
+from executor.storage.run_folder import RunFolder
 from libra.core.errors import UserError
 from tests.support import fake_run, scripted
 from tests.support.fake_fleet import run_fake_fleet

@@ -5,10 +5,10 @@ from collections import Counter
 
 import pytest
 
-from executor.cli._previewing import brief_preview
 from executor.cli.main import main
-from executor.tasks._prompts.chat import ChatTokens
+from executor.cli.previewing import brief_preview
 from executor.tasks.builtin.lookup import Lookup
+from executor.tasks.prompts.chat import ChatTokens
 from libra.config.tasks.generated import LookupConfig
 from tests.support.fake_run import EXPERIMENT, plan_of, run_fake, tokens_of, write_model
 from tests.unit.executor.tasks.test_own_data import reward
@@ -18,7 +18,7 @@ from tests.unit.executor.tasks.test_own_data import reward
 def own_reward(tmp_path, monkeypatch):
     """Return the setting for two rows that are scored by an expression."""
     monkeypatch.setattr(ChatTokens, "load", tokens_of)
-    monkeypatch.setattr("executor.cli._previewing.load_tokens", lambda plan: tokens_of(tmp_path))
+    monkeypatch.setattr("executor.cli.previewing.load_tokens", lambda plan: tokens_of(tmp_path))
     (tmp_path / "rows.csv").write_text("prompt,answer\n6 x 7?,42\n2 + 2?,4\nTotal,46\n")
 
     def setting(expression):

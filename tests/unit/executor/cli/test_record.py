@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from executor.cli._recording import main
+from executor.cli.recording import main
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 from tests.support.outside_agents import TOOLS, Client, user
 

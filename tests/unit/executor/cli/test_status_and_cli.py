@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from executor.backend.trainer import StepLog
 from executor.cli import running
 from executor.runtime.attempt import Outcome
 from executor.runtime.status import Status
 from executor.runtime.supervisor import ending_of
-from executor.runtime.world.trainer import StepLog
 from libra.core import events as ev
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason, Place

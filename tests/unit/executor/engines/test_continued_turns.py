@@ -6,8 +6,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from executor.engines._http import wire
-from executor.engines._http.wire import GenerateRequest, GenerateResult, VersionSpan, inexact_settings_of
+from executor.engines.http import wire
+from executor.engines.http.wire import GenerateRequest, GenerateResult, VersionSpan, inexact_settings_of
 from executor.testing.fake_engine import FakeConfig
 from libra.core import actions as act
 from libra.core import events as ev

@@ -8,8 +8,6 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from executor.engines._http.client import EngineClient, EngineHttp, is_up, new_session
-from executor.engines._http.wire import GenerateRequest, VersionSpan
 from executor.engines.errors import (
     EngineTimeout,
     EngineUnreachable,
@@ -17,6 +15,8 @@ from executor.engines.errors import (
     PromptTooLong,
     RequestRefused,
 )
+from executor.engines.http.client import EngineClient, EngineHttp, is_up, new_session
+from executor.engines.http.wire import GenerateRequest, VersionSpan
 from executor.testing.fake_engine import FakeConfig, logprob_of, next_token
 from executor.testing.fake_server import FakeServer
 from tests.support.fake_rollout import run, spin

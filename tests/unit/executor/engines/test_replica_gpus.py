@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from executor.engines.launch import ReplicaPlan
-from executor.engines.lives import Lives
+from executor.engines.replica_state import Lives
 from libra.core.actions import StartReplica
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId

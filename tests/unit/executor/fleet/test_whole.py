@@ -9,15 +9,15 @@ import pytest
 from executor.cli.main import main
 from executor.fleet import pipeline as pipeline_module
 from executor.fleet import runner as runner_module
-from executor.runtime.store.checkpoints import version_reached
-from executor.runtime.store.run_state import Exit, RunState, request_stop
+from executor.storage.checkpoints import version_reached
+from executor.storage.run_state import Exit, RunState, request_stop
 from executor.testing.fake_engine import Faults
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.fleet.allocators.fair_share import FairShare
 from libra.fleet.events import Tick
 from libra.fleet.view import FleetPlan, PlanRefused
-from libra.record.fleet_runs.figures import fleet_figures
+from libra.record.fleet_runs.metrics import fleet_figures
 from libra.record.reader import Run
 from sim.cli.main import main as sim_main
 from sim.validation.replay import replay, runs_below

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from executor.runtime.results import run_log
+from executor.monitoring import run_log
 from executor.tasks.outcomes import Rewarded
 from executor.trainer.client import weights_folder
 from libra.core.errors import UserError

@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from executor.runtime.results import dashboards
+from executor.monitoring import dashboards
 from executor.system.launchers.base import import_path
 from tests.support.fake_fleet import for_both, run_fake_fleet
 from tests.support.fake_run import FakeTrainer, run_fake

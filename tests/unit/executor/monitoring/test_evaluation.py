@@ -14,7 +14,7 @@ from libra.core.ids import EndReason
 from libra.record.derived.curves import read_curve
 from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
-from tests.unit.executor.runtime.results.probe import Probe
+from tests.unit.executor.monitoring.probe import Probe
 
 EVERY_STEP = "executor.evaluation.interval_steps=1"
 

@@ -49,7 +49,7 @@ def test_tensorboard_and_report_show_each_step_once_after_a_resume(tmp_path):
 
 def test_tensorboard_does_not_import_torch(tmp_path):
     code = (
-        "import sys, pathlib; from executor.runtime.results.dashboards import TensorBoard\n"
+        "import sys, pathlib; from executor.monitoring.dashboards import TensorBoard\n"
         "TensorBoard(pathlib.Path(sys.argv[1]), print).log(1, {'a': 2}); assert 'torch' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code, tmp_path], check=True)

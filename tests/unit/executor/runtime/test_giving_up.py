@@ -1,6 +1,6 @@
 """A run that only gives up ends with the reason."""
 
-from executor.runtime.giving_up import GivingUp
+from executor.runtime.stall_detection import GivingUp
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory
 from libra.core.ids import DropReason

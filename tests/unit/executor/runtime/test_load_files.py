@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.runtime.shared_load import MAX_COUNT, LoadFiles, UnusableError, open_load_files, parse
+from executor.monitoring.shared_load import MAX_COUNT, LoadFiles, UnusableError, open_load_files, parse
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from executor.runtime.store.checkpoints import version_reached
-from executor.runtime.store.run_state import Exit
 from executor.runtime.supervisor import ending_of
+from executor.storage.checkpoints import version_reached
+from executor.storage.run_state import Exit
 from libra.core.errors import PolicyError
 from libra.core.ids import EndReason
 from sim.validation.replay import replay
@@ -16,7 +16,7 @@ from tests.support.fake_run import FakeTrainer, run_fake
 @pytest.fixture(autouse=True)
 def _low_limits(monkeypatch):
     for name in ("_MIN_UNSTARTED_GROUPS", "_MIN_DISCARDED_GROUPS", "_MIN_FUTILE_EVENTS"):
-        monkeypatch.setattr(f"libra.core._livelock.{name}", 100)
+        monkeypatch.setattr(f"libra.core.livelock.{name}", 100)
 
 
 def run_with(folder, policy, *sets, **options):
@@ -74,7 +74,7 @@ def test_fetching_from_an_exhausted_source_ends_the_run(tmp_path, monkeypatch):
 
 
 def test_a_distant_timer_does_not_hold_the_gpus(tmp_path, monkeypatch):
-    monkeypatch.setattr("libra.core._livelock._MAX_IDLE_S", 0.5)
+    monkeypatch.setattr("libra.core.livelock._MAX_IDLE_S", 0.5)
     monkeypatch.setattr(spinning.Ticks, "delay_s", 1e6)
     assert "nothing was in flight for 0.5 s" in ending_of(run_with(tmp_path, "Ticks").outcome).why
 

@@ -14,11 +14,11 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from executor.cli._resuming import open_folder
 from executor.cli.loading import load
-from executor.runtime._out_of_memory import MemoryFallback
-from executor.runtime.store.plan_file import PlanFile, StoredPlan
-from executor.runtime.store.run_folder import RunFolder, stored_config
+from executor.cli.resuming import open_folder
+from executor.runtime.out_of_memory import MemoryFallback
+from executor.storage.plan_file import PlanFile, StoredPlan
+from executor.storage.run_folder import RunFolder, stored_config
 from libra.core.errors import UserError
 from tests.support import drawn_resumes
 from tests.support.drawn_resumes import described, start
@@ -199,7 +199,7 @@ def test_the_optimizer_is_not_offloaded_to_a_host_that_is_too_small(tmp_path, mo
     def parts_gib(plan, node_id):
         return {"offloaded state": 4 * plan.memory.offloaded_gib}
 
-    monkeypatch.setattr("executor.startup._checks.memory.host_parts_gib", parts_gib)
+    monkeypatch.setattr("executor.startup.checks.memory.host_parts_gib", parts_gib)
     lean = described(out_of_memory(write(tmp_path, PLACED), host_gib=10.0)[0].plan)
     assert (lean["recompute"][0], lean["offloaded"]) == ("full", False)
 

@@ -10,8 +10,8 @@ from executor.startup.plan import make_plan
 from libra.core.actions import SubmitTurn
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.record.evidence import GIVEN_FILE, read_evidence, read_given
 from libra.record.reader import Run
+from libra.record.trajectory_history import GIVEN_FILE, read_evidence, read_given
 from libra.system.locks import take_lock
 from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, document, plan_of, run_fake

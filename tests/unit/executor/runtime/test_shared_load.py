@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from executor.config import resolve_for_executor
-from executor.runtime.shared_load import LoadFiles, Reading, SharedLoad
+from executor.monitoring.shared_load import LoadFiles, Reading, SharedLoad
 from executor.startup.plan import make_plan
 from libra.core import events as ev
 from libra.core.errors import UserError
@@ -158,7 +158,7 @@ def test_a_file_server_that_hangs_keeps_nobody_waiting_and_peers_are_forgotten(l
 
 
 def test_a_close_during_a_writing_that_hangs_does_not_hang(loop, tmp_path, monkeypatch):
-    monkeypatch.setattr("executor.runtime.shared_load._CLOSE_S", 0.001)
+    monkeypatch.setattr("executor.monitoring.shared_load._CLOSE_S", 0.001)
     process = Process(loop, tmp_path, 0)
     pass_time(loop, 0.1)
     held = threading.Lock()

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from executor.runtime.assembly import Outcome
-from executor.runtime.store.run_state import Exit, RunState, request_stop
 from executor.runtime.supervisor import Supervisor
+from executor.storage.run_state import Exit, RunState, request_stop
 from executor.system.clock import unless_silent
 from executor.system.launchers.base import NodeLost
 from executor.trainer.client import TrainerLost

@@ -6,9 +6,9 @@ import tarfile
 import pytest
 import yaml
 
-from executor._selftest import report
-from executor._selftest.redacting import JOB_BEGINS
-from executor._selftest.site import read_site
+from executor.selftest import report
+from executor.selftest.redacting import JOB_BEGINS
+from executor.selftest.site import read_site
 from libra.system.slurm import script
 from libra.system.slurm.config import SlurmConfig
 

@@ -8,15 +8,15 @@ import re
 
 import pytest
 
-from executor._selftest import checks, runs
-from executor._selftest.site import JOIN_TIMEOUT, Site, read_site
-from executor.cli import _selftest as command
+from executor.cli import selftest as command
 from executor.cli.main import main
-from executor.startup._checks.memory import Verdict
+from executor.selftest import checks, runs
+from executor.selftest.site import JOIN_TIMEOUT, Site, read_site
+from executor.startup.checks.memory import Verdict
 from executor.testing.tiny_model import make_tiny_model
 from libra.config.document import load_document
-from libra.config.resolve import REAL_RUN, resolve
 from libra.core.errors import UserError
+from libra.job.resolve import REAL_RUN, resolve
 from tests.support.examples import soak_except
 
 

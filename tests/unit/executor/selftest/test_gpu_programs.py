@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor._selftest import links
+from executor.selftest import links
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
 
@@ -53,7 +53,7 @@ class Network:
 
 @pytest.mark.parametrize("num_nodes", [2, 3])
 def test_a_card_that_four_gpus_share_is_named(monkeypatch, num_nodes):
-    from executor.trainer import _link_speeds
+    from executor.trainer import link_speeds
 
     net = Network(num_nodes)
     dist = SimpleNamespace(get_rank=lambda: net.me.rank, get_world_size=lambda: net.size, new_group=tuple)
@@ -63,14 +63,14 @@ def test_a_card_that_four_gpus_share_is_named(monkeypatch, num_nodes):
         net.transfer,
         net.transfer,
     )
-    monkeypatch.setattr(_link_speeds, "dist", dist)
-    monkeypatch.setattr(_link_speeds, "time", SimpleNamespace(perf_counter=lambda: net.me.now_s))
-    monkeypatch.setitem(_link_speeds._MAX_BYTES, "meta", 2**28)
+    monkeypatch.setattr(link_speeds, "dist", dist)
+    monkeypatch.setattr(link_speeds, "time", SimpleNamespace(perf_counter=lambda: net.me.now_s))
+    monkeypatch.setitem(link_speeds._MAX_BYTES, "meta", 2**28)
     nodes = [range(first, first + GPUS) for first in range(0, net.size, GPUS)]
 
     def rank(number):
         net.me.rank, net.me.now_s, net.me.in_step = number, 0.0, False
-        return _link_speeds.time_links(net, nodes, "meta")
+        return link_speeds.time_links(net, nodes, "meta")
 
     with ThreadPoolExecutor(net.size) as pool:
         rows, *_ = pool.map(rank, range(net.size))
@@ -86,7 +86,7 @@ def test_a_card_that_four_gpus_share_is_named(monkeypatch, num_nodes):
 
 
 def test_an_old_driver_gets_a_route_that_keeps_torch_and_vllm(monkeypatch):
-    from executor.trainer._gpu_probe import check_gpu
+    from executor.trainer.gpu_probe import check_gpu
 
     def refuse():
         raise RuntimeError("The NVIDIA driver on your system is too old (found version 12040). Please update")

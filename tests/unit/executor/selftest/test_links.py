@@ -8,12 +8,12 @@ import sys
 import pytest
 import yaml
 
-from executor._selftest import links
-from executor._selftest.links import Link
-from executor.trainer._link_speeds import _rounds
+from executor.selftest import links
+from executor.selftest.links import Link
+from executor.trainer.link_speeds import _rounds
 from libra.config.document import load_document
-from libra.config.resolve import resolve
 from libra.cost.hardware import find_gpu
+from libra.job.resolve import resolve
 
 H100 = find_gpu("H100")
 NVLINK = "a:1:2 [0] NCCL INFO Channel 00/0 : 0[0] -> 1[1] via P2P/CUMEM/read"

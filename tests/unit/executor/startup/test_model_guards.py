@@ -12,12 +12,12 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from executor.engines._http.client import ModelInfo
+from executor.backend.weights import PublishedWeights
 from executor.engines.errors import EngineUnreachable
-from executor.engines.vllm_plugins._adapter import AdapterLoader
-from executor.runtime.results._logprob_gap import GapWatch
-from executor.runtime.world.weights import PublishedWeights
-from executor.trainer._models.any_family import probe_tokens
+from executor.engines.http.client import ModelInfo
+from executor.engines.vllm_plugins.adapter import AdapterLoader
+from executor.monitoring.logprob_gap import GapWatch
+from executor.trainer.models.any_family import probe_tokens
 from libra.core.errors import UserError
 from tests.support.fake_run import FakeTrainer, run_fake
 

@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from executor.runtime.attempt import probe_tolerance
-from executor.startup._checks.preflight import check_inputs, check_prompts, knock, look_at_environment
+from executor.startup.checks.preflight import check_inputs, check_prompts, knock, look_at_environment
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
 from libra.core.errors import UserError
@@ -36,7 +36,7 @@ def test_engines_of_others_must_answer():
 
 
 def test_an_engine_that_says_nothing_is_given_up(monkeypatch):
-    monkeypatch.setattr("executor.startup._checks.preflight.HEALTH_TIMEOUT_S", 0.02)
+    monkeypatch.setattr("executor.startup.checks.preflight.HEALTH_TIMEOUT_S", 0.02)
 
     async def body():
         with (
@@ -49,7 +49,7 @@ def test_an_engine_that_says_nothing_is_given_up(monkeypatch):
 
 
 def test_the_machine_is_refused_for_a_dead_engine(tmp_path, monkeypatch):
-    monkeypatch.setattr("executor.startup._checks.preflight.load_tokens", lambda plan: None)
+    monkeypatch.setattr("executor.startup.checks.preflight.load_tokens", lambda plan: None)
     with pytest.raises(UserError, match=r"endpoints: http://127\.0\.0\.1:1/health: "):
         check_inputs(plan_of(tmp_path))
 
@@ -105,9 +105,9 @@ def test_the_machine_is_refused_for_such_a_prompt(tmp_path, monkeypatch):
     async def well(endpoints, key):
         pass
 
-    monkeypatch.setattr("executor.startup._checks.preflight.knock", well)
+    monkeypatch.setattr("executor.startup.checks.preflight.knock", well)
     monkeypatch.setattr(
-        "executor.startup._checks.preflight.load_tokens", lambda plan: tokens_of(plan.model_path)
+        "executor.startup.checks.preflight.load_tokens", lambda plan: tokens_of(plan.model_path)
     )
     talk = "workload.environment={kind: 'tests.support.talk:Talk'}"
     check_inputs(plan_of(tmp_path, talk))

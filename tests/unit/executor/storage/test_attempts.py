@@ -7,15 +7,15 @@ import time
 
 import pytest
 
-from executor.runtime.store import journal
-from executor.runtime.store.checkpoints import Checkpoints, version_reached
-from executor.runtime.store.journal import recover
-from executor.runtime.store.run_state import RunState
+from executor.storage import journal
+from executor.storage.checkpoints import Checkpoints, version_reached
+from executor.storage.journal import recover
+from executor.storage.run_state import RunState
 from executor.trainer.client import TrainerLost
 from libra.core.errors import UserError
 from libra.core.events import TrainStepFinished
 from libra.core.ids import EndReason
-from libra.record.results._attempts import attempts_of
+from libra.results.attempts import attempts_of
 from libra.system.locks import take_lock
 from sim.cli.main import main as sim_main
 from sim.runner.attempts import trained_trajectories

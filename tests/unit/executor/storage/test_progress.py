@@ -6,11 +6,11 @@ import threading
 from contextlib import closing
 
 from executor.cli.main import main
-from executor.runtime.store.plan_file import Entry, PlanFile, StoredPlan
-from executor.runtime.store.run_folder import RunFolder
-from executor.runtime.store.run_state import RunState
 from executor.runtime.supervisor import Supervisor
-from executor.system import _progress
+from executor.storage.plan_file import Entry, PlanFile, StoredPlan
+from executor.storage.run_folder import RunFolder
+from executor.storage.run_state import RunState
+from executor.system import progress
 from tests.support import fake_run
 from tests.support.virtual_time import use_virtual_time
 
@@ -31,7 +31,7 @@ def supervised(plan, root, trainer, say):
 
 
 def test_a_wait_that_blocks_its_thread_is_reported_with_the_new_end_of_its_log(tmp_path, monkeypatch):
-    monkeypatch.setattr(_progress, "QUIET_S", 0.01)
+    monkeypatch.setattr(progress, "QUIET_S", 0.01)
     log, said, has_spoken = tmp_path / "a.log", [], threading.Event()
     log.write_text("an earlier start\n")
 
@@ -40,7 +40,7 @@ def test_a_wait_that_blocks_its_thread_is_reported_with_the_new_end_of_its_log(t
         if "ends" in line:
             has_spoken.set()
 
-    with _progress.reporting(say, tmp_path), _progress.starting("replica 0", "starting", "a.log"):
+    with progress.reporting(say, tmp_path), progress.starting("replica 0", "starting", "a.log"):
         with log.open("a") as file:
             file.write("loading 10%\r\x1b[32mloading 60%\x1b[0m\n")
         assert has_spoken.wait(60)
@@ -50,7 +50,7 @@ def test_a_wait_that_blocks_its_thread_is_reported_with_the_new_end_of_its_log(t
 
 
 def test_a_run_names_its_components_and_a_train_step_that_lasts(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(_progress, "QUIET_S", 0.02)
+    monkeypatch.setattr(progress, "QUIET_S", 0.02)
     monkeypatch.setattr("executor.runtime.supervisor.BEAT_S", 0.01)
     said = []
 
@@ -75,7 +75,7 @@ def test_a_run_names_its_components_and_a_train_step_that_lasts(tmp_path, monkey
 
 def test_a_checkpoint_that_lasts_is_not_called_a_train_step(tmp_path, monkeypatch, capsys):
     use_virtual_time(monkeypatch)
-    monkeypatch.setattr(_progress, "QUIET_S", 0.02)
+    monkeypatch.setattr(progress, "QUIET_S", 0.02)
     monkeypatch.setattr("executor.runtime.supervisor.BEAT_S", 0.01)
 
     class Slow(fake_run.FakeTrainer):
@@ -114,7 +114,7 @@ def test_a_dead_run_shows_its_last_wait_and_no_plan_under_way(tmp_path, capsys):
 
 def test_the_id_of_an_earlier_job_says_that_the_run_went_on(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr("executor.cli._control.job_of", lambda state, root: None)
+    monkeypatch.setattr("executor.cli.control.job_of", lambda state, root: None)
     root = tmp_path / "run"
     state = supervised(fake_run.plan_of(tmp_path), root, fake_run.FakeTrainer(), lambda line: None)
     for job_id in ("7", "8"):

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.runtime.store.checkpoints import Checkpoints, Progress, read_progress
-from executor.runtime.store.run_folder import RunFolder
+from executor.storage.checkpoints import Checkpoints, Progress, read_progress
+from executor.storage.run_folder import RunFolder
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 
@@ -64,7 +64,7 @@ def test_changed_source_code_is_a_warning_that_the_run_keeps(tmp_path, monkeypat
     edited, first = {"routing": "abd"}, "the source code of the routing policy changed after step 3"
     assert warnings(policies=edited) == warnings(policies=edited) == [first]
     monkeypatch.setattr(
-        "executor.runtime.store.run_folder.code_hash", lambda packages: "a helper module was edited"
+        "executor.storage.run_folder.code_hash", lambda packages: "a helper module was edited"
     )
     assert warnings(policies=edited) == [first, "the source code of Libra changed after step 3"]
     assert warnings(fresh=True) == []

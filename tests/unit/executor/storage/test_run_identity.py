@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from executor.runtime.store._identity import identity
-from executor.runtime.store.run_folder import RunFolder
+from executor.storage.identity import identity
+from executor.storage.run_folder import RunFolder
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from sim.validation.replay import replay

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments.base import Message, Observation
+from executor.tasks.prompts.chat import ChatTokens
 from libra.core.errors import UserError
 
 SPECIAL = {"<s>": 256, "</s>": 257, "<t>": 258}

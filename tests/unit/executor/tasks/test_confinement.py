@@ -14,10 +14,10 @@ import yaml
 
 from executor.cli.checking import run_root
 from executor.config import resolve_for_executor
-from executor.runtime.store._identity import identity
-from executor.startup._checks import submitting
-from executor.startup._checks.preflight import look_at_environment
+from executor.startup.checks import submitting
+from executor.startup.checks.preflight import look_at_environment
 from executor.startup.tasks import find_tasks
+from executor.storage.identity import identity
 from executor.tasks.environments.registry import find_environment
 from executor.tasks.tools.sandbox import Sandbox
 from libra.config.document import load_document

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.tasks._prompts.actions import action_end, tokens_up_to
-from executor.tasks._prompts.dialects import _DIALECTS, dialect_of
-from executor.tasks._prompts.tool_calls import BadCall, Call, Parameter, Tool, read_calls
-from executor.tasks._prompts.written_calls import without_thoughts
+from executor.tasks.prompts.actions import action_end, tokens_up_to
+from executor.tasks.prompts.dialects import _DIALECTS, dialect_of
+from executor.tasks.prompts.tool_calls import BadCall, Call, Parameter, Tool, read_calls
+from executor.tasks.prompts.written_calls import without_thoughts
 
 TOOLS = [Tool("calc", "", {"text": Parameter(""), "exact": Parameter("", "boolean", required=False)})]
 TEXT = 'a<b, {c: "é"}'

@@ -6,7 +6,7 @@ import pytest
 from executor.tasks.environments.base import End
 from libra.core.errors import UserError
 from libra.record.reader import Run
-from sim.results._explaining.learning import Learning
+from sim.results.explaining.learning import Learning
 from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, plan_of, run_fake
 from tests.support.scripted import in_turns, read_rows, repair_task, search_task, train, write_rows

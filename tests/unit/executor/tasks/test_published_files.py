@@ -12,9 +12,9 @@ from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.datasets.__main__ import write_index
 from executor.tasks.datasets.corpus import read_corpus
 from libra.config.document import mapping_document
-from libra.config.resolve import resolve
 from libra.config.tasks.questions import DapoMathConfig, Gsm8kConfig, SearchR1Config
 from libra.core.errors import UserError
+from libra.job.resolve import resolve
 from tests.support.fake_run import write_model
 from tests.support.scripted import read_rows, search_task, train, write_rows
 

@@ -9,9 +9,9 @@ import pytest
 
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import BadRow, Row
-from executor.tasks.environments._references import accepted_answers
 from executor.tasks.environments.answers import choice_of
 from executor.tasks.environments.base import Message
+from executor.tasks.environments.references import accepted_answers
 from executor.tasks.environments.task_data import read_prompt
 from libra.config.tasks.parts import ColumnsConfig
 from libra.core.errors import UserError

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.tasks._prompts.tool_calls import (
+from executor.tasks.environments.base import ParsedCall
+from executor.tasks.prompts.tool_calls import (
     HALF_CALL,
     MAX_CALLS,
     BadCall,
@@ -18,7 +19,6 @@ from executor.tasks._prompts.tool_calls import (
     tool_call,
     tool_messages,
 )
-from executor.tasks.environments.base import ParsedCall
 from executor.tasks.tools.result import ToolResult
 from libra.core.ids import ToolStatus
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from executor.trainer._algorithms.advantages import estimate
+from executor.trainer.algorithms.advantages import estimate
 from tests.support.papers import advantage_of
 
 REWARDS = [1.0, 0.0, 0.25, 0.5, 0.5, 0.0, 2.0]

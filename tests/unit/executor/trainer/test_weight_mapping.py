@@ -19,7 +19,7 @@ pytestmark = pytest.mark.essential
 )
 def test_there_and_back(layout, split, rows):
     torch = pytest.importorskip("torch")
-    from executor.trainer._models.mapping import Rule, to_hf, to_megatron
+    from executor.trainer.models.mapping import Rule, to_hf, to_megatron
 
     shape = SimpleNamespace(num_heads=4, num_kv_heads=2, head_dim=3)
     weights = {f"weight{i}": 100 * i + torch.arange(6.0 * size).view(size, 6) for i, size in enumerate(rows)}

@@ -9,10 +9,10 @@ import pytest
 
 import sim
 from benchmarks.frameworks import verl_calls
-from executor.verl._link import Called, GroupArrived, Link
-from executor.verl._record_only import WATCHED, WatchedSample, watching
-from executor.verl._servers import Poll, poll
-from executor.verl._turns import Turn
+from executor.verl.link import Called, GroupArrived, Link
+from executor.verl.record_only import WATCHED, WatchedSample, watching
+from executor.verl.servers import Poll, poll
+from executor.verl.turns import Turn
 from tests.support.verl_stand_in import ENGINES, FAULTY, Job, answer, prompt_of, tokens_of, whole_answers
 
 

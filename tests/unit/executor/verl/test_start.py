@@ -14,10 +14,10 @@ import pytest
 
 from benchmarks.frameworks.verl_calls import VERL_SETTINGS
 from executor.verl import Libra
-from executor.verl._compatibility import HOOKS, MANAGER_KEY, TESTED_VERSIONS
-from executor.verl._job import plan_job
-from executor.verl._record import job_file
-from libra._frameworks.hosted import stored_job
+from executor.verl.compatibility import HOOKS, MANAGER_KEY, TESTED_VERSIONS
+from executor.verl.job import plan_job
+from executor.verl.record import job_file
+from libra.frameworks.hosted import stored_job
 from tests.support.verl_stand_in import FAULTY
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -35,7 +35,7 @@ def verl(monkeypatch, tmp_path):
     modules |= {"verl": SimpleNamespace(__version__="0.9.1"), "omegaconf": SimpleNamespace(OmegaConf=conf)}
     for name, module in modules.items():
         monkeypatch.setitem(sys.modules, name, module)
-    monkeypatch.setattr("executor.verl._job.find_gpus", lambda: None)
+    monkeypatch.setattr("executor.verl.job.find_gpus", lambda: None)
     monkeypatch.chdir(tmp_path)
     run_as(monkeypatch, "verl.trainer.main_ppo")
     return modules
@@ -160,7 +160,7 @@ def test_no_estimate_stops_a_job_that_is_only_recorded(capsys, changed, settings
 
 
 def test_a_fault_of_libras_stops_only_a_job_that_it_is_to_route(capsys, monkeypatch):
-    monkeypatch.setattr("executor.verl._callback.plan_job", lambda *_: 1 / 0)
+    monkeypatch.setattr("executor.verl.callback.plan_job", lambda *_: 1 / 0)
     callback, config = start()
     callback.on_run_end(job_return=COMPLETED)
     assert MANAGER_KEY not in config
@@ -217,7 +217,7 @@ def test_a_folder_in_use_or_with_other_files_is_refused_and_a_restart_is_a_new_a
     first._attempt._lock.let_go()  # It was killed.
     second, config = start()
     assert config["libra"]["journal"] == str(Path("out/attempts/.002.journal").absolute())
-    assert config[MANAGER_KEY] == "executor.verl._hooks.Manager"
+    assert config[MANAGER_KEY] == "executor.verl.hooks.Manager"
     second.on_run_end(job_return=COMPLETED)
     assert "nothing was recorded" in capsys.readouterr().err
     assert "no record of a verl job" in refusal(capsys, out=".")
@@ -237,7 +237,7 @@ def test_the_driver_gets_the_policy_as_it_was_at_the_start_and_loads_neither_ver
     _, config = start(policy="mine_in_verl.py:Faulty")
     Path("mine_in_verl.py").write_text(source.replace("chunk: int = 8", "chunk: int = 99"))
     code = f"""
-import pickle, sys, executor.verl._driver
+import pickle, sys, executor.verl.driver
 job = pickle.loads(open({str(job_file(Path(config["libra"]["journal"])))!r}, "rb").read())
 print(job.resolved().policies["routing"].config.chunk, {{"verl", "ray", "hydra"}} & set(sys.modules))
 """

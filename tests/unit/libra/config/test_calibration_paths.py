@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from libra.config.document import load_document
-from libra.config.resolve import resolve
-from sim.model.config import SimConfig
+from libra.job.resolve import resolve
+from sim.backend.config import SimConfig
 from sim.sweeps.grid import file_digests
 
 COMMITTED = Path(__file__).parents[4] / "libra" / "cost" / "calibrations"

@@ -11,10 +11,10 @@ import yaml
 from executor.cli.main import main as executor_main
 from libra.cost.hardware import GIB
 from libra.cost.training.memory import feasibility, fit_recompute
-from sim._calls.job_check import given_job
+from sim.api.job_check import given_job
+from sim.backend.cluster import build_world
 from sim.cli.main import main
-from sim.model.cluster import build_world
-from sim.search.space import FAMILIES, Space
+from sim.searches.space import FAMILIES, Space
 from tests.support.examples import soak_except
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")

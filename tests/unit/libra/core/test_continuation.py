@@ -2,7 +2,7 @@
 
 import pytest
 
-from libra.core._continuation import Continuation, inexact_settings
+from libra.core.continuation import Continuation, inexact_settings
 
 INEXACT = {
     "seed": 0,

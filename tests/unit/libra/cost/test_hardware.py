@@ -2,7 +2,7 @@
 
 import pytest
 
-from executor.trainer._models.shape import ModelShape
+from executor.trainer.models.shape import ModelShape
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model, gpu_names, kv_capacity_tokens, model_names
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.studies._h200 import measured_and_predicted
+from benchmarks.studies.h200 import measured_and_predicted
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.memory import feasibility

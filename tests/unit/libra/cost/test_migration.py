@@ -4,7 +4,7 @@ import pytest
 
 from libra.core.errors import UserError
 from libra.cost.hardware import GIB, find_gpu, find_model
-from libra.cost.migration import MigrationCost, MigrationCostConfig
+from libra.cost.kv_transfer import MigrationCost, MigrationCostConfig
 from libra.cost.sync import SyncCost
 
 

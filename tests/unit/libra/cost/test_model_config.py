@@ -5,10 +5,10 @@ import json
 import pytest
 
 from libra.config.document import load_document
-from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from libra.cost.hardware import find_model
 from libra.cost.serving.sources import rollout_costs
+from libra.job.resolve import resolve
 
 QWEN3 = {
     "architectures": ["Qwen3ForCausalLM"],

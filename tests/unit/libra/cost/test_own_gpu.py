@@ -9,12 +9,12 @@ import pytest
 import yaml
 
 from libra.config.document import load_document
-from libra.config.problem import planning_problem
-from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from libra.cost.hardware import catalogue, find_gpu, gpu_names
 from libra.cost.serving.calibration import load_calibration
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
+from libra.job.problem import planning_problem
+from libra.job.resolve import resolve
 from sim.validation.calibrate import transfer
 from tests.support.checkpoints import checkpoint
 from tests.system.tiny import write_experiment

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from libra.core.errors import UserError
-from libra.cost._regression import overhead_and_factor
+from libra.cost.regression import overhead_and_factor
 from libra.cost.run_costs import MIN_TURNS, fit_run_costs, fit_steps, fit_train
 from libra.cost.serving.sources import rollout_costs
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from libra.fleet import events as ev
-from libra.fleet.member import (
+from libra.fleet.pipeline_loops import (
     Cancelled,
     Do,
     Ended,

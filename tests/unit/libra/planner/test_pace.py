@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from scipy.optimize import brentq
 
-from libra.core._asynchrony import NO_AGE_LIMIT
-from libra.planner._staleness_model import Pace, independent_draws
+from libra.core.asynchrony import NO_AGE_LIMIT
+from libra.planner.staleness_model import Pace, independent_draws
 from tests.support.small_plans import history, problem
 
 BATCH = 32

@@ -3,7 +3,7 @@
 import pytest
 
 from libra.cost.training.layout import TrainLayout
-from libra.planner._pipeline_depth import shallowest
+from libra.planner.pipeline_depth import shallowest
 from libra.planner.plan import Plan
 
 

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 
 from libra.core import actions as act
 from libra.core import events as ev
-from libra.core._bookkeeping.apply import apply
-from libra.core._bookkeeping.reduce import reduce
+from libra.core.bookkeeping.apply import apply
+from libra.core.bookkeeping.reduce import reduce
 from libra.core.ids import (
     ActionId,
     FailureKind,

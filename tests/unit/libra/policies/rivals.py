@@ -3,7 +3,7 @@
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ToolStatus
-from libra.policies.causal.history import CompletedTrajectory, ToolReturn
+from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
 from libra.policies.routing.buckets import Bucket
 from tests.unit.libra.policies.board import Board
 

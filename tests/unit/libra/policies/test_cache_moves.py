@@ -17,7 +17,7 @@ from libra.core.ids import (
     TrajectoryId,
     WeightVersion,
 )
-from libra.policies.causal.history import CompletedTrajectory
+from libra.policies.prediction.history import CompletedTrajectory
 from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
 from tests.support.costs import ROUND, copying
 from tests.support.fake_world import ready, rng

@@ -5,7 +5,7 @@ import pytest
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind, ReplicaId, ToolStatus
-from libra.policies.causal.history import CompletedTrajectory, ToolReturn
+from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
 from libra.policies.routing.buckets import Bucket
 from libra.policies.routing.cmlfq import Cmlfq
 from libra.policies.routing.cmlfq_config import CmlfqConfig

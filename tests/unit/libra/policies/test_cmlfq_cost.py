@@ -7,7 +7,7 @@ import pytest
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, GroupId, PromptId, TrajectoryId
-from libra.policies.causal.history import CompletedTrajectory
+from libra.policies.prediction.history import CompletedTrajectory
 from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
 from libra.policies.routing.oracle import Oracle, OracleConfig
 from tests.support.costs import ROUND

@@ -2,7 +2,7 @@
 
 import pytest
 
-from libra.policies.planning.lending import drains
+from libra.policies.replanning.lending import drains
 from tests.support.costs import round_cost
 from tests.unit.libra.policies.board import Board
 

@@ -5,7 +5,7 @@ import pytest
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaStatus
-from libra.policies.planning.lending import Waits
+from libra.policies.replanning.lending import Waits
 from tests.support.lending import CHANGES, REPLICAS, TRAINER, LendingWorld, layout, planning
 
 

@@ -6,7 +6,7 @@ import pytest
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import ToolStatus, WeightVersion
-from libra.policies.planning.length_history import LengthHistory, Trend
+from libra.policies.replanning.length_history import LengthHistory, Trend
 from tests.unit.libra.policies.board import Board
 
 

@@ -5,7 +5,7 @@ import pytest
 from libra.core import events as ev
 from libra.core.ids import ReplicaId, TrajectoryId, WeightVersion
 from libra.planner.config import PlannerConfig
-from libra.policies.planning.replan import Triggers
+from libra.policies.replanning.replan import Triggers
 from tests.unit.libra.policies.board import Board
 
 

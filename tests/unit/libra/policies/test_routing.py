@@ -5,7 +5,7 @@ import pytest
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind
-from libra.policies.causal.history import CompletedTrajectory
+from libra.policies.prediction.history import CompletedTrajectory
 from libra.policies.routing.length_aware import (
     LengthAware,
     LengthAwareConfig,

@@ -11,7 +11,7 @@ from libra.planner.answer import answer
 from libra.planner.evaluation import Evaluation
 from libra.planner.plan import Plan
 from libra.planner.step_model import broadcast_s, predict
-from libra.policies.planning._step_times import StepTimes
+from libra.policies.replanning.step_times import StepTimes
 from tests.support.small_plans import history, problem
 from tests.unit.libra.policies.board import Board
 

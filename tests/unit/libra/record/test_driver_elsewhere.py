@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from libra.record.results._attempts import _has_driver
+from libra.results.attempts import _has_driver
 from libra.system.attempts import STATE_FILE
 
 

@@ -9,9 +9,9 @@ from hypothesis import HealthCheck, given, settings
 
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from libra.policies.causal.history import CompletedTrajectory, ToolReturn
-from libra.record import evidence as module
-from libra.record.evidence import (
+from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
+from libra.record import trajectory_history as module
+from libra.record.trajectory_history import (
     DamagedError,
     EvidenceStore,
     evidence_files,

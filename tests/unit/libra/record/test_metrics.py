@@ -5,11 +5,11 @@ import math
 import numpy as np
 import pytest
 
-from libra.record._summary.figures import headline
-from libra.record._summary.metrics import METRICS, SummaryBuilder, publication_s, tail_share
-from libra.record._summary.outside import PARTS
 from libra.record.frames import step_times, summary
 from libra.record.reader import Run
+from libra.record.summary.definitions import headline
+from libra.record.summary.metrics import METRICS, SummaryBuilder, publication_s, tail_share
+from libra.record.summary.outside import PARTS
 from libra.record.writer import RunWriter
 
 

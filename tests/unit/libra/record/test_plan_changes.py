@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from libra.record._summary.changes import NO_CHANGES, change_figures, describe_changes, plan_changes
+from libra.record.summary.changes import NO_CHANGES, change_figures, describe_changes, plan_changes
 
 POOLS = {
     "t_s": np.array([0.0, 45.0, 65.0]),

@@ -5,7 +5,7 @@ import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libra.system.tables._arrow import from_lists, from_numbers, from_texts
+from libra.system.tables.arrow import from_lists, from_numbers, from_texts
 
 
 @given(st.lists(st.tuples(st.integers(0, 99), st.booleans())), st.sampled_from(["i4", "i8", "u8", "f8", "?"]))

@@ -87,7 +87,7 @@ def test_what_else_goes_wrong_is_told_and_leaves_no_file_open(tmp_path, monkeypa
 
 def test_a_run_folder_without_locks_and_one_that_cannot_be_locked(tmp_path, monkeypatch):
     """Both programs go without where there are none; before, the executor took it for another at work."""
-    from executor.runtime.store.run_folder import RunFolder
+    from executor.storage.run_folder import RunFolder
 
     def fails_with(number):
         def fails(file, how):

@@ -5,8 +5,8 @@ from unittest import mock
 
 import pytest
 
-from executor._calls.hub_push import push
-from libra.system._hub_retries import retried
+from executor.api.hub_push import push
+from libra.system.hub_retries import retried
 
 
 def refusal(status, **headers):
@@ -17,7 +17,7 @@ def refusal(status, **headers):
 
 @pytest.fixture
 def sleep(monkeypatch):
-    monkeypatch.setattr("libra.system._hub_retries.time", clock := mock.Mock(time))
+    monkeypatch.setattr("libra.system.hub_retries.time", clock := mock.Mock(time))
     return clock.sleep
 
 

@@ -4,7 +4,7 @@ import gc
 import importlib.metadata
 import sys
 
-from libra.system._usercode.reads import watching_reads
+from libra.usercode.reads import watching_reads
 
 
 def test_what_python_searches_for_a_package_is_no_input(tmp_path, monkeypatch):

@@ -8,13 +8,13 @@ import pytest
 import executor
 import sim
 from executor.cli.jobs import queue_job
-from executor.runtime.store.run_folder import RunFolder
+from executor.storage.run_folder import RunFolder
 from libra.core.errors import UserError
 from libra.system.slurm import script
-from libra.system.slurm._pending import PendingReasons
-from libra.system.slurm._variables import overriding_variables
 from libra.system.slurm.config import SlurmConfig
-from sim.sweeps._workers.one_core import for_one_core
+from libra.system.slurm.pending import PendingReasons
+from libra.system.slurm.variables import overriding_variables
+from sim.sweeps.workers.one_core import for_one_core
 from tests.system.tiny import write_experiment
 
 _CLIENTS = {

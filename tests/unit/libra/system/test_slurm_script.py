@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from libra.config.document import load_document
-from libra.config.resolve import resolve
 from libra.core.errors import UserError
+from libra.job.resolve import resolve
 from libra.system.slurm.config import SlurmConfig
 from libra.system.slurm.script import render
 from tests.system.tiny import write_experiment

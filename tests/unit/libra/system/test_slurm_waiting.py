@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from libra.core.errors import UserError
-from libra.system.slurm import _waiting
+from libra.system.slurm import waiting
 
 
 class Controller:
@@ -27,13 +27,13 @@ class Controller:
         return self.now_s < 2000
 
     def wait(self, timeout_s=None):
-        _waiting.wait_while(self.is_active, timeout_s, "runs/a", "reopen('runs/a')")
+        waiting.wait_while(self.is_active, timeout_s, "runs/a", "reopen('runs/a')")
 
 
 @pytest.fixture
 def controller(monkeypatch):
     made = Controller()
-    monkeypatch.setattr(_waiting, "time", made)
+    monkeypatch.setattr(waiting, "time", made)
     return made
 
 

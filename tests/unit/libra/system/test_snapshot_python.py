@@ -6,8 +6,8 @@ from dataclasses import asdict, replace
 import pytest
 
 from libra.core.errors import UserError
-from libra.system._usercode.loading import load_module
-from libra.system._usercode.snapshot import Snapshot, capture, load_saved
+from libra.usercode.loading import load_module
+from libra.usercode.snapshot import Snapshot, capture, load_saved
 
 SOURCE = "LIMIT = 64\n\n\ndef limit():\n    return LIMIT\n"
 

@@ -5,8 +5,8 @@ import os
 import pytest
 
 import sim
-from libra.workloads.formats._rollouts.collecting import Collector
 from libra.workloads.formats.detect import read_trace
+from libra.workloads.formats.rollouts.collecting import Collector
 from libra.workloads.formats.trace import ReadOptions
 from tests.support import saved_rollouts as forms
 from tests.unit.libra.workloads.test_saved_rollouts import PLACED, samples

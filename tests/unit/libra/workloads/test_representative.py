@@ -5,10 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from libra.workloads._shaping.representative import RepresentativeSource, durations_s, first_groups
-from libra.workloads._shaping.requeued import sample_again
-from libra.workloads._shaping.thinning import ThinnedSource
 from libra.workloads.opening import open_workload
+from libra.workloads.shaping.representative import RepresentativeSource, durations_s, first_groups
+from libra.workloads.shaping.requeued import sample_again
+from libra.workloads.shaping.thinning import ThinnedSource
 from libra.workloads.synthetic import PresetWorkload
 
 

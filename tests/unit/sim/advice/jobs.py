@@ -5,8 +5,8 @@ from pathlib import Path
 from tempfile import mkdtemp
 from unittest import mock
 
-from sim.advice._diagnosis import diagnosed
-from sim.advice._request import Request, read_inputs
+from sim.advice.diagnosis import diagnosed
+from sim.advice.request import Request, read_inputs
 
 JOB = {
     "algorithm.adv_estimator": "grpo",
@@ -46,7 +46,7 @@ def log(folder: Path, times_s: dict[str, float], more: str = "", head: str = "")
 
 def without_executor():
     """Leave out the same job for Libra's executor, whose plan takes most of the time of a preparation."""
-    return mock.patch("sim.advice._preparing._add_executor")
+    return mock.patch("sim.advice.preparing._add_executor")
 
 
 def prepared(path: Path, scratch: Path | None = None, *, for_executor: bool = False, **request):

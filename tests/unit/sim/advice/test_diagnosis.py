@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 import sim
 from libra.core.errors import UserError
-from sim.advice._readers.logs import read_log
-from sim.advice._request import Request, read_inputs
+from sim.advice.readers.logs import read_log
+from sim.advice.request import Request, read_inputs
 from tests.support.advice import shrink_search
 from tests.support.examples import examples, soak_except
 from tests.unit.sim.advice.jobs import log, prepared, script, step_s

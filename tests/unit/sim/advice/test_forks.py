@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from libra._frameworks.job import Mode
 from libra.core.errors import UserError
-from sim.advice._preparing import prepare
-from sim.advice._readers.source import open_source, rewritten
-from sim.advice._request import Request, read_inputs
+from libra.frameworks.job import Mode
+from sim.advice.preparing import prepare
+from sim.advice.readers.source import open_source, rewritten
+from sim.advice.request import Request, read_inputs
 
 FIXTURES = Path(__file__).parents[3] / "fixtures" / "advice"
 MAIN = "python3 -m verl.trainer.main_ppo"

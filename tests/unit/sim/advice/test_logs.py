@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from sim.advice._readers.logs import read_log
+from sim.advice.readers.logs import read_log
 
 
 def line(number, step_s=70.0, more=""):
@@ -67,7 +67,7 @@ def test_a_gigabyte_is_read_in_under_500_mb(tmp_path):
             file.write(line(number, more=other) + f"(Worker pid=7) {'a response ' * 180}\n" * 9)
     assert path.stat().st_size > 1e9
     code = (
-        "import sys, pathlib; from sim.advice._readers.logs import read_log; "
+        "import sys, pathlib; from sim.advice.readers.logs import read_log; "
         "print(read_log(pathlib.Path(sys.argv[1])).step_s, open('/proc/self/status').read().split('VmHWM:')[1])"
     )
     words = [sys.executable, "-c", code, path]

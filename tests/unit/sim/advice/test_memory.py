@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from sim.advice._preparing import prepare
-from sim.advice._request import Request, read_inputs
+from sim.advice.preparing import prepare
+from sim.advice.request import Request, read_inputs
 
 GIB = 2**30
 PARAMS, HIDDEN, FFN, LAYERS, VOCABULARY = 7.616e9, 3584, 18_944, 28, 152_064

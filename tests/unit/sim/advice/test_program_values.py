@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 
 from libra.core.errors import UserError
-from sim.advice._readers.source import open_source, rewritten
+from sim.advice.readers.source import open_source, rewritten
 from tests.support.examples import examples
 from tests.unit.sim.advice.jobs import prepared
 

@@ -6,9 +6,9 @@ import pytest
 import yaml
 
 import sim
-from libra._frameworks.job import Mode
 from libra.core.errors import UserError
-from sim.advice._readers.source import open_source, rewritten, shown
+from libra.frameworks.job import Mode
+from sim.advice.readers.source import open_source, rewritten, shown
 from tests.unit.sim.advice.jobs import prepared
 
 PROGRAM = """

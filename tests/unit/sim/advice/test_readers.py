@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from libra._frameworks.job import Mode
-from libra.core._asynchrony import NO_AGE_LIMIT
+from libra.core.asynchrony import NO_AGE_LIMIT
 from libra.core.errors import UserError
-from sim.advice._costs.models import model_of
-from sim.advice._preparing import prepare
-from sim.advice._readers.logs import read_log
-from sim.advice._readers.source import open_source, rewritten, shown
-from sim.advice._request import Request, read_inputs
-from sim.advice._steps import resolved_of
+from libra.frameworks.job import Mode
+from sim.advice.costs.models import model_of
+from sim.advice.preparing import prepare
+from sim.advice.readers.logs import read_log
+from sim.advice.readers.source import open_source, rewritten, shown
+from sim.advice.request import Request, read_inputs
+from sim.advice.steps import resolved_of
 from tests.support.advice import assert_only_changes
 
 FIXTURES = Path(__file__).parents[3] / "fixtures" / "advice"

@@ -11,9 +11,9 @@ from benchmarks.frameworks import advice_sources
 from benchmarks.frameworks.advice_fit import CONSTANTS, Predictor, Surrogate, response_of
 from benchmarks.frameworks.advice_runs import kinds_of, ranges_of, scores_of, starred
 from benchmarks.frameworks.advice_sources import DATA, runs_of
-from libra._frameworks.fitted import COSTS
-from sim.advice._intervals import PAIRS, RATIO, STEP
-from sim.advice._request import read_inputs
+from libra.frameworks.fitted import COSTS
+from sim.advice.intervals import PAIRS, RATIO, STEP
+from sim.advice.request import read_inputs
 from tests.unit.sim.advice.jobs import script
 
 

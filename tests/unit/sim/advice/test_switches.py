@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import sim
-from libra._frameworks.job import (
+from libra.frameworks.job import (
     DYNAMIC,
     DYNAMIC_PASSES,
     FUSED,
@@ -16,7 +16,7 @@ from libra._frameworks.job import (
     UNPADDED,
     Trainer,
 )
-from sim.advice._readers.source import open_source
+from sim.advice.readers.source import open_source
 from tests.unit.sim.advice.jobs import log, prepared, script
 
 FIXTURES = Path(__file__).parents[3] / "fixtures" / "advice"

@@ -8,17 +8,17 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 
-from libra.config._reading.tree import Document
-from libra.config.resolve import resolve
-from sim.model.bounds.makespan import Done, makespan_bounds
-from sim.model.bounds.prices import Amount, best_prices
-from sim.model.bounds.work import MAX_TURNS, WorkColumns
-from sim.model.clock import TICKS_PER_S
-from sim.model.cluster import build_world
-from sim.model.config import SimConfig
-from sim.model.engine.cost import CostTable
-from sim.model.engine.spec import EngineSpec
-from sim.model.world.episodes import ChunkLists
+from libra.config.reading.tree import Document
+from libra.job.resolve import resolve
+from sim.backend.bounds.makespan import Done, makespan_bounds
+from sim.backend.bounds.unit_times import Amount, best_prices
+from sim.backend.bounds.work import MAX_TURNS, WorkColumns
+from sim.backend.cluster import build_world
+from sim.backend.config import SimConfig
+from sim.backend.episodes import ChunkLists
+from sim.engine.clock import TICKS_PER_S
+from sim.engine.cost import CostTable
+from sim.engine.spec import EngineSpec
 from sim.runner.simulation import simulate
 from tests.support.costs import round_cost
 from tests.support.examples import examples
@@ -217,7 +217,7 @@ def test_late_arrivals_push_the_bound_of_the_work_back(tmp_path):
 
 def test_a_workload_too_large_to_keep_has_no_bound(tmp_path, monkeypatch):
     assert MAX_TURNS >= 1_000_000
-    monkeypatch.setattr("sim.model.bounds.work.MAX_TURNS", 3)
+    monkeypatch.setattr("sim.backend.bounds.work.MAX_TURNS", 3)
     figures = figures_of(tmp_path, equal_trajectories(4))
     assert isnan(figures["makespan_bound_s"])
     assert isnan(figures["bound_gap"])

@@ -4,12 +4,12 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given, settings
 
-from libra.config._reading.tree import Document
-from libra.config.resolve import resolve
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
-from sim.model.cluster import build_world
-from sim.model.config import SimConfig
+from libra.job.resolve import resolve
+from sim.backend.cluster import build_world
+from sim.backend.config import SimConfig
 
 TREE = {
     "name": "cluster",

@@ -6,10 +6,10 @@ import pytest
 
 import sim
 from libra.config.document import apply_overrides, load_document
-from libra.config.resolve import resolve
+from libra.job.resolve import resolve
+from sim.backend.config import SimConfig
 from sim.cli.main import main
-from sim.model.config import SimConfig
-from sim.search.space import Space
+from sim.searches.space import Space
 from sim.validation.calibrate_run import calibrate_run
 from tests.support.examples import soak_except
 from tests.system.tiny import write_experiment

@@ -7,12 +7,12 @@ import pytest
 import yaml
 
 from libra.core.errors import UserError
-from libra.cost.serving._speculation import SpeculationConfig, schedule_of
+from libra.cost.serving.speculation import SpeculationConfig, schedule_of
 from sim.cli.main import main
-from sim.model.engine import _group_acceptance
-from sim.model.engine._acceptance import Rollout, replay
-from sim.model.engine._group_acceptance import replay_groups
-from tests.unit.sim.model.test_speculation import MEASURED, Letters, cost_of, resolved
+from sim.engine import group_acceptance
+from sim.engine.acceptance import Rollout, replay
+from sim.engine.group_acceptance import replay_groups
+from tests.unit.sim.backend.test_speculation import MEASURED, Letters, cost_of, resolved
 
 CONFIG = SpeculationConfig()
 WITH_GROUPS = MEASURED | {"group_accepted_tokens": [0.6, 1.0, 1.2, 1.35]}
@@ -40,7 +40,7 @@ def test_a_sibling_helps_only_once_its_chunk_has_been_delivered():
 def test_an_earlier_epoch_helps_until_the_pool_is_full(monkeypatch):
     epochs = saying(TEXT, step=2), saying(TEXT, step=1)
     assert tokens_per_step(*epochs) > 1.6
-    monkeypatch.setattr(_group_acceptance, "_POOL_TOKENS", 128)
+    monkeypatch.setattr(group_acceptance, "_POOL_TOKENS", 128)
     assert tokens_per_step(*epochs) == 1
 
 
@@ -73,8 +73,8 @@ def draft_by_search(context, prompt, chunks, config):
 
 @pytest.mark.parametrize("method", ["ngram", "ngram_gpu"])
 def test_the_replay_equals_a_search_of_the_delivered_chunks_at_every_step(method, monkeypatch):
-    monkeypatch.setattr(_group_acceptance, "CHUNK_TOKENS", 10)
-    monkeypatch.setattr(_group_acceptance, "DELIVERY_DELAY_TOKENS", 5)
+    monkeypatch.setattr(group_acceptance, "CHUNK_TOKENS", 10)
+    monkeypatch.setattr(group_acceptance, "DELIVERY_DELAY_TOKENS", 5)
     config, rng = SpeculationConfig(method=method), np.random.default_rng(1)
     turns = [(3, 30), (36, 60)]
     rollouts = [

@@ -6,17 +6,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from libra.config._reading.tree import Document
-from libra.config.resolve import resolve
-from libra.config.resolved import Resolved
+from libra.config.reading.tree import Document
 from libra.core.ids import EndReason
-from libra.record._summary.figures import OF_JOBS
+from libra.job.resolve import resolve
+from libra.job.resolved import Resolved
 from libra.record.frames import changes_of_plan, step_times, summary
 from libra.record.reader import Run
-from sim.model.cluster import build_world
-from sim.model.config import SimConfig
+from libra.record.summary.definitions import OF_JOBS
+from sim.backend.cluster import build_world
+from sim.backend.config import SimConfig
 from sim.results import RunResult, open_result
-from sim.results._explaining.changes import change_lines
+from sim.results.explaining.changes import change_lines
 from sim.runner.simulation import simulate
 from sim.validation.replay import replay
 from sim.validation.validate import validate

@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 
 import sim
-from sim.model.bounds._schedule import Needs, Samples, earliest_end_s
+from sim.backend.bounds.schedule import Needs, Samples, earliest_end_s
 from sim.results.regret import regret_notes, regrets
 from tests.support.acting import Chunks, ChunksConfig
-from tests.unit.sim.model.test_bounds import TREE, figures_of
+from tests.unit.sim.backend.test_bounds import TREE, figures_of
 
 
 class Rebalance(Chunks):

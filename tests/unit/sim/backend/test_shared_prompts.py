@@ -4,15 +4,15 @@ import pytest
 
 import sim
 from libra.config.document import apply_overrides, load_document
-from libra.config.planning import problem_of, workload_sizes
-from libra.config.resolve import resolve
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.training._shared_prompts import bundles_of, sharing_factors
 from libra.cost.training.layout import TrainLayout
+from libra.cost.training.shared_prompts import bundles_of, sharing_factors
 from libra.cost.training.step_time import TrainCost
+from libra.job.planning import problem_of, workload_sizes
+from libra.job.resolve import resolve
 from libra.planner.step_model import StepModel
-from sim.model.config import SimConfig
-from sim.search.space import Space
+from sim.backend.config import SimConfig
+from sim.searches.space import Space
 from tests.system.tiny import write_experiment
 
 ON = {"trainer.share_prompts": True}

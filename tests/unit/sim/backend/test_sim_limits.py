@@ -2,7 +2,7 @@
 
 import pytest
 
-from sim.model.config import SimConfig
+from sim.backend.config import SimConfig
 
 
 @pytest.mark.parametrize("name", ["max_sim_s", "tool_timeout_s"])

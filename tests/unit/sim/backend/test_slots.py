@@ -13,10 +13,10 @@ from libra.core.actions import DropTrajectory
 from libra.core.errors import UserError
 from libra.core.events import TrajectoryFinished
 from libra.core.ids import DropReason
-from libra.workloads._job_load import EpisodeSlots
-from sim.model.clock import Clock, to_seconds, to_ticks
-from sim.model.world._group_reward import GroupReward
-from sim.model.world._slots import SlotQueues
+from libra.workloads.job_load import EpisodeSlots
+from sim.backend.group_reward import GroupReward
+from sim.backend.slots import SlotQueues
+from sim.engine.clock import Clock, to_seconds, to_ticks
 from tests.support.examples import examples
 from tests.support.slotted import job, run, table
 

@@ -7,20 +7,20 @@ import numpy as np
 import pytest
 
 import sim
-from libra.config._findings.fast_rollouts import rollout_warnings
 from libra.config.document import apply_overrides, load_document
-from libra.config.planning import problem_of, workload_sizes
-from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model, model_names
-from libra.cost.serving._speculation import KEY, SpeculationConfig, schedule_of
-from libra.cost.serving._trained_draft import draft_of, pass_cost
-from libra.planner._rates import trajectory_loads
+from libra.cost.serving.speculation import KEY, SpeculationConfig, schedule_of
+from libra.cost.serving.trained_draft import draft_of, pass_cost
+from libra.job.findings.fast_rollouts import rollout_warnings
+from libra.job.planning import problem_of, workload_sizes
+from libra.job.resolve import resolve
+from libra.planner.rates import trajectory_loads
+from sim.backend.config import SimConfig
 from sim.cli.main import main
-from sim.model.config import SimConfig
-from sim.model.engine._acceptance import Rollout, replay
-from sim.search._rollout_notes import rollout_notes
-from sim.search.space import Space
+from sim.engine.acceptance import Rollout, replay
+from sim.searches.rollout_notes import rollout_notes
+from sim.searches.space import Space
 from tests.system.tiny import write_experiment
 
 MEASURED = {"accepted_tokens": [0.5, 0.8, 0.95, 1.05], "draft_rate": 0.6, "measured_on": "a test"}

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from sim.model.bounds.makespan import Pieces
-from sim.model.bounds.prices import Prices
-from sim.model.bounds.work import Work
+from sim.backend.bounds.makespan import Pieces
+from sim.backend.bounds.unit_times import Prices
+from sim.backend.bounds.work import Work
 
 
 @pytest.mark.parametrize("shared", [0, 32])

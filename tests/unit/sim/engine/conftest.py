@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from libra.core.ids import FailureKind
-from sim.model.clock import Clock
-from sim.model.engine import make_engine
-from sim.model.engine.base import CostTable, Engine, Path, Request
-from sim.model.engine.spec import EngineSpec
+from sim.engine import make_engine
+from sim.engine.base import CostTable, Engine, Path, Request
+from sim.engine.clock import Clock
+from sim.engine.spec import EngineSpec
 
 
 def plain_cost(max_num_seqs: int = 8, base: int = 100, attention: int = 0) -> CostTable:

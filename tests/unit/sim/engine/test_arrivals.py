@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from libra.core.ids import FailureKind
-from sim.model.engine.base import CostTable
-from sim.model.engine.spec import QueueOrder
+from sim.engine.base import CostTable
+from sim.engine.spec import QueueOrder
 
 
 def late(admission: int, lag: bool, max_num_seqs: int = 8) -> CostTable:

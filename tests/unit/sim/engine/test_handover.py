@@ -1,9 +1,9 @@
-"""Rule E7 of `sim.model.engine.base`, on both engines: what arriving blocks do to a cache. Blocks hold 4 tokens."""
+"""Rule E7 of `sim.engine.base`, on both engines: what arriving blocks do to a cache. Blocks hold 4 tokens."""
 
 from typing import Any
 
 from libra.core.ids import FailureKind
-from sim.model.engine.base import Request
+from sim.engine.base import Request
 
 GROUP, OWN, OTHER = -1, 1, 2
 PATH = ((GROUP, 2), (OWN, 0))

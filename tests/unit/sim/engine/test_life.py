@@ -9,11 +9,11 @@ from simpy.events import Event
 from libra.core.errors import UserError
 from libra.core.ids import FailureKind
 from libra.cost.serving.step_time import ReplicaCost
-from sim.model.clock import STEP, Clock
-from sim.model.engine import make_engine
-from sim.model.engine.base import CostTable, Request
-from sim.model.engine.skip import SkipEngine, steps_within
-from sim.model.engine.spec import EngineSpec
+from sim.engine import make_engine
+from sim.engine.base import CostTable, Request
+from sim.engine.clock import STEP, Clock
+from sim.engine.skip import SkipEngine, steps_within
+from sim.engine.spec import EngineSpec
 
 
 def cost_of(base: int) -> CostTable:

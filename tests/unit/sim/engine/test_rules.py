@@ -1,4 +1,4 @@
-"""Rules E1-E6 of `sim.model.engine.base`, one example each with its numbers added up by hand, on both engines.
+"""Rules E1-E6 of `sim.engine.base`, one example each with its numbers added up by hand, on both engines.
 
 Costs (conftest): a decode step lasts 100 + context tokens, a step with prefill 50 + decoding context + 2 per
 prefilled token. Blocks hold 4 tokens.
@@ -10,8 +10,8 @@ import pytest
 
 from benchmarks.speed.engine_script import Run, draw_script
 from libra.core.ids import FailureKind
-from sim.model.engine.base import CostTable, Request
-from sim.model.engine.spec import QueueOrder
+from sim.engine.base import CostTable, Request
+from sim.engine.spec import QueueOrder
 
 
 def test_e1_first_token_from_prefill_then_one_per_step(bench: Any) -> None:

@@ -1,10 +1,10 @@
-"""Rule E8 of `sim.model.engine.base` on both engines: by hand, and against sequences that accept drafts at random."""
+"""Rule E8 of `sim.engine.base` on both engines: by hand, and against sequences that accept drafts at random."""
 
 import numpy as np
 import pytest
 
 from libra.core.errors import UserError
-from sim.model.engine.base import CostTable
+from sim.engine.base import CostTable
 
 
 def drafting(accepted, *, per_context=0, size=9, **more):

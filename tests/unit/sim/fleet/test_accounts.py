@@ -6,7 +6,7 @@ import pytest
 
 from libra.fleet.gpus import gpu_ids
 from libra.fleet.view import FleetPlan, Grant
-from libra.record.fleet_runs.figures import fleet_figures
+from libra.record.fleet_runs.metrics import fleet_figures
 from libra.record.fleet_runs.timeline import Shares, Use
 from sim.fleet.faults import Breakage, Fault
 from tests.support.fleets import Played, cross_overlap, guest

@@ -5,8 +5,8 @@ import pytest
 from libra.core import events as ev
 from libra.core.errors import UserError
 from libra.core.ids import FailureKind, ReplicaStatus
-from sim.fleet.tenant import work_times
-from sim.model.clock import Clock
+from sim.engine.clock import Clock
+from sim.fleet.pipeline_model import work_times
 from tests.support.turning import TURNS, Host, pipeline_in, serving
 
 

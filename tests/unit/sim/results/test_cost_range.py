@@ -4,8 +4,8 @@ from math import exp, hypot, log
 
 import pytest
 
-from libra.config._findings.uncertain_costs import UncertainCost
-from sim.results._cost_range import CostRange, Effect, asynchronous_end, effect_of
+from libra.job.findings.uncertain_costs import UncertainCost
+from sim.results.cost_range import CostRange, Effect, asynchronous_end, effect_of
 
 
 def effect(name, *logs, factor=1.3, layout=""):

@@ -8,11 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from matplotlib.figure import Figure
 
-from libra.record.results._downtime import outages
-from libra.record.results._plots.gantt import MAX_BARS, MAX_LANES, MAX_REPLICAS, plot_gantt, sample_turns
-from libra.record.results._plots.latency import plot_latency_cdf
-from libra.record.results._plots.style import png_bytes
-from libra.record.results._plots.utilisation import time_mean, utilisation
+from libra.results.downtime import outages
+from libra.results.plots.gantt import MAX_BARS, MAX_LANES, MAX_REPLICAS, plot_gantt, sample_turns
+from libra.results.plots.latency import plot_latency_cdf
+from libra.results.plots.style import png_bytes
+from libra.results.plots.utilisation import time_mean, utilisation
 from sim.results import RunResult, SweepResult
 from sim.results.plots.throughput import plot_bars
 

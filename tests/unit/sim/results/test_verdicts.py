@@ -5,14 +5,14 @@ from math import nan
 import pandas as pd
 import pytest
 
-from libra.config._findings.margins import least_certain
-from sim._benchmark.result import BenchmarkResult, Outcome
-from sim._benchmark.suite import Scenario
-from sim.results._judging import judge
-from sim.results._verdicts import distorts_more, outcome_of
+from libra.job.findings.margins import least_certain
+from sim.benchmarking.result import BenchmarkResult, Outcome
+from sim.benchmarking.suite import Scenario
+from sim.results.judging import judge
+from sim.results.verdicts import distorts_more, outcome_of
 from sim.runner.measuring import Measurement
-from sim.search._report import _tie
-from sim.search.halving import Standings
+from sim.searches.halving import Standings
+from sim.searches.report import _tie
 
 
 def metrics(length=1000, discarded=0, tokens=10_000):

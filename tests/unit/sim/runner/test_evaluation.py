@@ -11,12 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libra.config.document import load_document
-from libra.config.planning import configured_plan, request_of, workload_sizes
-from libra.config.resolve import resolve
+from libra.job.planning import configured_plan, request_of, workload_sizes
+from libra.job.resolve import resolve
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
+from sim.backend.config import SimConfig
 from sim.cli.main import main
-from sim.model.config import SimConfig
 from sim.runner.evaluation.drawn import DrawnSource
 from sim.runner.evaluation.steps import StepSimulator
 from tests.system.tiny import write_experiment

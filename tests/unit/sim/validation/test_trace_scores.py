@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from sim.model.engine.base import EngineCounters
+from sim.engine.base import EngineCounters
 from sim.validation.traces.client import Played
 from sim.validation.traces.records import Trace
 from sim.validation.traces.scores import ERROR_KEYS, UNITS, Score, score

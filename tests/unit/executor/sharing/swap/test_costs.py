@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.runtime.store.plan_file import PlanFile, StoredPlan
 from executor.sharing.swap.history import PlanHistory
+from executor.storage.plan_file import PlanFile, StoredPlan
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind
@@ -16,7 +16,7 @@ from libra.cost.hardware import find_gpu, find_model
 from libra.cost.sync import SyncCost, SyncCostConfig
 from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import TransitionCost
-from libra.policies.planning.measured import Measurements
+from libra.policies.replanning.measured import Measurements
 from sim.validation.replay import replay
 from tests.support.swapping import Swaps, events_of
 
@@ -71,7 +71,7 @@ def test_the_second_decision_of_a_run_goes_by_the_restart_that_it_has_measured(t
             layout, asked.rollout_tp, 1.0, 1.0, 1.0, 1.0 + (gains_s.pop() if gains_s else 0.0), 1.0
         )
 
-    monkeypatch.setattr("libra.config.planning.answer", solve)
+    monkeypatch.setattr("libra.job.planning.answer", solve)
     swaps = Swaps(tmp_path, monkeypatch)
     sets = ("global_resource_planner.min_gain_ratio=0",)
     run = swaps.run(*sets, until=lambda _: "declined" in swaps.kinds(), start_s=0.8)

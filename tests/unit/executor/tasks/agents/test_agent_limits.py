@@ -7,9 +7,9 @@ import urllib.error
 
 import pytest
 
-from executor.runtime.world.source import fingerprint
-from executor.tasks._agents.environment import Agent
-from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED, STALLED, UNKNOWN, kind_of
+from executor.backend.source import fingerprint
+from executor.tasks.agents.environment import Agent
+from executor.tasks.environments.faults import INFRASTRUCTURE, REFUSED, STALLED, UNKNOWN, kind_of
 from libra.config.tasks.agent import AgentConfig
 from tests.support import outside_agents
 from tests.unit.executor.tasks.agents.test_agents import plan_for, play, sequences, train

@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from executor.tasks._agents import session
-from executor.tasks._agents.protocols.protocol import ApiError
-from executor.tasks._agents.protocols.responses import Responses
+from executor.tasks.agents import session
+from executor.tasks.agents.protocols.protocol import ApiError
+from executor.tasks.agents.protocols.responses import Responses
 from executor.testing.fake_engine import FakeConfig
 from tests.support import fake_run, scripted
 from tests.support.agents import call

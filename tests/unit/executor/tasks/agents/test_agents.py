@@ -15,23 +15,23 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from executor.startup._checks.prompts import check_prompts
-from executor.tasks._agents.protocols.protocol import read_chat
-from executor.tasks._agents.protocols.replies import reply_of
+from executor.startup.checks.prompts import check_prompts
+from executor.tasks.agents.protocols.protocol import read_chat
+from executor.tasks.agents.protocols.replies import reply_of
 from executor.tasks.environments.base import ParsedCall
 from executor.testing.fake_engine import FakeConfig
 from executor.trainer.batch import Sample, TrainBatch, divisor_of, plan_step
 from libra.config.document import apply_sets
-from libra.config.resolve import resolve
 from libra.core import events as ev
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.record.evidence import read_evidence
+from libra.job.resolve import resolve
 from libra.record.reader import Run
-from libra.workloads._shaping.sequences import fork_lengths
+from libra.record.trajectory_history import read_evidence
 from libra.workloads.parquet import RunSource, RunWorkload, write_chunks
 from libra.workloads.recorded import RecordedSource
-from sim.model.config import SimConfig
+from libra.workloads.shaping.sequences import fork_lengths
+from sim.backend.config import SimConfig
 from sim.runner.simulation import simulate
 from sim.validation.replay import replay
 from tests.support import outside_agents

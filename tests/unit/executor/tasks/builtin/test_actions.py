@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from executor.tasks._prompts.actions import action_end
 from executor.tasks.episodes import Episode, TurnTokens
+from executor.tasks.prompts.actions import action_end
 from libra.record.reader import Run
 from tests.support.fake_run import STOP
 from tests.support.scripted import in_turns, read_rows, repair_task, search_task, train, trained_text

@@ -12,11 +12,11 @@ import pytest
 from executor.system.launchers.base import NodeLost
 from executor.system.launchers.local import LocalLauncher
 from executor.tasks.builtin.r2e_gym import R2EGym
-from executor.tasks.environments._failures import failure_of
 from executor.tasks.environments.base import call_tool
+from executor.tasks.environments.failures import failure_of
 from executor.tasks.environments.registry import find_environment
-from executor.tasks.tools._slots import slots_by_cores
 from executor.tasks.tools.result import EnvironmentFailed
+from executor.tasks.tools.slots import slots_by_cores
 from libra.config.tasks.coding import R2EGymConfig
 from libra.config.tasks.parts import SandboxConfig
 from libra.core import events as ev

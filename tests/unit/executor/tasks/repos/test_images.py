@@ -14,8 +14,8 @@ import yaml
 
 from executor.cli.main import main
 from executor.tasks.builtin.r2e_gym import R2EGym
-from executor.tasks.repos._images.folder import FIXES_FILE, ImageFolder
-from executor.tasks.repos._images.names import entry_name
+from executor.tasks.repos.images.folder import FIXES_FILE, ImageFolder
+from executor.tasks.repos.images.names import entry_name
 from executor.tasks.repos.tasks import RepairTask
 from libra.config.tasks.coding import R2EGymConfig
 from libra.core.errors import UserError

@@ -2,8 +2,8 @@
 
 import threading
 
-from executor.tasks.repos._runtime.removal import Removals
-from executor.tasks.tools._reaper import Reaper
+from executor.tasks.repos.runtime.removal import Removals
+from executor.tasks.tools.reaper import Reaper
 
 
 def test_wait_returns_only_after_the_slowest_removal(tmp_path):

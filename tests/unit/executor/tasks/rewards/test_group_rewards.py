@@ -13,12 +13,12 @@ import pandas as pd
 import pytest
 
 import sim
-from executor.startup._checks.preflight import look_at_environment
-from executor.startup._checks.prompts import check_prompts
-from executor.tasks._rewards.pool import RewardPool
+from executor.startup.checks.preflight import look_at_environment
+from executor.startup.checks.prompts import check_prompts
+from executor.tasks.rewards.pool import RewardPool
 from executor.testing import fake_engine
 from libra.core.errors import UserError
-from libra.system._usercode.snapshot import identity
+from libra.usercode.snapshot import identity
 from sim.validation.replay import replay
 from tests.support import fake_run
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake

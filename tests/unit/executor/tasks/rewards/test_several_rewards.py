@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 import executor
-from executor.tasks._rewards.reward_function import RewardFailed
 from executor.tasks.environments.registry import find_environment
+from executor.tasks.rewards.reward_function import RewardFailed
 from libra.config.document import load_document
 from libra.core.errors import UserError
 from tests.unit.executor.tasks.rewards.wrong_rewards import WRONG_REWARDS
@@ -22,7 +22,7 @@ CHAT = [{"role": "user", "content": "2 + 2?"}]
 @pytest.fixture
 def written(tmp_path, monkeypatch):
     """Return the job's document, without running it."""
-    monkeypatch.setattr("executor._calls.train._run", lambda *_: None)
+    monkeypatch.setattr("executor.api.train._run", lambda *_: None)
     monkeypatch.chdir(tmp_path)
     return lambda *given, **more: load_document(
         executor.train("Qwen/Qwen3-4B", *given, out="mine", **more).job
@@ -144,7 +144,7 @@ def test_the_report_shows_samples_as_text(tmp_path):
     (tmp_path / "samples").mkdir()
     for step in (1, 2, 3):
         (tmp_path / f"samples/train-00000{step}.jsonl").write_text(json.dumps(row) + '\n{"task": 1, "rew')
-    from sim.results.report._samples import sample_rollouts  # Each reward's worker would import it.
+    from sim.results.report.samples import sample_rollouts  # Each reward's worker would import it.
 
     html = sample_rollouts(tmp_path)
     assert "&lt;script&gt;alert(1)&lt;/script&gt;<b>&lt;img src=x&gt;</b>" in html
@@ -159,7 +159,7 @@ def test_a_refused_call_keeps_the_files_of_the_earlier_job(written, tmp_path, mo
 
     written(["first"], len)
     before = {path: path.read_bytes() for path in (tmp_path / "mine.job").iterdir()}
-    monkeypatch.setattr("executor._calls.train._run", refuse)
+    monkeypatch.setattr("executor.api.train._run", refuse)
     with pytest.raises(UserError, match="seed"):
         written(["second"], len, set={"seed": "x"})
     assert {path: path.read_bytes() for path in before} == before

@@ -8,11 +8,11 @@ import types
 import pytest
 
 import executor
-from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
-from executor.tasks._rewards.worker import in_trls_form
 from executor.tasks.builtin.dataset import Dataset
 from executor.tasks.environments.base import Task
 from executor.tasks.environments.registry import find_environment
+from executor.tasks.rewards.reward_function import RewardFailed, RewardFunction
+from executor.tasks.rewards.worker import in_trls_form
 from libra.config.document import load_document
 from libra.config.tasks.questions import DatasetConfig
 from libra.core.errors import UserError
@@ -211,7 +211,7 @@ def test_a_data_set_knows_the_form_before_its_first_episode(tmp_path):
 
 
 def test_reward_funcs_are_trls_in_their_own_processes_even_if_nothing_shows_it(tmp_path, monkeypatch):
-    monkeypatch.setattr("executor._calls.train._run", lambda *_: None)
+    monkeypatch.setattr("executor.api.train._run", lambda *_: None)
 
     def opaque(*args, **kwargs):
         return [len(kwargs["complet" + "ions"[:: len(args) + 1]][0])]

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from executor.tasks.datasets.__main__ import main
 from executor.tasks.datasets.corpus import open_corpus
-from executor.tasks.environments._failures import failure_of
-from executor.tasks.environments._faults import INFRASTRUCTURE
+from executor.tasks.environments.failures import failure_of
+from executor.tasks.environments.faults import INFRASTRUCTURE
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.search import fts5
 from executor.tasks.tools.search.base import Hit, search_tool, shown

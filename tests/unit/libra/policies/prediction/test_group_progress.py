@@ -10,10 +10,10 @@ from hypothesis import given
 
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ToolStatus
-from libra.policies.causal.group_progress import GroupProgress
-from libra.policies.causal.history import CompletedTrajectory, ToolReturn
-from libra.policies.causal.predictor import RestPredictor
-from libra.policies.causal.rest import Rest, Shape, normal_mass
+from libra.policies.prediction.group_progress import GroupProgress
+from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
+from libra.policies.prediction.predictor import RestPredictor
+from libra.policies.prediction.remaining_length import Rest, Shape, normal_mass
 
 PROMPT_TOKENS = 500
 

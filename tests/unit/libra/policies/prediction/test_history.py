@@ -3,7 +3,7 @@
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import DropReason, ToolStatus
-from libra.policies.causal.history import CompletedTrajectory, Histories, ToolReturn
+from libra.policies.prediction.history import CompletedTrajectory, Histories, ToolReturn
 from tests.unit.libra.policies.board import Board
 
 

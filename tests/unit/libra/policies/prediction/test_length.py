@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libra.policies.causal.history import CompletedTrajectory
-from libra.policies.causal.length import Lengths, PromptLengths
+from libra.policies.prediction.history import CompletedTrajectory
+from libra.policies.prediction.length import Lengths, PromptLengths
 
 
 def learned(*done: tuple[int, int, int], **settings) -> PromptLengths:

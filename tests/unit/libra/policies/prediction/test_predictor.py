@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libra.core.ids import PromptId, ToolStatus
-from libra.policies.causal.evidence import MAX_TURNS
-from libra.policies.causal.history import CompletedTrajectory, ToolReturn
-from libra.policies.causal.predictor import MAX_TOOLS, PredictorConfig, RestPredictor, ReturnSums
+from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
+from libra.policies.prediction.predictor import MAX_TOOLS, PredictorConfig, RestPredictor, ReturnSums
+from libra.policies.prediction.prompt_statistics import MAX_TURNS
 
 SWITCHES = ("prompt_id", "turn", "progress", "tool", "outcome", "payload")
 EDGES = (500.0, 2000.0)
@@ -96,7 +96,7 @@ def test_the_same_order_gives_the_same_answers_and_questions_leave_no_trace(conf
 @given(st.lists(trajectories, min_size=1, max_size=12))
 def test_the_fit_and_a_question_compute_the_same_features(known: list[CompletedTrajectory]):
     """A prompt of which only the trajectory itself is known: what is asked afterwards of another prompt's twin."""
-    from libra.policies.causal.window import Fit
+    from libra.policies.prediction.window import Fit
 
     predictor = RestPredictor(PredictorConfig(prompt_id=False))
     for each in known:

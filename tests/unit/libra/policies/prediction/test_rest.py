@@ -7,7 +7,14 @@ import numpy as np
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from libra.policies.causal.rest import NUM_BINS, SIBLING_SIGMA, Rest, Shape, bins_of, normal_mass
+from libra.policies.prediction.remaining_length import (
+    NUM_BINS,
+    SIBLING_SIGMA,
+    Rest,
+    Shape,
+    bins_of,
+    normal_mass,
+)
 
 masses = st.lists(st.floats(0, 1e6), min_size=NUM_BINS, max_size=NUM_BINS).filter(lambda mass: sum(mass) > 0)
 places = st.floats(-50, 50)

@@ -5,9 +5,9 @@ import math
 import numpy as np
 import pytest
 
-from libra.policies.causal.features import BAND_STARTS
-from libra.policies.causal.rest import NUM_BINS, SIBLING_SIGMA
-from libra.policies.causal.spread import NUM_CLASSES, fit_spread, known_class, no_spread, sibling_density
+from libra.policies.prediction.features import BAND_STARTS
+from libra.policies.prediction.remaining_length import NUM_BINS, SIBLING_SIGMA
+from libra.policies.prediction.spread import NUM_CLASSES, fit_spread, known_class, no_spread, sibling_density
 
 SIGMA = 1.2
 NUM = 4000

@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 from hypothesis import given
 
-from libra.policies.causal.predictor import MAX_TOOLS
-from libra.policies.causal.tool_waits import ToolWaits
+from libra.policies.prediction.predictor import MAX_TOOLS
+from libra.policies.prediction.tool_waits import ToolWaits
 
 
 def beyond(waits: ToolWaits, tool: str, *work_s: float) -> list[float]:

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 
 from libra.core.ids import ToolStatus
-from libra.policies.causal.history import CompletedTrajectory, ToolReturn
-from libra.policies.causal.signals import SignalConfig, Signals
-from libra.policies.causal.tree import MAX_TOKENS, PrefixTrees, TreeConfig
+from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
+from libra.policies.prediction.signals import SignalConfig, Signals
+from libra.policies.prediction.tree import MAX_TOKENS, PrefixTrees, TreeConfig
 
 SIGNALS = Signals(SignalConfig())
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from libra.policies.causal.predictor import PredictorConfig
-from libra.policies.causal.signals import SignalConfig
+from libra.policies.prediction.predictor import PredictorConfig
+from libra.policies.prediction.signals import SignalConfig
 from sim.validation.route_accuracy.asked import read_trace, rows_of
 from sim.validation.route_accuracy.keyed import KEYS, keyed, majority
 from sim.validation.route_accuracy.learned import learned
