@@ -30,7 +30,7 @@ from typing import Any, Final
 
 from benchmarks.agents import agent
 from benchmarks.execution.driver import Load, endpoints
-from executor.runtime.assembly import RealWorld
+from executor.runtime.assembly import RealBackend
 from executor.runtime.attempt import Parts, execute
 from executor.storage.run_folder import RunFolder
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
@@ -110,7 +110,10 @@ class _Bench:
         return {"kind": "agent", "data_path": "rows.jsonl", "function": f"{agent.__file__}:run"}
 
     async def step(
-        self, environment: dict[str, Any], size: int, on_world: Callable[[RealWorld], object] = lambda _: None
+        self,
+        environment: dict[str, Any],
+        size: int,
+        on_world: Callable[[RealBackend], object] = lambda _: None,
     ) -> tuple[float, tuple[Sample, ...]]:
         """Roll one batch out. Return the driver's CPU time in seconds, and the batch."""
         plan = fake_run.plan_with(
@@ -130,7 +133,7 @@ class _Bench:
         async def trainer_of(*_: object) -> AsyncIterator[Any]:
             yield trainer
 
-        def begin(world: RealWorld) -> None:
+        def begin(world: RealBackend) -> None:
             on_world(world)
             trainer.cpu_s = time.process_time()
 
@@ -163,7 +166,7 @@ class _Bench:
         with (self.folder / "gate").open("w") as gate:
             fcntl.flock(gate, fcntl.LOCK_EX)
 
-            async def open_gate(world: RealWorld) -> None:
+            async def open_gate(world: RealBackend) -> None:
                 view = world.controller.view
                 while view.count(Place.IN_TOOL) + view.count(Place.DROPPED) < count:
                     await asyncio.sleep(0.1)

@@ -28,7 +28,7 @@ from typing import Any, Final
 import numpy as np
 
 from benchmarks.execution.driver import Load, endpoints
-from executor.runtime.assembly import RealWorld
+from executor.runtime.assembly import RealBackend
 from executor.runtime.attempt import Parts, execute
 from executor.storage.run_folder import RunFolder
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
@@ -103,10 +103,10 @@ class Measured:
 @dataclass
 class _Trainer(fake_run.FakeTrainer):
     measured: Any = None
-    world: RealWorld | None = None
+    world: RealBackend | None = None
     began_s: float = 0.0
 
-    def watch_world(self, world: RealWorld) -> None:
+    def watch_world(self, world: RealBackend) -> None:
         self.world, self.began_s = world, time.process_time()
 
     async def step(self, batch: TrainBatch, version: int) -> StepResult:

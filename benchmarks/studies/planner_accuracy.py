@@ -29,7 +29,7 @@ from libra.job.resolved import Resolved
 from libra.planner.plan import Plan
 from libra.planner.step_model import StepModel
 from sim.backend.config import SimConfig
-from sim.runner.simulation import build_world, make_driver
+from sim.runner.simulation import build_backend, make_driver
 
 EXPERIMENT: Final = Path("experiments/base/qwen3_14b_a800_48gpu.yaml")
 SETTLED: Final = 8
@@ -170,7 +170,7 @@ def simulated_step_s(resolved: Resolved) -> float:
         if isinstance(step.event, TrainStepFinished):
             ends_s.append(step.now_s)
 
-    make_driver(resolved, build_world(resolved), note).run()
+    make_driver(resolved, build_backend(resolved), note).run()
     return (ends_s[-1] - ends_s[SETTLED - 1]) / (len(ends_s) - SETTLED)
 
 

@@ -15,7 +15,7 @@ from executor.cli.checking import PACKAGES, notes_of, run_root, say
 from executor.cli.error_file import report
 from executor.cli.loading import load, show_config
 from executor.cli.resuming import check_folder, open_folder
-from executor.runtime.assembly import Outcome, RealWorld
+from executor.runtime.assembly import Outcome, RealBackend
 from executor.runtime.attempt import Host, execute
 from executor.runtime.batch_job import log_of, refusals_kept, refuse_if_taken, requeue, time_left_s
 from executor.runtime.out_of_memory import MemoryFallback
@@ -182,7 +182,7 @@ async def _run_supervised(
             facts = await asyncio.gather(*(node.look(()) for node in launcher.nodes))
             fallback = MemoryFallback(plan, folder, min(each["memory_gib"] for each in facts))
 
-            def attempt(on_world: Callable[[RealWorld], None]) -> Awaitable[Outcome]:
+            def attempt(on_world: Callable[[RealBackend], None]) -> Awaitable[Outcome]:
                 return execute(fallback.plan, folder, launcher, host_of(fallback.plan, folder), say, on_world)
 
             return await supervisor.run(attempt, launcher, state, fallback.save_memory)

@@ -19,7 +19,7 @@ from typing import Final
 from executor.engines.errors import EngineError
 from executor.engines.http.wire import GenerateRequest, GenerateResult
 from executor.engines.replica import RealReplica
-from executor.engines.replica_state import Life
+from executor.engines.replica_state import ReplicaState
 from executor.engines.serving import Surroundings, Tasks
 from executor.engines.vllm_plugins import kv_files
 from executor.engines.vllm_plugins.kv_files import FETCH, PARK, VERSION
@@ -68,8 +68,8 @@ class KvMover:
         self,
         action_id: ActionId,
         action: MigrateTrajectory,
-        source: Life,
-        target: Life,
+        source: ReplicaState,
+        target: ReplicaState,
         token_ids: Sequence[int],
     ) -> None:
         """Start copying the KV cache of the context `token_ids`, or emit `ActionFailed` if that is impossible."""
@@ -80,11 +80,11 @@ class KvMover:
             self._emit(ActionFailed(action_id, FailureKind.REPLICA_LOST, "replica is down"))
         else:
             task = self._tasks.spawn(self._migrate(action_id, action, source, target, token_ids))
-            for life in (source, target):
-                life.pending.add(action_id)
-                life.add_task(task)
+            for state in (source, target):
+                state.pending.add(action_id)
+                state.add_task(task)
 
-    def _rejection_reason(self, source: Life, target: Life) -> str:
+    def _rejection_reason(self, source: ReplicaState, target: ReplicaState) -> str:
         """Return why the configuration rules out a KV cache copy between these replicas, or "" if allowed."""
         if self._folder is None:
             return "KV is not transferred here; set heterogeneous_rollout.engine.kv_transfer"
@@ -98,15 +98,15 @@ class KvMover:
         self,
         action_id: ActionId,
         action: MigrateTrajectory,
-        source: Life,
-        target: Life,
+        source: ReplicaState,
+        target: ReplicaState,
         token_ids: Sequence[int],
     ) -> None:
         """Copy the KV cache, then emit `TrajectoryMigrated` or `ActionFailed`.
 
         If either replica goes down, this task is cancelled and the replica's teardown fails the action.
         """
-        first, second = sorted((source, target), key=lambda life: life.plan.replica_id)
+        first, second = sorted((source, target), key=lambda state: state.plan.replica_id)
         try:
             async with first.loading, second.loading, self._room:
                 started_s = self._now()
@@ -116,9 +116,9 @@ class KvMover:
             self._emit(ActionFailed(action_id, FailureKind.REFUSED, str(error)))
             return
         except (EngineError, TimeoutError, OSError) as error:
-            for life in (source, target):
-                if life.replica is not None:
-                    await life.replica.suspect()  # If the replica is lost, this task is cancelled.
+            for state in (source, target):
+                if state.replica is not None:
+                    await state.replica.suspect()  # If the replica is lost, this task is cancelled.
             self._clear_pending(action_id, source, target)
             message = (str(error).strip().splitlines() or [type(error).__name__])[0]
             self._emit(ActionFailed(action_id, FailureKind.ENGINE_ERROR, message))
@@ -137,11 +137,13 @@ class KvMover:
             )
         )
 
-    def _clear_pending(self, action_id: ActionId, source: Life, target: Life) -> None:
+    def _clear_pending(self, action_id: ActionId, source: ReplicaState, target: ReplicaState) -> None:
         source.pending.discard(action_id)
         target.pending.discard(action_id)
 
-    async def _copy(self, name: str, source: Life, target: Life, token_ids: Sequence[int]) -> Copied:
+    async def _copy(
+        self, name: str, source: ReplicaState, target: ReplicaState, token_ids: Sequence[int]
+    ) -> Copied:
         sender, receiver = source.replica, target.replica
         assert self._folder is not None
         assert sender is not None

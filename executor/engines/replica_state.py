@@ -19,7 +19,7 @@ from libra.cost.hardware import Model
 from libra.cost.serving.kv_cache import CacheGroups, KvCache
 
 
-class Life:
+class ReplicaState:
     """The driver's state for one rollout replica, kept across engine restarts.
 
     Attributes:
@@ -114,7 +114,7 @@ class Life:
         return turns, pending
 
 
-class Lives(dict[ReplicaId, Life]):
+class ReplicaStates(dict[ReplicaId, ReplicaState]):
     """The state of every rollout replica by id, including stopped and lost ones.
 
     Args:
@@ -145,56 +145,56 @@ class Lives(dict[ReplicaId, Life]):
         self.allowed = [set(each) for each in gpus]
         self._launches_more = launches_more
 
-    def _new_replica_state(self, plan: ReplicaPlan) -> Life:
+    def _new_replica_state(self, plan: ReplicaPlan) -> ReplicaState:
         groups = CacheGroups(self._model, plan.tp) if self._model else None
-        return Life(plan, self._max_num_seqs, self._ranks.get(plan.tp, 1), groups)
+        return ReplicaState(plan, self._max_num_seqs, self._ranks.get(plan.tp, 1), groups)
 
-    def begin_start(self, action: StartReplica) -> Life:
+    def begin_start(self, action: StartReplica) -> ReplicaState:
         """Mark a replica as starting and assign it free GPUs. Raises `UserError` if it cannot start."""
-        life = self.get(action.replica_id)
-        if life is None:
+        state = self.get(action.replica_id)
+        if state is None:
             if not self._launches_more:
                 raise UserError("no such replica, and Libra cannot add externally started engines")
-            life = self._new_replica_state(ReplicaPlan(action.replica_id, action.tp, action.node_id))
-        life.check_start(action)
-        life.plan = replace(life.plan, gpus=self._gpus_for(life))
-        life.starting = True
-        self[action.replica_id] = life
-        return life
+            state = self._new_replica_state(ReplicaPlan(action.replica_id, action.tp, action.node_id))
+        state.check_start(action)
+        state.plan = replace(state.plan, gpus=self._gpus_for(state))
+        state.starting = True
+        self[action.replica_id] = state
+        return state
 
-    def _gpus_for(self, life: Life) -> tuple[int, ...]:
+    def _gpus_for(self, state: ReplicaState) -> tuple[int, ...]:
         """Choose free GPUs for a replica, preferring the ones it had before."""
         if not self.allowed:
             return ()
-        free = self.free_gpus(life.plan.node_id)
-        if life.plan.gpus and set(life.plan.gpus).issubset(free):
-            return life.plan.gpus
-        if len(free) < life.plan.tp:
+        free = self.free_gpus(state.plan.node_id)
+        if state.plan.gpus and set(state.plan.gpus).issubset(free):
+            return state.plan.gpus
+        if len(free) < state.plan.tp:
             raise UserError(
-                f"{len(free)} GPUs of node {life.plan.node_id} are free, and the replica needs {life.plan.tp}"
+                f"{len(free)} GPUs of node {state.plan.node_id} are free, and the replica needs {state.plan.tp}"
             )
-        return tuple(free[: life.plan.tp])
+        return tuple(free[: state.plan.tp])
 
     def free_gpus(self, node_id: NodeId) -> list[int]:
         """Return the node's GPUs, sorted, that neither the trainer nor a running or starting replica uses."""
         taken = {
             gpu
-            for life in self._replicas_on_node(node_id)
-            if life.replica or life.starting
-            for gpu in life.plan.gpus
+            for state in self._replicas_on_node(node_id)
+            if state.replica or state.starting
+            for gpu in state.plan.gpus
         }
         return sorted(self.allowed[node_id] - taken)
 
-    def _replicas_on_node(self, node_id: NodeId) -> list[Life]:
-        return [life for life in self.values() if life.plan.node_id == node_id]
+    def _replicas_on_node(self, node_id: NodeId) -> list[ReplicaState]:
+        return [state for state in self.values() if state.plan.node_id == node_id]
 
-    async def wait_room(self, life: Life) -> None:
+    async def wait_room(self, state: ReplicaState) -> None:
         """Wait until the replica's previous engine and all earlier engines on its GPUs have exited."""
-        await life.wait_gone()
-        await self.wait_vacated(life.plan.node_id, life.plan.gpus)
+        await state.wait_gone()
+        await self.wait_vacated(state.plan.node_id, state.plan.gpus)
 
     async def wait_vacated(self, node_id: NodeId, gpus: Collection[int]) -> None:
         """Wait until all stopping engines on these GPUs have exited."""
-        for life in self._replicas_on_node(node_id):
-            if not set(gpus).isdisjoint(life.plan.gpus):
-                await life.wait_gone()
+        for state in self._replicas_on_node(node_id):
+            if not set(gpus).isdisjoint(state.plan.gpus):
+                await state.wait_gone()

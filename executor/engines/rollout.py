@@ -20,7 +20,7 @@ from executor.engines.kv_mover import KvMover
 from executor.engines.launch import EngineLauncher, ReplicaPlan
 from executor.engines.load_times import LoadTimes
 from executor.engines.replica import RealReplica, VersionBringer
-from executor.engines.replica_state import Life, Lives
+from executor.engines.replica_state import ReplicaState, ReplicaStates
 from executor.engines.serving import Surroundings, Tasks, TurnServer
 from executor.engines.turns import TurnStore
 from executor.engines.weights import WeightSource
@@ -74,7 +74,7 @@ class VllmEngines:
         attention_dp: AttentionDp = (),
         model: Model | None = None,
     ) -> None:
-        self._lives = Lives(
+        self._states = ReplicaStates(
             plans,
             gpus,
             engine.max_num_seqs,
@@ -117,9 +117,9 @@ class VllmEngines:
         Raises:
             EngineStartError: For the first replica that fails to start. The others are stopped.
         """
-        lives = list(self._lives.values())
-        self._all_started = asyncio.Barrier(len(lives) or 1)
-        tasks = [asyncio.create_task(self._bring_up(life)) for life in lives]
+        states = list(self._states.values())
+        self._all_started = asyncio.Barrier(len(states) or 1)
+        tasks = [asyncio.create_task(self._bring_up(state)) for state in states]
         try:
             models = await asyncio.gather(*tasks)
         except BaseException:
@@ -130,13 +130,13 @@ class VllmEngines:
             raise
         finally:
             self._all_started = None
-        for life, (replica, model) in zip(lives, models, strict=True):
-            self._serve(life, replica, model, NO_ACTION)
+        for state, (replica, model) in zip(states, models, strict=True):
+            self._serve(state, replica, model, NO_ACTION)
 
     @property
-    def lives(self) -> Lives:
+    def states(self) -> ReplicaStates:
         """The state of every replica, including its GPUs."""
-        return self._lives
+        return self._states
 
     @property
     def last_turn_error(self) -> str:
@@ -145,7 +145,7 @@ class VllmEngines:
 
     def client(self, replica_id: ReplicaId) -> EngineClient | None:
         """Return a replica's HTTP client, or None if the replica is down."""
-        replica = self._lives[replica_id].replica
+        replica = self._states[replica_id].replica
         return replica.client if replica is not None else None
 
     def hold(
@@ -159,37 +159,37 @@ class VllmEngines:
         Returns:
             The task, or None if the replica is down. Losing the replica cancels the task.
         """
-        life = self._lives.get(replica_id)
-        if life is None or (replica := life.replica) is None:
+        state = self._states.get(replica_id)
+        if state is None or (replica := state.replica) is None:
             return None
 
         async def held() -> None:
-            async with life.loading:
+            async with state.loading:
                 try:
                     if replica.version < version:
                         await self._bring_version(replica, version)
                 except LoadFailed as error:
                     self._note(str(error))
                     if error.torn or error.late:
-                        self._lose(life, replica, str(error))
+                        self._lose(state, replica, str(error))
                     return
                 if replica.version == version and not replica.asleep:
                     await work(replica)
 
-        task = life.hold = self._tasks.spawn(held())
-        life.add_task(task)
+        task = state.hold = self._tasks.spawn(held())
+        state.add_task(task)
         return task
 
     def is_held(self, replica_id: ReplicaId) -> bool:
         """Return whether a task has pinned the replica's weights, which delays weight loads and sleep."""
-        life = self._lives.get(replica_id)
-        return life is not None and life.hold is not None and not life.hold.done()
+        state = self._states.get(replica_id)
+        return state is not None and state.hold is not None and not state.hold.done()
 
     # Actions: turns and weights
 
     def submit(self, action_id: ActionId, action: act.SubmitTurn) -> None:
         """Send a turn to its replica, then emit `TurnFinished` or `TurnFailed`."""
-        self._server.submit(self._lives[action.replica_id], action_id, action)
+        self._server.submit(self._states[action.replica_id], action_id, action)
 
     def abort(self, action: act.AbortTurn) -> None:
         """Abort a turn, unless it has already ended."""
@@ -198,7 +198,9 @@ class VllmEngines:
     def migrate(self, action_id: ActionId, action: act.MigrateTrajectory) -> None:
         """Copy a trajectory's KV cache between replicas, using `executor.engines.kv_mover`."""
         context = self._turns.context_of(action.trajectory_id)
-        self._mover.start(action_id, action, self._lives[action.source], self._lives[action.target], context)
+        self._mover.start(
+            action_id, action, self._states[action.source], self._states[action.target], context
+        )
 
     def load_weights(self, action_id: ActionId, action: act.LoadWeights) -> None:
         """Load new weights into a replica, after any earlier load finishes."""
@@ -208,59 +210,59 @@ class VllmEngines:
         self,
         replica_id: ReplicaId,
         action_id: ActionId,
-        work: Callable[[Life, RealReplica, ActionId], Coroutine[Any, Any, None]],
+        work: Callable[[ReplicaState, RealReplica, ActionId], Coroutine[Any, Any, None]],
     ) -> None:
         """Run `work` in the background for an action, which fails if the replica is down or goes down."""
-        life = self._lives[replica_id]
-        if life.replica is None:
+        state = self._states[replica_id]
+        if state.replica is None:
             self._emit(_replica_down_event(action_id))
             return
-        life.pending.add(action_id)
-        life.add_task(self._tasks.spawn(work(life, life.replica, action_id)))
+        state.pending.add(action_id)
+        state.add_task(self._tasks.spawn(work(state, state.replica, action_id)))
 
     async def _load(
-        self, life: Life, replica: RealReplica, action_id: ActionId, action: act.LoadWeights
+        self, state: ReplicaState, replica: RealReplica, action_id: ActionId, action: act.LoadWeights
     ) -> None:
         keep = self._engine.keep_prefix_cache_on_load
 
         def on_paused() -> None:
-            life.paused_for = action.version
-            for key, turn in life.turns.items():
-                turn.note_load(action.version, recomputed=not keep and life.slots.has_started(key))
+            state.paused_for = action.version
+            for key, turn in state.turns.items():
+                turn.note_load(action.version, recomputed=not keep and state.slots.has_started(key))
 
-        async with life.loading:
+        async with state.loading:
             # The controller may issue a load right after it has dropped the last trajectory in flight.
-            aborting = [turn.task for turn in life.turns.values() if turn.aborting and turn.task]
+            aborting = [turn.task for turn in state.turns.values() if turn.aborting and turn.task]
             if not self._partial_rollout and aborting:
                 await asyncio.wait(aborting)
-            if not self._partial_rollout and life.turns:
-                life.pending.discard(action_id)
-                message = f"{replica.name}: {len(life.turns)} turns in flight, and partial_rollout is off"
+            if not self._partial_rollout and state.turns:
+                state.pending.discard(action_id)
+                message = f"{replica.name}: {len(state.turns)} turns in flight, and partial_rollout is off"
                 self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, message))
                 return
             try:
                 started_s = await self._bring_version(replica, action.version, on_paused)
             except LoadFailed as error:
-                await self._load_failed(life, replica, action_id, error)
+                await self._load_failed(state, replica, action_id, error)
                 return
             finally:
-                life.paused_for = None
-        life.pending.discard(action_id)
+                state.paused_for = None
+        state.pending.discard(action_id)
         self._emit(ev.WeightsLoaded(action_id, action.replica_id, action.version, started_s, self._now()))
 
     async def _load_failed(
-        self, life: Life, replica: RealReplica, action_id: ActionId, error: LoadFailed
+        self, state: ReplicaState, replica: RealReplica, action_id: ActionId, error: LoadFailed
     ) -> None:
         await replica.suspect()  # An engine that died meanwhile counts as lost, not as a failed weight sync.
         self._note(str(error))
         if error.late or error.torn:  # The turns that are lost with the engine are not to blame.
             replica.attempts.fault = replica.attempts.fault or str(error)
         if error.late:  # A hung engine also counts as lost, which fails the action.
-            self._lose(life, replica, str(error))
+            self._lose(state, replica, str(error))
             return
-        life.pending.discard(action_id)
+        state.pending.discard(action_id)
         if error.torn or replica.asleep:  # Its weights are incomplete or the wrong version.
-            self._lose(life, replica, str(error))
+            self._lose(state, replica, str(error))
         self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, str(error)))
 
     # Actions: colocation
@@ -272,84 +274,84 @@ class VllmEngines:
         """
         self._on_replica(action.replica_id, action_id, self._sleep)
 
-    async def _sleep(self, life: Life, replica: RealReplica, action_id: ActionId) -> None:
-        life.sleeps = True
-        for turn in life.turns.values():
+    async def _sleep(self, state: ReplicaState, replica: RealReplica, action_id: ActionId) -> None:
+        state.sleeps = True
+        for turn in state.turns.values():
             self._server.abort(act.AbortTurn(turn.action.trajectory_id, turn.action_id, "going to sleep"))
-        busy = {*life.tasks, *(turn.task for turn in life.turns.values() if turn.task)}
-        if busy := busy - {life.watch, asyncio.current_task()}:
+        busy = {*state.tasks, *(turn.task for turn in state.turns.values() if turn.task)}
+        if busy := busy - {state.watch, asyncio.current_task()}:
             await asyncio.wait(busy)
         try:
-            async with life.loading:
+            async with state.loading:
                 await replica.sleep(self._bring_version.deadline_s)
         except EngineError as error:
             message = f"{replica.name}: did not go to sleep: {error}"
             self._note(message)
-            self._lose(life, replica, message)
+            self._lose(state, replica, message)
             return
-        life.pending.discard(action_id)
-        self._emit(ev.ReplicaStopped(action_id, life.plan.replica_id))
+        state.pending.discard(action_id)
+        self._emit(ev.ReplicaStopped(action_id, state.plan.replica_id))
 
     def wake(self, action_id: ActionId, action: act.WakeReplica) -> None:
         """Wake a replica with the latest weights, then emit `ReplicaReady`."""
         self._on_replica(action.replica_id, action_id, self._wake)
 
-    async def _wake(self, life: Life, replica: RealReplica, action_id: ActionId) -> None:
+    async def _wake(self, state: ReplicaState, replica: RealReplica, action_id: ActionId) -> None:
         try:
-            async with life.loading:
+            async with state.loading:
                 await self._bring_version.catch_up(replica)
         except LoadFailed as error:
-            await self._load_failed(life, replica, action_id, error)
+            await self._load_failed(state, replica, action_id, error)
             return
-        life.sleeps = False
-        life.pending.discard(action_id)
-        self._emit(life.ready_event(action_id))
+        state.sleeps = False
+        state.pending.discard(action_id)
+        self._emit(state.ready_event(action_id))
 
     async def wait_vacated(self) -> None:
         """Wait until the engines of failed or stopped replicas have exited and freed their GPU memory.
 
         A replica's failure is reported before its engine exits.
         """
-        for life in list(self._lives.values()):
-            await life.wait_gone()
+        for state in list(self._states.values()):
+            await state.wait_gone()
 
     # Actions: replica lifecycle
 
     def start(self, action_id: ActionId, action: act.StartReplica) -> None:
         """Start a replica with the latest weights, then emit `ReplicaReady` or `ActionFailed`."""
         try:
-            life = self._lives.begin_start(action)
+            state = self._states.begin_start(action)
         except UserError as error:
             self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, str(error)))
             return
-        self._tasks.spawn(self._start(life, action_id))
+        self._tasks.spawn(self._start(state, action_id))
 
-    async def _start(self, life: Life, action_id: ActionId) -> None:
+    async def _start(self, state: ReplicaState, action_id: ActionId) -> None:
         try:
-            await self._lives.wait_room(life)
-            replica, model = await self._bring_up(life)
+            await self._states.wait_room(state)
+            replica, model = await self._bring_up(state)
         except UserError as error:
-            life.starting = False
+            state.starting = False
             self._note(str(error))
             self.last_failure = str(error).splitlines()[0]
             self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, self.last_failure))
             return
-        life.starting = False
-        self._serve(life, replica, model, action_id)
+        state.starting = False
+        self._serve(state, replica, model, action_id)
 
-    async def _bring_up(self, life: Life) -> tuple[RealReplica, ModelInfo]:
+    async def _bring_up(self, state: ReplicaState) -> tuple[RealReplica, ModelInfo]:
         """Start a healthy engine with the newest weights, including any published during startup."""
-        replica_id, is_ours = life.plan.replica_id, self._launcher.launches_more
+        replica_id, is_ours = state.plan.replica_id, self._launcher.launches_more
         doing = (
-            f"starting vLLM at {layout_name(life.plan.tp, life.dp)}"
+            f"starting vLLM at {layout_name(state.plan.tp, state.dp)}"
             if is_ours
             else "waiting for its external engine"
         )
         with progress.starting(f"replica {replica_id}", doing, f"replica_{replica_id}.log" * is_ours):
-            return await self._start_and_load(life)
+            return await self._start_and_load(state)
 
-    async def _start_and_load(self, life: Life) -> tuple[RealReplica, ModelInfo]:
-        replica = RealReplica(life.plan, self._launcher, self._session, self._config, self._now)
+    async def _start_and_load(self, state: ReplicaState) -> tuple[RealReplica, ModelInfo]:
+        replica = RealReplica(state.plan, self._launcher, self._session, self._config, self._now)
         path, version = self._weights.launch_from()
         model = await replica.start(path, version)
         if why := replica.client.fallback:
@@ -371,21 +373,23 @@ class VllmEngines:
             raise
         return replica, model
 
-    def _serve(self, life: Life, replica: RealReplica, model: ModelInfo, action_id: ActionId) -> None:
-        life.begin(replica, model, self._engine.speculation.most_draft_tokens)
-        replica.attempts.passes_elsewhere = partial(self._passes_elsewhere, life)
-        life.watch = self._tasks.spawn(self._watch(life, replica))
-        life.add_task(life.watch)
-        self._emit(life.ready_event(action_id))
+    def _serve(
+        self, state: ReplicaState, replica: RealReplica, model: ModelInfo, action_id: ActionId
+    ) -> None:
+        state.begin(replica, model, self._engine.speculation.most_draft_tokens)
+        replica.attempts.passes_elsewhere = partial(self._passes_elsewhere, state)
+        state.watch = self._tasks.spawn(self._watch(state, replica))
+        state.add_task(state.watch)
+        self._emit(state.ready_event(action_id))
 
-    async def _passes_elsewhere(self, failed: Life, request: GenerateRequest) -> bool:
+    async def _passes_elsewhere(self, failed: ReplicaState, request: GenerateRequest) -> bool:
         """Replay a failed request on the other awake engines, and return whether any completes it."""
-        for life in list(self._lives.values()):
-            if life is failed or life.replica is None or life.sleeps:
+        for state in list(self._states.values()):
+            if state is failed or state.replica is None or state.sleeps:
                 continue
-            trial = self._tasks.spawn(life.replica.attempts.completes(replace(request, dp_rank=None)))
+            trial = self._tasks.spawn(state.replica.attempts.completes(replace(request, dp_rank=None)))
             # The trial delays that replica's sleep, and is cancelled if the replica goes down.
-            life.add_task(trial)
+            state.add_task(trial)
             try:
                 await asyncio.wait([trial])
             finally:
@@ -394,62 +398,64 @@ class VllmEngines:
                 return True
         return False
 
-    async def _watch(self, life: Life, replica: RealReplica) -> None:
+    async def _watch(self, state: ReplicaState, replica: RealReplica) -> None:
         why = await replica.watch()
         self._note(why)
-        self._lose(life, replica, why.splitlines()[0])
+        self._lose(state, replica, why.splitlines()[0])
 
     def drain(self, action_id: ActionId, action: act.DrainReplica) -> None:
         """Emit `ReplicaDrained` once the replica has no turns left, or `ActionFailed` if it is down."""
-        life = self._lives[action.replica_id]
-        if life.replica is None:
+        state = self._states[action.replica_id]
+        if state.replica is None:
             self._emit(_replica_down_event(action_id))
             return
-        life.pending.add(action_id)
-        life.drains.append(action_id)
-        self._check_drained(life)
+        state.pending.add(action_id)
+        state.drains.append(action_id)
+        self._check_drained(state)
 
-    def _check_drained(self, life: Life) -> None:
-        while life.drains and not life.turns:
-            action_id = life.drains.pop(0)
-            life.pending.discard(action_id)
-            self._emit(ev.ReplicaDrained(action_id, life.plan.replica_id))
+    def _check_drained(self, state: ReplicaState) -> None:
+        while state.drains and not state.turns:
+            action_id = state.drains.pop(0)
+            state.pending.discard(action_id)
+            self._emit(ev.ReplicaDrained(action_id, state.plan.replica_id))
 
     def stop(self, action_id: ActionId, action: act.StopReplica) -> None:
         """Abort a replica's turns and stop its engine, then emit `ReplicaStopped`."""
-        life = self._lives.get(action.replica_id)
-        replica = None if life is None else life.replica
-        if life is None or replica is None:  # The replica is already down, or its start was rejected.
+        state = self._states.get(action.replica_id)
+        replica = None if state is None else state.replica
+        if state is None or replica is None:  # The replica is already down, or its start was rejected.
             self._emit(_replica_down_event(action_id))
             return
-        life.replica = None
-        life.going = self._tasks.spawn(replica.stop())
-        self._take_down(life, FailureKind.ABORTED, "the replica was stopped")
-        self._tasks.spawn(self._stopped(life, action_id))
+        state.replica = None
+        state.going = self._tasks.spawn(replica.stop())
+        self._take_down(state, FailureKind.ABORTED, "the replica was stopped")
+        self._tasks.spawn(self._stopped(state, action_id))
 
-    async def _stopped(self, life: Life, action_id: ActionId) -> None:
-        await life.wait_gone()
-        self._emit(ev.ReplicaStopped(action_id, life.plan.replica_id))
+    async def _stopped(self, state: ReplicaState, action_id: ActionId) -> None:
+        await state.wait_gone()
+        self._emit(ev.ReplicaStopped(action_id, state.plan.replica_id))
 
     def lose(self, replica_id: ReplicaId) -> bool:
         """Kill a replica to simulate a failure. Return False if it was already down."""
-        life = self._lives[replica_id]
-        if life.replica is None:
+        state = self._states[replica_id]
+        if state.replica is None:
             return False
-        self._lose(life, life.replica, "it was killed")
+        self._lose(state, state.replica, "it was killed")
         return True
 
-    def _lose(self, life: Life, replica: RealReplica, message: str) -> None:
-        if life.replica is not replica:
+    def _lose(self, state: ReplicaState, replica: RealReplica, message: str) -> None:
+        if state.replica is not replica:
             return
-        life.replica = None
-        life.going = self._tasks.spawn(replica.stop(0.0))
+        state.replica = None
+        state.going = self._tasks.spawn(replica.stop(0.0))
         self.last_failure = message
         self.has_lost_contact |= not replica.attempts.fault
-        self._emit(ev.ReplicaLost(life.plan.replica_id))
-        self._take_down(life, FailureKind.REPLICA_LOST, message, spares_turns=bool(replica.attempts.fault))
+        self._emit(ev.ReplicaLost(state.plan.replica_id))
+        self._take_down(state, FailureKind.REPLICA_LOST, message, spares_turns=bool(replica.attempts.fault))
 
-    def _take_down(self, life: Life, kind: FailureKind, message: str, spares_turns: bool = False) -> None:
+    def _take_down(
+        self, state: ReplicaState, kind: FailureKind, message: str, spares_turns: bool = False
+    ) -> None:
         """Fail all turns and pending actions of a replica.
 
         The replica must already be marked down, since a policy may react by restarting it.
@@ -458,9 +464,9 @@ class VllmEngines:
             spares_turns: Whether the engine is known to be at fault. Its turns are then reported as aborted,
                 which does not count as a failure of their trajectories.
         """
-        turns, pending = life.end()
+        turns, pending = state.end()
         self._server.take_down(turns, FailureKind.ABORTED if spares_turns else kind)
-        for other in self._lives.values():  # A migration is pending on both of its replicas.
+        for other in self._states.values():  # A migration is pending on both of its replicas.
             other.pending.difference_update(pending)
         for action_id in pending:
             self._emit(ev.ActionFailed(action_id, kind, message))
@@ -475,14 +481,14 @@ class VllmEngines:
         Args:
             on_metrics: Called with each responding replica, its TP size and its metrics.
         """
-        up = [(replica_id, life.replica) for replica_id, life in self._lives.items() if life.replica]
+        up = [(replica_id, state.replica) for replica_id, state in self._states.items() if state.replica]
         answers = await asyncio.gather(
             *(replica.client.metrics() for _, replica in up), return_exceptions=True
         )
         polled = [
             (replica_id, answer)
             for (replica_id, replica), answer in zip(up, answers, strict=True)
-            if not isinstance(answer, BaseException) and self._lives[replica_id].replica is replica
+            if not isinstance(answer, BaseException) and self._states[replica_id].replica is replica
         ]
         replicas = dict(up)
         for replica_id, metrics in polled:
@@ -500,10 +506,10 @@ class VllmEngines:
 
     async def close(self) -> None:
         """Cancel all turns and stop all engines without emitting events, and wait for them to exit."""
-        gone = [life.going for life in self._lives.values() if life.going is not None]
-        replicas = [life.replica for life in self._lives.values() if life.replica is not None]
-        for life in self._lives.values():
-            life.replica = None
+        gone = [state.going for state in self._states.values() if state.going is not None]
+        replicas = [state.replica for state in self._states.values() if state.replica is not None]
+        for state in self._states.values():
+            state.replica = None
         self._tasks.cancel(but=gone)
         await asyncio.gather(*(replica.stop() for replica in replicas), *gone, return_exceptions=True)
         await self._tasks.all_ended()

@@ -17,7 +17,7 @@ from executor.engines.errors import (
 from executor.engines.generating import Interrupted, TurnRunner, kept_part
 from executor.engines.group_drafts.exchange import DraftExchange, request_suffix
 from executor.engines.replica import RealReplica
-from executor.engines.replica_state import Life
+from executor.engines.replica_state import ReplicaState
 from executor.engines.turns import Turn, TurnStore
 from libra.config.executor.engines import EnginesConfig
 from libra.core import actions as act
@@ -96,7 +96,7 @@ class TurnServer:
         *,
         config: EnginesConfig,
         by_priority: bool,
-        after_end: Callable[[Life], None],
+        after_end: Callable[[ReplicaState], None],
         drafts: DraftExchange | None = None,
     ) -> None:
         self.runner = TurnRunner(config, around.note)
@@ -108,36 +108,36 @@ class TurnServer:
         self._tasks = tasks
         self._by_priority = by_priority
         self._after_end = after_end
-        self._by_action: dict[ActionId, tuple[Life, Turn]] = {}
+        self._by_action: dict[ActionId, tuple[ReplicaState, Turn]] = {}
 
-    def submit(self, life: Life, action_id: ActionId, action: act.SubmitTurn) -> None:
+    def submit(self, state: ReplicaState, action_id: ActionId, action: act.SubmitTurn) -> None:
         """Send a turn to the replica in the background, then emit `TurnFinished` or `TurnFailed`."""
-        replica, now_s = life.replica, self._now()
+        replica, now_s = state.replica, self._now()
         if replica is None:  # The replica died while the action was in flight.
             self._emit(turn_unserved(action_id, action, FailureKind.REPLICA_LOST, now_s, now_s))
             return
         prompt = self._turns.prompt_of(action.trajectory_id)
-        if len(prompt.token_ids) + prompt.max_tokens > life.max_model_len:
+        if len(prompt.token_ids) + prompt.max_tokens > state.max_model_len:
             self._emit(turn_unserved(action_id, action, FailureKind.PROMPT_TOO_LONG, now_s, now_s))
             return
         request_id = f"{action.trajectory_id}.{action.turn}.{action_id}"
         if self._drafts is not None:
             request_id += request_suffix(prompt)
         sent = action if self._by_priority else replace(action, priority=0)
-        rank = life.ranks.enter(action.trajectory_id)
+        rank = state.ranks.enter(action.trajectory_id)
         turn = self.runner.open(self._turns, replica.client, action_id, sent, prompt, request_id, rank)
         turn.version, turn.submitted_s = replica.version, now_s
-        if life.paused_for is not None:
-            turn.note_load(life.paused_for, recomputed=False)
+        if state.paused_for is not None:
+            turn.note_load(state.paused_for, recomputed=False)
         # Do not abort a request for routed experts early, because they could be lost.
         if turn.continuation.reach_tokens and prompt.routed_experts_from is None:
             turn.generation.on_data = partial(self._watch_for_split_stop, replica, turn)
-        life.turns[action_id] = turn
-        life.slots.enter(action_id, sent.priority, now_s)
-        self._by_action[action_id] = life, turn
+        state.turns[action_id] = turn
+        state.slots.enter(action_id, sent.priority, now_s)
+        self._by_action[action_id] = state, turn
         if self._drafts is not None:
-            self._drafts.begin(life, replica, turn, prompt)
-        turn.task = self._tasks.spawn(self._run(life, replica, turn))
+            self._drafts.begin(state, replica, turn, prompt)
+        turn.task = self._tasks.spawn(self._run(state, replica, turn))
 
     def _watch_for_split_stop(self, replica: RealReplica, turn: Turn) -> None:
         """Abort a resumed turn's request once it completes a stop string begun before the interruption.
@@ -153,12 +153,12 @@ class TurnServer:
 
     def abort(self, action: act.AbortTurn) -> None:
         """Abort a turn, unless it has already ended."""
-        life, turn = self._by_action.get(action.submit_id, (None, None))
-        if life is not None and turn is not None and life.replica is not None and not turn.aborting:
+        state, turn = self._by_action.get(action.submit_id, (None, None))
+        if state is not None and turn is not None and state.replica is not None and not turn.aborting:
             turn.aborting = True
-            self._tasks.spawn(self._abort(life, life.replica, turn))
+            self._tasks.spawn(self._abort(state, state.replica, turn))
 
-    async def _run(self, life: Life, replica: RealReplica, turn: Turn) -> None:
+    async def _run(self, state: ReplicaState, replica: RealReplica, turn: Turn) -> None:
         """Run a turn's request, then emit `TurnFinished` or `TurnFailed`.
 
         Losing the replica or forcing an abort cancels this task.
@@ -167,30 +167,30 @@ class TurnServer:
         is_last_try = partial(self._is_last_try, trajectory_id)
         result = await self.runner.generate(self._turns, replica.client, replica.attempts, turn, is_last_try)
         if isinstance(result, Interrupted):
-            self._fail_turn(life, turn, result.kind)
+            self._fail_turn(state, turn, result.kind)
             return
-        started_s = self._untrack_turn(life, turn)
+        started_s = self._untrack_turn(state, turn)
         if self._drafts is not None:
             self._drafts.end(turn, result.token_ids)
         outcome = self._turns.on_turn_end(trajectory_id, number, result)
         self._emit(turn.finished_event(result, outcome, started_s))
         self._turns.after_turn(trajectory_id, number)
-        self._after_end(life)
+        self._after_end(state)
 
-    async def _abort(self, life: Life, replica: RealReplica, turn: Turn) -> None:
+    async def _abort(self, state: ReplicaState, replica: RealReplica, turn: Turn) -> None:
         assert turn.task is not None
         for wait_s in _ABORT_WAITS_S:
             await _send_abort(replica, turn)
             await asyncio.wait({turn.task}, timeout=wait_s)
-            if turn.action_id not in life.turns:
+            if turn.action_id not in state.turns:
                 return
         turn.task.cancel()
-        self._fail_turn(life, turn, FailureKind.ABORTED)
+        self._fail_turn(state, turn, FailureKind.ABORTED)
 
-    def _fail_turn(self, life: Life, turn: Turn, kind: FailureKind) -> None:
-        self._untrack_turn(life, turn)
+    def _fail_turn(self, state: ReplicaState, turn: Turn, kind: FailureKind) -> None:
+        self._untrack_turn(state, turn)
         self._report_failure(turn, kind)
-        self._after_end(life)
+        self._after_end(state)
 
     def take_down(self, turns: list[Turn], kind: FailureKind) -> None:
         """Cancel the turns of a replica that is down, and report them as failed in the given order."""
@@ -209,12 +209,12 @@ class TurnServer:
         self._turns.on_turn_failed(turn.action.trajectory_id, turn.action.turn, result)
         self._emit(turn.failed_event(result, kind, self._now()))
 
-    def _untrack_turn(self, life: Life, turn: Turn) -> float | None:
+    def _untrack_turn(self, state: ReplicaState, turn: Turn) -> float | None:
         """Stop tracking an ended turn, and return the estimated time at which it left the engine's queue."""
-        del life.turns[turn.action_id]
+        del state.turns[turn.action_id]
         del self._by_action[turn.action_id]
-        life.ranks.leave(turn.generation.request.dp_rank)
-        return life.slots.leave(turn.action_id, self._now())
+        state.ranks.leave(turn.generation.request.dp_rank)
+        return state.slots.leave(turn.action_id, self._now())
 
 
 async def _send_abort(replica: RealReplica, turn: Turn) -> None:

@@ -17,7 +17,7 @@ from typing import Any, Final, TextIO, cast
 from executor.fleet.client import Move, PoolClient
 from executor.fleet.engines import PooledEngines
 from executor.monitoring.evaluation import Evaluator
-from executor.runtime.assembly import Host, Outcome, RealWorld
+from executor.runtime.assembly import Host, Outcome, RealBackend
 from executor.storage.checkpoints import Progress
 from executor.trainer.batch import TrainBatch
 from libra.core import events as ev
@@ -31,10 +31,10 @@ from libra.record.fleet_runs.outcome import Standing, StepTimes
 _EVALUATION_TRIES: Final = 3
 
 
-class PooledWorld(RealWorld):
+class PooledBackend(RealBackend):
     """The real backend of an RL pipeline whose GPUs are granted by a shared pool.
 
-    Each restart of the pipeline creates a new instance. Further arguments go to `RealWorld`.
+    Each restart of the pipeline creates a new instance. Further arguments go to `RealBackend`.
 
     Args:
         client: The pipeline's connection to the pool. The trainer must already have been started on GPUs

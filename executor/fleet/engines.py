@@ -6,7 +6,7 @@ from typing import Any
 
 from executor.engines.errors import EngineError, LoadFailed
 from executor.engines.replica import RealReplica
-from executor.engines.replica_state import Life
+from executor.engines.replica_state import ReplicaState
 from executor.engines.rollout import VllmEngines
 from executor.trainer.client import TrainerLost
 from libra.core import events as ev
@@ -55,20 +55,22 @@ class PooledEngines(VllmEngines):
         Turns get `drain_s`, and keep their generated tokens if aborted. Evaluation runs then get
         `evaluation_s`.
         """
-        life = self._lives[replica_id]
-        await _wait([turn.task for turn in life.turns.values() if turn.task], drain_s)
-        for turn in life.turns.values():
+        state = self._states[replica_id]
+        await _wait([turn.task for turn in state.turns.values() if turn.task], drain_s)
+        for turn in state.turns.values():
             self._server.abort(AbortTurn(turn.action.trajectory_id, turn.action_id, "going to sleep"))
-        await _wait(life.tasks & self._evaluating, evaluation_s)
-        for task in life.tasks & self._evaluating:
+        await _wait(state.tasks & self._evaluating, evaluation_s)
+        for task in state.tasks & self._evaluating:
             task.cancel()
-        await _wait({*life.tasks, *(turn.task for turn in life.turns.values() if turn.task)} - {life.watch})
+        await _wait(
+            {*state.tasks, *(turn.task for turn in state.turns.values() if turn.task)} - {state.watch}
+        )
 
     async def free_memory(self, replica_id: ReplicaId) -> None:
         """Put a drained replica to sleep to free its GPU memory, raising EngineLost on failure."""
-        life, replica = self._running(replica_id)
+        state, replica = self._running(replica_id)
         try:
-            async with life.loading:
+            async with state.loading:
                 await replica.sleep(self._bring_version.deadline_s)
         except EngineError as error:
             raise EngineLost(f"{replica.name}: did not go to sleep: {error}") from error
@@ -78,26 +80,26 @@ class PooledEngines(VllmEngines):
 
         Weights published during the wake-up are loaded too.
         """
-        life, replica = self._running(replica_id)
+        state, replica = self._running(replica_id)
         try:
-            async with life.loading:
+            async with state.loading:
                 await self._bring_version.catch_up(replica)
         except LoadFailed as error:
             raise EngineLost(str(error)) from error
         self._running(replica_id)
         self._closed.discard(replica_id)
-        self._emit(life.ready_event(NO_ACTION))
+        self._emit(state.ready_event(NO_ACTION))
 
-    def _running(self, replica_id: ReplicaId) -> tuple[Life, RealReplica]:
-        life = self._lives[replica_id]
-        if life.replica is None:
+    def _running(self, replica_id: ReplicaId) -> tuple[ReplicaState, RealReplica]:
+        state = self._states[replica_id]
+        if state.replica is None:
             raise EngineLost(f"replica {replica_id} is down")
-        return life, life.replica
+        return state, state.replica
 
-    def _lose(self, life: Life, replica: RealReplica, message: str) -> None:
-        if life.replica is replica:
+    def _lose(self, state: ReplicaState, replica: RealReplica, message: str) -> None:
+        if state.replica is replica:
             self.on_lost(EngineLost(message))
-        super()._lose(life, replica, message)
+        super()._lose(state, replica, message)
 
 
 async def _wait(tasks: Collection[Any], limit_s: float | None = None) -> None:

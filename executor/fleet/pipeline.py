@@ -10,12 +10,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from executor.fleet.backend import PooledWorld
+from executor.fleet.backend import PooledBackend
 from executor.fleet.client import PoolClient
 from executor.fleet.nodes import PipelineLauncher
 from executor.fleet.plan import PipelinePlan
 from executor.fleet.pool import PoolDriver
-from executor.runtime.assembly import Host, Outcome, RealWorld
+from executor.runtime.assembly import Host, Outcome, RealBackend
 from executor.runtime.attempt import Parts, execute
 from executor.runtime.supervisor import Attempt, Ending, Supervisor
 from executor.sharing.swap.trainer import LaunchedTrainer
@@ -94,7 +94,9 @@ class PipelineRunner(Supervisor):
         # Set it after `begin`, because the job ID must map to the fleet's folder, not this one.
         state.job_id = job_id
         trainer = partial(self._trainer_on_its_gpus, parts)
-        parts = replace(parts, trainer=trainer, world=partial(PooledWorld, client, _LineForwarder(self._say)))
+        parts = replace(
+            parts, trainer=trainer, world=partial(PooledBackend, client, _LineForwarder(self._say))
+        )
         try:
             ending = await self.run(
                 lambda on_world: self._execute(host(), parts, on_world), self._launcher, state
@@ -138,7 +140,7 @@ class PipelineRunner(Supervisor):
             return Ending(Exit.FAILED, self.client.reason)
         return ending
 
-    async def _execute(self, host: Host, parts: Parts, on_world: Callable[[RealWorld], None]) -> Outcome:
+    async def _execute(self, host: Host, parts: Parts, on_world: Callable[[RealBackend], None]) -> Outcome:
         client = self.client
         client.join()
         try:

@@ -104,7 +104,7 @@ from libra.policies.state import STATE_FILE, save_states
 from libra.record.derived.curves import read_curve
 from libra.record.derived.learning import has_fixed_lengths
 from libra.record.manifest import HostInfo, RunInfo
-from libra.record.trajectory_history import GIVEN_FILE, RunEvidence
+from libra.record.trajectory_history import GIVEN_FILE, RunHistory
 from libra.usercode.reads import watching_reads
 from libra.workloads.mixing.rule import exhausted_sources
 
@@ -143,7 +143,7 @@ class Host:
     shape: Callable[[], HostInfo]
 
 
-class RealWorld:
+class RealBackend:
     """The backend that connects the controller to real engines, trainer and environment.
 
     `executor.fleet.backend` extends it for runs that share GPUs.
@@ -169,7 +169,7 @@ class RealWorld:
         checkpoints: Checkpoints,
         session: aiohttp.ClientSession,
         tokens: ChatTokens,
-        evidence: RunEvidence,
+        evidence: RunHistory,
         loads: LoadFiles | None,
         held_out: HeldOut | None = None,
         dashboards: Sequence[Dashboard] = (),
@@ -225,7 +225,7 @@ class RealWorld:
             kv_folder=empty_kv_folder(plan, folder),
             gpus=plan.layout.replica_gpus,
         )
-        self.gpus = GpuLedger(self.engines.lives, plan.layout.gpus_per_node)
+        self.gpus = GpuLedger(self.engines.states, plan.layout.gpus_per_node)
         self.restarts = self._build_restarts(launcher)
         self._loans = self._build_loans(launcher)
         self._history: PlanHistory | None = None

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from executor.runtime.assembly import Outcome, RealWorld
+from executor.runtime.assembly import Outcome, RealBackend
 from executor.runtime.run_warnings import is_warning
 from executor.runtime.time_limit import TimeLimit
 from executor.storage.checkpoints import version_reached
@@ -43,7 +43,7 @@ from libra.core.invariants import InvariantViolation
 from libra.policies.guard import breach
 from libra.system.slurm.config import SlurmConfig
 
-Attempt: TypeAlias = Callable[[Callable[[RealWorld], None]], Awaitable[Outcome]]
+Attempt: TypeAlias = Callable[[Callable[[RealBackend], None]], Awaitable[Outcome]]
 """`executor.runtime.attempt.execute` with every argument bound except `on_world`."""
 
 BEAT_S: Final = 2.0
@@ -124,7 +124,7 @@ class Supervisor:
         self._time_limit, self._margin_s = TimeLimit(time_left_s), margin_s
         self._watches: dict[str, asyncio.Task[None]] = {}
         self._save_memory: Callable[[], str] | None = None
-        self._world: RealWorld | None = None
+        self._world: RealBackend | None = None
         self._attempt: asyncio.Future[Outcome] | None = None
         self._asked: EndReason | None = None
         self._interrupted = self._is_preempted = False
@@ -259,7 +259,7 @@ class Supervisor:
             self._world = None
         return ending_of(outcome), outcome.error
 
-    def _on_world(self, world: RealWorld) -> None:
+    def _on_world(self, world: RealBackend) -> None:
         self._world, world.saver.time_left_s = world, self._time_limit.left_s
         self.state.phase = "running"
         world.status.on_trouble = self._record_incident
@@ -320,7 +320,7 @@ class Supervisor:
             self._say("Slurm has sent SIGTERM to the job's steps, so the job is about to end")
             self._save_and_stop(EndReason.TIME_LIMIT)
 
-    async def _stop_before_time_limit(self, world: RealWorld, reason: EndReason) -> None:
+    async def _stop_before_time_limit(self, world: RealBackend, reason: EndReason) -> None:
         """Stop the run shortly before the job's time limit, because Slurm does not requeue timed-out jobs.
 
         A preemption or `scancel` moves that limit to the end of the grace time.

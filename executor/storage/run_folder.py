@@ -42,7 +42,7 @@ from libra.core.ids import EndReason
 from libra.job.choices import Kind
 from libra.job.policies.sections import SECTIONS, kind_key
 from libra.job.resuming import StoredJob, placement_change
-from libra.job.router_files import EVIDENCE_FOLDER
+from libra.job.router_files import HISTORY_FOLDER
 from libra.migrations.config import config_version
 from libra.migrations.run_folder import KEPT_DEFAULTS, Sampling, format_fields, migrated_run, sampling_of
 from libra.migrations.stored_secrets import without_stored_secrets
@@ -147,7 +147,7 @@ HUB_CACHE = "hub-cache"
 START_MODEL = "start-model"
 REJECTED = "final-rejected"
 _DONE = (EndReason.STEPS_DONE, EndReason.COMPLETED)
-_FOLDERS = (ATTEMPTS, CHECKPOINTS, "weights", "logs", EVIDENCE_FOLDER, HUB_CACHE, START_MODEL, REJECTED)
+_FOLDERS = (ATTEMPTS, CHECKPOINTS, "weights", "logs", HISTORY_FOLDER, HUB_CACHE, START_MODEL, REJECTED)
 _OUTPUTS = ("final", ".final.partial", "samples", "tensorboard", "wandb", "eval.jsonl", "eval.partial")
 _FILES = ("steps.jsonl", "steps.partial", STATE_FILE, STOP_FILE, PLANS_FILE)
 _LOCK_PAUSES_S = (0.01, 0.1, 0.5)

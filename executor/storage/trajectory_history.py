@@ -11,21 +11,21 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.job.resolved import Resolved
-from libra.record.trajectory_history import SYNC_EVERY, RunEvidence, log_file
+from libra.record.trajectory_history import SYNC_EVERY, RunHistory, log_file
 from libra.system.locks import take_lock
 
 DEFAULT_TREE: Final = "cmlfq_tree"
 
 
 @contextmanager
-def evidence_of(resolved: Resolved, root: Path, say: Callable[[str], None]) -> Iterator[RunEvidence]:
+def evidence_of(resolved: Resolved, root: Path, say: Callable[[str], None]) -> Iterator[RunHistory]:
     """Yield the run's trajectory history, locked for writing, or an empty one if no policy uses it.
 
     Raises UserError.
     """
-    paths = resolved.evidence_paths()
+    paths = resolved.history_paths()
     if paths is None:
-        yield RunEvidence((), None, say=say, sync_every=SYNC_EVERY)
+        yield RunHistory((), None, say=say, sync_every=SYNC_EVERY)
         return
     stem = paths.stem(root, DEFAULT_TREE)
     assert stem is not None
@@ -40,7 +40,7 @@ def evidence_of(resolved: Resolved, root: Path, say: Callable[[str], None]) -> I
     if lock is None:
         raise UserError(f"{stem}: another run is writing there; wait for it, or give another cmlfq_tree_path")
     try:
-        history = RunEvidence(paths.warm(), stem, say=say, sync_every=SYNC_EVERY)
+        history = RunHistory(paths.warm(), stem, say=say, sync_every=SYNC_EVERY)
         try:
             yield history
         finally:

@@ -103,7 +103,7 @@ class FleetController:
     @property
     def changed_rates(self) -> Mapping[str, Rates]:
         """The actual and fair-share GPU counts that the last event changed, by pipeline, for metrics."""
-        return self._ledger.arrears.rates.changed
+        return self._ledger.deficits.rates.changed
 
     def handle(self, now: float, event: ev.FleetEvent) -> FleetStep:
         """Apply an event at `now` seconds, call the policy and return the resulting commands.
@@ -132,7 +132,7 @@ class FleetController:
                 if plan:
                     commands += ledger.apply(plan)
                     plans.append(plan)
-        ledger.arrears.observe(now, event, commands)
+        ledger.deficits.observe(now, event, commands)
         if self._config.debug:
             ledger.recount()
         seq, self._seq = self._seq, self._seq + 1

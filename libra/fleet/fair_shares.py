@@ -55,7 +55,7 @@ class Rates:
 CLOSED: Final = Rates()
 
 
-class DueRates:
+class FairShareRates:
     """A tracker of how many rollout GPUs each pipeline has in a shared pool, and of its fair share.
 
     Attributes:
@@ -92,19 +92,19 @@ class DueRates:
             return
         name: str = getattr(event, "pipeline_id", "")
         names, pipelines = [name] if name in self._index else [], self._view.pipelines
-        dues_differ = isinstance(event, (ev.GpusReleased, ev.RequestCancelled))
+        shares_differ = isinstance(event, (ev.GpusReleased, ev.RequestCancelled))
         for command in commands:
             names.append(command.pipeline_id)
-            dues_differ |= isinstance(command, GrantGpus)
+            shares_differ |= isinstance(command, GrantGpus)
         # Comparing counts suffices, because no event both adds and removes a pipeline.
         if len(pipelines) != len(self._names):
-            names, dues_differ = [*self._names, *pipelines], True
+            names, shares_differ = [*self._names, *pipelines], True
             self._regroup()
         elif name in pipelines and (is_open := pipelines[name].demand.is_open) != self._rates[name].is_open:
             self._wanted[:, self._index[name]] = self._weights[:, self._index[name]] * is_open
             self._add_up_wanted()
-            dues_differ = True
-        if dues_differ:
+            shares_differ = True
+        if shares_differ:
             names += self._recompute_fair_shares()
         for each in names:
             self._update_rates(each)
@@ -155,7 +155,7 @@ class _Debt:
         return kept * self.owed_gpu_s + (1.0 - kept) * MEMORY_S * self.lacks_gpus
 
 
-class Arrears:
+class Deficits:
     """A tracker of each pipeline's deficit: its fair share of GPU-seconds minus what it received.
 
     Old deficits decay exponentially. The allocator sees only a snapshot, taken every `TOLD_EVERY_S` seconds.
@@ -163,7 +163,7 @@ class Arrears:
     """
 
     def __init__(self, view: FleetView) -> None:
-        self.rates = DueRates(view)
+        self.rates = FairShareRates(view)
         self._view = view
         self._debts: dict[str, _Debt] = {}
         self._told: Mapping[str, float] = {}

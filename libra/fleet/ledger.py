@@ -33,7 +33,7 @@ from libra.fleet.events import (
     SleepRank,
     WakeRank,
 )
-from libra.fleet.fair_shares import Arrears
+from libra.fleet.fair_shares import Deficits
 from libra.fleet.gpus import NO_GPUS, GpuSet, gpu_ids
 from libra.fleet.names import Priority, Role, cluster_id
 from libra.fleet.state import REVOCABLE, WITH_MEMORY, Gang, Pipeline, Rank
@@ -150,12 +150,12 @@ class Ledger:
         self._promises: dict[str | tuple[str, int], Gang | Rank] = {}  # Oldest first.
         self._moving: dict[tuple[str, int], Rank] = {}  # Ranks with an unacknowledged wake or sleep command.
         self._epoch = 0
-        self.arrears = Arrears(self)
+        self.deficits = Deficits(self)
 
     @property
     def owed_gpu_s(self) -> Mapping[str, float]:
         """The GPU-seconds by which each pipeline is behind its fair share, as of the last periodic snapshot."""
-        return self.arrears.owed_gpu_s(self.now_s)
+        return self.deficits.owed_gpu_s(self.now_s)
 
     # Plans
 

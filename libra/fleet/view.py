@@ -228,7 +228,7 @@ class FleetView(Protocol):
         pipelines: The pipelines, in registration order.
         gangs: The all-or-nothing GPU requests by cluster id, in request order.
         owed_gpu_s: The GPU-seconds by which each pipeline is behind its fair share
-            (`libra.fleet.fair_shares.Arrears`). Every change creates a new mapping.
+            (`libra.fleet.fair_shares.Deficits`). Every change creates a new mapping.
         news: The number of events since the last plan, excluding acknowledgements, timers and routine reports.
         revision: A counter of changes that may affect an allocator's decision. Passing time does not count,
             nor does a replica vacating promised GPUs. Progress does not count while a pipeline has more

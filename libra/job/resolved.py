@@ -28,7 +28,7 @@ from libra.job.loading.aliases import without_aliases
 from libra.job.policies.sections import SECTIONS, kind_key
 from libra.job.policies.start_ahead import ahead_limits
 from libra.job.problem import planning_problem
-from libra.job.router_files import EvidencePaths, evidence_paths
+from libra.job.router_files import HistoryPaths, history_paths
 from libra.job.spec.spec import Spec
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.guard import described
@@ -256,11 +256,11 @@ class Resolved:
             what = described(error, policy.__module__)
             raise PolicyError(f"policy {chosen.entry.kind} failed when it was constructed: {what}") from error
 
-    def evidence_paths(self) -> EvidencePaths | None:
+    def history_paths(self) -> HistoryPaths | None:
         """Return the router's paths for reading and writing trajectory history, or None if no policy uses it."""
         if not any("evidence" in chosen.entry.asks for chosen in self.policies.values()):
             return None
-        return evidence_paths(self.policies["routing"].config)
+        return history_paths(self.policies["routing"].config)
 
     def build_controller(
         self, given: Mapping[str, object] | None = None, *, debug: bool = False

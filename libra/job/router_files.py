@@ -18,16 +18,16 @@ from libra.config.reading.tree import Document, KeyPath
 from libra.core.errors import UserError
 from libra.policies.prediction.history import CompletedTrajectory
 from libra.policies.routing.cmlfq_config import check_shared_load
-from libra.record.trajectory_history import read_evidence
+from libra.record.trajectory_history import read_history
 
-EVIDENCE_FOLDER: Final = "evidence"
+HISTORY_FOLDER: Final = "evidence"
 """The subfolder of a run's directory that stores the router's trajectory history."""
 
 WARM_START, TREE_PATH = "cmlfq_warm_start_tree", "cmlfq_tree_path"
 
 
 @dataclass(frozen=True, slots=True)
-class EvidencePaths:
+class HistoryPaths:
     """The paths from which a router loads, and to which it saves, its trajectory history.
 
     Attributes:
@@ -49,7 +49,7 @@ class EvidencePaths:
         Raises:
             UserError: If that file is missing.
         """
-        return () if self.warm_start is None else read_evidence(self.warm_start)
+        return () if self.warm_start is None else read_history(self.warm_start)
 
     def stem(self, directory: Path, default: str = "") -> Path | None:
         """Return the path, without extension, to which a run in `directory` saves its trajectory history.
@@ -57,16 +57,16 @@ class EvidencePaths:
         Return None if neither the config nor `default` gives a file name.
         """
         name = self.tree or default
-        return directory / EVIDENCE_FOLDER / name.removesuffix(".json") if name else None
+        return directory / HISTORY_FOLDER / name.removesuffix(".json") if name else None
 
 
-def evidence_paths(config: Any) -> EvidencePaths:
+def history_paths(config: Any) -> HistoryPaths:
     """Return the trajectory history paths set in a policy's config."""
     warm_start = getattr(config, WARM_START, "")
-    return EvidencePaths(Path(warm_start) if warm_start else None, getattr(config, TREE_PATH, ""))
+    return HistoryPaths(Path(warm_start) if warm_start else None, getattr(config, TREE_PATH, ""))
 
 
-def locate_evidence(own: dict[str, Any], section: KeyPath, document: Document) -> None:
+def locate_history(own: dict[str, Any], section: KeyPath, document: Document) -> None:
     """Make a router's trajectory history input path absolute, and validate its output path.
 
     Args:

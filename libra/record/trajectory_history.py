@@ -222,7 +222,7 @@ def log_file(stem: Path, rank: int) -> Path:
     return stem.with_name(f"{stem.name}.rank_{rank}.jsonl")
 
 
-def evidence_files(path: Path) -> list[Path]:
+def history_files(path: Path) -> list[Path]:
     """List the trajectory history files to read for `path`, in order.
 
     A `.jsonl` path is a single log. Any other path selects the merged snapshot and all logs with that prefix.
@@ -235,7 +235,7 @@ def evidence_files(path: Path) -> list[Path]:
     return [snapshot, *found] if snapshot.exists() or not found else found
 
 
-def read_evidence(path: Path) -> tuple[CompletedTrajectory, ...]:
+def read_history(path: Path) -> tuple[CompletedTrajectory, ...]:
     """Load the completed trajectories that earlier runs stored, oldest first, without modifying any file.
 
     Args:
@@ -244,7 +244,7 @@ def read_evidence(path: Path) -> tuple[CompletedTrajectory, ...]:
     Raises:
         UserError: If the files are missing, unreadable or corrupt.
     """
-    files = evidence_files(path)
+    files = history_files(path)
     try:
         if path.suffix == ".jsonl":
             return tuple(_most_recent(parse_log(path.read_bytes()).trajectories))
@@ -266,7 +266,7 @@ def read_evidence(path: Path) -> tuple[CompletedTrajectory, ...]:
     return tuple(_merge_history(snapshot, logs))
 
 
-class EvidenceStore:
+class HistoryStore:
     """A writer that appends completed trajectories to one rank's on-disk history log.
 
     Attributes:
@@ -336,7 +336,7 @@ class EvidenceStore:
     def _read_files(self) -> tuple[Snapshot, dict[int, Log]]:
         snapshot = Snapshot({}, [])
         logs: dict[int, Log] = {}
-        for file in evidence_files(self._stem):
+        for file in history_files(self._stem):
             try:
                 content = file.read_bytes()
                 if file.suffix == ".json":
@@ -408,7 +408,7 @@ GIVEN_FILE: Final = "evidence_given.jsonl"
 """The file in a run directory that stores the run's initial trajectory history, for replays."""
 
 
-class RunEvidence:
+class RunHistory:
     """The history of completed trajectories that a run starts with and appends to.
 
     Attributes:
@@ -423,7 +423,7 @@ class RunEvidence:
 
         Args:
             warm: Warm-start trajectories from an earlier run.
-            stem: The path prefix of the history files (see `EvidenceStore`), or None to write nothing.
+            stem: The path prefix of the history files (see `HistoryStore`), or None to write nothing.
             say: Called immediately with each message for the user.
 
         Raises:
@@ -435,7 +435,7 @@ class RunEvidence:
             self.notes.append(text)
             say(text)
 
-        self._store = None if stem is None else EvidenceStore(stem, say=note, sync_every=sync_every)
+        self._store = None if stem is None else HistoryStore(stem, say=note, sync_every=sync_every)
         past = () if self._store is None else self._store.past
         self.given: tuple[CompletedTrajectory, ...] = (*warm, *past)
 
@@ -473,4 +473,4 @@ def read_given(directory: Path) -> tuple[CompletedTrajectory, ...]:
         UserError: If the file is unreadable or corrupt.
     """
     path = directory / GIVEN_FILE
-    return read_evidence(path) if path.exists() else ()
+    return read_history(path) if path.exists() else ()

@@ -12,7 +12,7 @@ from libra.job.resolve import resolve
 from libra.job.resolved import Resolved, flatten, to_plain
 from libra.job.sources.arguments import Experiment, Policy, given_document, put_policies, say
 from libra.usercode.edits import reload_edited
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
 from sim.results.explaining.summary import wrapped
 from sim.results.text import paragraphs
@@ -33,7 +33,7 @@ class CheckedJob:
     """
 
     def __init__(self, job: Resolved) -> None:
-        findings = findings_of(job, build_world(job).workload)
+        findings = findings_of(job, build_backend(job).workload)
         self.job_summary = "\n".join(findings.lines(job))
         self.simulated_only: list[str] = findings.marks["simulated_only"]
         self.warnings = findings.warnings

@@ -32,7 +32,7 @@ from libra.policies.user_code_checks import place_of, place_of_class
 from libra.usercode.digest import code_of
 from libra.usercode.loading import located
 from sim.api.policy_faults import Checkpoint, Disturbing, EnoughSeen, Watch, remaining
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
 from sim.runner.simulation import simulate
 from sim.validation.replay import replay
@@ -259,7 +259,7 @@ class _Check:
         self, name: str, resolved: Resolved, checkpoint: Checkpoint | None = None, *, resumes: bool = False
     ) -> Watch:
         watch = Watch(resolved, checkpoint or Checkpoint(0), resumes=resumes)
-        world = build_world(resolved)
+        world = build_backend(resolved)
         if resumes:
             world = replace(world, workload=remaining(world.workload, self._checkpoint))
         problems: list[str] = []

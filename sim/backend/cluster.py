@@ -36,7 +36,7 @@ from libra.workloads.mix import MixWorkload, has_tasks
 from libra.workloads.shaping.episodes import EpisodeLimits
 from libra.workloads.table import WorkloadSource
 from sim.backend.config import SimConfig
-from sim.backend.driver import World
+from sim.backend.driver import SimulatedBackend
 from sim.backend.evaluation import EvaluationPlan
 from sim.backend.migrations import KvPrice
 from sim.backend.plan import Cluster, ReplicaPlan, TrainerPlan
@@ -46,9 +46,9 @@ from sim.engine.clock import to_ticks
 from sim.engine.spec import EngineSpec, QueueOrder
 
 
-def build_world(
+def build_backend(
     resolved: Resolved, *, workload: WorkloadSource | None = None, evaluate: Evaluator | None = None
-) -> World:
+) -> SimulatedBackend:
     """Build the description of the simulated cluster and workload that the driver runs.
 
     Args:
@@ -72,7 +72,7 @@ def build_world(
     trainer = TrainerPlan(lambda num_tokens, num_trajectories: 0.0, 0.0)
     if trainers is not None:
         trainer = trainers.plan(trainers.layout.numbers)
-    return World(
+    return SimulatedBackend(
         replicas=plans,
         train_step_s=trainer.step_s,
         publish_s=trainer.publish_s,

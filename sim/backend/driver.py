@@ -61,7 +61,7 @@ def rare_collections() -> Iterator[None]:
 
 
 @dataclass(frozen=True, slots=True)
-class World:
+class SimulatedBackend:
     """A description of a simulated backend: its replicas, trainer timings, workload and cluster.
 
     Attributes:
@@ -115,7 +115,7 @@ class World:
         return GroupPrompts(view, skips_equal_rewards=self.skips_equal_rewards)
 
 
-def _evaluator(clock: Clock, world: World, config: SimConfig) -> SimEvaluator | None:
+def _evaluator(clock: Clock, world: SimulatedBackend, config: SimConfig) -> SimEvaluator | None:
     if world.evaluation is None:
         return None
     queues = world.slot_queues(clock)
@@ -127,7 +127,7 @@ def _evaluator(clock: Clock, world: World, config: SimConfig) -> SimEvaluator | 
     return SimEvaluator(clock, world.evaluation, environment, judge if config.group_reward_s > 0 else None)
 
 
-def _evaluation_alone_s(world: World, config: SimConfig) -> float:
+def _evaluation_alone_s(world: SimulatedBackend, config: SimConfig) -> float:
     """Return the seconds that one pass over the evaluation set takes on otherwise idle engines."""
     clock = Clock()
     evaluator = _evaluator(clock, world, config)
@@ -162,7 +162,7 @@ class SimDriver:
     def __init__(
         self,
         controller: Controller,
-        world: World,
+        world: SimulatedBackend,
         config: SimConfig,
         record: Callable[[Step], None],
         on_progress: Callable[[float], None] | None = None,

@@ -12,7 +12,7 @@ from libra.job.resolved import Resolved
 from libra.planner.problem import Problem
 from libra.planner.train_options import train_layouts
 from sim.backend.bounds.any_setup import SetupBounds, setup_bounds
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.backend.plan import ReplicaPlan
 from sim.backend.tool_timeout import sim_config
 
@@ -22,7 +22,7 @@ def bounds_of(resolved: Resolved, problem: Problem) -> SetupBounds:
 
     Raises `ValueError` if the job cannot be bounded.
     """
-    world = build_world(resolved)
+    world = build_backend(resolved)
     assert world.cluster is not None
     replicas: list[ReplicaPlan] = []
     for cost in problem.replicas:

@@ -27,10 +27,10 @@ from sim.backend.driver import rare_collections
 from sim.backend.time_limit import watch_time
 from sim.engine.clock import Clock, to_seconds, to_ticks
 from sim.fleet.config import FleetSimConfig
-from sim.fleet.faults import FaultyTenant
+from sim.fleet.faults import FaultyModel
 from sim.fleet.pipeline import PipelinePlan, PooledPipeline
-from sim.fleet.pipeline_model import Tenant
-from sim.fleet.pipeline_runner import Seat
+from sim.fleet.pipeline_model import PipelineModel
+from sim.fleet.pipeline_runner import PipelineRunner
 
 STALL_S: Final = 3600.0
 """The time with nothing but polls and timer ticks after which a run counts as stalled."""
@@ -50,7 +50,7 @@ class FluidPipeline:
 
     spec: PipelineSpec
     loop: LoopConfig
-    make_tenant: Callable[[Clock], Tenant]
+    make_model: Callable[[Clock], PipelineModel]
     holds_s: Mapping[tuple[Role, Priority], float] = field(default_factory=dict[tuple[Role, Priority], float])
 
 
@@ -90,13 +90,13 @@ class FleetDriver:
         self.left: tuple[str, ...] = ()
         """After an unfinished run, a line for each remaining pipeline that says what it was waiting for."""
         self._timeline: Timeline | None = None  # Needed only by `PooledPipeline`.
-        self.seats = {guest.spec.pipeline_id: self._make_runner(guest) for guest in guests}
-        self._buckets: dict[str, tuple[int, int]] = dict.fromkeys(self.seats, (-1, 0))
+        self.runners = {guest.spec.pipeline_id: self._make_runner(guest) for guest in guests}
+        self._buckets: dict[str, tuple[int, int]] = dict.fromkeys(self.runners, (-1, 0))
 
-    def _make_runner(self, guest: Guest) -> Seat | PooledPipeline:
+    def _make_runner(self, guest: Guest) -> PipelineRunner | PooledPipeline:
         if isinstance(guest, FluidPipeline):
-            tenant = guest.make_tenant(self.clock)
-            return Seat(guest.spec, guest.loop, tenant, self.emit, self.now_s, guest.holds_s)
+            model = guest.make_model(self.clock)
+            return PipelineRunner(guest.spec, guest.loop, model, self.emit, self.now_s, guest.holds_s)
         self._timeline = self._timeline or Timeline(self.controller.view)
         return PooledPipeline(guest, self.clock, self.emit, self._timeline)
 
@@ -107,12 +107,12 @@ class FleetDriver:
     def run(self) -> EndReason:
         """Simulate until all pipelines end, the run stalls or the time limit is reached, and return which."""
         with rare_collections():
-            for seat in self.seats.values():
-                seat.start()
+            for runner in self.runners.values():
+                runner.start()
             watch_time(
                 self.clock,
                 self.config.max_sim_s,
-                lambda: sum(seat.num_trained for seat in self.seats.values()),
+                lambda: sum(runner.num_trained for runner in self.runners.values()),
                 lambda: self._end(EndReason.TIME_LIMIT),
             )
             self.clock.call_later(to_ticks(self.config.poll_s), self._poll)
@@ -128,8 +128,8 @@ class FleetDriver:
 
     def close(self) -> None:
         """Abandon all pipelines that are still running."""
-        for seat in self.seats.values():
-            seat.give_up()
+        for runner in self.runners.values():
+            runner.give_up()
 
     # Events
 
@@ -165,7 +165,7 @@ class FleetDriver:
         Opening a pipeline's first rollout does not count.
         """
         if isinstance(event, ev.DemandOpened):
-            return event.rollout_id > min(self.seats[event.pipeline_id].steps, default=0)
+            return event.rollout_id > min(self.runners[event.pipeline_id].steps, default=0)
         return isinstance(event, ev.ProgressReported) and not event.completed
 
     def _handle(self, now_s: float, event: ev.FleetEvent, ended: Ended | None) -> None:
@@ -183,31 +183,31 @@ class FleetDriver:
         for command in step.commands:
             self._obey(command)
         if isinstance(event, ev.PipelineStopped):
-            self.seats[event.pipeline_id].has_left = True
+            self.runners[event.pipeline_id].has_left = True
             self._check_end()
         if ended is not None:
             ended(UserError(step.refused) if step.refused else None)
 
     def _obey(self, command: Command) -> None:
         name = command.pipeline_id
-        seat = self.seats[name]
-        ranks = seat.tenant if isinstance(seat, Seat) else seat
+        runner = self.runners[name]
+        ranks = runner.model if isinstance(runner, PipelineRunner) else runner
         match command:
             case GrantGpus():
-                seat.granted(command)
+                runner.granted(command)
             case SleepRank(rank=rank, epoch=epoch):
                 ranks.sleep(rank, self._ack_callback(name, ev.RankAsleep(name, rank, epoch)))
             case WakeRank(rank=rank, epoch=epoch):
                 ranks.wake(rank, self._ack_callback(name, ev.RankAwake(name, rank, epoch)))
             case StopPipeline(reason=reason):
-                seat.stop(reason)
+                runner.stop(reason)
                 self.clock.call_later(
                     to_ticks(self.config.stop_s), lambda: self.emit(ev.PipelineStopped(name))
                 )
 
     def _ack_callback(self, name: str, event: ev.FleetEvent) -> Ended:
         def ended(error: BaseException | None) -> None:
-            if self.seats[name].is_live:
+            if self.runners[name].is_live:
                 self.emit(event if error is None else ev.PipelineFailed(name, str(error)))
 
         return ended
@@ -237,12 +237,12 @@ class FleetDriver:
 
     def _poll(self) -> None:
         """Report each pipeline's progress and load to the pool, and end the run if it has stalled."""
-        for name, seat in self.seats.items():
-            if isinstance(seat, PooledPipeline):
-                seat.report()
-            elif seat.is_live and not (isinstance(seat.tenant, FaultyTenant) and seat.tenant.is_silent):
-                self._report_progress(name, seat)
-                self.emit(ev.RanksSampled(name, seat.tenant.inflight_tokens()))
+        for name, runner in self.runners.items():
+            if isinstance(runner, PooledPipeline):
+                runner.report()
+            elif runner.is_live and not (isinstance(runner.model, FaultyModel) and runner.model.is_silent):
+                self._report_progress(name, runner)
+                self.emit(ev.RanksSampled(name, runner.model.inflight_tokens()))
         self._on_progress(self.now_s())
         if self.clock.num_pending > self._num_ticks + 1:  # The extra one is the time limit.
             self._moved_s = self.now_s()
@@ -250,12 +250,12 @@ class FleetDriver:
             return self._end(EndReason.STALLED)
         self.clock.call_later(to_ticks(self.config.poll_s), self._poll)
 
-    def _report_progress(self, name: str, seat: Seat) -> None:
-        if not seat.rollouts:
+    def _report_progress(self, name: str, runner: PipelineRunner) -> None:
+        if not runner.rollouts:
             return
-        rollout_id, target = seat.demand
-        num_running = sum(seat.steps[each].num_trajectories for each in seat.rollouts)
-        completed = target - (num_running - seat.tenant.completed())
+        rollout_id, target = runner.demand
+        num_running = sum(runner.steps[each].num_trajectories for each in runner.rollouts)
+        completed = target - (num_running - runner.model.completed())
         bucket = (rollout_id, NUM_BUCKETS * completed // target)
         if bucket != self._buckets[name] and (completed or self.config.signals_demand):
             self._buckets[name] = bucket
@@ -264,7 +264,7 @@ class FleetDriver:
     # Termination
 
     def _check_end(self) -> None:
-        if all(seat.has_left for seat in self.seats.values()):
+        if all(runner.has_left for runner in self.runners.values()):
             self._end(EndReason.COMPLETED)
 
     def _end(self, reason: EndReason) -> None:
@@ -275,11 +275,11 @@ class FleetDriver:
     def _describe_unfinished(self) -> list[str]:
         view = self.controller.view
         lines: list[str] = []
-        for name, seat in self.seats.items():
-            if seat.has_left:
+        for name, runner in self.runners.items():
+            if runner.has_left:
                 continue
-            line = f"{name} {seat.waits_for()}"
-            has_work = seat.rollouts if isinstance(seat, Seat) else seat.view.num_active
+            line = f"{name} {runner.waits_for()}"
+            has_work = runner.rollouts if isinstance(runner, PipelineRunner) else runner.view.num_active
             if has_work and name in view.pipelines and not view.pipelines[name].active:
                 demand = "open" if view.pipelines[name].demand.is_open else "not known to the pool"
                 line += f", with no engine awake and demand {demand}"

@@ -24,7 +24,7 @@ from libra.job.fleet import FleetSection
 from libra.job.resolved import Resolved
 from libra.record.fleet_runs.outcome import Standing, StepTimes
 from libra.record.fleet_runs.timeline import Timeline
-from sim.backend.driver import World
+from sim.backend.driver import SimulatedBackend
 from sim.backend.engines import SimEngines
 from sim.backend.environment import SimEnvironment
 from sim.backend.episodes import Episode
@@ -42,7 +42,7 @@ from sim.engine.clock import Clock, to_seconds, to_ticks
 from sim.fleet.faults import Breakage, Fault
 from sim.fleet.pipeline_model import work_times
 from sim.fleet.ranks import TurnRanks
-from sim.runner.assembly import warm_evidence
+from sim.runner.assembly import warm_history
 from sim.runner.fitted_sizes import SizeWatch
 
 
@@ -52,7 +52,7 @@ class PipelinePlan:
 
     spec: PipelineSpec
     resolved: Resolved
-    world: World
+    world: SimulatedBackend
     fleet: FleetSection
     fault: Fault | None
 
@@ -68,7 +68,7 @@ class _PooledTrainer(SimTrainer):
     def __init__(
         self,
         clock: Clock,
-        world: World,
+        world: SimulatedBackend,
         park_s: float,
         emit: Emit,
         acquire: Callable[[Then], None],
@@ -142,7 +142,7 @@ class PooledPipeline:
         episodes: dict[int, Episode] = {}
         given = {
             "foresight": EpisodeForesight(episodes, self._config.call_limit_s),
-            "evidence": warm_evidence(plan.resolved),
+            "evidence": warm_history(plan.resolved),
         }
         self._controller = plan.resolved.build_controller(given, debug=self._config.debug)
         self.view = self._controller.view

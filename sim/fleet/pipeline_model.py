@@ -1,6 +1,6 @@
 """The interface of a pipeline's simulated backend, and the durations of its non-rollout work.
 
-A backend (`Tenant`) performs the work that `libra.fleet.pipeline_loops` requests, on the pool's clock.
+A backend (`PipelineModel`) performs the work that `libra.fleet.pipeline_loops` requests, on the pool's clock.
 `sim.fleet.fluid` implements it.
 """
 
@@ -17,7 +17,7 @@ from libra.fleet.pipeline_loops import Ended, Work
 from sim.backend.step_time import StepPrice
 
 
-class Tenant(Protocol):
+class PipelineModel(Protocol):
     """The interface of the simulated backend of one pipeline in a shared GPU pool.
 
     Each operation calls its `ended` callback exactly once, immediately or later.

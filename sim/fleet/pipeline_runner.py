@@ -25,7 +25,7 @@ from libra.fleet.pipeline_loops import (
     Work,
 )
 from libra.record.fleet_runs.outcome import Standing, StepTimes
-from sim.fleet.pipeline_model import Tenant
+from sim.fleet.pipeline_model import PipelineModel
 
 Emit: TypeAlias = Callable[[ev.FleetEvent, Ended | None], None]
 """A function that sends an event to the GPU pool. The callback receives the rejection error, or None."""
@@ -34,7 +34,7 @@ Emit: TypeAlias = Callable[[ev.FleetEvent, Ended | None], None]
 _ENDS = {Work.ROLLOUT: "rolled_out_s", Work.TRAIN: "trained_s", Work.PUBLISH: "published_s"}
 
 
-class Seat:
+class PipelineRunner:
     """A runner that executes one pipeline's rollout and training loops on a simulated shared GPU pool.
 
     Args:
@@ -48,13 +48,13 @@ class Seat:
         self,
         spec: PipelineSpec,
         loop: LoopConfig,
-        tenant: Tenant,
+        model: PipelineModel,
         emit: Emit,
         now_s: Callable[[], float],
         holds_s: Mapping[tuple[Role, Priority], float],
     ) -> None:
         self.spec = spec
-        self.tenant = tenant
+        self.model = model
         self.standing = Standing.BUILDING
         self.reason = ""
         self.rollouts: list[int] = []
@@ -136,7 +136,7 @@ class Seat:
             self.standing, self.reason = Standing.FAILED, reason
         self.give_up()
         for rank in range(len(self.spec.rollout.ranks)):
-            self.tenant.sleep(rank, lambda _: None)
+            self.model.sleep(rank, lambda _: None)
 
     def give_up(self) -> None:
         """Cancel the pipeline's loops, and ignore any further operations that they yield."""
@@ -178,7 +178,7 @@ class Seat:
                 setattr(self._step(step), _ENDS[work], self._now_s())
             ended(error)
 
-        self.tenant.perform(work, step, done)
+        self.model.perform(work, step, done)
 
     def _request_gpus(self, request: ev.GpusRequested, ended: Ended) -> None:
         def answered(error: BaseException | None) -> None:

@@ -21,9 +21,9 @@ from libra.job.resolved import Resolved
 from libra.policies.base import SHARED_SETTINGS
 from libra.record.fleet_runs.outcome import FleetRun, Standing
 from libra.workloads.environment import episode_slots, prompt_limit
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.backend.config import FaultConfig
-from sim.backend.driver import World
+from sim.backend.driver import SimulatedBackend
 
 
 def check_turn_level(resolved: Resolved) -> None:
@@ -42,13 +42,13 @@ def check_turn_level(resolved: Resolved) -> None:
         )
 
 
-def pooled_world(resolved: Resolved, spec: PipelineSpec, gpus_per_node: int) -> World:
+def pooled_world(resolved: Resolved, spec: PipelineSpec, gpus_per_node: int) -> SimulatedBackend:
     """Build a pipeline's simulated cluster, placing each replica on the node of its pool GPUs.
 
     Raises:
         UserError: If the experiment is invalid.
     """
-    world, gpu_ids, tp = build_world(resolved), spec.rollout.gpu_ids, spec.rollout.tp
+    world, gpu_ids, tp = build_backend(resolved), spec.rollout.gpu_ids, spec.rollout.tp
     placed = [
         replace(plan, node_id=NodeId(gpu_ids[plan.replica_id * tp] // gpus_per_node))
         for plan in world.replicas
@@ -94,10 +94,10 @@ def evaluation_warnings(fleet: ResolvedFleet) -> list[str]:
 def short_run_warnings(fleet: ResolvedFleet, run: FleetRun) -> list[str]:
     """Return a warning for each pipeline that finished early because it ran out of prompts."""
     lines: list[str] = []
-    for name, seat in run.seats.items():
-        num_steps = sum(not isnan(step.trained_s) for step in seat.steps.values())
+    for name, runner in run.runners.items():
+        num_steps = sum(not isnan(step.trained_s) for step in runner.steps.values())
         total_steps = fleet.pipelines[name].resolved.experiment.total_steps
-        if seat.standing is Standing.FINISHED and num_steps < total_steps:
+        if runner.standing is Standing.FINISHED and num_steps < total_steps:
             lines.append(
                 f"pipeline {name}: the prompts ran out at step {num_steps} of {total_steps}; give the workload more"
             )

@@ -11,8 +11,8 @@ from pathlib import Path
 from libra.core.step import Step
 from libra.job.resolved import Resolved
 from libra.policies.prediction.history import CompletedTrajectory
-from libra.record.trajectory_history import RunEvidence, Say
-from sim.backend.driver import SimDriver, World
+from libra.record.trajectory_history import RunHistory, Say
+from sim.backend.driver import SimDriver, SimulatedBackend
 from sim.backend.episodes import Episode
 from sim.backend.foresight import EpisodeForesight
 from sim.backend.tool_timeout import sim_config
@@ -20,29 +20,29 @@ from sim.runner.locks import only_writer
 from sim.runner.verl_limits import check_host
 
 
-def warm_evidence(resolved: Resolved) -> tuple[CompletedTrajectory, ...]:
+def warm_history(resolved: Resolved) -> tuple[CompletedTrajectory, ...]:
     """Load the trajectory history configured for a warm start. May raise UserError."""
-    paths = resolved.evidence_paths()
+    paths = resolved.history_paths()
     return () if paths is None else paths.warm()
 
 
 @contextmanager
 def evidence_of(
     resolved: Resolved, folder: Path | None, say: Say, warm: Sequence[CompletedTrajectory]
-) -> Iterator[RunEvidence]:
+) -> Iterator[RunHistory]:
     """Open a run's trajectory history, initialized with `warm`. May raise UserError.
 
     Args:
         folder: The run's directory, or None to write no history.
     """
-    paths = resolved.evidence_paths()
+    paths = resolved.history_paths()
     stem = None if paths is None or folder is None else paths.stem(folder)
     with ExitStack() as stack:
         if paths is not None and stem is not None and paths.is_shared:
             stack.enter_context(only_writer(stem))
         # The run's directory appears only when the run ends, so syncing each line to disk would preserve
         # nothing.
-        learnt = RunEvidence(warm, stem, say=say, sync_every=0)
+        learnt = RunHistory(warm, stem, say=say, sync_every=0)
         stack.callback(learnt.close)
         yield learnt
 
@@ -61,10 +61,10 @@ def both(first: Callable[[Step], None], second: Callable[[Step], None] | None) -
 
 def make_driver(
     resolved: Resolved,
-    world: World,
+    world: SimulatedBackend,
     record: Callable[[Step], None],
     on_progress: Callable[[float], None] | None = None,
-    learnt: RunEvidence | None = None,
+    learnt: RunHistory | None = None,
 ) -> SimDriver:
     """Build a driver that runs the experiment's policies on the simulated backend `world`.
 

@@ -22,8 +22,8 @@ from libra.policies.base import Policy
 from libra.policies.guard import ignored_by
 from libra.policies.prediction.history import CompletedTrajectory
 from libra.record.summary.changes import predicted_loss
-from libra.record.trajectory_history import RunEvidence
-from sim.backend.cluster import build_world
+from libra.record.trajectory_history import RunHistory
+from sim.backend.cluster import build_backend
 from sim.backend.driver import SimDriver
 from sim.engine.clock import to_seconds
 from sim.runner.assembly import make_driver
@@ -166,8 +166,8 @@ def _twin_s(
 
     planning = replace(chosen, entry=replace(chosen.entry, policy=silenced))
     twin = replace(resolved, policies={**resolved.policies, "planning": planning})
-    world = build_world(resolved, evaluate=StepSimulator(resolved))
-    learnt = RunEvidence(evidence, None, say=lambda note: None, sync_every=0)
+    world = build_backend(resolved, evaluate=StepSimulator(resolved))
+    learnt = RunHistory(evidence, None, say=lambda note: None, sync_every=0)
     driver = make_driver(twin, world, lambda step: None, on_progress, learnt)
     try:
         reason = driver.run()

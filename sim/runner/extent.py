@@ -14,7 +14,7 @@ from libra.job.resolved import Resolved
 from libra.job.workload import workload_of
 from libra.record.summary.duration_text import describe_duration
 from libra.record.writer import Level
-from sim.backend.driver import SimDriver, World
+from sim.backend.driver import SimDriver, SimulatedBackend
 from sim.runner.endings import FINISHED
 from sim.runner.estimating.estimator import Estimator, job_figures
 from sim.runner.estimating.fit import Fit
@@ -45,7 +45,7 @@ class Extent:
     """
 
     def __init__(
-        self, job: Resolved, world: World, *, num_steps: int, has_own_workload: bool, level: Level
+        self, job: Resolved, world: SimulatedBackend, *, num_steps: int, has_own_workload: bool, level: Level
     ) -> None:
         config = job.private["sim"]
         if config.scale > 1 and level == "full":

@@ -18,7 +18,7 @@ from libra.job.workload import trains_every_group
 from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.shaping.thinning import ThinnedSource
 from sim.backend.config import FaultConfig
-from sim.backend.driver import World
+from sim.backend.driver import SimulatedBackend
 from sim.backend.plan import Cluster, ReplicaPlan
 from sim.backend.step_time import StepPrice, whole_step_s
 
@@ -46,7 +46,7 @@ class ScaleModel:
     """
 
     job: Resolved
-    world: World
+    world: SimulatedBackend
     share: float = 1.0
 
     def figures(self, simulated: Mapping[str, float]) -> dict[str, float]:
@@ -54,7 +54,7 @@ class ScaleModel:
         return {name: simulated[name] / self.share for name in (*_RATES, "trained_output_tokens")}
 
 
-def scale_model(job: Resolved, world: World) -> ScaleModel:
+def scale_model(job: Resolved, world: SimulatedBackend) -> ScaleModel:
     """Return a model with about one in `sim.scale` of the job's replicas, or as few as can represent it.
 
     A job that no model can represent is returned as it is.
@@ -83,7 +83,7 @@ def scale_model(job: Resolved, world: World) -> ScaleModel:
     return ScaleModel(job.vary(_smaller(job, share), "the scale model", keeps=EVERY_KIND), model, share)
 
 
-def _is_scalable(job: Resolved, world: World) -> bool:
+def _is_scalable(job: Resolved, world: SimulatedBackend) -> bool:
     """Return whether nothing in the job depends on its absolute size."""
     return (
         job.experiment.training
@@ -99,11 +99,11 @@ def _gpus(replicas: Sequence[ReplicaPlan]) -> int:
     return sum(each.tp for each in replicas)
 
 
-def _is_shared(world: World, replica: ReplicaPlan) -> bool:
+def _is_shared(world: SimulatedBackend, replica: ReplicaPlan) -> bool:
     return world.colocated and replica.replica_id not in world.dedicated_replicas
 
 
-def _kept_replicas(job: Resolved, world: World, num_groups: int) -> list[ReplicaPlan]:
+def _kept_replicas(job: Resolved, world: SimulatedBackend, num_groups: int) -> list[ReplicaPlan]:
     """Return the fewest replicas that have the job's mix of sizes and roles, and get whole groups."""
     experiment, slots = job.experiment, world.slots
     kinds: dict[tuple[bool, int], list[ReplicaPlan]] = {}
@@ -152,7 +152,9 @@ def _fewer_slots(slots: EpisodeSlots, num_nodes: int, share: float) -> EpisodeSl
     return replace(slots, calls=calls, calls_per_node=None, calls_per_s=calls_per_s, rewards=rewards)
 
 
-def _with_whole_trainer(world: World, cluster: Cluster, kept: Sequence[ReplicaPlan], share: float) -> World:
+def _with_whole_trainer(
+    world: SimulatedBackend, cluster: Cluster, kept: Sequence[ReplicaPlan], share: float
+) -> SimulatedBackend:
     """Return the backend with a trainer that takes the whole batch's time for the model's `share` of it."""
     layout, ranks_each = cluster.train_layout, 1
     if world.colocated:

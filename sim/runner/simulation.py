@@ -26,18 +26,18 @@ from libra.policies.prediction.history import CompletedTrajectory
 from libra.policies.reachability import check_reachable
 from libra.record.derived.replicas import ReplicaUsage
 from libra.record.manifest import HostInfo, RunInfo, package_versions
-from libra.record.trajectory_history import GIVEN_FILE, RunEvidence
+from libra.record.trajectory_history import GIVEN_FILE, RunHistory
 from libra.record.writer import Level, RunWriter
 from libra.system import compiled
 from libra.workloads.opening import NamingSource, workload_files
 from libra.workloads.shaping.shared_prefixes import PREFIXES_FILE
 from libra.workloads.table import WorkloadSource
 from sim.backend.bounds import Samples, makespan_bounds, most_at_once
-from sim.backend.cluster import build_world
-from sim.backend.driver import SimDriver, World
+from sim.backend.cluster import build_backend
+from sim.backend.driver import SimDriver, SimulatedBackend
 from sim.backend.engines import SimEngines
 from sim.engine.clock import to_seconds
-from sim.runner.assembly import both, evidence_of, make_driver, warm_evidence
+from sim.runner.assembly import both, evidence_of, make_driver, warm_history
 from sim.runner.counterfactuals import ChangeLog, judge
 from sim.runner.endings import ending_problem
 from sim.runner.evaluation.steps import StepSimulator
@@ -61,7 +61,7 @@ def simulate(
     resolved: Resolved,
     directory: Path,
     *,
-    world: World | None = None,
+    world: SimulatedBackend | None = None,
     level: Level = "full",
     provenance: Provenance | None = None,
     on_progress: Callable[[float], None] | None = None,
@@ -80,7 +80,7 @@ def simulate(
     """Simulate an experiment, write its record to `directory`, and return the end reason and metrics.
 
     Args:
-        world: A simulated backend to use instead of the one from `build_world`.
+        world: A simulated backend to use instead of the one from `build_backend`.
         keep_stalled: Keep the record of a run that fails, stalls or drops every trajectory. If false, such a
             run raises an error and leaves no record. A run cut off at `sim.max_sim_s` is always kept.
         on_problem: Called with the reason why a kept run is unfinished (`sim.runner.endings`).
@@ -105,12 +105,12 @@ def simulate(
     if world is None:
         evaluate = StepSimulator(resolved)
         resolved = with_initial_plan(resolved, evaluate)
-        world = build_world(resolved, workload=workload, evaluate=evaluate)
+        world = build_backend(resolved, workload=workload, evaluate=evaluate)
     experiment, limit_s = resolved.experiment, resolved.private["sim"].max_sim_s
     info = _run_info(resolved, known, findings_of(resolved, world.workload))
     notes = [f"workload: {note}" for note in input_notes(resolved, world.workload)]
     extent = Extent(resolved, world, num_steps=num_steps, has_own_workload=workload is None, level=level)
-    warm = warm_evidence(resolved) if evidence is None else evidence
+    warm = warm_history(resolved) if evidence is None else evidence
     with (
         only_writer(directory),
         RunWriter(directory, level, training=experiment.training, overwrite=overwrite) as writer,
@@ -177,7 +177,7 @@ def _replans(resolved: Resolved) -> bool:
 
 
 def _add_inputs(
-    writer: RunWriter, resolved: Resolved, learnt: RunEvidence, level: Level, on_note: Callable[[str], None]
+    writer: RunWriter, resolved: Resolved, learnt: RunHistory, level: Level, on_note: Callable[[str], None]
 ) -> None:
     """Store the trajectory history and policy snapshots that a replay needs besides the tables."""
     if learnt.given:

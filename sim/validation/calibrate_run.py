@@ -17,7 +17,7 @@ from libra.core.errors import UserError
 from libra.cost.regression import overhead_and_factor
 from libra.job.resolved import Resolved
 from libra.record.reader import Run
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.validation.engine_factors import FACTORS_KEY, fit_engines
 from sim.validation.sizes import ranges, recorded_sizes
 from sim.validation.tables import pauses_for_loads
@@ -124,7 +124,7 @@ def calibrate_run(directory: Path) -> RunCalibration:
         "weight publication",
         "cost.sync.publish_fixed_s",
         steps.published_s,
-        lambda resolved: [build_world(resolved).publish_s] * len(steps.published_s),
+        lambda resolved: [build_backend(resolved).publish_s] * len(steps.published_s),
     )
     colocation = calibration.resolved({}).experiment.colocation_cost()
     of_engines = _engine_transitions(calibration.run, pauses=colocation is not None and colocation.pauses)

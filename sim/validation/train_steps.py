@@ -9,7 +9,7 @@ from libra.cost.training.shared_prompts import Group
 from libra.job.resolved import Resolved
 from libra.record.reader import Run
 from libra.workloads.shaping.equal_rewards import are_equal
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.backend.plan import TrainerPlan
 from sim.backend.step_time import whole_step_s
 
@@ -53,7 +53,7 @@ class RecordedSteps:
 
     def modelled_s(self, resolved: Resolved) -> list[float]:
         """Return the predicted duration of each train step or streamed chunk under this config."""
-        world = build_world(resolved)
+        world = build_backend(resolved)
         plan = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s, world.train_shared_s)
         return [part.seconds(plan) for part in self._parts]
 

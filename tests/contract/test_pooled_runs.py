@@ -123,8 +123,8 @@ def play(tmp_path, monkeypatch):
         real.told = [
             (row["pipeline_id"], row["type"], json.loads(row["fields"])) for row in fake.table("events")
         ]
-        for each, seats in ((simulated, run.seats), (real, fake.ending.run.seats)):
-            each.ends = {name: seat.standing for name, seat in seats.items()}
+        for each, runners in ((simulated, run.runners), (real, fake.ending.run.runners)):
+            each.ends = {name: runner.standing for name, runner in runners.items()}
         return simulated, real, fake
 
     return both

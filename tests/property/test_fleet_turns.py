@@ -11,7 +11,7 @@ from libra.core.ids import EndReason
 from libra.core.step import Step
 from libra.fleet.names import Role
 from libra.fleet.pipeline import ClusterSpec, MoveCosts, PipelineSpec
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.engine.clock import to_ticks
 from sim.fleet.pipeline import PipelinePlan
 from sim.fleet.pipeline_model import work_times
@@ -25,7 +25,7 @@ MOVES = st.lists(st.tuples(st.integers(0, 3 * 64), st.integers(0, 3)), max_size=
 
 def plan_of(folder, small: Small) -> PipelinePlan:
     resolved = resolved_in(folder, small)
-    world = build_world(resolved)
+    world = build_backend(resolved)
     costs = MoveCosts(sleep_s=0.25, wake_s=0.25 + work_times(resolved.experiment, 1).load_s)
     ranks = ClusterSpec(tuple(range(len(world.replicas))))
     spec = PipelineSpec("one", {Role.ACTOR_INFER: ranks, Role.ACTOR_TRAIN: ClusterSpec((8,))}, costs=costs)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, event, given, settings, target
 
 from libra.record.reader import Run
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from tests.property.sim_experiments import experiments, run_in, trajectories
 from tests.property.test_colocation import colocated
 from tests.property.test_streaming import streamed
@@ -52,7 +52,7 @@ def scheduled(draw):
 
 def world_without_handovers(resolved, **options):
     """Weight syncs, sleeping and waking take no time, as the bound assumes."""
-    world = build_world(resolved, **options)
+    world = build_backend(resolved, **options)
     replicas = [dataclasses.replace(each, load_t=1, sleep_t=1, wake_t=1) for each in world.replicas]
     return dataclasses.replace(world, replicas=replicas, publish_s=0.0)
 
@@ -62,7 +62,7 @@ def world_without_handovers(resolved, **options):
 def test_no_schedule_ends_before_the_bound_on_its_own_batches(base, small):
     folder = base / str(next(counter))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("sim.runner.simulation.build_world", world_without_handovers)
+        patch.setattr("sim.runner.simulation.build_backend", world_without_handovers)
         _, figures = run_in(folder, small)
     bound_s = figures["schedule_bound_s"]
     if "speculation" in small.tree["heterogeneous_rollout"]["engine"]:

@@ -15,8 +15,8 @@ from benchmarks.speed.engine_script import scaled as scaled_cost
 from libra.core.events import MetricsSampled
 from libra.core.ids import EndReason
 from libra.core.step import Step
-from sim.backend.cluster import build_world
-from sim.backend.driver import World
+from sim.backend.cluster import build_backend
+from sim.backend.driver import SimulatedBackend
 from sim.backend.plan import ReplicaPlan
 from sim.engine.base import CostTable
 from sim.engine.clock import TICKS_PER_S
@@ -73,10 +73,10 @@ def grained(seconds: float) -> float:
     return max(1, round(seconds / GRAIN_S)) * GRAIN_S
 
 
-def play(folder, small: Small, factor: int) -> tuple[EndReason, list[Step], World]:
+def play(folder, small: Small, factor: int) -> tuple[EndReason, list[Step], SimulatedBackend]:
     """Every step of the run in a world that is `factor` times slower."""
     resolved = resolved_in(folder, slower(small, factor))
-    world = with_small_memory(small, lambda: build_world(resolved))
+    world = with_small_memory(small, lambda: build_backend(resolved))
     step_s = world.train_step_s
     world = dataclasses.replace(
         world,

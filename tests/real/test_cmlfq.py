@@ -8,7 +8,7 @@ import pytest
 from libra.core import events as ev
 from libra.core.actions import SubmitTurn
 from libra.record.reader import Run
-from libra.record.trajectory_history import GIVEN_FILE, read_evidence, read_given
+from libra.record.trajectory_history import GIVEN_FILE, read_given, read_history
 from tests.real.test_run import Command, assert_replays, attempts_of, events_of, model, steps_of
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
@@ -48,7 +48,7 @@ def test_it_learns_moves_and_replays(first):
 
     finished = events_of(attempt, ev.TrajectoryFinished)
     tree = first.out / "evidence" / "cmlfq_tree"
-    evidence = read_evidence(tree)
+    evidence = read_history(tree)
     assert len(evidence) == len(finished)
     tools = events_of(attempt, ev.ToolReturned)
     assert sum(len(trajectory.returns) for trajectory in evidence) <= len(tools)
@@ -60,7 +60,7 @@ def test_it_learns_moves_and_replays(first):
 @pytest.mark.soak  # tests/unit/executor/runtime/test_run_evidence.py does the same on stand-ins
 def test_the_next_run_starts_warm(tmp_path, model, first):
     tree = first.out / "evidence" / "cmlfq_tree"
-    evidence = read_evidence(tree)
+    evidence = read_history(tree)
     predicts = "heterogeneous_rollout.scheduling.cmlfq_predict_start=true"
     second = Command(EXPERIMENT, model, tmp_path / "second", f"{WARM}={tree}.json", predicts, "total_steps=2")
     assert second.end() == 0, second.text()
@@ -70,6 +70,6 @@ def test_the_next_run_starts_warm(tmp_path, model, first):
     assert GIVEN_FILE in json.loads((warm / "manifest.json").read_text())["files"]
     assert "agree" in turns_of(warm)[0].reason
     assert_replays(warm)
-    assert len(read_evidence(second.out / "evidence" / "cmlfq_tree")) == len(
+    assert len(read_history(second.out / "evidence" / "cmlfq_tree")) == len(
         events_of(warm, ev.TrajectoryFinished)
     )

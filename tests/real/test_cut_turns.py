@@ -115,7 +115,7 @@ class Engines:
         key = next(self.ids)
         self.store.contexts[key], self.stops[key] = list(prompt), (stop,)
         number = self.do(self.port.submit, act.SubmitTurn(key, 0, 0, 0, 0, "", position * (how == "chunk")))
-        generation = self.port.lives[0].turns[number].generation
+        generation = self.port.states[0].turns[number].generation
 
         def interrupt():
             if generation.num_messages < position:

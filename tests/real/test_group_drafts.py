@@ -207,7 +207,7 @@ def test_logprobs_follow_a_weight_update_in_mid_generation(pair):
         actions = [pair.submit(id, 2, 96, ignore_eos=True) for id in ids]
 
         async def load(replica):
-            turns = list(pair.rollout.engines.lives[replica].turns.values())
+            turns = list(pair.rollout.engines.states[replica].turns.values())
             while min(turn.generation.num_messages for turn in turns) < 2:
                 await asyncio.sleep(0.01)
             await pair.rollout.end_of(pair.rollout.load(replica, 1))

@@ -92,13 +92,11 @@ def _defined_names(tree):
 
 
 def _used_names(tree):
-    """The names that a module imports, modules aside, or looks up on anything but `self`, `cls` and `super()`."""
+    """The names that a module imports, or looks up on anything but `self`, `cls` and `super()`."""
     for node in ast.walk(tree):
         match node:
             case ast.ImportFrom(str(module), names) if module.split(".")[0] in PACKAGES:
-                folder = ROOT.joinpath(*module.split("."))
-                modules = {path.stem for path in folder.glob("_*")}
-                yield from (alias.name for alias in names if alias.name not in modules)
+                yield from (alias.name for alias in names)
             case ast.Attribute(ast.Name("self" | "cls") | ast.Call(ast.Name("super"))):
                 pass
             case ast.Attribute(_, name):
@@ -146,6 +144,13 @@ def test_no_module_uses_a_private_name_of_another():
     }
     assert sorted(found.difference(*excused.values())) == [], "give the owner a plain name, or move the logic"
     assert [exception for exception, uses in excused.items() if not uses] == [], "remove these exceptions"
+
+
+def test_no_file_or_folder_starts_with_an_underscore():
+    tracked = subprocess.run(
+        ["git", "ls-files", *PACKAGES], cwd=ROOT, capture_output=True, text=True, check=True
+    )
+    assert re.findall(r"(?m)^.*/_[a-z].*$", tracked.stdout) == []
 
 
 def test_no_generated_report_is_committed():

@@ -21,7 +21,7 @@ from libra.planner.replica_sets import ReplicaSets
 from libra.planner.sharing import SharedModel
 from libra.planner.step_model import StepModel
 from libra.planner.train_options import train_options
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 
 SHORT_STEPS: Final = 24
 _FINALISTS: Final = 3
@@ -104,7 +104,7 @@ def _colocated_rows(job: Job) -> list[list[Plan]]:
 
 def _is_accepted(job: Job, plan: Plan) -> bool:
     try:
-        build_world(resolved_of(job, settings_of(job, plan)))
+        build_backend(resolved_of(job, settings_of(job, plan)))
     except UserError:
         return False
     return True

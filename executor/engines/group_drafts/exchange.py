@@ -14,7 +14,7 @@ from typing import Any, Final
 from executor.engines.errors import EngineError, EngineStartError, EngineUnreachable
 from executor.engines.group_drafts.history import History, Outbox
 from executor.engines.replica import RealReplica
-from executor.engines.replica_state import Life
+from executor.engines.replica_state import ReplicaState
 from executor.engines.turns import Turn
 from executor.tasks.episodes import TurnPrompt
 from libra.cost.serving.group_drafts import CHUNK_TOKENS, DELIVERY_PERIOD_S, WINDOW_TOKENS
@@ -34,7 +34,7 @@ def _prompt_hash(prompt: TurnPrompt) -> int:
 
 @dataclass(slots=True)
 class _Engine:
-    life: Life
+    state: ReplicaState
     outbox: Outbox = field(default_factory=Outbox)
     is_receiving: bool = False
     has_failed: bool = False
@@ -84,7 +84,7 @@ class DraftExchange:
                 f"{replica.name}: cannot take group drafts: {problem}; set {KEY}.group_drafts to false"
             )
 
-    def begin(self, life: Life, replica: RealReplica, turn: Turn, prompt: TurnPrompt) -> None:
+    def begin(self, state: ReplicaState, replica: RealReplica, turn: Turn, prompt: TurnPrompt) -> None:
         """Start collecting a submitted turn's output, as speculative decoding drafts for its prompt's group.
 
         Args:
@@ -92,7 +92,7 @@ class DraftExchange:
         """
         self._ticking = self._ticking or self._spawn(self._tick())
         if replica not in self._engines:
-            self._engines[replica] = _Engine(life)
+            self._engines[replica] = _Engine(state)
         context = prompt.token_ids
         window = [*context[:1]] * (WINDOW_TOKENS - len(context)) + [*context[-WINDOW_TOKENS:]]
         stream = _Stream(prompt.group_id, _prompt_hash(prompt), self._engines[replica].outbox, window)
@@ -125,14 +125,14 @@ class DraftExchange:
                     )
                     stream.num_messages = count
             for replica, engine in list(self._engines.items()):
-                life = engine.life
-                if life.replica is not replica:
+                state = engine.state
+                if state.replica is not replica:
                     self._engines.pop(replica).outbox.close()
                 elif engine.outbox.num_bytes and not (
-                    engine.is_receiving or replica.asleep or life.loading.locked()
+                    engine.is_receiving or replica.asleep or state.loading.locked()
                 ):
                     engine.is_receiving = True
-                    life.add_task(self._spawn(self._deliver(replica, engine)))
+                    state.add_task(self._spawn(self._deliver(replica, engine)))
 
     async def _deliver(self, replica: RealReplica, engine: _Engine) -> None:
         try:

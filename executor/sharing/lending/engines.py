@@ -12,7 +12,7 @@ from typing import Any
 from executor.engines.errors import LoadFailed
 from executor.engines.http.client import ModelInfo, is_up
 from executor.engines.replica import RealReplica
-from executor.engines.replica_state import Life
+from executor.engines.replica_state import ReplicaState
 from executor.engines.rollout import VllmEngines
 from libra.core import actions as act
 from libra.core.ids import ActionId, FailureKind, ReplicaId
@@ -36,27 +36,27 @@ class WarmEngines(VllmEngines):
 
     def stop(self, action_id: ActionId, action: act.StopReplica) -> None:
         """Stop a replica by putting its engine to sleep, after any weight load in flight."""
-        if action.replica_id in self._lives:
+        if action.replica_id in self._states:
             self._on_replica(action.replica_id, action_id, self._park)
         else:
             super().stop(action_id, action)
 
-    async def _park(self, life: Life, replica: RealReplica, action_id: ActionId) -> None:
-        await self._sleep(life, replica, action_id)
-        if life.replica is replica:
-            life.replica, self._asleep[life.plan.replica_id] = None, replica
-            self.were_lent.discard(life.plan.replica_id)
-            self._take_down(life, FailureKind.ABORTED, "the replica was stopped")
+    async def _park(self, state: ReplicaState, replica: RealReplica, action_id: ActionId) -> None:
+        await self._sleep(state, replica, action_id)
+        if state.replica is replica:
+            state.replica, self._asleep[state.plan.replica_id] = None, replica
+            self.were_lent.discard(state.plan.replica_id)
+            self._take_down(state, FailureKind.ABORTED, "the replica was stopped")
 
-    async def _bring_up(self, life: Life) -> tuple[RealReplica, ModelInfo]:
-        replica_id = life.plan.replica_id
+    async def _bring_up(self, state: ReplicaState) -> tuple[RealReplica, ModelInfo]:
+        replica_id = state.plan.replica_id
         if replica_id not in self._models:
             await self.before_new_replica()
         elif (replica := self._asleep.pop(replica_id, None)) is not None:
             try:
                 if (
                     replica_id in self.were_lent
-                    and replica.plan == life.plan
+                    and replica.plan == state.plan
                     and await self._try_wake(replica)
                 ):
                     return replica, self._models[replica_id]
@@ -64,7 +64,7 @@ class WarmEngines(VllmEngines):
                 await replica.stop(0.0)
                 raise
             await replica.stop(0.0)
-        replica, self._models[replica_id] = await super()._bring_up(life)
+        replica, self._models[replica_id] = await super()._bring_up(state)
         return replica, self._models[replica_id]
 
     async def _try_wake(self, replica: RealReplica) -> bool:
@@ -83,14 +83,14 @@ class WarmEngines(VllmEngines):
 
     async def end_sleepers(self, but: Collection[ReplicaId]) -> None:
         """Terminate all sleeping engines except those in `but`, and wait for them to exit."""
-        ending = [self._lives[replica_id] for replica_id in self._asleep if replica_id not in but]
-        for life in ending:
-            life.going = self._tasks.spawn(self._asleep.pop(life.plan.replica_id).stop())
-        await asyncio.gather(*(life.wait_gone() for life in ending))
+        ending = [self._states[replica_id] for replica_id in self._asleep if replica_id not in but]
+        for state in ending:
+            state.going = self._tasks.spawn(self._asleep.pop(state.plan.replica_id).stop())
+        await asyncio.gather(*(state.wait_gone() for state in ending))
 
     async def close(self) -> None:
         """Shut down all engines, including sleeping ones."""
         for replica_id, replica in self._asleep.items():
-            self._lives[replica_id].replica = replica
+            self._states[replica_id].replica = replica
         self._asleep.clear()
         await super().close()

@@ -6,7 +6,7 @@ tuples are empty.
 
 from collections.abc import Collection, Iterable
 
-from executor.engines.replica_state import Lives
+from executor.engines.replica_state import ReplicaStates
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 
@@ -14,22 +14,22 @@ from libra.core.ids import NodeId, ReplicaId
 class GpuLedger:
     """Tracks which GPUs of each node belong to the trainer.
 
-    Initially these are all GPUs that `lives`, the registry of rollout replicas, may not use.
+    Initially these are all GPUs that `states`, the registry of rollout replicas, may not use.
     """
 
-    def __init__(self, lives: Lives, gpus_per_node: int) -> None:
-        self._lives = lives
+    def __init__(self, states: ReplicaStates, gpus_per_node: int) -> None:
+        self._states = states
         self._gpus_per_node = gpus_per_node
 
     def of_trainer(self, node_id: NodeId) -> tuple[int, ...]:
         """Return the trainer's GPU indices on a node in ascending order, including borrowed ones."""
-        if not self._lives.allowed:
+        if not self._states.allowed:
             return ()
-        return tuple(gpu for gpu in range(self._gpus_per_node) if gpu not in self._lives.allowed[node_id])
+        return tuple(gpu for gpu in range(self._gpus_per_node) if gpu not in self._states.allowed[node_id])
 
     def left_by(self, replica_id: ReplicaId) -> tuple[NodeId, tuple[int, ...]]:
         """Return the node and GPUs that a replica uses or last used. It restarts there if they are free."""
-        plan = self._lives[replica_id].plan
+        plan = self._states[replica_id].plan
         return plan.node_id, plan.gpus
 
     def take(self, node_id: NodeId, count: int, prefer: Collection[int] = ()) -> tuple[int, ...]:
@@ -37,19 +37,19 @@ class GpuLedger:
 
         Await `vacated` before using them, because a lost engine is reported before its memory is free.
         """
-        if not self._lives.allowed:
+        if not self._states.allowed:
             return ()
-        free = sorted(self._lives.free_gpus(node_id), key=lambda gpu: gpu not in prefer)
+        free = sorted(self._states.free_gpus(node_id), key=lambda gpu: gpu not in prefer)
         if len(free) < count:
             raise UserError(f"{len(free)} GPUs of node {node_id} are free, and the trainer needs {count}")
-        self._lives.allowed[node_id].difference_update(free[:count])
+        self._states.allowed[node_id].difference_update(free[:count])
         return tuple(sorted(free[:count]))
 
     async def vacated(self, node_id: NodeId, gpus: Collection[int]) -> None:
         """Wait until all stopped or lost engines on these GPUs have exited."""
-        await self._lives.wait_vacated(node_id, gpus)
+        await self._states.wait_vacated(node_id, gpus)
 
     def give_back(self, node_id: NodeId, gpus: Iterable[int]) -> None:
         """Release GPUs that the trainer has left, so that rollout replicas may use them."""
         for gpu in gpus:
-            self._lives.allowed[node_id].add(gpu)
+            self._states.allowed[node_id].add(gpu)

@@ -18,10 +18,10 @@ async def bring_one_up(engines: VllmEngines) -> None:
 
     Wait for an engine that is starting, or else try to start the replicas, newest first.
     """
-    lives = list(engines.lives.values())
-    untried = [life.plan for life in lives]
-    while not any(life.replica for life in lives):
-        if any(life.starting for life in lives):
+    states = list(engines.states.values())
+    untried = [state.plan for state in states]
+    while not any(state.replica for state in states):
+        if any(state.starting for state in states):
             await asyncio.sleep(_POLL_S)
         elif untried:
             plan = untried.pop()

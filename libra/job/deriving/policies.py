@@ -15,7 +15,7 @@ from libra.core.error_parts import Subject
 from libra.core.errors import UserError
 from libra.job.policies.sections import SECTIONS, kind_key
 from libra.job.resolved import ChosenPolicy, to_plain
-from libra.job.router_files import locate_evidence
+from libra.job.router_files import locate_history
 from libra.job.spec.spec import Spec
 from libra.policies.base import SHARED_SETTINGS
 from libra.policies.guard import described
@@ -95,7 +95,7 @@ def _choose(role: Role, given: Any, experiment: ExperimentConfig, spec: Spec) ->
     if role == "admission" and AGE in declared and AHEAD not in declared:
         # A policy without `max_batches_ahead` reads the staleness limit as how far to generate ahead.
         own[AGE] = ceil(experiment.batches_ahead)
-    locate_evidence(own, section, document)
+    locate_history(own, section, document)
     tp_list = experiment.heterogeneous_rollout.tp_list()
     try:
         # Trying several placements does not change a policy's settings, so they are validated only once.

@@ -76,8 +76,8 @@ def fleet_figures(run: FleetRun) -> FleetFigures:
     uses = dict.fromkeys(Use, 0.0)
     for (_, use), gpu_s in run.timeline.gpu_s.items():
         uses[use] += gpu_s / pool_gpu_s
-    pipelines = tuple(_pipeline_metrics(run, seat) for seat in run.seats.values())
-    begin_s, end_s = _overlap_period(run.seats.values())
+    pipelines = tuple(_pipeline_metrics(run, runner) for runner in run.runners.values())
+    begin_s, end_s = _overlap_period(run.runners.values())
     hours = (end_s - begin_s) / 3600.0 or nan
     return FleetFigures(
         exit_reason=run.reason.value,
@@ -88,21 +88,21 @@ def fleet_figures(run: FleetRun) -> FleetFigures:
         trajectories_per_gpu_h=sum(one.num_trajectories for one in pipelines) * 3600.0 / pool_gpu_s,
         together_s=end_s - begin_s,
         together_steps_per_h={
-            name: _steps_between(seat, begin_s, end_s) / hours for name, seat in run.seats.items()
+            name: _steps_between(runner, begin_s, end_s) / hours for name, runner in run.runners.items()
         },
         pipelines=pipelines,
     )
 
 
-def _pipeline_metrics(run: FleetRun, seat: PipelineRun) -> PipelineFigures:
-    steps = _published_steps(seat)
-    shares = [share for share in run.shares if share.pipeline_id == seat.name]
+def _pipeline_metrics(run: FleetRun, runner: PipelineRun) -> PipelineFigures:
+    steps = _published_steps(runner)
+    shares = [share for share in run.shares if share.pipeline_id == runner.name]
     due = sum(share.due_gpu_s for share in shares)
-    gpu_s = sum(gpu_s for (name, _), gpu_s in run.timeline.gpu_s.items() if name == seat.name)
+    gpu_s = sum(gpu_s for (name, _), gpu_s in run.timeline.gpu_s.items() if name == runner.name)
     return PipelineFigures(
-        pipeline_id=seat.name,
-        standing=seat.standing,
-        reason=seat.reason,
+        pipeline_id=runner.name,
+        standing=runner.standing,
+        reason=runner.reason,
         num_steps=len(steps),
         num_trajectories=sum(step.num_trajectories for step in steps),
         step_s=(steps[-1].ended_s - steps[0].demand_s) / len(steps) if steps else nan,
@@ -128,31 +128,31 @@ def worst_share(shares: Iterable[Share]) -> float:
     return min(ratios, default=nan)
 
 
-def _overlap_period(seats: Iterable[PipelineRun]) -> tuple[float, float]:
+def _overlap_period(runners: Iterable[PipelineRun]) -> tuple[float, float]:
     """Return the start and end of the period in which all pipelines were running.
 
     The period ends as soon as any pipeline finishes its last step. Both times are equal if there was no
     overlap.
     """
-    ends = [_step_boundaries(seat) for seat in seats]
+    ends = [_step_boundaries(runner) for runner in runners]
     if not all(ends):
         return 0.0, 0.0
     begin_s, end_s = max(each[0] for each in ends), min(each[-1] for each in ends)
     return begin_s, max(begin_s, end_s)
 
 
-def _steps_between(seat: PipelineRun, begin_s: float, end_s: float) -> float:
+def _steps_between(runner: PipelineRun, begin_s: float, end_s: float) -> float:
     """Return the number of steps between two times, counting partial steps fractionally."""
-    ends = _step_boundaries(seat)
+    ends = _step_boundaries(runner)
     first, last = np.interp([begin_s, end_s], ends, np.arange(len(ends))) if ends else (0.0, 0.0)
     return float(last - first)
 
 
-def _step_boundaries(seat: PipelineRun) -> list[float]:
+def _step_boundaries(runner: PipelineRun) -> list[float]:
     """Return the time of the first rollout request and each step's end, or [] if no step finished."""
-    steps = _published_steps(seat)
+    steps = _published_steps(runner)
     return [steps[0].demand_s, *(step.ended_s for step in steps)] if steps else []
 
 
-def _published_steps(seat: PipelineRun) -> list[StepTimes]:
-    return [step for step in seat.steps.values() if not isnan(step.published_s)]
+def _published_steps(runner: PipelineRun) -> list[StepTimes]:
+    return [step for step in runner.steps.values() if not isnan(step.published_s)]

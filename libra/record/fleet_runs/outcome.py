@@ -74,7 +74,7 @@ class FleetRun:
     reason: EndReason
     end_s: float
     num_gpus: int
-    seats: Mapping[str, PipelineRun]
+    runners: Mapping[str, PipelineRun]
     timeline: Timeline
     shares: tuple[Share, ...]
     problem: str = ""

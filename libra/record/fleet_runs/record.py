@@ -225,8 +225,8 @@ def _derived_tables(run: FleetRun) -> dict[str, Any]:
     ]
     steps = [
         {"pipeline_id": name, **asdict(step)}
-        for name, seat in run.seats.items()
-        for step in seat.steps.values()
+        for name, runner in run.runners.items()
+        for step in runner.steps.values()
     ]
     names = ("pipeline_id", "holder", "use", "gpus", "begin_s", "end_s")
     return {

@@ -15,7 +15,7 @@ from libra.job.workload import kept_share
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.workloads.environment import episode_slots
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.runner.assembly import both, make_driver
 from sim.runner.evaluation.drawn import DrawnSource
 from sim.runner.extent import Extent
@@ -85,7 +85,7 @@ class StepSimulator:
             )
         resolved = self._resolved.vary(settings, "simulated plan", keeps=EVERY_KIND)
         workload = drawn_source(resolved, sizes, self._kept_share, num_steps)
-        world = build_world(resolved, workload=workload)
+        world = build_backend(resolved, workload=workload)
         extent = Extent(resolved, world, num_steps=num_steps, has_own_workload=False, level="summary")
         batch_tokens: list[int] = []
 

@@ -13,7 +13,7 @@ from executor.backend.planner import RealPlanner
 from executor.cli.loading import load
 from executor.cli.resuming import check_folder
 from executor.runtime import attempt
-from executor.runtime.assembly import RealWorld
+from executor.runtime.assembly import RealBackend
 from executor.runtime.supervisor import Supervisor
 from executor.startup.plan import make_plan
 from executor.storage.run_folder import RunFolder
@@ -287,7 +287,7 @@ def _parts(cluster):
         await asyncio.sleep(speeds.SOLVE_S)
         return solve(action)
 
-    class World(RealWorld):
+    class World(RealBackend):
         def __init__(self, plan, folder, launcher, trainer, weights, checkpoints, session, *others):
             super().__init__(plan, folder, launcher, trainer, weights, checkpoints, cluster.session, *others)
 

@@ -7,7 +7,7 @@ from libra.config.document import load_document
 from libra.cost.serving.step_time import ReplicaCost
 from libra.job.resolve import resolve
 from libra.record.reader import Run
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
 from sim.engine.clock import to_ticks
 from sim.engine.cost import CostTable
@@ -28,7 +28,7 @@ def simulate_at_mock_speed(file, out, jitter_seed=0):
     def jitter():
         return rng.uniform(-1, 1) if jitter_seed else 0.0
 
-    experiment, world = resolved.experiment, build_world(resolved)
+    experiment, world = resolved.experiment, build_backend(resolved)
     is_direct, num_publications = resolved.executor.weight_sync.mode == "direct", 1
     if experiment.colocate and is_direct:  # The handover needs no publication; only dedicated replicas do.
         num_publications = int(bool(experiment.dedicated_replicas))

@@ -37,9 +37,9 @@ def run_of(rollouts: str, router: str, seed: int, staleness: int) -> FleetRun:
     return run
 
 
-def training_s(seat) -> float:
+def training_s(runner) -> float:
     """Without the last step, whose weights only the fluid model publishes."""
-    return sum(seat.steps[step].ended_s - seat.steps[step].granted_s for step in range(3))
+    return sum(runner.steps[step].ended_s - runner.steps[step].granted_s for step in range(3))
 
 
 ROUTERS = pytest.mark.parametrize(("router", "seed"), [("load_balance", 0), ("cmlfq_cost", 1)])
@@ -54,7 +54,7 @@ def test_the_fluid_model_takes_as_long_as_engines_do(router, seed):
     assert step_s[0] == pytest.approx(step_s[1], rel=0.08)
     for one, other in zip(fluid.pipelines, turns.pipelines, strict=True):
         assert one.num_steps == other.num_steps == 4
-        first, second = (training_s(run.seats[one.pipeline_id]) for run in runs)
+        first, second = (training_s(run.runners[one.pipeline_id]) for run in runs)
         assert first == pytest.approx(second, rel=0.05)
 
 

@@ -31,7 +31,7 @@ async def generating(world: FakeRollout, *trajectories: int, replica: int = 0, t
     """Turns of which the driver has seen so many tokens, and which then stand still."""
     world.launcher.server(replica).engine.hold(tokens)
     ids = [world.rollout.submit(i, replica) for i in trajectories]
-    life = world.rollout.engines._lives[replica]
+    life = world.rollout.engines._states[replica]
     full = 1 + (tokens - 1 + 9) // 10
     await spin(lambda: all(life.turns[i].generation.num_messages >= full for i in ids))
     return ids
@@ -92,7 +92,7 @@ def test_turns_beyond_the_limit_start_when_one_before_them_ends(tmp_path):
 def test_priority_is_sent_only_where_the_engine_orders_by_it(tmp_path, policy, sent):
     async def test(world: FakeRollout) -> None:
         (submit_id,) = [world.rollout.submit(0, priority=5)]
-        turn = world.rollout.engines._lives[0].turns[submit_id]
+        turn = world.rollout.engines._states[0].turns[submit_id]
         assert turn.generation.request.priority == sent
         await world.rollout.end_of(submit_id)
 

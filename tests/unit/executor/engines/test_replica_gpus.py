@@ -5,16 +5,16 @@ import asyncio
 import pytest
 
 from executor.engines.launch import ReplicaPlan
-from executor.engines.replica_state import Lives
+from executor.engines.replica_state import ReplicaStates
 from libra.core.actions import StartReplica
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 
 
-def lives(*plans: tuple[int, ...], gpus=(range(2, 8), range(8)), launches_more=True) -> Lives:
+def lives(*plans: tuple[int, ...], gpus=(range(2, 8), range(8)), launches_more=True) -> ReplicaStates:
     """Replicas 0, 1, ... on these GPUs, up; the trainer has GPUs 0 and 1."""
     made = [ReplicaPlan(ReplicaId(i), len(plan), NodeId(0), plan) for i, plan in enumerate(plans)]
-    found = Lives(made, gpus, 4, launches_more=launches_more)
+    found = ReplicaStates(made, gpus, 4, launches_more=launches_more)
     for life in found.values():
         life.replica = object()
     return found

@@ -11,7 +11,7 @@ from libra.core.actions import SubmitTurn
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.record.reader import Run
-from libra.record.trajectory_history import GIVEN_FILE, read_evidence, read_given
+from libra.record.trajectory_history import GIVEN_FILE, read_given, read_history
 from libra.system.locks import take_lock
 from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, document, plan_of, run_fake
@@ -33,7 +33,7 @@ def turns_of(run) -> list[SubmitTurn]:
 def test_evidence_is_written_by_default_and_decisions_replay(tmp_path):
     run = run_fake(tmp_path, *CMLFQ)
     assert (run.outcome.reason, run.outcome.error) == (EndReason.STEPS_DONE, None)
-    evidence = read_evidence(run.root / "evidence" / "cmlfq_tree")
+    evidence = read_history(run.root / "evidence" / "cmlfq_tree")
     assert len(evidence) >= 24
     assert {len(trajectory.returns) for trajectory in evidence} == {2}
     assert {r.status for trajectory in evidence for r in trajectory.returns} == {"success", "failure"}
@@ -50,7 +50,7 @@ def test_a_second_run_is_warm_started_and_replays_without_the_first(tmp_path):
     )
     assert "agree" in turns_of(second)[0].reason
     attempt = second.outcome.attempt
-    assert read_given(attempt) == read_evidence(path)
+    assert read_given(attempt) == read_history(path)
     assert GIVEN_FILE in json.loads((attempt / "manifest.json").read_text())["files"]
     shutil.rmtree(first.root)
     assert replay(attempt).difference == ""
@@ -60,12 +60,12 @@ def test_a_second_run_is_warm_started_and_replays_without_the_first(tmp_path):
 def test_the_next_attempt_goes_on_with_the_evidence_of_the_one_before(tmp_path):
     first = run_fake(tmp_path, *CMLFQ, trainer=FakeTrainer(fail_at=3))
     assert first.outcome.reason is EndReason.FAILED
-    before = read_evidence(first.root / "evidence" / "cmlfq_tree")
+    before = read_history(first.root / "evidence" / "cmlfq_tree")
     assert before
     second = run_fake(tmp_path, *CMLFQ)
     assert second.outcome.reason is EndReason.STEPS_DONE
     assert read_given(second.outcome.attempt) == before
-    assert len(read_evidence(first.root / "evidence" / "cmlfq_tree")) > len(before)
+    assert len(read_history(first.root / "evidence" / "cmlfq_tree")) > len(before)
     assert replay(second.outcome.attempt).difference == ""
 
 
@@ -92,7 +92,7 @@ def test_damaged_evidence_is_kept_aside_said_and_noted(tmp_path):
         "it is a stand-in",
         line,
     ]
-    assert len(read_evidence(shared)) >= 24
+    assert len(read_history(shared)) >= 24
 
 
 def test_two_runs_do_not_write_to_one_tree_at_a_time(tmp_path):

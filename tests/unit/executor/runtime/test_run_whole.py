@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from executor.backend.trainer import RealTrainer
-from executor.runtime.assembly import RealWorld
+from executor.runtime.assembly import RealBackend
 from executor.testing.fake_engine import FakeConfig
 from libra.core import actions as act
 from libra.core import events as ev
@@ -172,14 +172,14 @@ def test_a_run_that_is_stopped_before_it_began_has_a_record(tmp_path):
 
 
 def test_the_time_limit_saves_the_step_under_way(tmp_path, monkeypatch):
-    trainer, save_after = FakeTrainer(step_s=0.05), RealWorld._save_after
+    trainer, save_after = FakeTrainer(step_s=0.05), RealBackend._save_after
 
     async def in_the_first_step(world, limit_s):
         while not any(call.startswith("step") for call in trainer.calls):
             await asyncio.sleep(0)
         await save_after(world, limit_s)
 
-    monkeypatch.setattr(RealWorld, "_save_after", in_the_first_step)
+    monkeypatch.setattr(RealBackend, "_save_after", in_the_first_step)
     sets = ("executor.max_run_s=0.001", "executor.checkpoint.interval_steps=0", "total_steps=1000")
     run = run_fake(tmp_path, *sets, trainer=trainer)
     assert (run.outcome.reason, run.outcome.error) == (EndReason.TIME_LIMIT, None)

@@ -12,7 +12,7 @@ from executor.cli.main import main as executor_main
 from libra.cost.hardware import GIB
 from libra.cost.training.memory import feasibility, fit_recompute
 from sim.api.job_check import given_job
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.cli.main import main
 from sim.searches.space import FAMILIES, Space
 from tests.support.examples import soak_except
@@ -74,7 +74,7 @@ def test_logits_are_chunked_where_offloading_is_not_enough():
 def test_a_simulated_trainer_that_shrinks_plans_its_memory_anew():
     larger = job_of(TIGHT, {"train_gpus": 32, "heterogeneous_rollout.instances": [{"tp": 8}]})
     assert not larger.experiment.train_layout().optimizer_offload_fraction
-    assert build_world(larger).cluster.trainers.plan((4, 1, 1, 1, 1, 1, 32768)).step_s(4096, 1) > 0
+    assert build_backend(larger).cluster.trainers.plan((4, 1, 1, 1, 1, 1, 32768)).step_s(4096, 1) > 0
 
 
 def test_a_plan_states_the_host_memory_of_its_offloaded_optimizer(tmp_path, capsys):

@@ -13,12 +13,12 @@ from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
 from libra.record import trajectory_history as module
 from libra.record.trajectory_history import (
     DamagedError,
-    EvidenceStore,
-    evidence_files,
+    HistoryStore,
+    history_files,
     log_file,
     log_header,
     parse_log,
-    read_evidence,
+    read_history,
     snapshot_file,
     to_line,
     to_log,
@@ -37,10 +37,10 @@ class Place:
         self.stem = folder / "below" / "tree"
         self.said: list[str] = []
 
-    def open(self, rank: int = 0, **options) -> EvidenceStore:
-        return EvidenceStore(self.stem, rank=rank, say=self.said.append, **options)
+    def open(self, rank: int = 0, **options) -> HistoryStore:
+        return HistoryStore(self.stem, rank=rank, say=self.said.append, **options)
 
-    def add(self, *numbers: int, rank: int = 0, close: bool = True) -> EvidenceStore:
+    def add(self, *numbers: int, rank: int = 0, close: bool = True) -> HistoryStore:
         """Open, append, and close or be killed."""
         store = self.open(rank)
         for number in numbers:
@@ -139,7 +139,7 @@ def test_everything_is_found_once_whatever_ranks_did_before(tmp_path_factory, ru
         place.add(*numbers, rank=rank, close=close)
         expected += numbers
     assert sorted(place.past()) == expected
-    assert [t.output_tokens - 50 for t in read_evidence(place.stem)] == place.past() if expected else True
+    assert [t.output_tokens - 50 for t in read_history(place.stem)] == place.past() if expected else True
     by_rank = Place(tmp_path_factory.mktemp("one"))
     by_rank.add(*expected)
     assert by_rank.past() == expected
@@ -249,18 +249,18 @@ def test_a_place_that_cannot_be_written_is_refused(tmp_path):
 def test_evidence_is_read_by_stem_snapshot_or_log(place, name):
     place.add(1, 2)
     before = sorted((p.name, p.read_bytes()) for p in place.stem.parent.iterdir())
-    assert [t.output_tokens - 50 for t in read_evidence(place.stem.with_name(name))] == [1, 2]
+    assert [t.output_tokens - 50 for t in read_history(place.stem.with_name(name))] == [1, 2]
     assert sorted((p.name, p.read_bytes()) for p in place.stem.parent.iterdir()) == before
 
 
 def test_what_was_asked_for_by_name_and_is_not_there_is_an_error(tmp_path):
     with pytest.raises(UserError, match=r"tree\.json: contains no trajectory history; name a tree"):
-        read_evidence(tmp_path / "tree.json")
+        read_history(tmp_path / "tree.json")
     (tmp_path / "tree.json").write_text("{}")
     with pytest.raises(UserError, match="is not a trajectory history"):
-        read_evidence(tmp_path / "tree.json")
+        read_history(tmp_path / "tree.json")
     assert (tmp_path / "tree.json").exists()
-    assert evidence_files(tmp_path / "nowhere" / "x") == [tmp_path / "nowhere" / "x.json"]
+    assert history_files(tmp_path / "nowhere" / "x") == [tmp_path / "nowhere" / "x.json"]
 
 
 def test_a_number_that_is_none_is_damage():

@@ -13,7 +13,7 @@ from libra.job.resolve import resolve
 from sim.backend.bounds.makespan import Done, makespan_bounds
 from sim.backend.bounds.unit_times import Amount, best_prices
 from sim.backend.bounds.work import MAX_TURNS, WorkColumns
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
 from sim.backend.episodes import ChunkLists
 from sim.engine.clock import TICKS_PER_S
@@ -48,7 +48,7 @@ def figures_of(folder, turns, **changes):
 
 
 def work_and_plans(folder, turns, **changes):
-    world = build_world(experiment(folder, turns, **changes))
+    world = build_backend(experiment(folder, turns, **changes))
     columns = WorkColumns(600.0)
     while (chunk := world.workload.next_chunk()) is not None:
         columns.add(chunk, ChunkLists(chunk))
@@ -209,7 +209,7 @@ def test_a_groups_prompt_is_computed_once(tmp_path):
 def test_late_arrivals_push_the_bound_of_the_work_back(tmp_path):
     late = work_and_plans(tmp_path, equal_trajectories(50))[0]
     late = dataclasses.replace(late, begin_s=np.repeat([0.0, 100.0], 25))
-    plans = build_world(experiment(tmp_path, equal_trajectories(1))).replicas
+    plans = build_backend(experiment(tmp_path, equal_trajectories(1))).replicas
     found = makespan_bounds(late, plans, Done(50))
     assert found["bound_work_s"] > 100.0
     assert makespan_bounds(late, plans, Done(25))["bound_work_s"] < 100.0

@@ -8,7 +8,7 @@ from libra.config.reading.tree import Document
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 from libra.job.resolve import resolve
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
 
 TREE = {
@@ -26,7 +26,7 @@ TREE = {
 
 
 def world_of(**changes):
-    return build_world(resolve(Document(TREE | changes, {}), {"sim": SimConfig}))
+    return build_backend(resolve(Document(TREE | changes, {}), {"sim": SimConfig}))
 
 
 def cluster_of(**changes):

@@ -13,7 +13,7 @@ from libra.job.resolved import Resolved
 from libra.record.frames import changes_of_plan, step_times, summary
 from libra.record.reader import Run
 from libra.record.summary.definitions import OF_JOBS
-from sim.backend.cluster import build_world
+from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
 from sim.results import RunResult, open_result
 from sim.results.explaining.changes import change_lines
@@ -50,7 +50,7 @@ def experiment(folder: Path, **sim) -> Resolved:
 
 def simulated(folder: Path, name: str = "run", solve=twice_the_trainer, **sim) -> Run:
     resolved = experiment(folder, **sim)
-    world = dataclasses.replace(build_world(resolved), solve=solve)
+    world = dataclasses.replace(build_backend(resolved), solve=solve)
     reason, figures = simulate(resolved, folder / name, world=world)
     assert reason is EndReason.STEPS_DONE
     run = Run.open(folder / name)

@@ -27,7 +27,7 @@ from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.job.resolve import resolve
 from libra.record.reader import Run
-from libra.record.trajectory_history import read_evidence
+from libra.record.trajectory_history import read_history
 from libra.workloads.parquet import RunSource, RunWorkload, write_chunks
 from libra.workloads.recorded import RecordedSource
 from libra.workloads.shaping.sequences import fork_lengths
@@ -146,7 +146,7 @@ def test_cmlfq_learns_from_an_agent_although_no_turn_is_known_to_be_the_last(tmp
     routing = "heterogeneous_rollout.scheduling={scheduler_type: cmlfq_cost}"
     run = train(tmp_path, ["use_tools"], routing)
     path = run.root / "evidence/cmlfq_tree"
-    learnt = [(each.output_tokens, [r.tool for r in each.returns]) for each in read_evidence(path)]
+    learnt = [(each.output_tokens, [r.tool for r in each.returns]) for each in read_history(path)]
     assert learnt == [(3 * (len(CALL) + 1), ["shell", "shell"])] * 2
 
 
