@@ -7,7 +7,6 @@ it reads the same in the repository and on the site.
 import ast
 import re
 from functools import cache
-from importlib import import_module
 from typing import Any, Final, cast
 
 import griffe
@@ -81,11 +80,9 @@ def documented(module: str, name: str) -> griffe.Object:
 
 
 def _import_path(module: str, name: str) -> str:
-    """Return the shortest path under which users can import a declared name."""
-    if module.startswith("libra."):
-        return f"libra.api.{name}"
+    """Return the path under which users can import a declared name."""
     package = module.partition(".")[0]
-    return f"{package}.{name}" if name in import_module(package).__all__ else f"{module}.{name}"
+    return f"{'libra.api' if package == 'libra' else package}.{name}"
 
 
 def _rendered(module: str, name: str) -> str:

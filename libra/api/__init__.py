@@ -64,6 +64,7 @@ PUBLIC: Final = {
             "StepOutcome Message Observation Task TurnRules ParsedCall ToolCall End EnvironmentEpisode "
             "TakesParsedCalls Environment Prepared Closing"
         ),
+        "executor.tasks.tools.result": "ToolResult EnvironmentFailed",
     },
     "Workloads": {
         "libra.workloads.synthetic": "PresetWorkload",

@@ -35,7 +35,8 @@ from libra.workloads.shaping.limits import (
 from libra.workloads.shaping.steps import chosen_order, share_notes
 from libra.workloads.synthetic import SUPPLY_FACTOR, PresetWorkload, SyntheticSource
 from libra.workloads.table import Chunk, Floats, Ints, TurnData, WorkloadSource
-from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload, facts_beside
+from libra.workloads.turn_columns import facts_beside
+from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 
 WorkloadConfig = (
     PresetWorkload

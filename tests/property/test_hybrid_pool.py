@@ -15,14 +15,8 @@ from libra.planner.elastic.loan import LoanState, Order, Report
 from libra.planner.elastic.pool import HybridPool
 from libra.planner.elastic.signal import BorrowSignal
 from libra.planner.placement import place
-from libra.planner.transition import (
-    ActivePlan,
-    Step,
-    Transition,
-    TransitionConfig,
-    TransitionRun,
-    plan_transition,
-)
+from libra.planner.transition import ActivePlan, Transition, TransitionConfig, TransitionRun, plan_transition
+from libra.planner.transition_steps import Step
 from tests.support.examples import examples
 from tests.support.gpu_world import COSTS, GpuWorld, plans
 

@@ -15,17 +15,14 @@ from libra.planner.plan import Plan
 from libra.planner.transition import (
     UNDO_ATTEMPTS,
     ActivePlan,
-    Change,
     Outcome,
-    Start,
-    Step,
-    Stop,
     Strategy,
     Transition,
     TransitionConfig,
     TransitionRun,
     plan_transition,
 )
+from libra.planner.transition_steps import Change, Start, Step, Stop
 from tests.support.examples import examples
 from tests.support.gpu_world import COSTS, GpuWorld, plans
 

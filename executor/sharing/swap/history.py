@@ -14,7 +14,7 @@ from libra.core import events as ev
 from libra.core.ids import NO_ACTION
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.planner.transition import STEP_OF_PLAN
+from libra.planner.transition_steps import STEP_OF_PLAN
 from libra.record.summary.changes import predicted_loss
 
 _STEPS = (act.DrainReplica, act.StopReplica, act.StartReplica, act.ResizeTrainer)

@@ -24,19 +24,8 @@ from libra.core.actions import (
 from libra.core.errors import UserError
 from libra.core.ids import FailureKind, NodeId, ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView
-from libra.planner.transition import (
-    STEP_OF_PLAN,
-    ActivePlan,
-    Change,
-    Drain,
-    Outcome,
-    Resize,
-    Start,
-    Step,
-    Stop,
-    Transition,
-    TransitionRun,
-)
+from libra.planner.transition import ActivePlan, Outcome, Transition, TransitionRun
+from libra.planner.transition_steps import STEP_OF_PLAN, Change, Drain, Resize, Start, Step, Stop
 from libra.policies.replanning.lending import Drains, Lending
 
 _DRAIN_KEY: Final = "replan-drain:"

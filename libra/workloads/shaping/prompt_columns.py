@@ -34,7 +34,8 @@ from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import is_recorded_run, record_folder
 from libra.workloads.shaping.limits import chunks_of
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
-from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload, facts_beside
+from libra.workloads.turn_columns import facts_beside
+from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 
 Columns: TypeAlias = Mapping[str, Sequence[Any]]
 

@@ -7,16 +7,12 @@ from libra.planner.placement import place
 from libra.planner.transition import (
     UNDO_ATTEMPTS,
     ActivePlan,
-    Drain,
     Outcome,
-    Resize,
-    Start,
-    Step,
-    Stop,
     TransitionConfig,
     TransitionRun,
     plan_transition,
 )
+from libra.planner.transition_steps import Drain, Resize, Start, Step, Stop
 from tests.support.gpu_world import plan, round_costs
 
 OLD, NEW = plan(4, 4, 4), plan(8, 8)
