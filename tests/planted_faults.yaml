@@ -69,8 +69,8 @@ model_variant:
   tests: [tests/unit/libra/cost/test_hardware.py]
 pipeline_gpu_time:
   file: libra/record/fleet_runs/metrics.py
-  old: 'gpu_s.items() if name == seat.name'
-  new: 'gpu_s.items() if name != seat.name'
+  old: 'gpu_s.items() if name == pipeline.name'
+  new: 'gpu_s.items() if name != pipeline.name'
   tests: [tests/unit/sim/fleet/test_accounts.py]
 forgotten_progress:
   file: libra/policies/prediction/group_progress.py

@@ -38,7 +38,7 @@ class PipelineRunner:
     """A runner that executes one pipeline's rollout and training loops on a simulated shared GPU pool.
 
     Args:
-        tenant: The simulated backend that performs the work.
+        model: The simulated backend that performs the work.
         now_s: Reads the clock.
         holds_s: How long each role is expected to hold its GPUs, during startup and afterwards. The pool uses
             this to predict when waiting requests can start.

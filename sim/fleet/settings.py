@@ -94,7 +94,7 @@ def evaluation_warnings(fleet: ResolvedFleet) -> list[str]:
 def short_run_warnings(fleet: ResolvedFleet, run: FleetRun) -> list[str]:
     """Return a warning for each pipeline that finished early because it ran out of prompts."""
     lines: list[str] = []
-    for name, runner in run.runners.items():
+    for name, runner in run.pipelines.items():
         num_steps = sum(not isnan(step.trained_s) for step in runner.steps.values())
         total_steps = fleet.pipelines[name].resolved.experiment.total_steps
         if runner.standing is Standing.FINISHED and num_steps < total_steps:

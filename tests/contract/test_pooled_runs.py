@@ -123,7 +123,7 @@ def play(tmp_path, monkeypatch):
         real.told = [
             (row["pipeline_id"], row["type"], json.loads(row["fields"])) for row in fake.table("events")
         ]
-        for each, runners in ((simulated, run.runners), (real, fake.ending.run.runners)):
+        for each, runners in ((simulated, run.pipelines), (real, fake.ending.run.pipelines)):
             each.ends = {name: runner.standing for name, runner in runners.items()}
         return simulated, real, fake
 

@@ -172,7 +172,7 @@ def predict(alone: Path, together: Path, job: ToolJob) -> dict[str, float]:
 
 def _shared_step_s(run: FleetRun, job: ToolJob) -> float:
     """Time from one update to the next, of either pipeline."""
-    return float(np.diff(step_ends(run.runners.values())[2 * job.warmup_steps - 1 : 2 * job.steps]).mean())
+    return float(np.diff(step_ends(run.pipelines.values())[2 * job.warmup_steps - 1 : 2 * job.steps]).mean())
 
 
 def _figures(alone: Run, shared: FleetRun, job: ToolJob) -> dict[str, float]:

@@ -76,8 +76,8 @@ def fleet_figures(run: FleetRun) -> FleetFigures:
     uses = dict.fromkeys(Use, 0.0)
     for (_, use), gpu_s in run.timeline.gpu_s.items():
         uses[use] += gpu_s / pool_gpu_s
-    pipelines = tuple(_pipeline_metrics(run, runner) for runner in run.runners.values())
-    begin_s, end_s = _overlap_period(run.runners.values())
+    pipelines = tuple(_pipeline_metrics(run, pipeline) for pipeline in run.pipelines.values())
+    begin_s, end_s = _overlap_period(run.pipelines.values())
     hours = (end_s - begin_s) / 3600.0 or nan
     return FleetFigures(
         exit_reason=run.reason.value,
@@ -88,21 +88,21 @@ def fleet_figures(run: FleetRun) -> FleetFigures:
         trajectories_per_gpu_h=sum(one.num_trajectories for one in pipelines) * 3600.0 / pool_gpu_s,
         together_s=end_s - begin_s,
         together_steps_per_h={
-            name: _steps_between(runner, begin_s, end_s) / hours for name, runner in run.runners.items()
+            name: _steps_between(pipeline, begin_s, end_s) / hours for name, pipeline in run.pipelines.items()
         },
         pipelines=pipelines,
     )
 
 
-def _pipeline_metrics(run: FleetRun, runner: PipelineRun) -> PipelineFigures:
-    steps = _published_steps(runner)
-    shares = [share for share in run.shares if share.pipeline_id == runner.name]
+def _pipeline_metrics(run: FleetRun, pipeline: PipelineRun) -> PipelineFigures:
+    steps = _published_steps(pipeline)
+    shares = [share for share in run.shares if share.pipeline_id == pipeline.name]
     due = sum(share.due_gpu_s for share in shares)
-    gpu_s = sum(gpu_s for (name, _), gpu_s in run.timeline.gpu_s.items() if name == runner.name)
+    gpu_s = sum(gpu_s for (name, _), gpu_s in run.timeline.gpu_s.items() if name == pipeline.name)
     return PipelineFigures(
-        pipeline_id=runner.name,
-        standing=runner.standing,
-        reason=runner.reason,
+        pipeline_id=pipeline.name,
+        standing=pipeline.standing,
+        reason=pipeline.reason,
         num_steps=len(steps),
         num_trajectories=sum(step.num_trajectories for step in steps),
         step_s=(steps[-1].ended_s - steps[0].demand_s) / len(steps) if steps else nan,
@@ -128,31 +128,31 @@ def worst_share(shares: Iterable[Share]) -> float:
     return min(ratios, default=nan)
 
 
-def _overlap_period(runners: Iterable[PipelineRun]) -> tuple[float, float]:
+def _overlap_period(pipelines: Iterable[PipelineRun]) -> tuple[float, float]:
     """Return the start and end of the period in which all pipelines were running.
 
     The period ends as soon as any pipeline finishes its last step. Both times are equal if there was no
     overlap.
     """
-    ends = [_step_boundaries(runner) for runner in runners]
+    ends = [_step_boundaries(pipeline) for pipeline in pipelines]
     if not all(ends):
         return 0.0, 0.0
     begin_s, end_s = max(each[0] for each in ends), min(each[-1] for each in ends)
     return begin_s, max(begin_s, end_s)
 
 
-def _steps_between(runner: PipelineRun, begin_s: float, end_s: float) -> float:
+def _steps_between(pipeline: PipelineRun, begin_s: float, end_s: float) -> float:
     """Return the number of steps between two times, counting partial steps fractionally."""
-    ends = _step_boundaries(runner)
+    ends = _step_boundaries(pipeline)
     first, last = np.interp([begin_s, end_s], ends, np.arange(len(ends))) if ends else (0.0, 0.0)
     return float(last - first)
 
 
-def _step_boundaries(runner: PipelineRun) -> list[float]:
+def _step_boundaries(pipeline: PipelineRun) -> list[float]:
     """Return the time of the first rollout request and each step's end, or [] if no step finished."""
-    steps = _published_steps(runner)
+    steps = _published_steps(pipeline)
     return [steps[0].demand_s, *(step.ended_s for step in steps)] if steps else []
 
 
-def _published_steps(runner: PipelineRun) -> list[StepTimes]:
-    return [step for step in runner.steps.values() if not isnan(step.published_s)]
+def _published_steps(pipeline: PipelineRun) -> list[StepTimes]:
+    return [step for step in pipeline.steps.values() if not isnan(step.published_s)]

@@ -67,14 +67,14 @@ class FleetRun:
     """The outcome of a run in which several RL pipelines share a GPU pool.
 
     Attributes:
-        seats: Each pipeline's outcome, by name.
+        pipelines: Each pipeline's outcome, by name.
         problem: One line on why the run did not complete, or empty if it did.
     """
 
     reason: EndReason
     end_s: float
     num_gpus: int
-    runners: Mapping[str, PipelineRun]
+    pipelines: Mapping[str, PipelineRun]
     timeline: Timeline
     shares: tuple[Share, ...]
     problem: str = ""

@@ -225,8 +225,8 @@ def _derived_tables(run: FleetRun) -> dict[str, Any]:
     ]
     steps = [
         {"pipeline_id": name, **asdict(step)}
-        for name, runner in run.runners.items()
-        for step in runner.steps.values()
+        for name, pipeline in run.pipelines.items()
+        for step in pipeline.steps.values()
     ]
     names = ("pipeline_id", "holder", "use", "gpus", "begin_s", "end_s")
     return {

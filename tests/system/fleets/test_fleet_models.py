@@ -54,7 +54,7 @@ def test_the_fluid_model_takes_as_long_as_engines_do(router, seed):
     assert step_s[0] == pytest.approx(step_s[1], rel=0.08)
     for one, other in zip(fluid.pipelines, turns.pipelines, strict=True):
         assert one.num_steps == other.num_steps == 4
-        first, second = (training_s(run.runners[one.pipeline_id]) for run in runs)
+        first, second = (training_s(run.pipelines[one.pipeline_id]) for run in runs)
         assert first == pytest.approx(second, rel=0.05)
 
 

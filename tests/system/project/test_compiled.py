@@ -39,7 +39,8 @@ def extension():
 def project(tmp_path, extension):
     """A function that makes the build; the project's folder is its `root`, the module's source `source`."""
     name, file = extension
-    shutil.copytree(ROOT / "libra" / "system", tmp_path / "libra" / "system")
+    for folder in ("system", "usercode"):
+        shutil.copytree(ROOT / "libra" / folder, tmp_path / "libra" / folder)
     shutil.copy(ROOT / "libra" / "__init__.py", tmp_path / "libra")
     source, used = tmp_path / "libra" / f"{name}.py", tmp_path / "libra" / "used.py"
     source.write_text("OF_THE_SOURCE = True\n")
