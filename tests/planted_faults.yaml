@@ -139,4 +139,4 @@ planned_split:
   file: executor/startup/planning.py
   old: '    if origin == PLANNED:'
   new: '    if origin != PLANNED:'
-  tests: [tests/unit/executor/runtime/test_run_plans.py]
+  tests: [tests/unit/executor/backend/test_run_plans.py]
