@@ -86,7 +86,9 @@ def read_columns(
     tool_names, tool = ("tool",), np.zeros(len(rows), dtype=np.int64)
     if tool_column is not None:
         tool_names, tool = _tools(table, tool_column, rows)
-    latency, overlap_s = timed_waits(table, rows, first_turn, back, _optional(table, "tool_latency_s", rows))
+    latency, overlap_s = timed_waits(
+        table, rows, first_turn, back, optional_floats(table, "tool_latency_s", rows)
+    )
     has_call = ~np.roll(is_first, -1) | (np.array(tool_names)[tool] != NO_TOOL)
     has_tools = tool_column is not None or not is_first.all()
     tool_notes = notes if has_tools else []
@@ -94,7 +96,7 @@ def read_columns(
     known = np.full(len(rows), -1) if shared_tokens is None else shared_tokens[rows]
     if "shared_tokens" in table.columns:
         given = np.minimum(
-            _optional(table, "shared_tokens", rows), (prompt + output)[predecessors(len(rows), back)]
+            optional_floats(table, "shared_tokens", rows), (prompt + output)[predecessors(len(rows), back)]
         )
         known = np.where(is_first | np.isnan(given), known, np.nan_to_num(given)).astype(np.int64)
     prefix = estimated_prefixes(prompt, output, first_turn, back, known, notes)
@@ -190,9 +192,9 @@ def _payloads(
     grown = np.maximum(growth, 0).astype(np.float64)
     recorded = np.full(len(rows), np.nan)
     if "payload_tokens" in table.columns:
-        recorded = _optional(table, "payload_tokens", rows)
+        recorded = optional_floats(table, "payload_tokens", rows)
     elif "payload_chars" in table.columns:
-        recorded = np.floor(_optional(table, "payload_chars", rows) / CHARS_PER_TOKEN + 0.5)
+        recorded = np.floor(optional_floats(table, "payload_chars", rows) / CHARS_PER_TOKEN + 0.5)
     missing = np.isnan(recorded)
     note_count(
         notes, int(missing.sum()), "turns have no payload size, so the growth of the next prompt is used"
@@ -200,7 +202,8 @@ def _payloads(
     return np.rint(np.where(missing, grown, recorded)).astype(np.int64)
 
 
-def _optional(table: Table, name: str, rows: Ints) -> Floats:
+def optional_floats(table: Table, name: str, rows: Ints) -> Floats:
+    """Return a column's values in `rows`, which are NaN if the table lacks it."""
     if name not in table.columns:
         return np.full(len(rows), np.nan)
     return table.floats(name, required=False)[rows]

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("default")]
 def test_outputs_and_gradients_equal_those_of_one_sequence_at_a_time(monkeypatch, lengths, num_long):
     import torch
 
-    from executor.trainer.megatron import attention
+    from executor.trainer.mcore import attention
 
     layer, calls = attention.FlashAttention(0.3), []
 
@@ -43,7 +43,7 @@ def test_outputs_and_gradients_equal_those_of_one_sequence_at_a_time(monkeypatch
 
 @pytest.mark.essential
 def test_cudnn_sees_16_lengths_per_power_of_two_and_at_most_a_sixteenth_more_tokens():
-    from executor.trainer.megatron.attention import cudnn_padding
+    from executor.trainer.mcore.attention import cudnn_padding
 
     assert [cudnn_padding(length) for length in (2048, 2049, 6143, 6145)] == [0, 127, 1, 255]
     assert {length + cudnn_padding(length) for length in range(4097, 8193)} == set(range(4352, 8193, 256))

@@ -32,7 +32,7 @@ def packed(cp_size, rank):
 def test_each_rank_gets_its_tokens_outputs_and_gradients(monkeypatch, cp_size, kv_heads, group):
     import torch
 
-    from executor.trainer.megatron.kernels.head_exchange import attend_by_heads
+    from executor.trainer.mcore.kernels.head_exchange import attend_by_heads
 
     batches, offers, barrier = (
         [packed(cp_size, rank) for rank in range(cp_size)],

@@ -171,8 +171,8 @@ def test_sharding_and_offloading_change_no_weight(root, name, other):
 def test_compact_master_weights_lose_no_bit_and_round_only_ties_otherwise(root):
     import torch
 
-    from executor.trainer.megatron.optimizer import Piece
-    from executor.trainer.megatron.shards import Shard
+    from executor.trainer.mcore.optimizer import Piece
+    from executor.trainer.mcore.shards import Shard
 
     low_bits = torch.arange(2**16, dtype=torch.int32)
     masters = (torch.tensor([1.0, -1.0078125, 0.0, 3e-39]).view(torch.int32)[:, None] | low_bits).view(

@@ -299,7 +299,7 @@ def test_tied_embeddings_over_a_pipeline_and_a_mixture_of_experts(models, tmp_pa
 def test_the_cpu_shim_changes_nothing_where_a_gpu_is(monkeypatch):
     import torch
 
-    from executor.trainer.megatron import megatron_cpu
+    from executor.trainer.mcore import megatron_cpu
 
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     before = dict(vars(torch.cuda))

@@ -63,7 +63,7 @@ def train(folder):
 
     place, batch = join_alone(), TrainBatch.from_bytes((folder / "batch").read_bytes())
     from executor.trainer.loop.training import Trainer
-    from executor.trainer.megatron.layers import Mixture
+    from executor.trainer.mcore.layers import Mixture
 
     chosen, preprocess = [], Mixture.preprocess
 

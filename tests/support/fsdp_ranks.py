@@ -102,11 +102,11 @@ def on_megatron(_, root):
     import torch
     import torch.distributed as dist
 
-    from executor.trainer.megatron import megatron_cpu
+    from executor.trainer.mcore import megatron_cpu
 
     megatron_cpu.install()
     from executor.trainer.loop.training import Trainer
-    from executor.trainer.megatron.model import init_ranks
+    from executor.trainer.mcore.model import init_ranks
 
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     config = config_of()

@@ -67,7 +67,7 @@ def run_rank(rank, root):
     import torch.distributed as dist
     from megatron.core import parallel_state
 
-    from executor.trainer.megatron.model import init_ranks
+    from executor.trainer.mcore.model import init_ranks
 
     dist.init_process_group("gloo", (root / "rendezvous").as_uri(), rank=rank, world_size=NUM_RANKS)
     for name, (layout, _) in CASES.items():
@@ -84,7 +84,7 @@ def run_rank(rank, root):
 if __name__ == "__main__":
     import torch.multiprocessing
 
-    from executor.trainer.megatron import megatron_cpu
+    from executor.trainer.mcore import megatron_cpu
 
     megatron_cpu.install()
     from executor.trainer.loop.training import Trainer

@@ -12,11 +12,11 @@ from torch import Tensor
 
 from benchmarks.gpu.trainer.measuring import both_passes
 from executor.trainer.batch import Sample
-from executor.trainer.megatron.attention import FlashAttention
-from executor.trainer.megatron.grpo import sequences_of
-from executor.trainer.megatron.kernels.head_exchange import heads_of_a_rank
-from executor.trainer.megatron.kernels.schedule import Schedule
-from executor.trainer.megatron.layers import custom_attention
+from executor.trainer.mcore.attention import FlashAttention
+from executor.trainer.mcore.grpo import sequences_of
+from executor.trainer.mcore.kernels.head_exchange import heads_of_a_rank
+from executor.trainer.mcore.kernels.schedule import Schedule
+from executor.trainer.mcore.layers import custom_attention
 from executor.trainer.models.shape import ModelShape
 from executor.trainer.packing import Packer
 

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from executor.trainer.megatron import megatron_cpu
+from executor.trainer.mcore import megatron_cpu
 from libra.config.executor.trainer import TrainerConfig
 
 _DONE: Final = SimpleNamespace(wait=lambda *_: True)
@@ -28,7 +28,7 @@ def join_stand_ins(config: TrainerConfig) -> Any:
     new_group = dist.new_group
     namespace.new_group = lambda ranks=None, **_: new_group(ranks, backend="fake")
     megatron_cpu.install()
-    from executor.trainer.megatron.model import init_ranks
+    from executor.trainer.mcore.model import init_ranks
 
     size = config.model_gpus * config.train_dp_size
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=size)

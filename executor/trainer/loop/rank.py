@@ -65,7 +65,7 @@ def _run(spec: TrainerSpec, rank: int) -> None:
         if spec.config.fsdp:
             importlib.import_module("executor.trainer.fsdp.backend")
         elif not spec.on_gpus:
-            importlib.import_module("executor.trainer.megatron.megatron_cpu").install()
+            importlib.import_module("executor.trainer.mcore.megatron_cpu").install()
     on_gpu, local_rank = torch.cuda.is_available(), int(os.environ.get("LOCAL_RANK", rank))
     if spec.on_gpus:
         check_gpu(local_rank)
@@ -96,7 +96,7 @@ def _serve(spec: TrainerSpec) -> None:
     if spec.config.fsdp:
         from executor.trainer.fsdp.backend import init_ranks
     else:
-        from executor.trainer.megatron.model import init_ranks
+        from executor.trainer.mcore.model import init_ranks
 
     place = init_ranks(spec.config, spec.timeout_s)
     trainer = Trainer(spec, place)
@@ -144,7 +144,7 @@ def _serve_joiner(spec: TrainerSpec) -> None:
     from executor.sharing.hybrid.link import Address
     from executor.trainer.common.transfer import DirectTransfer
     from executor.trainer.loop.server import Server
-    from executor.trainer.megatron.model import init_ranks
+    from executor.trainer.mcore.model import init_ranks
 
     place = init_ranks(spec.config, spec.timeout_s)
     joiner = Joiner(spec, place)

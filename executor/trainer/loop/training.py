@@ -454,7 +454,7 @@ def _backend_of(spec: TrainerSpec, place: Place, shape: ModelShape, folder: str 
         from executor.trainer.fsdp.backend import FsdpBackend
 
         return FsdpBackend(spec, place, shape, adam)
-    from executor.trainer.megatron.backend import MegatronBackend
+    from executor.trainer.mcore.backend import MegatronBackend
 
     return MegatronBackend(spec, place, shape, folder, adam)
 

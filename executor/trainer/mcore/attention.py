@@ -2,7 +2,7 @@
 
 Sequences are isolated, except for a shared prompt. In bfloat16 on a GPU, one variable-length FlashAttention
 call handles the micro-batch, but on Hopper and later, long sequences go individually to the faster cuDNN.
-Otherwise each sequence is a separate call. `executor.trainer.megatron.kernels.attention` replaces this path
+Otherwise each sequence is a separate call. `executor.trainer.mcore.kernels.attention` replaces this path
 when possible.
 """
 

@@ -13,13 +13,13 @@ from executor.trainer.batch import Softmax
 from executor.trainer.checkpoint_facts import read_facts
 from executor.trainer.common.backend import Backend, Place
 from executor.trainer.common.blocks import write_gathered
-from executor.trainer.megatron import checkpoint, grpo
-from executor.trainer.megatron.export import WeightStream
-from executor.trainer.megatron.kernels.trials import choose_kernels
-from executor.trainer.megatron.layers import use_kernels
-from executor.trainer.megatron.model import build_model, for_training, unwrapped
-from executor.trainer.megatron.optimizer import ShardedAdam
-from executor.trainer.megatron.shards import shards_of
+from executor.trainer.mcore import checkpoint, grpo
+from executor.trainer.mcore.export import WeightStream
+from executor.trainer.mcore.kernels.trials import choose_kernels
+from executor.trainer.mcore.layers import use_kernels
+from executor.trainer.mcore.model import build_model, for_training, unwrapped
+from executor.trainer.mcore.optimizer import ShardedAdam
+from executor.trainer.mcore.shards import shards_of
 from executor.trainer.models.base_model import base_digest, check_base
 from executor.trainer.models.hf_folder import stream_hf
 from executor.trainer.models.shape import ModelShape

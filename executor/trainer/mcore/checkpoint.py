@@ -17,9 +17,9 @@ from executor.trainer.checkpoint_facts import read_facts, write_facts
 from executor.trainer.checkpoint_reader import CheckpointReader
 from executor.trainer.checkpoint_weights import DAMAGE, damaged, stored_name
 from executor.trainer.common.blocks import Block, read_blocks, writer
-from executor.trainer.megatron.model import unwrapped
-from executor.trainer.megatron.optimizer import MASTER, MOMENTS, Piece, ShardedAdam, set_rates, spread
-from executor.trainer.megatron.shards import shards_of
+from executor.trainer.mcore.model import unwrapped
+from executor.trainer.mcore.optimizer import MASTER, MOMENTS, Piece, ShardedAdam, set_rates, spread
+from executor.trainer.mcore.shards import shards_of
 from executor.trainer.models import mapping
 from executor.trainer.models.shape import ModelShape
 from libra.config.executor.trainer import OptimizerConfig

@@ -15,8 +15,8 @@ from torch import Tensor
 
 from executor.trainer.byte_stream import ALIGNMENT
 from executor.trainer.common.exchange import all_gather_json
-from executor.trainer.megatron.model import Place, unwrapped
-from executor.trainer.megatron.shards import Shard, shards_of
+from executor.trainer.mcore.model import Place, unwrapped
+from executor.trainer.mcore.shards import Shard, shards_of
 from executor.trainer.models import mapping
 from executor.trainer.models.shape import ModelShape
 

@@ -25,8 +25,8 @@ from executor.trainer.common.loss import (
     restricted,
     total_sums,
 )
-from executor.trainer.megatron.attention import Sequences
-from executor.trainer.megatron.model import HiddenStateGPT, unwrapped
+from executor.trainer.mcore.attention import Sequences
+from executor.trainer.mcore.model import HiddenStateGPT, unwrapped
 from executor.trainer.packing import Packed
 from libra.config.executor.trainer import GrpoConfig
 

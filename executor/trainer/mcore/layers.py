@@ -21,9 +21,9 @@ from torch.nn import Module, Parameter
 from torch.utils.checkpoint import checkpoint
 
 from executor.trainer.common import kernels
-from executor.trainer.megatron.attention import FlashAttention, Sequences
-from executor.trainer.megatron.kernels import PLAIN, Kernels
-from executor.trainer.megatron.kernels.head_exchange import attend_by_heads
+from executor.trainer.mcore.attention import FlashAttention, Sequences
+from executor.trainer.mcore.kernels import PLAIN, Kernels
+from executor.trainer.mcore.kernels.head_exchange import attend_by_heads
 from executor.trainer.models.shape import ModelShape
 from libra.config.executor.trainer import TrainerConfig
 

@@ -1,6 +1,6 @@
 """Construction of a sharded Megatron GPT model from Qwen or Llama weights in Hugging Face format.
 
-TransformerEngine is not needed (`executor.trainer.megatron.layers`). The rank order is TP, then CP, DP and
+TransformerEngine is not needed (`executor.trainer.mcore.layers`). The rank order is TP, then CP, DP and
 PP.
 """
 
@@ -30,8 +30,8 @@ from safetensors import safe_open
 from torch import Tensor
 
 from executor.trainer.common.backend import Place
-from executor.trainer.megatron.layers import block_spec
-from executor.trainer.megatron.shards import shards_of
+from executor.trainer.mcore.layers import block_spec
+from executor.trainer.mcore.shards import shards_of
 from executor.trainer.models import mapping
 from executor.trainer.models.shape import ModelShape, weight_files
 from libra.config.executor.trainer import TrainerConfig

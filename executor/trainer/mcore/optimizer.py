@@ -16,8 +16,8 @@ from torch import Tensor
 
 from executor.sharing.colocation.offload import host_tensor
 from executor.trainer.common.adam import adam_update, dither, squared_norm
-from executor.trainer.megatron.model import unwrapped
-from executor.trainer.megatron.shards import Shard, shards_of
+from executor.trainer.mcore.model import unwrapped
+from executor.trainer.mcore.shards import Shard, shards_of
 from libra.config.executor.trainer import OptimizerConfig
 
 MASTER: Final = "fp32_param"

@@ -53,7 +53,7 @@ _LATER_IMPORTS = {
         *("vllm.entrypoints.openai.chat_completion.api_router", "vllm.entrypoints.generate.api_router"),
     ),
     "megatron": (
-        *("executor.trainer.megatron.backend", "executor.trainer.loop.training", "torch._dynamo"),
+        *("executor.trainer.mcore.backend", "executor.trainer.loop.training", "torch._dynamo"),
         "transformers.models.qwen3.modeling_qwen3",  # The check of the final model needs it.
     ),
     "fsdp": ("executor.trainer.fsdp.backend", "executor.trainer.loop.training", "peft", "torch._dynamo"),
@@ -137,7 +137,7 @@ def _preload(name):
         importlib.import_module("executor.engines.cpu_server")._import_server()
         del sys.modules["executor.engines.cpu_server"]
     elif name == "megatron":
-        importlib.import_module("executor.trainer.megatron.megatron_cpu").install()
+        importlib.import_module("executor.trainer.mcore.megatron_cpu").install()
         sys.modules["torch"].overrides._pop_mode()  # The program installs it again.
     with lasting_imports(), _without_starting_cuda():
         for module in _LATER_IMPORTS[name]:

@@ -111,10 +111,10 @@ async def trained(plan, place):
 if BACKEND == "fsdp":
     from executor.trainer.fsdp.backend import init_ranks
 else:
-    from executor.trainer.megatron import megatron_cpu
+    from executor.trainer.mcore import megatron_cpu
 
     megatron_cpu.install()
-    from executor.trainer.megatron.model import init_ranks
+    from executor.trainer.mcore.model import init_ranks
 
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 place = None

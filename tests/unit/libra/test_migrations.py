@@ -112,7 +112,7 @@ def test_a_hash_does_not_change_when_libras_modules_move(monkeypatch):
 MAY_KNOW = (
     "libra/migrations/",
     "executor/trainer/checkpoint_facts.py",
-    "executor/trainer/megatron/checkpoint.py",
+    "executor/trainer/mcore/checkpoint.py",
 )
 NOTE = re.compile(
     r"\b(earlier|older|early|previous)[\s#]+(releases?|Libra)\b|\b(old|older)[\s#]+(records?|configs?|sweeps?)\b"

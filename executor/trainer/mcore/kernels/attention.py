@@ -8,11 +8,11 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from executor.trainer.megatron.attention import CUDNN_FROM_TOKENS, Sequences
-from executor.trainer.megatron.kernels import long_runs
-from executor.trainer.megatron.kernels.key_tiles import key_tiles_kernel
-from executor.trainer.megatron.kernels.query_tiles import query_tiles_kernel
-from executor.trainer.megatron.kernels.schedule import KEY_TILE, OUTPUT_TILE, QUERY_TILE, Schedule, Tile
+from executor.trainer.mcore.attention import CUDNN_FROM_TOKENS, Sequences
+from executor.trainer.mcore.kernels import long_runs
+from executor.trainer.mcore.kernels.key_tiles import key_tiles_kernel
+from executor.trainer.mcore.kernels.query_tiles import query_tiles_kernel
+from executor.trainer.mcore.kernels.schedule import KEY_TILE, OUTPUT_TILE, QUERY_TILE, Schedule, Tile
 
 _HOPPER_LONG_TOKENS: Final = 6144
 """The sequence length at which Hopper GPUs switch from Triton to cuDNN. On an H200, Triton reaches 380

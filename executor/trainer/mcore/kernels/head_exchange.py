@@ -12,7 +12,7 @@ import torch.distributed as dist
 import torch.nn.functional as functional
 from torch import Tensor
 
-from executor.trainer.megatron.kernels.wide import wide
+from executor.trainer.mcore.kernels.wide import wide
 
 
 def heads_of_a_rank(kv_heads: int, group: int, cp_size: int) -> tuple[int, int]:

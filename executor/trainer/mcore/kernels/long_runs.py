@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from executor.trainer.megatron.attention import cudnn_padding
+from executor.trainer.mcore.attention import cudnn_padding
 from executor.trainer.token_spans import Run
 
 _ATEN: Any = torch.ops.aten

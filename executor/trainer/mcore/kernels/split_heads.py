@@ -10,7 +10,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from executor.trainer.megatron.kernels.wide import wide
+from executor.trainer.mcore.kernels.wide import wide
 
 _ROWS: Final = 16
 

@@ -11,10 +11,10 @@ from megatron.core.tensor_parallel.layers import linear_with_grad_accumulation_a
 from torch import Tensor
 
 from executor.trainer.common.exchange import all_gather_json
-from executor.trainer.megatron.attention import Sequences
-from executor.trainer.megatron.kernels import PLAIN, Kernels, weight_gradients
-from executor.trainer.megatron.kernels.head_exchange import heads_of_a_rank
-from executor.trainer.megatron.kernels.schedule import Schedule
+from executor.trainer.mcore.attention import Sequences
+from executor.trainer.mcore.kernels import PLAIN, Kernels, weight_gradients
+from executor.trainer.mcore.kernels.head_exchange import heads_of_a_rank
+from executor.trainer.mcore.kernels.schedule import Schedule
 from executor.trainer.models.shape import ModelShape
 from executor.trainer.token_spans import Run
 from libra.config.executor.trainer import TrainerConfig
@@ -120,7 +120,7 @@ def _reason(error: Exception) -> str:
 
 
 def _attention(shape: ModelShape, config: TrainerConfig) -> Trial:
-    from executor.trainer.megatron.kernels.attention import attention
+    from executor.trainer.mcore.kernels.attention import attention
 
     count, size = _RUNS[-1].end, shape.head_dim
     kv_heads, group = heads_of_a_rank(
@@ -163,13 +163,13 @@ def _weight_gradients(shape: ModelShape, config: TrainerConfig, tokens: int = _T
 
 
 def _swiglu(shape: ModelShape, config: TrainerConfig, tokens: int = _TOKENS) -> Trial:
-    from executor.trainer.megatron.kernels.swiglu import swiglu
+    from executor.trainer.mcore.kernels.swiglu import swiglu
 
     return Trial(swiglu, swiglu, PLAIN.swiglu, [(tokens, 2 * shape.ffn_size // config.train_tp_size)])
 
 
 def _split_heads(shape: ModelShape, config: TrainerConfig, tokens: int = _TOKENS) -> Trial:
-    from executor.trainer.megatron.kernels.split_heads import split_heads
+    from executor.trainer.mcore.kernels.split_heads import split_heads
 
     size, group = shape.head_dim, shape.num_heads // shape.num_kv_heads
     angles = drawn((tokens, size // 2), seed=50)
@@ -185,7 +185,7 @@ def _split_heads(shape: ModelShape, config: TrainerConfig, tokens: int = _TOKENS
 
 
 def _add_norm(shape: ModelShape, config: TrainerConfig, tokens: int = _TOKENS) -> Trial:
-    from executor.trainer.megatron.kernels.add_norm import add_norm
+    from executor.trainer.mcore.kernels.add_norm import add_norm
 
     def plain(stream: Tensor, branch: Tensor | None, weight: Tensor, eps: float) -> Any:
         total = stream if branch is None else stream + branch
