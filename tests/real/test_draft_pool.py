@@ -13,8 +13,8 @@ import torch
 from executor.engines.vllm_plugins.draft_pool import DraftPool
 from executor.engines.vllm_plugins.group_drafts import GroupDrafts
 from libra.cost.serving.speculation import SpeculationConfig
-from tests.unit.sim.backend import test_group_drafts as searched
 from tests.unit.sim.backend import test_speculation as stock
+from tests.unit.sim.engine import test_group_drafts as searched
 
 pytestmark = [pytest.mark.real, pytest.mark.essential]
 
