@@ -34,6 +34,8 @@ _MAX_SCALED_INFLATION: Final = 0.12
 _CLOSE_RATIO: Final = 0.92
 """With asynchronous rollout, one short run cannot rank two placements whose throughput ratio is above this."""
 _PLAYOFF_SEEDS: Final = 3
+_SHORT_JOB_ROUNDS: Final = 2
+"""A job of at most this many times the last round's steps is simulated whole to break a tie."""
 _TIE_BREAK_SEED_OFFSET: Final = 2_000
 """The offset from the job's seed for tie-break runs, which avoids the rounds' seeds and the held-out seeds."""
 
@@ -185,12 +187,12 @@ class Race:
         if judge(rounds).statistics["verdict"] == "better":  # More seeds would not change that.
             return
         seeds = [self.rounds[0].seed + _TIE_BREAK_SEED_OFFSET + number for number in range(_PLAYOFF_SEEDS)]
+        # The end of a short job, where the pipeline empties, is much of its time and differs between placements.
+        is_short = 0 < self.fresh.num_steps <= _SHORT_JOB_ROUNDS * self.rounds[-1].num_steps
+        num_steps = self.fresh.num_steps if is_short else self.rounds[-1].num_steps
 
         def rate(setup: Setup) -> float:
-            trials = [
-                Trial(str(setup), self.space.settings(setup), self.rounds[-1].num_steps, seed)
-                for seed in seeds
-            ]
+            trials = [Trial(str(setup), self.space.settings(setup), num_steps, seed) for seed in seeds]
             return throughput([*standings.measured[setup][-2:], *checked.run(trials)])
 
         own, other = together(partial(rate, leader), partial(rate, runner_up))
