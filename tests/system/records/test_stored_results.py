@@ -53,17 +53,17 @@ def test_todays_config_version_has_a_fixture():
 def use_results(*, draws: bool) -> None:
     run = RunResult("run")
     check_stored_values(run.record)
-    use_members(run, "sim.results.run.RunResult", draws=draws, report=["out/run"])
+    use_members(run, "sim.RunResult", draws=draws, report=["out/run"])
     for folder in [Path("sweep"), *sorted(file.parent for file in Path().glob("benchmark/**/sweep.json"))]:
         sweep = sim.reopen(folder)
         skips = ["job_file", *(["plot_regret", "run"] if folder.name != "sweep" else [])]
         is_drawn = draws and folder.name == "sweep"
-        use_members(sweep, "sim.api.SweepJob", draws=is_drawn, skips=skips, report=["out/sweep"])
+        use_members(sweep, "sim.SweepJob", draws=is_drawn, skips=skips, report=["out/sweep"])
         files = [json.loads(file.read_text()) for file in folder.glob("cells/*/summary.json")]
         assert sorted(sweep.frame.makespan_s.dropna()) == sorted(each["makespan_s"] for each in files)
     search = SearchResult("search")
     skips = [] if len(search.choices) else ["plot_choices", "plot_steps"]
-    use_members(search, "sim.api.SearchResult", draws=draws, skips=skips, report=["out/search"])
+    use_members(search, "sim.SearchResult", draws=draws, skips=skips, report=["out/search"])
     assert search.winner == json.loads(Path("search/search.json").read_text())["ranking"][0]["setup"]
 
 
