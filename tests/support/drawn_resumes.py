@@ -2,7 +2,7 @@
 
     python drawn_resumes.py JOB.yaml...
 
-Each run's folder lies beside its file. The script also runs on the sources of earlier releases.
+Each run's folder lies beside its file. Earlier releases are started by the copy at 79c1cf1a.
 """
 
 import argparse
@@ -15,7 +15,6 @@ from pathlib import Path
 from executor.cli import resuming
 from executor.cli.loading import load
 from executor.startup.plan import make_plan, train_layout
-from executor.storage.run_folder import RunFolder
 from libra.core.errors import UserError
 
 
@@ -25,10 +24,7 @@ def start(file, *sets):
     with contextlib.redirect_stderr(said):
         resolved = load(argparse.Namespace(experiment=file, sets=list(sets), launcher=None, out=root))
         plan = make_plan(resolved, root, on_paper=True)
-    if hasattr(resuming, "open_folder"):
-        resuming.open_folder(plan.resolved, root, lambda line: print(line, file=said), fresh=False).close()
-    else:
-        RunFolder.open(root, plan.resolved.tree(), plan.resolved.policy_hashes(), fresh=False).close()
+    resuming.open_folder(plan.resolved, root, lambda line: print(line, file=said), fresh=False).close()
     return plan, said.getvalue()
 
 

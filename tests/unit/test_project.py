@@ -70,6 +70,7 @@ OF_LIBRARIES = {"_replace", "_fields", "_exit", "_clear"}
 ALLOWED_PRIVATE_NAMES = {
     # The hot loop of the simulated engine reads SimPy's time and an event's value without a call.
     "sim/backend/": {"_now", "_value"},
+    "sim/engine/": {"_now", "_value"},
     # The timeout of torch's options for a process group has no other name.
     "executor/sharing/hybrid/link.py": {"_timeout"},
     # Users subclass the environments, so a plain name could collide with an attribute of theirs.

@@ -20,7 +20,6 @@ from executor.runtime.out_of_memory import MemoryFallback
 from executor.storage.plan_file import PlanFile, StoredPlan
 from executor.storage.run_folder import RunFolder, stored_config
 from libra.core.errors import UserError
-from tests.support import drawn_resumes
 from tests.support.drawn_resumes import described, start
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -240,14 +239,17 @@ def drawn_job(rng):
     return job
 
 
+STARTER = "tests/support/drawn_resumes.py"
+
+
 def sources_of(release, folder):
-    archive = subprocess.run(
-        ["git", "archive", release, "libra", "executor", "sim"], cwd=ROOT, capture_output=True
-    )
-    if archive.returncode:
-        pytest.skip("needs the repository's history")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(folder, filter="data")
+    """Extract a release, and the last released starter, which has the module paths of its time."""
+    for commit, *paths in ((release, "libra", "executor", "sim"), ("79c1cf1a", STARTER)):
+        archive = subprocess.run(["git", "archive", commit, *paths], cwd=ROOT, capture_output=True)
+        if archive.returncode:
+            pytest.skip("needs the repository's history")
+        with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+            files.extractall(folder, filter="data")
     return folder
 
 
@@ -270,7 +272,7 @@ def test_drawn_jobs_resume_with_an_identical_layout_and_memory_plan(tmp_path, re
     for attempt in range(5):  # Some drawn jobs do not fit their GPUs.
         if missing := count - len(began):
             files = [write(tmp_path, drawn_job(rng), f"job{attempt}-{number}") for number in range(missing)]
-            line = [sys.executable, "-P", drawn_resumes.__file__, *files]
+            line = [sys.executable, "-P", sources / STARTER, *files]
             variables = os.environ | {"PYTHONPATH": str(sources)}
             done = subprocess.run(line, cwd=tmp_path, env=variables, capture_output=True, text=True)
             assert done.returncode == 0, done.stderr
