@@ -87,6 +87,7 @@ def test_both_engines_over_hours(sources, tmp_path, scheduling, router):
         tmp_path,
         {
             "workload.repeat": 6,
+            "workload.columns": {"tool_latency_s": "tool_latency_s"},  # These long times are seconds.
             "total_steps": 6,
             "sim.tool_timeout_s": 10 * LONG,
             "sim.max_sim_s": 1000 * LONG,
