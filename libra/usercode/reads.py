@@ -5,7 +5,7 @@ native code. To cover those, workload readers declare their files (`sim.sweeps.g
 in a policy's settings count as read. `untracked.py` detects code that may have other inputs.
 
 Imported modules are not tracked here, since they are hashed as code. A Python file that user code reads or
-runs by path is tracked. Nor is what the garbage collector's finalizers open, since they belong to earlier code.
+runs by path is tracked. What finalizers open during a garbage collection belongs to earlier code, and is not.
 """
 
 import gc

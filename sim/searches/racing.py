@@ -67,7 +67,7 @@ def _overstates(rough: Confirmed, exact: Confirmed) -> bool:
     return rough.rate > (1 + limit + noise) * exact.rates[0]
 
 
-def rival_of(standings: Standings[Setup], inflation: float) -> Setup | None:
+def overtaking_finalist(standings: Standings[Setup], inflation: float) -> Setup | None:
     """Return the best finalist that leads once the leader's `inflation` is taken off, or None.
 
     Scale models of one size have about the same error, so only a finalist with another size counts.
@@ -136,7 +136,7 @@ class Race:
             partial(self.fresh.first(1).run, checked.trials, label, settings),
         )
         if not _overstates(rough, confirmed):
-            return self._against_rival(Raced(standings, confirmed, checked), rough)
+            return self._against_finalist(Raced(standings, confirmed, checked), rough)
         cause = "a scale model overstates" if checked.trials.scale > 1 else "merged turns overstate"
         self.progress.say(
             f"progress: {cause} {label}, so the ranking is repeated with every turn and replica"
@@ -144,7 +144,7 @@ class Race:
         given_trials = checked.given_trials and checked.given_trials.exact()
         return self.run(replace(checked, trials=whole, given_trials=given_trials))
 
-    def _against_rival(self, raced: Raced, rough: Confirmed) -> Raced:
+    def _against_finalist(self, raced: Raced, rough: Confirmed) -> Raced:
         """Also confirm a finalist that may have lost only to the error of the leader's scale model.
 
         Args:
@@ -153,23 +153,23 @@ class Race:
         standings, confirmed, checked = raced
         if self.name or rough.error or confirmed.error:
             return raced
-        if (rival := rival_of(standings, rough.rate / confirmed.rates[0])) is None:
+        if (finalist := overtaking_finalist(standings, rough.rate / confirmed.rates[0])) is None:
             return raced
-        other = self.fresh.run(confirmed.source, str(rival), self.space.settings(rival), records=True)
+        other = self.fresh.run(confirmed.source, str(finalist), self.space.settings(finalist), records=True)
         if other.error or confirmed.rate >= TIE * other.rate:
             return raced
-        standings.preferred = rival
+        standings.preferred = finalist
         return Raced(standings, other, checked)
 
     def ranked(self, checked: SameData) -> Standings[Setup]:
         """Rank the setups without confirming the best. Raises UserError if every setup fails."""
-        ranked = partial(search, self.space, checked, self.rounds, also=self.also, is_brief=self.is_brief)
+        halving = partial(search, self.space, checked, self.rounds, also=self.also, is_brief=self.is_brief)
         if self.name:
-            standings = ranked()
+            standings = halving()
         else:
             num_steps = sum(each.num_setups * each.num_steps for each in self.rounds)
             self.progress.begin("ranking the setups", num_steps, is_logged=False)
-            standings = ranked(on_batch=partial(self.progress.show_round, self.rounds))
+            standings = halving(on_batch=partial(self.progress.show_round, self.rounds))
         prefer_simplest(self.space, checked, standings, self.rounds)
         if self.space.given.experiment.batches_ahead:
             self._break_placement_tie(checked, standings)

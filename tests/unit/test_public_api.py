@@ -85,3 +85,10 @@ def test_importing_the_api_loads_only_what_is_asked_for():
 def test_a_path_has_at_most_one_private_part():
     paths = (path.relative_to(ROOT) for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
     assert [path for path in paths if len(re.findall(r"/_(?!_)", path.as_posix())) > 1] == []
+
+
+def test_each_declared_name_of_sim_and_executor_is_at_its_package():
+    for module, name in DECLARED:
+        if (package := module.partition(".")[0]) != "libra":
+            found = getattr(importlib.import_module(package), name)
+            assert found is getattr(importlib.import_module(module), name), name

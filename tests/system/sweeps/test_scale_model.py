@@ -87,8 +87,8 @@ def measured(rate, share):
     return Measurement({"trained_tokens_per_s": rate, "makespan_s": 1.0}, manifest={"notes": notes})
 
 
-@pytest.mark.parametrize(("inflation", "rival"), [(0.95, None), (1.05, None), (1.1, "larger model")])
-def test_a_finalist_on_another_model_is_a_rival_if_the_leaders_error_exceeds_its_lead(inflation, rival):
+@pytest.mark.parametrize(("inflation", "finalist"), [(0.95, None), (1.05, None), (1.1, "larger model")])
+def test_a_finalist_on_another_model_overtakes_if_the_leaders_error_exceeds_its_lead(inflation, finalist):
     standings = Standings(
         {
             "leader": 2 * [measured(100, 25)],
@@ -97,10 +97,10 @@ def test_a_finalist_on_another_model_is_a_rival_if_the_leaders_error_exceeds_its
             "no finalist": [measured(99, 50)],
         }
     )
-    assert racing.rival_of(standings, inflation) == rival
+    assert racing.overtaking_finalist(standings, inflation) == finalist
 
 
-def test_a_rival_that_is_faster_on_all_replicas_wins(tmp_path, monkeypatch):
+def test_a_finalist_that_is_faster_on_all_replicas_wins(tmp_path, monkeypatch):
     job, best = JOB | {"total_steps": 2, "max_concurrent_rollouts": 16}, []
     ranked = racing.Race.ranked
 
@@ -112,7 +112,7 @@ def test_a_rival_that_is_faster_on_all_replicas_wins(tmp_path, monkeypatch):
         return standings
 
     monkeypatch.setattr(racing.Race, "ranked", with_the_slowest_first)
-    monkeypatch.setattr(racing, "rival_of", lambda *_: best[0])
+    monkeypatch.setattr(racing, "overtaking_finalist", lambda *_: best[0])
     monkeypatch.setattr("sim.searches.stages.Stages.explain", lambda *_: None)
     found = sim.search(
         job, candidates=3, seeds=2, static=True, choices=False, jobs=1, out=tmp_path / "search"
