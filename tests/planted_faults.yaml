@@ -11,7 +11,7 @@ queue_limit:
   old: 'least[1] >= self._config.max_queue_length'
   new: 'least[1] > self._config.max_queue_length'
 loan_payback:
-  file: libra/planner/elastic/signal.py
+  file: libra/planner/elastic/pool.py
   old: '(now_s - best_s) * ttl_steps >'
   new: '(now_s - best_s) >'
 free_resize:
@@ -24,7 +24,7 @@ narrow_interval:
   old: 'stdtrit(count - 1, '
   new: 'stdtrit(count, '
 shorter_samples:
-  file: sim/results/verdicts.py
+  file: sim/results/judging.py
   old: 'return abs(self.length) > LENGTH_TOLERANCE or'
   new: 'return self.length > LENGTH_TOLERANCE or'
 last_checkpoint:
@@ -73,7 +73,7 @@ pipeline_gpu_time:
   new: 'gpu_s.items() if name != pipeline.name'
   tests: [tests/unit/sim/fleet/test_accounts.py]
 forgotten_progress:
-  file: libra/policies/prediction/group_progress.py
+  file: libra/policies/prediction/predictor.py
   old: "pop(trajectory_id, None)\n        if known is None:"
   new: "pop(trajectory_id, None)\n        if known is not None:"
 driver_elsewhere:
@@ -86,7 +86,7 @@ priced_int4:
   new: 'weight_dtype != "int4"'
   tests: ["tests/system/advice/test_large_recipes.py::test_int4_weights_are_named_as_unpriced_unless_they_are_experts"]
 prefix_variables:
-  file: sim/advice/readers/syntax/shell.py
+  file: sim/advice/readers/shell.py
   old: 'if own is not before.get(key)'
   new: 'if own is before.get(key)'
 accepted_drafts:
@@ -113,7 +113,7 @@ parked_tokens:
   new: 'note.num_tokens > num_computed_tokens'
   tests: [tests/real/test_kv_transfer.py]
 prompt_factors:
-  file: executor/engines/vllm_plugins/draft_pool.py
+  file: executor/engines/vllm_plugins/group_drafts.py
   old: 'factors[0] * np.repeat'
   new: 'factors[0] + np.repeat'
   tests: ["tests/real/test_draft_pool.py::test_each_draft_is_the_one_that_a_search_of_all_chunks_finds"]

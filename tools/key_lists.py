@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from executor.runtime.changes import _EVALUATION_KEYS, _TRAINING_KEYS
-from executor.storage.identity import CHANGEABLE
+from executor.storage.run_folder import CHANGEABLE
 from libra.job.findings.key_effects import UNPRICED
 from libra.job.loading.aliases import ALIASES, MIRRORED
 from tools.config_tables import listed, table

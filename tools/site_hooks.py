@@ -16,7 +16,7 @@ from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
 from benchmarks.publishing.store import read_results
-from libra.system.experimental import EXPERIMENTAL
+from libra.system.command_line import EXPERIMENTAL
 from tools.figures import PageError, filled
 
 _ROOT: Final = Path(__file__).resolve().parents[1]

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from libra.config.trl.table import ADAM, GRPO, LORA, ONLY, SETTINGS
+from libra.config.trl import ADAM, GRPO, LORA, ONLY, SETTINGS
 from tools.config_tables import table
 
 _NUM_NAMED = 5

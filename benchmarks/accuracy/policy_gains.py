@@ -24,7 +24,7 @@ from libra.api import Placement
 from libra.config.document import load_document
 from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
-from libra.job.findings.uncertain_costs import moves_of
+from libra.job.findings.margins import moves_of
 from libra.job.resolve import resolve
 from libra.workloads.preset import Distribution
 from sim.backend.config import SimConfig

@@ -11,7 +11,7 @@ import sim
 from benchmarks.published import steps
 from benchmarks.published.rows import Row, turn_table
 from libra.config.reading.tree import Document
-from libra.job.findings.uncertain_costs import moves_of, notable_costs
+from libra.job.findings.margins import moves_of, notable_costs
 from libra.job.resolve import resolve
 from sim.backend.config import SimConfig
 from sim.results.cost_range import Effect, effect_of

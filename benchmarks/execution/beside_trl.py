@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from executor.tasks.builtin.lookup import Lookup
 from libra.config.tasks.generated import COLORS, LookupConfig
-from libra.record.derived.curves import read_curve
+from libra.record.learning import read_curve
 
 _SIDES: Final = Path(__file__).with_name("beside_trl_sides.py")
 _TARGET: Final = 0.8

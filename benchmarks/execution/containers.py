@@ -22,7 +22,7 @@ from executor.system.launchers.allocation import current_allocation
 from executor.system.launchers.slurm import StepSettings, slurm_launcher
 from executor.tasks.environments.base import End, ToolCall
 from executor.tasks.environments.registry import find_environment
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.system.slurm.config import SlurmConfig
 from tests.real.slurm.hosts import LOGIN, why_unavailable
 from tests.support.apptainer import REPAIR

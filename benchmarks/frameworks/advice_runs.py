@@ -31,7 +31,7 @@ from benchmarks.publishing.store import ROOT, SIMULATOR, Result, hashes, publish
 from benchmarks.publishing.wording import percent, signed, span
 from libra.core.names import listed
 from libra.workloads.table import Floats
-from sim.advice.intervals import LEAST_GAIN, LEAST_TP_GAIN, Evidence, Range, scale_of
+from sim.advice.wording import LEAST_GAIN, LEAST_TP_GAIN, Evidence, Range, scale_of
 
 _DIFFERENT: Final = 1.1
 """Beyond this ratio, two runs count as different. Generation varies by about 15 % between equal setups."""

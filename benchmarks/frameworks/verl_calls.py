@@ -20,11 +20,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from executor.verl.driver import Driver
+from executor.verl.driver import Driver, Poll
 from executor.verl.job import plan_job
 from executor.verl.link import GroupArrived, Link, Message, Reply, Route
 from executor.verl.record import Attempt
-from executor.verl.servers import Poll
 from executor.verl.turns import Engines, Sample, Turn
 from libra import api
 

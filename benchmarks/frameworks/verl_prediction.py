@@ -17,7 +17,7 @@ from typing import Any, Final
 import sim
 from libra.core.events import TrajectoryArrived
 from libra.core.ids import EndReason
-from libra.frameworks.hosted_steps import steps_of
+from libra.frameworks.hosted import steps_of
 from libra.record.journal import attempt_writer
 from libra.record.manifest import RunInfo
 from libra.record.reader import Run

@@ -1,4 +1,4 @@
-"""Fit the constants of `libra.cost.serving.fp8` to the vLLM kernels that aiconfigurator timed.
+"""Fit the constants of `libra.cost.serving.analytic` to the vLLM kernels that aiconfigurator timed.
 
     pip download --no-deps aiconfigurator-core==0.12.0
     python -m benchmarks.published.fp8_kernels aiconfigurator_core-0.12.0-*.whl

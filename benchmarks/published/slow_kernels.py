@@ -1,4 +1,4 @@
-"""Fit the constants of `libra.cost.serving.slow_kernels` to the vLLM kernels that aiconfigurator timed.
+"""Fit the constants of `libra.cost.serving.analytic` to the vLLM kernels that aiconfigurator timed.
 
     pip download --no-deps aiconfigurator-core==0.12.0
     python -m benchmarks.published.slow_kernels aiconfigurator_core-0.12.0-*.whl

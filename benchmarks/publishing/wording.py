@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from libra.core.names import listed
-from sim.results.explaining.fairness import arms_by_difference
+from sim.results.explaining.sweep import arms_by_difference
 from sim.results.sweep import SweepResult
 
 

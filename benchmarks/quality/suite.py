@@ -33,10 +33,10 @@ from benchmarks.quality.suite_ties import check_pairs
 from libra.core.errors import ResultWarning
 from libra.results.plots.style import png_bytes
 from sim.benchmarking import shipped, suite
-from sim.benchmarking.ratios import THROUGHPUT
 from sim.benchmarking.result import BenchmarkResult, Outcome
 from sim.benchmarking.runner import Simulations
 from sim.benchmarking.suite import Scenario
+from sim.benchmarking.text import THROUGHPUT
 from sim.runner.provenance import provenance
 from sim.sweeps.execute import LocalProcesses
 

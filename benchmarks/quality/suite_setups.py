@@ -15,8 +15,8 @@ import sim
 from libra.migrations.tree import value_of
 from libra.system import atomic
 from sim.benchmarking import suite
-from sim.benchmarking.ratios import THROUGHPUT
 from sim.benchmarking.suite import LAYOUT_KEYS, STALENESS, Scenario
+from sim.benchmarking.text import THROUGHPUT
 
 _KEPT: Final = ("concurrency", "sync", "router")
 _INSTANCES: Final = "heterogeneous_rollout.instances"

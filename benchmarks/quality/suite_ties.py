@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from libra.system import atomic
 from sim.benchmarking import shipped, suite
-from sim.benchmarking.ratios import paired_ratio
 from sim.benchmarking.result import BenchmarkResult, Outcome
 from sim.benchmarking.runner import Simulations
 from sim.benchmarking.suite import AXIS, Scenario
+from sim.benchmarking.text import paired_ratio
 
 OTHER_SEEDS: Final = (9300, 9301, 9302, 9303)
 LONGER: Final = 3

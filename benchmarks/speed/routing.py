@@ -44,8 +44,7 @@ from libra.core.ids import (
 from libra.core.state import ClusterState
 from libra.core.streams import stream
 from libra.policies.base import Policy
-from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
-from libra.policies.prediction.signals import SignalConfig, Signals
+from libra.policies.prediction.history import CompletedTrajectory, SignalConfig, Signals, ToolReturn
 from libra.policies.prediction.tree import PrefixTrees, TreeConfig
 from libra.policies.registry import BUILT_IN, kinds
 

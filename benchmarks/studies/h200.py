@@ -8,10 +8,8 @@ from benchmarks.publishing.store import ROOT, SIMULATOR, Result, Table, hashes
 from benchmarks.publishing.wording import percent, signed
 from benchmarks.studies.h200_costs import all_rows, step_times, table_of
 from libra.cost.serving.sources import committed_calibrations
-from sim.validation.traces.client import Played
-from sim.validation.traces.fitting import replay
+from sim.validation.traces.fitting import Played, replay, score
 from sim.validation.traces.records import Trace, read_turn_trace
-from sim.validation.traces.scores import score
 
 _DATA: Final = "benchmarks/data/h200"
 _CODE: Final = (

@@ -19,8 +19,8 @@ from benchmarks.publishing.store import ROOT, Table, markdown
 from benchmarks.publishing.wording import signed
 from libra.config.document import apply_sets, load_document
 from libra.cost.hardware import find_gpu, find_model
+from libra.cost.training.groups import priced_length
 from libra.cost.training.layout import TrainLayout
-from libra.cost.training.lengths import priced_length
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
 
 _DATA: Final = ROOT / "benchmarks/data/h200"

@@ -4,9 +4,8 @@ from typing import Final
 
 from benchmarks.publishing.store import ROOT, Result, hashes
 from libra.system.progress_bar import Bar
-from sim.validation.route_accuracy.asked import read_trace
+from sim.validation.route_accuracy.cases import Score, read_trace
 from sim.validation.route_accuracy.measure import table_of
-from sim.validation.route_accuracy.scores import Score
 
 _TRACES: Final = {
     "Terminal-Bench": ("terminalbench_miniswe_turns.csv", "_([0-9]+)$", (2000.0, 6000.0)),

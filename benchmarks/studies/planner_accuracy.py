@@ -21,12 +21,12 @@ from scipy.stats import spearmanr
 from benchmarks.publishing.store import SIMULATOR, Result, hashes
 from benchmarks.publishing.wording import percent
 from libra.config.document import apply_overrides, apply_sets, load_document
+from libra.core.actions import Step
 from libra.core.events import TrainStepFinished
-from libra.core.step import Step
 from libra.job.planning import configured_plan, problem_of, workload_sizes
 from libra.job.resolve import resolve
 from libra.job.resolved import Resolved
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.step_model import StepModel
 from sim.backend.config import SimConfig
 from sim.runner.simulation import build_backend, make_driver

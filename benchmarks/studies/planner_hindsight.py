@@ -22,7 +22,7 @@ from libra.job.resolve import resolve
 from libra.job.resolved import Resolved
 from libra.planner.history import TrajectorySizes
 from libra.planner.infeasible import why_not
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.replica_sets import ReplicaSets
 from libra.planner.step_model import StepModel
 from libra.planner.train_options import train_options

@@ -7,8 +7,7 @@ from typing import Final
 
 from libra.config.reading.tree import Document
 from libra.config.unchecked import origin_at
-from libra.core.error_parts import Function, Key, Part, Place, Subject, in_python
-from libra.core.errors import UserError
+from libra.core.errors import Function, Key, Part, Place, Subject, UserError, in_python
 
 _TASKS: Final = "workload.environment."
 ARGUMENT_OF: Final = {

@@ -13,10 +13,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from executor.api.job_folder import JobFolder
-from executor.api.loaded_adapter import resolved_by_peft
-from executor.api.loaded_model import ADAPTER_FOLDER, LoadedModel
+from executor.api.loaded_model import ADAPTER_FOLDER, LoadedModel, resolved_by_peft
 from executor.api.trl_objects import check_tokenizer, described, lora_values, model_name, pretrained
-from libra.config.trl.translation import Translation
+from libra.config.trl import Translation
 from libra.core.errors import UserError
 from libra.cost.model_config import is_hub_id
 from libra.job.loading.adapter import ADAPTER_CONFIG, base_model

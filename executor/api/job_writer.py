@@ -1,31 +1,37 @@
 """Conversion of `executor.train`'s arguments into a job's config, data and code files."""
 
 import json
+import keyword
+import math
 import os
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, fields
+from numbers import Real
 from pathlib import Path
-from typing import Any, Final
+from pickle import PicklingError
+from typing import Any, Final, cast
 
-from executor.api.job_code import algorithm_key, reward_key
-from executor.api.job_data import count_rows, storable, stream_limit, write_rows
+import pandas as pd
+
 from executor.api.job_errors import ARGUMENT_OF, JobWording
 from executor.api.job_folder import JobFolder
 from executor.api.job_model import JobModel
-from executor.api.trl_objects import TrlArguments
+from executor.api.trl_objects import TrlArguments, plain
 from executor.tasks.datasets.files import data_files
 from executor.tasks.datasets.loading import load
+from executor.tasks.rewards.worker import in_trls_form
 from libra.config.document import apply_overrides
-from libra.config.reading.origin import SET
-from libra.config.reading.tree import Document
+from libra.config.executor.trainer import Traits
+from libra.config.reading.tree import SET, Document
 from libra.config.schema import ExperimentConfig
-from libra.config.trl.table import GRPO, LORA, SETTINGS
-from libra.config.trl.translation import DEFAULTS, Translation
+from libra.config.trl import DEFAULTS, GRPO, LORA, SETTINGS, Translation
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError, all_of
 from libra.job.planned_file import absolute_yaml
 from libra.job.resolved import flatten
 from libra.migrations.tree import value_of
+from libra.usercode.snapshot import identity, pickled
 
 _SURPRISING_TRL_DEFAULTS: Final = (
     "num_train_epochs", "per_device_train_batch_size", "num_generations", "max_completion_length",
@@ -36,6 +42,15 @@ _OWN_NAMES: Final = {"train_dataset": "data", "reward_funcs": "reward", "eval_da
 _TASKS: Final = "workload.environment."
 _EVAL_PATH: Final = "executor.evaluation.data_path"
 _MANY_ROWS: Final = 2**40
+
+_HEAD: Final = b"import pickle as _pickle\nfrom pathlib import Path as _Path\n\n"
+
+_MIN_STREAM_ROWS: Final = 10_000
+"""The minimum number of rows to read from a stream, to allow for shuffling and for extending a short run."""
+_MAX_STREAM_ROWS: Final = 100_000
+"""The row count beyond which a stream that must be read completely is considered endless."""
+_NUM_COMPARED: Final = 100
+_FRAME_ROWS: Final = 1000
 
 
 class JobWriter:
@@ -132,7 +147,7 @@ class JobWriter:
                 self._num_rows = load(path, lambda row: 0).num_rows
             return path
         name = "data.jsonl"
-        limit = stream_limit(num_prompts, count_rows(self._folder.path / name) if self._is_resumed else 0)
+        limit = _stream_limit(num_prompts, _count_rows(self._folder.path / name) if self._is_resumed else 0)
         written = write_rows("data", data, self._folder.draft / name, limit)
         self._num_rows, self._converted = written.count, written.converted
         if not written.is_cut:
@@ -156,7 +171,7 @@ class JobWriter:
         if isinstance(data, str | os.PathLike):
             return _data_path("eval_data", data)
         name = "eval_data.jsonl"
-        limit = stream_limit(None, count_rows(self._folder.path / name))
+        limit = _stream_limit(None, _count_rows(self._folder.path / name))
         if write_rows("eval_data", data, self._folder.draft / name, limit).is_cut:
             raise UserError(
                 f"eval_data: is a stream of more than {limit:,} rows, and an evaluation plays them all; give "
@@ -253,7 +268,7 @@ class JobWriter:
             self._files_keys[key] = algorithm_key(key.removeprefix(GRPO), value, self._files, self.notes)
             return self._files_keys[key]
         try:
-            return json.loads(json.dumps(value, default=storable))
+            return json.loads(json.dumps(value, default=_storable))
         except (TypeError, ValueError) as error:
             fix = (
                 "pass a LoraConfig as peft_config="
@@ -307,3 +322,220 @@ def _int_setting(keys: Mapping[str, Any], name: str) -> int:
     given = keys.get(name)
     default: Any = ExperimentConfig.__dataclass_fields__[name].default
     return given if type(given) is int and given > 0 else default
+
+
+def reward_key(
+    reward: Any,
+    weights: Any,
+    files: dict[str, bytes],
+    notes: list[str],
+    by_class: bool,
+    *,
+    as_in_trl: bool = False,
+) -> str | dict[str, float]:
+    """Pickle the reward functions, and return the value of the job's `reward` config key.
+
+    Args:
+        weights: TRL's `reward_weights`.
+        files: Receives the generated files, by name.
+        notes: Receives messages for the user.
+        by_class: Name a callable object after its class, as TRL does.
+        as_in_trl: Use TRL's calling convention if a function's signature is ambiguous.
+    """
+    is_one = isinstance(reward, str) or callable(reward) or not isinstance(reward, Iterable)
+    functions: list[Any] = [reward] if is_one else [*cast(Iterable[Any], reward)]
+    if not functions:
+        raise UserError("reward: is empty; give at least one function")
+    factors = _weights(reward, weights, len(functions))
+    named: dict[str, float] = {}
+    for number, (function, weight) in enumerate(zip(functions, factors, strict=True)):
+        if (isinstance(function, str) and ":" not in function) or hasattr(function, "state_dict"):
+            raise UserError(
+                f"reward: {function if isinstance(function, str) else type(function).__name__} is a reward model or "
+                "no function's name; give 'file.py:function', or a function that loads the model and calls it"
+            )
+        if isinstance(function, str):
+            name = os.path.abspath(function) if ".py:" in function else function
+            if ".py:" in name and not os.path.isfile(file := name.rpartition(":")[0]):
+                raise UserError(f"reward: there is no file {file}; give its path from the current folder")
+        elif callable(function):
+            unnamed = type(function).__name__.lstrip("_") if by_class else ""
+            function = in_trls_form(function) if as_in_trl else function
+            name = _store(function, "reward", "job_rewards.py", unnamed, f"reward_{number}", files, notes)
+        else:
+            raise UserError(f"reward: {function!r:.40} is not a function; give one that scores a response")
+        named[name] = named.get(name, 0.0) + weight
+    return next(iter(named)) if is_one and weights is None else named
+
+
+def _weights(reward: Any, weights: Any, count: int) -> list[float]:
+    argument = "reward_weights"
+    if isinstance(reward, Mapping):
+        if weights is not None:
+            raise UserError("reward_weights: the mapping of rewards has weights already; leave it out")
+        argument, weights = "reward", list(reward.values())
+    if weights is None:
+        return [1.0] * count
+    if not isinstance(weights, list | tuple) or len(weights) != count:
+        found = f"has {len(weights)} values" if isinstance(weights, list | tuple) else f"is {weights!r:.40}"
+        raise UserError(f"reward_weights: {found}; give a list with one number for each function, so {count}")
+    for each in map(plain, weights):
+        if not (isinstance(each, Real) and math.isfinite(each)):
+            raise UserError(f"{argument}: has the weight {each!r:.40}; give a finite number")
+    return [float(each) for each in weights]
+
+
+def algorithm_key(role: str, function: Callable[..., Any], files: dict[str, bytes], notes: list[str]) -> str:
+    """Pickle a custom advantage estimator or loss into `files`, and return its `file:name` reference.
+
+    Args:
+        role: Either `advantage` or `loss`.
+    """
+    key = _store(function, role, "job_algorithm.py", "", f"own_{role}", files, notes)
+    files["job_algorithm.py"] += f"# {identity(function)[0]}\n".encode()  # Compared when the run resumes.
+    for trait in (each.name for each in fields(Traits) if getattr(function, each.name, False)):
+        files["job_algorithm.py"] += (
+            f"{key.rpartition(':')[2]}.{trait} = True\n".encode()
+        )  # The simulator reads these traits.
+    return key
+
+
+def _store(
+    function: Any, role: str, file: str, unnamed: str, spare: str, files: dict[str, bytes], notes: list[str]
+) -> str:
+    name = getattr(getattr(function, "func", function), "__name__", unnamed)
+    if not name.isidentifier() or keyword.iskeyword(name) or f"{name}.pickle" in files:
+        name = spare
+    try:
+        files[f"{name}.pickle"], module = pickled(function)
+    except PicklingError as error:
+        raise UserError(
+            f"{role}: {name} cannot be sent to another process ({error}); create that object inside the "
+            "function, or define both at the top level of another file and give 'file.py:function'"
+        ) from None
+    if module:
+        notes.append(f"note: {name} gets a copy of its {module}, which training does not update")
+    source = f"{name} = _pickle.loads(_Path(__file__).with_name('{name}.pickle').read_bytes())\n"
+    files[file] = files.get(file, _HEAD) + source.encode()
+    return f"{file}:{name}"
+
+
+@dataclass
+class WrittenRows:
+    """The result of writing a dataset as JSON Lines.
+
+    Attributes:
+        is_cut: Whether a streaming dataset was cut off at the row limit.
+        converted: The columns whose values change in a JSON round trip.
+    """
+
+    count: int = 0
+    is_cut: bool = False
+    converted: list[str] = field(default_factory=list[str])
+
+
+def _stream_limit(num_prompts: int | None, num_stored: int) -> int:
+    """Return the maximum number of rows to read from a streaming dataset.
+
+    Args:
+        num_prompts: The number of prompts to train on, or None if all rows are needed.
+        num_stored: The number of rows saved when the run first started, or 0 for a new run. A resumed run
+            needs the same rows, because checkpoints identify prompts by position.
+    """
+    if num_prompts is None:
+        return max(_MAX_STREAM_ROWS, num_stored)
+    if num_stored >= _MIN_STREAM_ROWS:
+        return num_stored
+    return max(_MIN_STREAM_ROWS, 2 * num_prompts)  # Allow for skipped or dropped prompts.
+
+
+def _count_rows(path: Path) -> int:
+    """Return the number of rows in a JSON Lines file, or 0 if it does not exist."""
+    if not path.is_file():
+        return 0
+    with path.open("rb") as file:
+        return sum(1 for _ in file)
+
+
+def write_rows(argument: str, data: Any, path: Path, limit: int) -> WrittenRows:
+    """Write `data` as JSON Lines, up to `limit` rows if it has no length. Bad data raises UserError."""
+    if callable(data) and not isinstance(data, Iterable):
+        raise UserError(
+            f"{argument}: is a function; give rows here, and a reward as reward= or reward_funcs="
+        )
+    has_length = _has_length(data)
+    is_indexed = has_length and hasattr(data, "__getitem__")
+    if isinstance(data, Mapping | bytes) or not (isinstance(data, Iterable) or is_indexed):
+        raise UserError(
+            f"{argument}: is a {type(data).__name__}; give a path, rows, or one split such as data['train']"
+        )
+    written = WrittenRows()
+    with path.open("w", encoding="ascii") as file:
+        for row in _rows_of(argument, data):
+            if written.count == limit and not has_length:
+                written.is_cut = True
+                break
+            line = _line_of(row, f"{argument}[{written.count}]")
+            if written.count < _NUM_COMPARED and not written.converted and isinstance(row, Mapping):
+                stored = json.loads(line)
+                written.converted = [str(key) for key in row if repr(row[key]) != repr(stored.get(key))]
+            file.write(f"{line}\n")
+            written.count += 1
+    if not written.count:
+        raise UserError(f"{argument}: has no rows; give some, or a new generator if this one is used up")
+    return written
+
+
+def _has_length(data: Any) -> bool:
+    """Return whether `len(data)` works. Loaders and progress bars around a stream have a `__len__` that raises."""
+    try:
+        len(data)
+    except (TypeError, NotImplementedError):
+        return False
+    return True
+
+
+def _rows_of(argument: str, data: Any) -> Iterator[Any]:
+    try:
+        if isinstance(data, pd.DataFrame):
+            for start in range(0, len(data), _FRAME_ROWS):
+                part = data.iloc[start : start + _FRAME_ROWS]
+                yield from part.astype(object).where(part.notna(), None).to_dict("records")
+        elif isinstance(data, Iterable):
+            yield from data
+        else:  # A map-style torch dataset has only `__len__` and `__getitem__`.
+            yield from (data[number] for number in range(len(data)))
+    except Exception as error:
+        raise UserError(
+            f"{argument}: reading it raised {error!r:.200}; fix that, so that a for loop can read it"
+        ) from error
+
+
+def _line_of(row: Any, place: str) -> str:
+    try:
+        return json.dumps({"prompt": row} if isinstance(row, str) else row, default=_storable)
+    except (TypeError, ValueError) as error:
+        columns = cast(Mapping[str, Any], row).items() if isinstance(row, Mapping) else ()
+        column = next((f"the column {key}" for key, each in columns if not _is_storable(each)), "it")
+        raise UserError(f"{place}: {error}; convert {column}, or leave it out") from None
+
+
+def _is_storable(value: Any) -> bool:
+    try:
+        json.dumps(value, default=_storable)
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
+def _storable(value: Any) -> Any:
+    """Make an array, path, date, set, enum or mapping JSON-serializable, or raise TypeError."""
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, set | frozenset):
+        return sorted(value)
+    if hasattr(value, "isoformat"):
+        return value.isoformat()
+    if (converted := plain(value)) is not value:
+        return converted
+    raise TypeError(f"a {type(value).__name__} cannot be stored as JSON")

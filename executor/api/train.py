@@ -7,13 +7,13 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 import numpy as np
 import pandas as pd
 
-from executor.api.hub_push import push
 from executor.api.job_folder import JobFolder
 from executor.api.job_model import JobModel
 from executor.api.job_writer import JobWriter
@@ -28,24 +28,31 @@ from executor.system.launchers.base import import_path
 from executor.system.launchers.local import guarded
 from libra.config.document import apply_overrides
 from libra.config.inputs import named_files, refuse_to_delete
-from libra.config.reading.moved import with_origin
-from libra.config.reading.origin import SET, Rank, argument
-from libra.config.reading.tree import Document
-from libra.config.trl.table import GRPO
+from libra.config.reading.locating import with_origin
+from libra.config.reading.tree import SET, Document, Rank, argument
+from libra.config.trl import GRPO
 from libra.config.unchecked import value_at
 from libra.core.errors import ResultWarning, RunFinished, UserError, worded_for_python
 from libra.job.loading.steps import name_of
 from libra.job.planned_file import dumped, standing_alone
 from libra.job.policies.sections import section_key
 from libra.job.policies.snapshots import move_to_files
-from libra.job.sources.arguments import Experiment, Policy, given_document, plain, put_policies
-from libra.job.sources.backends import BackendName, chosen_backend
-from libra.job.sources.cell_files import find_cell_file
+from libra.job.sources.arguments import (
+    BackendName,
+    Experiment,
+    Policy,
+    chosen_backend,
+    find_cell_file,
+    given_document,
+    plain,
+    put_policies,
+)
 from libra.job.sources.env_table import VARIABLES
 from libra.system.attempts import RUN_FILE
+from libra.system.hub_retries import retried
 from libra.system.outputs import has_mark
-from libra.system.secrets.removing import remember_secrets
-from libra.system.slurm.waiting import require_slurm
+from libra.system.secrets import remember_secrets
+from libra.system.slurm.jobs import require_slurm
 from libra.usercode.edits import reload_edited
 from libra.usercode.shadowing import module_command
 
@@ -409,3 +416,24 @@ def _failure(status: int, last_line: str, root: Path) -> UserError:
 
 def _say(text: str) -> None:
     print(text, flush=True)  # noqa: T201 - the caller waits for it
+
+
+def push(model: Path, name: str, values: Mapping[str, Any]) -> str:
+    """Upload the model, or only its adapter if it has one, to the Hub and return a status message.
+
+    `name` is the repository, unless `values` (the TRL settings) has a `hub_model_id`.
+    """
+    from huggingface_hub import HfApi  # pyright: ignore[reportMissingImports]
+
+    folder = model / "adapter" if (model / "adapter").is_dir() else model
+    name, revision = values.get("hub_model_id") or name, values.get("hub_revision")
+    try:
+        api = HfApi(token=values.get("hub_token"))
+        name = retried(
+            partial(api.create_repo, name, private=values.get("hub_private_repo"), exist_ok=True)
+        ).repo_id
+        retried(partial(api.upload_folder, repo_id=name, folder_path=folder, revision=revision))
+    except Exception as error:  # Training succeeded, so the caller must still get the model.
+        why = str(error).strip().partition("\n")[0]
+        return f"warning: push_to_hub: {folder} was not uploaded to {name} ({why}); the same call tries again"
+    return f"{folder} is uploaded to {name}"

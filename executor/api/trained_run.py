@@ -16,13 +16,12 @@ from executor.runtime.dead_job import cause_of_death
 from executor.runtime.run_warnings import kept_warnings
 from executor.storage.run_state import Exit, RunState
 from libra.core.errors import UserError, worded_for_python
-from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
+from libra.record.learning import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
 from libra.results.arguments import folder_of
 from libra.results.attempts import attempts_of, last_attempt
 from libra.results.run import RecordedRun
-from libra.system.slurm.pending import PendingReasons
-from libra.system.slurm.waiting import wait_while
+from libra.system.slurm.jobs import PendingReasons, wait_while
 from libra.usercode.shadowing import module_command
 
 

@@ -9,8 +9,7 @@ from enum import Enum
 from types import SimpleNamespace
 from typing import Any, Final
 
-from libra.config.trl.table import ONLY, SETTINGS
-from libra.config.trl.translation import chooses_algorithm
+from libra.config.trl import ONLY, SETTINGS, chooses_algorithm
 from libra.core.errors import UserError
 from libra.system.hub_retries import retried
 

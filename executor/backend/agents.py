@@ -1,9 +1,8 @@
-"""The calls into an external agent, whose model calls are its episode's turns."""
+"""The calls into episodes whose turns may start new training sequences: external agents and playback."""
 
 from dataclasses import replace
 from typing import Any
 
-from executor.backend.playback import PlaybackStepper
 from executor.backend.stepping import NextTurn, Result, Stepper
 from executor.engines.turns import TurnOutcome
 from executor.tasks.agents.conversation import Conversation
@@ -11,11 +10,12 @@ from executor.tasks.agents.environment import Agent
 from executor.tasks.agents.session import Call
 from executor.tasks.environments.base import End, Environment
 from executor.tasks.environments.failures import UNREPEATABLE, failure_of
-from executor.tasks.environments.playback import Playback
-from executor.tasks.episodes import Episode
+from executor.tasks.environments.playback import Playback, PlayedEpisode
+from executor.tasks.episodes import Episode, TokenSequence
 from executor.tasks.outcomes import START, TURN, Failure, Report
 from executor.tasks.rewards.groups import GroupEnd, Reward
 from executor.tasks.rewards.weighted_rewards import rewards_of
+from executor.tasks.tools.result import ToolResult
 from libra.core.ids import NextStep, ToolStatus
 
 
@@ -143,3 +143,21 @@ def stepper_type(environment: Environment) -> type[Stepper]:
     if isinstance(environment, Playback):
         return PlaybackStepper
     return AgentStepper if isinstance(environment, Agent) else Stepper
+
+
+class PlaybackStepper(Stepper):
+    """The `Stepper` for `executor.playback`, whose workload gives every prompt's length and what it continues."""
+
+    def next_prompt(self, episode: Episode, result: ToolResult) -> list[int]:
+        """Return the tokens that the workload adds to the context that the next turn keeps."""
+        return list(episode.state.observe(result).token_ids)
+
+    def begin_turn(self, episode: Episode, prompt: Any) -> int:
+        """Start the next turn in its predecessor's sequence, or in a new one that begins like it."""
+        state: PlayedEpisode = episode.state
+        turn, kept_tokens, is_whole = state.kept
+        episode.sequence = episode.turns[turn].sequence
+        if not is_whole:
+            kept, episode.sequence = episode.tokens[:kept_tokens], TokenSequence()
+            episode.extend_prompt(kept)
+        return super().begin_turn(episode, prompt)

@@ -2,17 +2,15 @@
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from executor.backend.agents import AgentStepper, stepper_type
 from executor.backend.outages import Outages
 from executor.backend.referee import CompleteGroups, Referee
-from executor.backend.retrying import Retrying
-from executor.backend.starts import EpisodeStarts, Started
-from executor.backend.stepping import NextTurn
+from executor.backend.stepping import NextTurn, Retrying
 from executor.engines.http.features import ParseRequest
 from executor.engines.http.wire import GenerateResult
 from executor.engines.turns import TurnOutcome
@@ -31,11 +29,83 @@ from executor.tasks.tools.queueing import SlotWaits, waiting_for_slot
 from libra.config.executor.overlong import OverlongConfig, has_masked_placeholder, is_side_call
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajectory
-from libra.core.ids import ActionId, DropReason, NextStep, TrajectoryId
+from libra.core.ids import REQUEUE_ID_STEP, ActionId, DropReason, FailureKind, NextStep, TrajectoryId
 from libra.core.ports import Emit
 
 _PROMPT_END_TOKENS: Final = 16
 _ANY_SCHEDULE: Final = Schedule()
+
+
+class Started(NamedTuple):
+    """What became known while an episode started.
+
+    Attributes:
+        prompt_tokens: The length of its first prompt, or 0 if the controller already knows it.
+        waited_s: The time queued for slots.
+    """
+
+    prompt_tokens: int = 0
+    waited_s: float = 0.0
+
+
+class EpisodeStarts:
+    """Starts each episode's environment once: on admission, or earlier if prewarmed (`start_ahead`)."""
+
+    def __init__(
+        self,
+        bring_up: Callable[[Episode], Awaitable[Started]],
+        store: EpisodeStore,
+        emit: Emit,
+        spawn: Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"],
+    ) -> None:
+        self._bring_up, self._store, self._emit, self._spawn = bring_up, store, emit, spawn
+        self._prepared: dict[TrajectoryId, asyncio.Task[None]] = {}
+        self._started: dict[TrajectoryId, Started] = {}
+
+    def prepare(self, action_id: ActionId, trajectory_id: TrajectoryId) -> None:
+        """Prewarm the environment of a trajectory that has not been admitted yet."""
+        work = self._prepare(action_id, trajectory_id)
+        self._prepared[trajectory_id] = self._spawn(work, f"start of {trajectory_id}")
+
+    def start(self, action_id: ActionId, trajectory_id: TrajectoryId) -> None:
+        """Start an admitted trajectory's environment, or wait for its prewarming to finish."""
+        work = self._start(action_id, trajectory_id, self._prepared.pop(trajectory_id, None))
+        self._spawn(work, f"start of {trajectory_id}")
+
+    def forget(self, trajectory_id: TrajectoryId) -> None:
+        """Stop tracking a dropped trajectory. If its environment is starting, the start is still reported."""
+        self._prepared.pop(trajectory_id, None)
+        self._started.pop(trajectory_id, None)
+
+    async def _prepare(self, action_id: ActionId, trajectory_id: TrajectoryId) -> None:
+        episode = self._get_episode(trajectory_id)
+        started = await self._bring_up(episode) if episode else Started()
+        if trajectory_id in self._store:
+            self._started[trajectory_id] = started._replace(waited_s=0.0)
+        self._report(ev.EnvironmentPrepared(action_id, trajectory_id, started.waited_s))
+
+    async def _start(
+        self, action_id: ActionId, trajectory_id: TrajectoryId, prepared: "asyncio.Task[None] | None"
+    ) -> None:
+        episode, started = self._get_episode(trajectory_id), Started()
+        if episode and prepared:
+            await prepared
+            started = self._started.pop(trajectory_id, started)
+        elif episode:
+            started = await self._bring_up(episode)
+        self._report(ev.TrajectoryStarted(action_id, trajectory_id, *started))
+
+    def _report(self, event: ev.EnvironmentPrepared | ev.TrajectoryStarted) -> None:
+        """Emit `event`, or `ActionFailed` if startup failed and the trajectory has not been dropped."""
+        if (episode := self._get_episode(event.trajectory_id)) and episode.error:
+            self._emit(ev.ActionFailed(event.closes, FailureKind.ENGINE_ERROR, episode.error))
+        else:
+            self._emit(event)
+
+    def _get_episode(self, trajectory_id: TrajectoryId) -> Episode | None:
+        if trajectory_id not in self._store:
+            return None
+        return self._store[trajectory_id]
 
 
 class RealEnvironment:
@@ -352,3 +422,48 @@ class RealEnvironment:
 
 def _tokens_of(result: GenerateResult) -> TurnTokens:
     return TurnTokens(result.token_ids, result.logprobs, result.versions(), result.routed_experts)
+
+
+class MixedEnvironment:
+    """The `EnvironmentPort` and `TurnStore` of a mix. Each method is that of `RealEnvironment`."""
+
+    def __init__(self, ports: Sequence[RealEnvironment], group_size: int) -> None:
+        self._ports, self._group_size = ports, group_size
+        self.engine_text = ports[0].engine_text
+
+    def _of(self, trajectory_id: TrajectoryId) -> RealEnvironment:
+        # The id is used because a dropped trajectory's episode is gone while its last calls arrive.
+        return self._ports[trajectory_id % REQUEUE_ID_STEP // self._group_size % len(self._ports)]
+
+    def open(self, episode: Episode) -> None:
+        self._of(episode.trajectory_id).open(episode)
+
+    def close_episode(self, episode: Episode) -> None:
+        self._of(episode.trajectory_id).close_episode(episode)
+
+    def start(self, action_id: ActionId, action: StartTrajectory) -> None:
+        self._of(action.trajectory_id).start(action_id, action)
+
+    def prepare(self, action_id: ActionId, action: PrepareEnvironment) -> None:
+        self._of(action.trajectory_id).prepare(action_id, action)
+
+    def drop(self, action: DropTrajectory) -> None:
+        self._of(action.trajectory_id).drop(action)
+
+    def prompt_of(self, trajectory_id: TrajectoryId) -> TurnPrompt:
+        return self._of(trajectory_id).prompt_of(trajectory_id)
+
+    def context_of(self, trajectory_id: TrajectoryId) -> Sequence[int]:
+        return self._of(trajectory_id).context_of(trajectory_id)
+
+    def parse_request(self, trajectory_id: TrajectoryId, result: GenerateResult) -> ParseRequest | None:
+        return self._of(trajectory_id).parse_request(trajectory_id, result)
+
+    def on_turn_end(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> TurnOutcome:
+        return self._of(trajectory_id).on_turn_end(trajectory_id, turn, result)
+
+    def on_turn_failed(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> None:
+        self._of(trajectory_id).on_turn_failed(trajectory_id, turn, result)
+
+    def after_turn(self, trajectory_id: TrajectoryId, turn: int) -> None:
+        self._of(trajectory_id).after_turn(trajectory_id, turn)

@@ -8,13 +8,11 @@ from typing import Final
 from executor.tasks.episodes import Episode, truncated_fraction
 from libra.config.executor.overlong import OverlongConfig
 from libra.core import events as ev
-from libra.core.actions import Action, DropTrajectory
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.actions import Action, DropTrajectory, Step
+from libra.core.errors import Key, UserError
 from libra.core.ids import DropReason
-from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.record.derived.endings import describe_endings, limits_warning
+from libra.record.learning import describe_endings, limits_warning
 
 _SOLVED_FRACTION: Final = 0.9
 """The fraction of the way from a run's lowest reward to its highest at which a task counts as solved. It is

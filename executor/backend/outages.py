@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from executor.tasks.outcomes import Failure
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 
 _FIRST_DELAY_S: Final = 0.1
 _MAX_DELAY_S: Final = 8.0

@@ -20,7 +20,7 @@ from libra.core.ids import REQUEUE_ID_STEP, ActionId, GroupId, PromptId, Supply,
 from libra.core.ports import Emit
 from libra.core.streams import stream
 from libra.workloads.mix import in_source
-from libra.workloads.mixing.rule import Mixer
+from libra.workloads.mixing import Mixer
 from libra.workloads.shaping.prompt_columns import by_prompt, missing_column
 
 

@@ -6,10 +6,12 @@ Every exception and bad return value comes back as a `Failure`.
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from executor.backend.group_rewards import group_input_of, reward_report
 from executor.backend.outages import now_s
+from executor.backend.trials import Trials
 from executor.engines.turns import TurnOutcome
 from executor.tasks.environments.base import (
     End,
@@ -20,13 +22,14 @@ from executor.tasks.environments.base import (
     ToolCall,
     call_tool,
 )
+from executor.tasks.environments.data_source import source_of
 from executor.tasks.environments.deadline import call_in_time
 from executor.tasks.environments.failures import UNREPEATABLE, at_limit, failure_of, is_quoted
 from executor.tasks.environments.faults import unparsed_text
 from executor.tasks.environments.lifetime import DeferredReset, OpenEpisodes, checked, reset_in_time
 from executor.tasks.environments.oversized import is_oversized, least_tokens, texts_of
 from executor.tasks.environments.playback import Playback
-from executor.tasks.episodes import Episode, EpisodeStore, Turn
+from executor.tasks.episodes import Episode, EpisodeStore, TokenSequence, Turn
 from executor.tasks.outcomes import REWARD, START, TURN, Cause, Failure, Report
 from executor.tasks.prompts.actions import ActionReader
 from executor.tasks.prompts.chat import ChatTokens
@@ -35,11 +38,10 @@ from executor.tasks.rewards.groups import GroupEnd
 from executor.tasks.tools.queueing import SlotWaits
 from executor.tasks.tools.result import CallFailed, ToolResult
 from libra.config.executor.overlong import is_side_call
-from libra.core.endings import Ending
-from libra.core.ids import REQUEUE_ID_STEP, NextStep, ToolStatus
+from libra.core.ids import REQUEUE_ID_STEP, Ending, NextStep, ToolStatus
 from libra.core.streams import stream
 
-MIN_ROOM_TOKENS: Final = 1
+_MIN_ROOM_TOKENS: Final = 1
 """The minimum number of free context tokens required to start a turn."""
 
 
@@ -239,7 +241,7 @@ class Stepper:
             waited_s = float(result.waited_s) if result.waited_s > 0 else 0.0
             result = replace(result, status=ToolStatus(result.status), waited_s=waited_s)
         except BaseException as error:
-            return self.failure(episode, error, tool_stage(call.name))
+            return self.failure(episode, error, _tool_stage(call.name))
         episode.tools.add(call.name)
         return result
 
@@ -256,7 +258,7 @@ class Stepper:
             return UNREPEATABLE  # It was dropped and closed, but the tool ignored the cancellation.
         if not isinstance(seen := self._seen(episode, result), Observation):
             return seen
-        longest = self.store.max_model_len - MIN_ROOM_TOKENS
+        longest = self.store.max_model_len - _MIN_ROOM_TOKENS
         room = min(longest, self.environment.turn_rules.max_prompt_tokens or longest) - len(episode.tokens)
         try:
             if least_tokens(texts_of(seen), self.tokens, self.store.max_model_len) <= room:
@@ -279,7 +281,7 @@ class Stepper:
         )
 
 
-def tool_stage(name: str) -> str:
+def _tool_stage(name: str) -> str:
     """Return the `Failure.stage` of a tool's calls."""
     return f"tool {name}"
 
@@ -298,3 +300,112 @@ def _checked_outcome(value: Any) -> StepOutcome:
             raise CallFailed("a ToolCall's call must be a function; pass it without calling it")
         return ToolCall(name.encode(errors="replace").decode(), outcome.call)
     return outcome
+
+
+class Retrying:
+    """Runs the steps of episodes so that only a failure that recurs, outside an outage, comes back.
+
+    A retry never reuses the failed episode's state, which may be half changed or closed. It plays the same turns
+    in a *twin*: a new episode with the same task and seed.
+    """
+
+    def __init__(self, stepper: Stepper, trials: Trials) -> None:
+        self._stepper, self._trials, self._open = stepper, trials, stepper.open_episodes
+
+    async def launch(self, episode: Episode) -> Failure | None:
+        """Start an opened episode."""
+        source = source_of(episode)
+        if failure := await self._stepper.launch(episode):
+            await self._open.vacate(episode)
+            return await self._trials.examine(failure, source, partial(self._start_again, episode))
+        self._trials.note_success(source, (START,), 0.0, partial(self._try_start, _twin_of(episode)))
+        return None
+
+    async def follow(self, episode: Episode, action: object, *, has_ended: bool) -> NextTurn | Report:
+        """Run what follows an episode's last turn, as `Stepper.follow` does.
+
+        Args:
+            has_ended: Whether the controller has been told that no turn follows.
+        """
+        result = await self._stepper.follow(episode, action)
+        if isinstance(result, Failure):
+            result = await self._examine(episode, result, has_ended)
+        if isinstance(result, Report) and result.failure is None:
+            own = result.group_input.completion.own or 0.0 if result.group_input else result.reward
+            replay = partial(self._try_turns, replace(episode, report=result))
+            stages = TURN, *map(_tool_stage, episode.tools)
+            self._trials.note_success(source_of(episode), stages, own, replay)
+        return result
+
+    async def _examine(self, episode: Episode, failure: Failure, has_ended: bool) -> NextTurn | Report:
+        report = self._stepper.report(episode)
+        if failure.cause is Cause.UNKNOWN:
+            await self._open.vacate(episode)
+        retry = partial(self._play_again, episode, has_ended)
+        result = await self._trials.examine(failure, source_of(episode), retry)
+        if not isinstance(result, Failure):
+            return result
+        report = replace(report, failure=result)
+        if result.cause is not Cause.UNKNOWN:
+            return report
+        return replace(report, retry=partial(self._examine_later, replace(episode, report=report), report))
+
+    async def _examine_later(self, episode: Episode, report: Report) -> Report:
+        """Examine an ended episode's failure again, if another answer has worked since."""
+        assert report.failure is not None
+        if not self._trials.has_controls(source_of(episode), report.failure.stage):
+            return report
+        try:
+            result = await self._examine(episode, report.failure, has_ended=True)
+        finally:
+            self._open.close(episode)
+        assert isinstance(result, Report)
+        return result
+
+    async def _start_again(self, episode: Episode) -> Failure | None:
+        if episode.trajectory_id not in self._stepper.store:
+            return None
+        twin = _twin_of(episode)
+        try:
+            self._stepper.open(twin)
+            if failure := await self._stepper.launch(twin):
+                return failure
+            self._open.hand_over(twin, episode)
+        finally:
+            await self._open.vacate(twin)
+        for name in ("state", "sequence", "turn_start", "settings", "num_agent_retries"):
+            setattr(episode, name, getattr(twin, name))
+        return None
+
+    async def _play_again(self, episode: Episode, has_ended: bool) -> Result:
+        twin = _twin_of(episode)
+        try:
+            result, is_same = await self._stepper.replay(episode, twin)
+            if isinstance(result, Failure):
+                return result
+            if not is_same or (has_ended and isinstance(result, NextTurn)):
+                return UNREPEATABLE
+            self._open.hand_over(twin, episode)
+            episode.state = twin.state
+            return result
+        finally:
+            await self._open.vacate(twin)
+
+    async def _try_start(self, episode: Episode) -> Failure | None:
+        twin = _twin_of(episode)
+        try:
+            self._stepper.open(twin)
+            return await self._stepper.launch(twin)
+        finally:
+            await self._open.vacate(twin)
+
+    async def _try_turns(self, episode: Episode) -> Result:
+        twin = _twin_of(episode)
+        try:
+            return (await self._stepper.replay(episode, twin))[0]
+        finally:
+            await self._open.vacate(twin)
+
+
+def _twin_of(episode: Episode) -> Episode:
+    return replace(episode, state=None, sequence=TokenSequence(), turns=[], turn_start=0)

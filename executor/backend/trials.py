@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, TypeAlias
 from executor.backend.outages import Outages, now_s
 from executor.tasks.environments.faults import DECLARED, INFRASTRUCTURE, STALLED
 from executor.tasks.outcomes import START, TURN, Cause, Failure
-from libra.core.endings import Ending
+from libra.core.ids import Ending
 
 Replay: TypeAlias = Callable[[], Awaitable[object]]
 """Plays an episode again without a model. It returns a `Failure` if that fails."""

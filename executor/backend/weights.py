@@ -10,21 +10,18 @@ from typing import Any, Final, Protocol
 
 import numpy as np
 
-from executor.backend.broadcast import Broadcasts, abort_group
-from executor.backend.handover import Handover
-from executor.backend.rounds import Rounds
-from executor.backend.turn_taking import TrainerTurns
+from executor.backend.direct_sync import Broadcasts, Handover, abort_group
+from executor.backend.rounds import Rounds, TrainerTurns
 from executor.engines.errors import EngineError
 from executor.engines.http.client import EngineClient
 from executor.engines.weights import UNPACKED, BroadcastUpdate, DiskUpdate, JointUpdate, Packing, WeightUpdate
-from executor.storage.removal import remove_in_background
+from executor.storage.checkpoints import remove_in_background
 from executor.system.launchers.base import Node
 from executor.trainer.batch import Sample
 from executor.trainer.buckets import BUCKET_BYTES
 from executor.trainer.client import weights_folder
 from executor.trainer.models.any_family import MAX_PROBE_ERROR, PROBE_TOKENS, random_sample, short_tokens
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 from libra.core.ids import ReplicaId, WeightVersion
 
 _PROBES_KEPT: Final = 8

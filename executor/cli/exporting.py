@@ -12,7 +12,7 @@ from typing import Any
 from executor.startup.model_source import find_source
 from executor.storage.run_folder import CHECKPOINTS, RUN_FILE
 from executor.tasks.environments.serving import serving_notes, write_template_defaults
-from executor.trainer.checkpoint_facts import MODEL_FILES, read_facts
+from executor.trainer.checkpoint_metadata import MODEL_FILES, read_facts
 from executor.trainer.models.shape import shape_from
 from libra.config.install_paths import install_executor
 from libra.core.errors import UserError
@@ -40,7 +40,7 @@ def export(args: argparse.Namespace) -> int:
     shape = shape_from(ModelConfig.read(model).fields, model, fsdp="fsdp" in facts)
     if importlib.util.find_spec("torch") is None:
         raise UserError(f"export needs torch; run it with the trainer's Python, or {install_executor()}")
-    from executor.trainer.checkpoint_weights import read_weights
+    from executor.trainer.checkpoint_reader import read_weights
     from executor.trainer.models.hf_folder import write_hf
 
     settings = _run_settings(checkpoint)

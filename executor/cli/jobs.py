@@ -7,36 +7,34 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from executor.cli.checking import notes_of, run_root, say, versions
+from executor.cli.checking import dry_run_lines, notes_of, run_root, say, versions, why_script_only
 from executor.cli.control import find_run, stop_run
 from executor.cli.loading import load, show_config
-from executor.cli.plan_check import dry_run_lines, why_script_only
 from executor.cli.resuming import check_folder, open_folder
-from executor.fleet.status import fleet_status
-from executor.monitoring.final_model import FINAL
+from executor.fleet.folder import fleet_status
+from executor.monitoring.models import FINAL
 from executor.runtime.batch_job import job_log, job_script, phase_of, refuse_if_taken
 from executor.runtime.dead_job import why_dead
 from executor.startup.checks.algorithm import try_plugins
-from executor.startup.checks.ask_vllm import ask_vllm
 from executor.startup.checks.memory import host_fit, trainer_fit
 from executor.startup.checks.preflight import check_disk, check_inputs
 from executor.startup.checks.submitting import (
+    ask_vllm,
     check_environment_ahead,
     check_reach,
     cluster_hosts,
     has_other_hosts,
 )
-from executor.startup.hub_copy import with_shared_model
 from executor.startup.plan import make_plan
+from executor.startup.shared_files import with_shared_model
 from executor.startup.submission_copies import freeze
 from executor.storage.checkpoints import version_reached
 from executor.storage.plan_file import PlanFile
 from executor.storage.run_folder import CHECKPOINTS, RunFolder
 from executor.storage.run_state import RunState
 from libra.core.errors import UserError
-from libra.job.policies.roles import check_role
-from libra.record.derived.curves import STEPS_FILE, read_curve
-from libra.record.derived.learning import describe_step
+from libra.job.policies.sections import check_role
+from libra.record.learning import STEPS_FILE, describe_step, read_curve
 from libra.system import atomic
 from libra.system.slurm import script
 

@@ -7,30 +7,61 @@ Each command is a function `(args) -> exit status`. It is imported after the arg
 import argparse
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import nullcontext, redirect_stderr
 from importlib import import_module
 from pathlib import Path
-from typing import Any, TextIO, cast
+from typing import Any, Final, TextIO, cast
 
-from executor.cli.commands import COMMANDS, PROG, help_page
 from executor.cli.error_file import report
-from executor.cli.redacted_stream import RedactedStream
 from executor.system import progress
 from executor.system.importing import lasting_imports
 from libra.config.install_paths import install_executor
 from libra.config.launchers import LAUNCHERS
 from libra.core.errors import PolicyError, UserError, escape_unencodable_output, file_system_error
 from libra.job.sizes import check_command
-from libra.system.command_line import HelpAll, Parser
+from libra.system.command_line import Command, HelpAll, Parser, command_list
+from libra.system.secrets import without_secrets
 from libra.system.version import __version__
-from libra.usercode import submitted as _submitted
+from libra.usercode import sources as _submitted
 
 _EXTRA = frozenset(
     {"aiohttp", "prometheus_client", "torch", "megatron", "transformers", "tokenizers", "huggingface_hub"}
     | {"safetensors", "math_verify", "tensorboardX"}
 )
 """The import names of the packages that the `executor` extra installs."""
+
+_GROUPS: Final = {
+    "Prepare": (
+        Command(
+            "check", "validate a job and show what would start, without training", "job.yaml --plan-only"
+        ),
+        Command("preview", "show the first prompts, and the rewards of their correct answers", "job.yaml"),
+        Command("selftest", "test this machine or a cluster with a tiny model", "job.yaml --submit"),
+        Command("images", "build and verify the container images of an r2e_gym job", "job.yaml"),
+    ),
+    "Train": (
+        Command(
+            "run",
+            "train on this machine, or resume from the newest checkpoint",
+            "train/lookup_cpu --out runs/train",
+            "--set --out --fresh",
+        ),
+        Command(
+            "submit",
+            "queue the job on Slurm; --dry-run only prints the batch script",
+            "job.yaml --dry-run",
+            "--dry-run --set --out --fresh",
+        ),
+    ),
+    "Follow a run": (
+        Command("status", "show a run's state, progress, GPU-hours and first error", "runs/train"),
+        Command("stop", "stop a run after the current train step, with a checkpoint", "runs/train --wait"),
+        Command("export", "write a checkpoint as a Hugging Face model folder", "runs/train --out model"),
+    ),
+}
+COMMANDS: Final = {command.name: command for group in _GROUPS.values() for command in group}
+_PROG: Final = "libra executor"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -83,7 +114,7 @@ def _say(text: str) -> None:
 def _dispatch(args: argparse.Namespace) -> int:
     module, function = args.verb
     with progress.stage("driver", "importing"), lasting_imports() if args.own_process else nullcontext():
-        from executor.startup.hub_copy import copies_first
+        from executor.startup.shared_files import copies_first
         from executor.storage.roots import is_fleet_file
         from executor.storage.run_state import GOES_ON, Exit
 
@@ -117,12 +148,12 @@ def _dispatch(args: argparse.Namespace) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = Parser(prog=PROG)
+    parser = Parser(prog=_PROG)
     parser.page = help_page()
     parser.add_argument("--help-all", action=HelpAll, nargs=0, const=parser.page)
     parser.add_argument("--version", action="version", version=f"libra {__version__}")
     parser.add_argument("--error-file", type=Path, help=argparse.SUPPRESS)  # Used by the Python API.
-    verbs = parser.add_subparsers(required=True, metavar="COMMAND", prog=PROG)
+    verbs = parser.add_subparsers(required=True, metavar="COMMAND", prog=_PROG)
 
     run = verbs.add_parser("run")
     run.set_defaults(verb=("running", "run"))
@@ -266,3 +297,38 @@ def _add_sets(parser: argparse.ArgumentParser, what: str) -> None:
         dest="sets",
         help=f"override {what}; may be repeated",
     )
+
+
+def help_page() -> str:
+    """Return the page of `--help`."""
+    lines = [
+        "Train on vLLM with Megatron-Core or FSDP2, under the same policies that the simulator runs.",
+        "",
+        f"example: {_PROG} run {COMMANDS['run'].example}",
+        f"usage:   {_PROG} COMMAND [options]",
+        "",
+        command_list(_GROUPS, show_all=True),
+        "",
+        f"`{_PROG} COMMAND --help` explains a command. `python -m executor` is the same program.",
+    ]
+    return "\n".join(lines) + "\n"
+
+
+class RedactedStream:
+    """A wrapper of `stream` that removes secrets from each piece of text that is written."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+
+    def write(self, text: str) -> int:
+        """Write `text` without its secrets."""
+        self._stream.write(without_secrets(text))
+        return len(text)
+
+    def writelines(self, lines: Iterable[str]) -> None:
+        """Write each of `lines` without its secrets."""
+        for line in lines:
+            self.write(line)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)

@@ -14,7 +14,7 @@ from libra.config.key_tree import dotted, leaves
 from libra.core.errors import RunFinished
 from libra.job.choices import is_chosen, recorded_choices
 from libra.job.resolved import Resolved
-from libra.job.runnable.tasks import require_data
+from libra.job.runnable.rules import require_data
 
 _DERIVED: Final = ("cost.", "workload.simulated", "workload.limits", "workload.slots", "workload.evaluation")
 """Prefixes of the config keys that Libra derives. Their changes are reported only if the user set them."""

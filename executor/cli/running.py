@@ -29,21 +29,20 @@ from executor.startup.checks.preflight import (
     for_found_gpus,
     look_at_environment,
 )
-from executor.startup.hub_copy import with_shared_model
 from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan, make_plan
+from executor.startup.shared_files import with_shared_model
 from executor.storage.run_folder import SOURCES, STATE_FILE, RunFolder
 from executor.storage.run_state import Exit, RunState
 from executor.system import liveness, progress
 from executor.system.launchers.allocation import Allocation
-from libra.core.error_parts import Option
-from libra.core.errors import UserError
+from libra.core.errors import Option, UserError
 from libra.core.ids import EndReason
 from libra.job.findings.statement import marks_of
 from libra.record.host import HostClock, code_hash, git_state
 from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
 from libra.record.summary.changes import describe_changes
-from libra.record.summary.data_text import describe_data
+from libra.record.summary.text import describe_data
 from libra.system import compiled
 from libra.system.slurm.jobs import Job, find_job
 

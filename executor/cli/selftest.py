@@ -10,22 +10,19 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from executor.cli.check_job import run_in_job
-from executor.cli.checking import say
+from executor.cli.checking import run_in_job, say
 from executor.runtime.batch_job import job_log, short_script, time_left_s
 from executor.runtime.dead_job import not_started
 from executor.selftest import report
 from executor.selftest.checks import CHECKS, run_checks, set_variables, write_model
-from executor.selftest.redacting import JOB_BEGINS
-from executor.selftest.report import ARCHIVE, COSTS, WHAT_REMAINS, Row
+from executor.selftest.report import ARCHIVE, COSTS, JOB_BEGINS, WHAT_REMAINS, Row
 from executor.selftest.site import EXPERIMENT, Site, read_site
 from executor.startup.checks.submitting import check_reach, cluster_hosts
 from executor.storage.run_state import Exit
 from executor.system.launchers.allocation import current_allocation
 from executor.system.launchers.containers import uses_container
 from libra.config.launchers import abilities_of
-from libra.core.error_parts import ANOTHER_OUT
-from libra.core.errors import UserError, file_system_error
+from libra.core.errors import ANOTHER_OUT, UserError, file_system_error
 from libra.system.slurm import commands, script
 from libra.usercode.shadowing import module_command
 

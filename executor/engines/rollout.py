@@ -4,28 +4,29 @@
 """
 
 import asyncio
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from statistics import median
+from typing import Any, Final
 
 import aiohttp
 
 from executor.engines.errors import EngineError, EngineStartError, LoadFailed
-from executor.engines.group_drafts.exchange import DraftExchange
+from executor.engines.group_drafts import DraftExchange
 from executor.engines.http.client import EngineClient, EngineMetrics, ModelInfo
 from executor.engines.http.wire import GenerateRequest
 from executor.engines.kv_mover import KvMover
 from executor.engines.launch import EngineLauncher, ReplicaPlan
-from executor.engines.load_times import LoadTimes
 from executor.engines.replica import RealReplica, VersionBringer
 from executor.engines.replica_state import ReplicaState, ReplicaStates
 from executor.engines.serving import Surroundings, Tasks, TurnServer
 from executor.engines.turns import TurnStore
 from executor.engines.weights import WeightSource
 from executor.system import progress
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev
@@ -33,6 +34,12 @@ from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId, WeightVersion
 from libra.core.layouts import AttentionDp, layout_name
 from libra.cost.hardware import Model
+
+_FACTOR: Final = 5
+_MIN_WARNING_DURATION_S: Final = 10.0
+"""The duration below which a weight load never triggers a warning."""
+_MIN_SAMPLES: Final = 3
+_MAX_SAMPLES: Final = 50
 
 
 class VllmEngines:
@@ -517,3 +524,23 @@ class VllmEngines:
 
 def _replica_down_event(action_id: ActionId) -> ev.ActionFailed:
     return ev.ActionFailed(action_id, FailureKind.REPLICA_LOST, "replica is down")
+
+
+class LoadTimes:
+    """Warns if a replica's weight load, including any wake-up, is much slower than its recent median."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._recent_s: defaultdict[ReplicaId, deque[float]] = defaultdict(lambda: deque(maxlen=_MAX_SAMPLES))
+
+    def add(self, replica_id: ReplicaId, duration_s: float) -> None:
+        """Record a successful weight load's duration, and warn if it is unusually long."""
+        recent_s = self._recent_s[replica_id]
+        if len(recent_s) >= _MIN_SAMPLES and duration_s > max(
+            _MIN_WARNING_DURATION_S, _FACTOR * median(recent_s)
+        ):
+            self._warn(
+                f"warning: replica {replica_id} took {duration_s:.1f} s to load weights, where its median is "
+                f"{median(recent_s):.1f} s; check its log, the disk and the network"
+            )
+        recent_s.append(duration_s)

@@ -21,12 +21,12 @@ from executor.runtime.assembly import Host, Outcome, RealBackend
 from executor.storage.checkpoints import Progress
 from executor.trainer.batch import TrainBatch
 from libra.core import events as ev
+from libra.core.actions import Step
 from libra.core.ids import EndReason, ReplicaId, WeightVersion
 from libra.core.ports import Ports
-from libra.core.step import Step
 from libra.fleet.names import Priority, Role
 from libra.fleet.pool_client import STALLED, PoolPort, PoolProtocol, StreamingGate, Then
-from libra.record.fleet_runs.outcome import Standing, StepTimes
+from libra.record.fleet_runs.metrics import Standing, StepTimes
 
 _EVALUATION_TRIES: Final = 3
 

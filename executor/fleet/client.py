@@ -20,11 +20,10 @@ from executor.system.launchers.base import NodeLost
 from libra.core.ids import ReplicaId
 from libra.fleet import events as ev
 from libra.fleet.controller import PEER_FAILED
-from libra.fleet.gpus import NO_GPUS, GpuSet
 from libra.fleet.names import Priority, Role
-from libra.fleet.pipeline import PipelineSpec
+from libra.fleet.pipeline import NO_GPUS, GpuSet, PipelineSpec
 from libra.fleet.pool_client import GpuRequests
-from libra.record.fleet_runs.outcome import Standing, StepTimes
+from libra.record.fleet_runs.metrics import Standing, StepTimes
 
 FREE_AFTER_EXIT_S: Final = 10.0
 """How long a GPU may stay in use after the processes of its pipeline have exited."""

@@ -13,7 +13,7 @@ from executor.system.launchers.allocation import Allocation, current_allocation
 from executor.system.launchers.base import Launcher, Node, NodeLost, Process, Program
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
-from libra.fleet.gpus import GpuSet, gpu_ids
+from libra.fleet.pipeline import GpuSet, gpu_ids
 
 _POLL_S: Final = 0.1
 

@@ -26,7 +26,7 @@ from executor.system.launchers.base import Launcher
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.fleet.names import Priority, Role
-from libra.record.fleet_runs.outcome import Standing
+from libra.record.fleet_runs.metrics import Standing
 
 KILL_AFTER_S: Final = 35.0
 CANCEL_AFTER_S: Final = 45.0

@@ -12,10 +12,10 @@ from typing import Any
 from executor.system.clock import WallClock
 from libra.core.ids import EndReason
 from libra.fleet import events as ev
-from libra.fleet.gpus import gpu_ranges
+from libra.fleet.pipeline import gpu_ranges
 from libra.fleet.view import FleetView, GangState
 from libra.job.fleet import ResolvedFleet
-from libra.record.fleet_runs.outcome import FleetRun, PipelineRun
+from libra.record.fleet_runs.metrics import FleetRun, PipelineRun
 from libra.record.fleet_runs.record import FleetSteps
 from libra.record.fleet_runs.timeline import Shares, Timeline
 

@@ -14,8 +14,7 @@ from executor.tasks.environments.registry import BUILT_IN, PLACE, EnvironmentEnt
 from libra.config.executor.block import EvaluationConfig
 from libra.config.reading.tree import Document
 from libra.config.tasks.registry import merged
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 from libra.core.streams import stream
 from libra.migrations.run_folder import Sampling
 

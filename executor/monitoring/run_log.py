@@ -3,37 +3,40 @@
 import json
 import logging
 import math
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from pathlib import Path
-from statistics import fmean
-from typing import Any
+from statistics import fmean, stdev
+from typing import Any, Literal
 
 from executor.backend.prompt_digests import count_trained, prompts_by_group
 from executor.monitoring.dashboards import Dashboard
-from executor.monitoring.final_check import keep_samples
 from executor.monitoring.held_out import HeldOut
-from executor.monitoring.samples import SampleWriter
-from executor.monitoring.scores import scores_of
+from executor.monitoring.models import keep_samples
+from executor.tasks.environments.data_source import source_of
 from executor.tasks.episodes import Episode, mean_values, truncated_fraction
 from executor.tasks.outcomes import Penalized
 from executor.tasks.prompts.chat import ChatTokens
-from libra.config.executor.block import ExecutorConfig
-from libra.core.endings import Ending
+from libra.config.executor.block import ExecutorConfig, LoggingConfig
+from libra.core.ids import Ending
 from libra.job.resolved import hash_tree
 from libra.migrations.run_folder import changed_weights
-from libra.record.derived.agent_calls import describe_agent_calls
-from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
-from libra.record.derived.endings import unusual_endings
-from libra.record.derived.evaluations import (
+from libra.record.learning import (
+    EVAL_FILE,
     OTHER_CURVES,
+    STEPS_FILE,
     curve_of,
+    describe_agent_calls,
     describe_sources,
     failures_of,
     last_curve,
+    left_out_of,
+    read_curve,
+    unusual_endings,
 )
-from libra.record.derived.excluded_episodes import left_out_of
+from libra.record.summary.sources import UNNAMED
 from libra.system import atomic
+from libra.system.secrets import without_secrets
 
 
 class RunLog:
@@ -241,3 +244,123 @@ class RunLog:
         path = self._root / EVAL_FILE
         partial = path.with_suffix(".partial")
         atomic.write_file(path, "".join(json.dumps(row) + "\n" for row in self._evaluations), partial=partial)
+
+
+class SampleWriter:
+    """A writer of sample episodes to one JSONL file per step.
+
+    On creation, it deletes the files after `start_version`, because a resumed run repeats those steps.
+    """
+
+    def __init__(self, folder: Path, tokens: ChatTokens, config: LoggingConfig, start_version: int) -> None:
+        self._folder = folder
+        self._tokens = tokens
+        self._config = config
+        for version, path in (*self._files("train"), *self._files("eval")):
+            if version > start_version:
+                path.unlink()
+
+    def write(self, kind: Literal["train", "eval"], version: int, episodes: Sequence[Episode]) -> None:
+        """Write an evenly spaced subset of `episodes` to the step's sample file.
+
+        The subset is not random, so every evaluation shows the same tasks.
+        """
+        count = min(self._config.samples, len(episodes))
+        if not count:
+            return
+        rows = (self._row(episodes[i * len(episodes) // count]) for i in range(count))
+        text = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
+        self._folder.mkdir(exist_ok=True)
+        (self._folder / f"{kind}-{version:06d}.jsonl").write_text(
+            without_secrets(text), encoding="utf-8", errors="replace"
+        )
+        for _, path in self._files(kind)[1 : -self._config.keep_sample_files]:
+            path.unlink()
+
+    def _files(self, kind: str) -> list[tuple[int, Path]]:
+        named = ((path.stem.removeprefix(f"{kind}-"), path) for path in self._folder.glob(f"{kind}-*.jsonl"))
+        return sorted((int(number), path) for number, path in named if number.isdecimal())
+
+    def _row(self, episode: Episode) -> dict[str, Any]:
+        turns: list[dict[str, Any]] = []
+        numbers = {id(each): number for number, each in enumerate(episode.sequences)}
+        positions = [0] * len(numbers)
+        for turn in episode.turns:
+            sequence, start, end = turn.sequence, turn.start, turn.end
+            number = numbers[id(sequence)]
+            turns.append(
+                {
+                    "input": self._text(sequence.tokens[positions[number] : start]),
+                    "output": self._text(sequence.tokens[start:end]),
+                    "output_tokens": end - start,
+                    "finish_reason": turn.finish_reason,
+                    **({"sequence": number} if episode.num_agent_retries is not None else {}),
+                }
+            )
+            positions[number] = end
+        return {
+            "task": getattr(episode.task, "prompt_id", None),
+            "sample": episode.sample_index,
+            "reward": float(episode.reward),
+            "ending": episode.ending,
+            **({"after_action_tokens": episode.after_action_tokens} if episode.after_action_tokens else {}),
+            **({"reward_parts": dict(episode.scores.parts)} if episode.scores.parts else {}),
+            **({"logged": dict(episode.scores.columns)} if episode.scores.columns else {}),
+            "answer": self._shortened(str(getattr(episode.task, "answer", ""))),
+            "turns": turns,
+        }
+
+    def _text(self, token_ids: Sequence[int]) -> str:
+        return self._shortened(self._tokens.decode(token_ids, special=True))
+
+    def _shortened(self, text: str) -> str:
+        limit = self._config.max_sample_characters
+        omitted = len(text) - limit
+        if omitted <= 0:
+            return text
+        return f"{text[: limit // 2]}[... {omitted:,} characters omitted ...]{text[limit // 2 + omitted :]}"
+
+
+def scores_of(episodes: Sequence[Episode], lowest_reward: float) -> dict[str, Any]:
+    """Return an evaluation's reward statistics, as fields for `eval.jsonl`.
+
+    A failed episode counts as unsolved. It gets `lowest_reward`, or the lowest reward of any other episode if
+    that is less, so that failing never beats a wrong answer. Overlong prompts are excluded.
+    """
+    played = [episode for episode in episodes if episode.finished or episode.error]
+    unsolved = min([lowest_reward, *(episode.reward for episode in played if episode.finished)])
+    scores = _scores(played, unsolved) | {"unsolved_reward": unsolved}
+    by_source = _grouped(played, lambda episode: source_of(episode) or UNNAMED)
+    if len(by_source) > 1:
+        scores["sources"] = {name: _scores(by_source[name], unsolved) for name in sorted(by_source)}
+    return scores
+
+
+def _scores(episodes: Sequence[Episode], unsolved_reward: float) -> dict[str, Any]:
+    def means_by(key: Callable[[Episode], Hashable]) -> list[float]:
+        return [
+            fmean(each.reward if each.finished else unsolved_reward for each in members)
+            for members in _grouped(episodes, key).values()
+        ]
+
+    tasks = means_by(lambda episode: episode.group_id)
+    questions = means_by(
+        lambda episode: id(episode.task)
+    )  # Repeated rows share a task object, and count as one question.
+    return {
+        "reward_mean": fmean(tasks),
+        "reward_stderr": stdev(questions) / len(questions) ** 0.5 if len(questions) > 1 else 0.0,
+        "num_tasks": len(tasks),
+        "num_failed": sum(map(_has_failed, episodes)),
+    }
+
+
+def _has_failed(episode: Episode) -> bool:
+    return not episode.finished or (isinstance(episode.outcome, Penalized) and episode.outcome.is_fault)
+
+
+def _grouped(episodes: Sequence[Episode], key: Callable[[Episode], Any]) -> dict[Any, list[Episode]]:
+    groups: defaultdict[Any, list[Episode]] = defaultdict(list)
+    for episode in episodes:
+        groups[key(episode)].append(episode)
+    return groups

@@ -31,8 +31,7 @@ from typing import Any, Final, TypeAlias, cast
 from executor.storage.run_folder import RunFolder
 from executor.system.clock import SystemClock
 from libra.core import events as ev
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 from libra.core.ids import ReplicaId
 from libra.core.ports import Emit
 from libra.core.views import ClusterView

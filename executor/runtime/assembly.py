@@ -13,9 +13,8 @@ from typing import Any, TextIO
 
 import aiohttp
 
-from executor.backend.environment import RealEnvironment
+from executor.backend.environment import MixedEnvironment, RealEnvironment
 from executor.backend.learning_signal import SolvedTask
-from executor.backend.mixed_environment import MixedEnvironment
 from executor.backend.outages import OutageError, Outages
 from executor.backend.planner import RealPlanner
 from executor.backend.prompt_digests import mixed_groups_warning
@@ -28,20 +27,15 @@ from executor.engines.launch import VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.monitoring.acceptance import AcceptanceWatch
-from executor.monitoring.best_model import BestModel
-from executor.monitoring.constant_rewards import ConstantRewards
-from executor.monitoring.copied_samples import CopiedSamples
+from executor.monitoring.batch_checks import ConstantRewards, CopiedSamples, GapWatch, RolloutTally
 from executor.monitoring.dashboards import Dashboard
-from executor.monitoring.evaluation import Evaluator
-from executor.monitoring.final_model import FINAL, write_final_model
+from executor.monitoring.evaluation import EpisodePlayer, Evaluator
 from executor.monitoring.held_out import HeldOut
-from executor.monitoring.logprob_gap import GapWatch
-from executor.monitoring.player import EpisodePlayer
-from executor.monitoring.prediction.stages import TrainStep
-from executor.monitoring.prediction.watch import PredictionWatch, groups_of
+from executor.monitoring.models import FINAL, BestModel, write_final_model
 from executor.monitoring.run_log import RunLog
 from executor.monitoring.shared_load import LoadFiles, SharedLoad, settings_of
-from executor.monitoring.tally import RolloutTally
+from executor.monitoring.stage_times import TrainStep
+from executor.monitoring.stage_watch import PredictionWatch, groups_of
 from executor.runtime.driver import ExecutorDriver
 from executor.runtime.heap import release_free_pages
 from executor.runtime.policy_state import restore_policies
@@ -61,13 +55,11 @@ from executor.sharing.swap.trainer import LaunchedTrainer
 from executor.startup.backend import described_backend
 from executor.startup.launching import empty_kv_folder, engine_launcher
 from executor.startup.plan import RunPlan, train_layout
-from executor.storage.checkpoints import Checkpoints, Progress
+from executor.storage.checkpoints import Checkpoints, Progress, remove_in_background
 from executor.storage.journal import JournaledRecord
-from executor.storage.removal import remove_in_background
 from executor.storage.run_folder import CHECKPOINTS, RunFolder
 from executor.system import progress as progress_module
-from executor.system.awaiting import unless_set
-from executor.system.clock import WallClock, WallClockPort
+from executor.system.clock import WallClock, WallClockPort, unless_set
 from executor.system.launchers.base import Launcher
 from executor.tasks.environments.data_source import data_source_of
 from executor.tasks.environments.hosting import LeavesOutNodes, UsesNodes
@@ -87,6 +79,7 @@ from libra.core.actions import (
     PublishWeights,
     SleepReplica,
     SolvePlan,
+    Step,
     WakeReplica,
 )
 from libra.core.errors import PolicyError, UserError
@@ -95,18 +88,16 @@ from libra.core.invariants import InvariantViolation
 from libra.core.livelock import ProgressWatch
 from libra.core.ports import Ports
 from libra.core.state import GONE
-from libra.core.step import Step
-from libra.cost.colocation import share_beside_trainer
-from libra.job.policies.start_ahead import ahead_limits, evaluation_limit
-from libra.job.runnable.fp8 import fp8_keys
-from libra.policies.reachability import check_reachable
-from libra.policies.state import STATE_FILE, save_states
-from libra.record.derived.curves import read_curve
-from libra.record.derived.learning import has_fixed_lengths
+from libra.cost.transitions import share_beside_trainer
+from libra.job.policies.requirements import ahead_limits, evaluation_limit
+from libra.job.runnable.fast_rollouts import fp8_keys
+from libra.policies.base import STATE_FILE, save_states
+from libra.policies.guard import check_reachable
+from libra.record.learning import has_fixed_lengths, read_curve
 from libra.record.manifest import HostInfo, RunInfo
 from libra.record.trajectory_history import GIVEN_FILE, RunHistory
 from libra.usercode.reads import watching_reads
-from libra.workloads.mixing.rule import exhausted_sources
+from libra.workloads.mixing import exhausted_sources
 
 _REPLICA_GONE_KINDS = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)
 """The ways in which a weight load can end without counting as a failed weight sync: its replica was lost, or

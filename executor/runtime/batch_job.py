@@ -17,13 +17,11 @@ from executor.startup.plan import RunPlan
 from executor.startup.submission_copies import submitted_folder
 from executor.storage.run_state import Exit, RunState
 from libra.config.schema import ClusterConfig
-from libra.core.error_parts import ANOTHER_OUT, OUT, Option
-from libra.core.errors import UserError
+from libra.core.errors import ANOTHER_OUT, OUT, Option, UserError
 from libra.system.slurm import commands, script
-from libra.system.slurm.clusters import stored_cluster
-from libra.system.slurm.config import SlurmConfig
+from libra.system.slurm.commands import stored_cluster
+from libra.system.slurm.config import SlurmConfig, for_sbatch
 from libra.system.slurm.jobs import Job, find_job, job_on
-from libra.system.slurm.options import for_sbatch
 from libra.usercode.shadowing import module_command
 
 ERROR_FILE = "error.pickle"

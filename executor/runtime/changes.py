@@ -30,15 +30,13 @@ from executor.storage.run_folder import (
 from executor.tasks.environments.mixed import parts_of
 from executor.tasks.environments.registry import BUILT_IN, EnvironmentEntry, find_environment, loaded_digest
 from executor.tasks.rewards.weighted_rewards import rewards_of
-from executor.trainer.checkpoint_facts import MODEL_FILES
-from executor.trainer.models.base_model import base_digest
-from libra.core.error_parts import ANOTHER_OUT
-from libra.core.errors import UserError
+from executor.trainer.checkpoint_metadata import MODEL_FILES
+from executor.trainer.models.shape import base_digest
+from libra.core.errors import ANOTHER_OUT, UserError
 from libra.job.resolved import hash_tree
 from libra.migrations.hashes import differs, is_comparable
 from libra.migrations.run_folder import EARLIER_CONFIG, sampling_of
-from libra.record.derived.curves import EVAL_FILE, read_curve
-from libra.record.derived.evaluations import curve_of
+from libra.record.learning import EVAL_FILE, curve_of, read_curve
 from libra.usercode.snapshot import PYTHON
 from libra.workloads.mix import under_source
 

@@ -7,8 +7,7 @@ from typing import Final
 
 from executor.storage.run_state import RunState
 from executor.system.launchers.local import last_lines
-from libra.core.error_parts import OUT
-from libra.core.errors import Text, UserError
+from libra.core.errors import OUT, Text, UserError
 from libra.system.slurm.jobs import Job
 
 _MIN_FREE_BYTES: Final = 2**20

@@ -20,9 +20,9 @@ from typing import Any, Final
 from executor.system.clock import WallClock
 from libra.controller import Controller
 from libra.core import events as ev
+from libra.core.actions import Step
 from libra.core.ids import ActionId, EndReason
 from libra.core.ports import Ports, dispatch
-from libra.core.step import Step
 
 STALL_CHECK_S: Final = 5.0
 """The interval at which a run without events is checked for a stall or an expired time limit."""

@@ -4,15 +4,15 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from executor.startup.backend import plan_trainer
 from executor.startup.checks.memory import check_host_memory, engine_gib_in_a_step
 from executor.startup.plan import RunPlan, train_layout
 from executor.startup.planning import real_solver
-from executor.startup.trainer import plan_trainer
 from executor.storage.run_folder import RunFolder
-from libra.config.reading.origin import SET
+from libra.config.reading.tree import SET
 from libra.core.errors import UserError
 from libra.job.choices import EVERY_KIND, OUT_OF_MEMORY, is_left_to_plan, recorded_choices
-from libra.job.deriving.memory import leanest_settings
+from libra.job.deriving.trainer import leanest_settings
 from libra.job.loading.aliases import shown
 
 

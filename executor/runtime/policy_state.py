@@ -5,7 +5,7 @@ from pathlib import Path
 
 from libra.controller import Controller
 from libra.job.resolved import Resolved
-from libra.policies.state import STATE_FILE, has_state_dict, load_states, save_states
+from libra.policies.base import STATE_FILE, has_state_dict, load_states, save_states
 
 
 def restore_policies(

@@ -8,7 +8,7 @@ from typing import Final
 from executor.startup.checks.memory import host_parts_gib
 from executor.startup.plan import RunPlan
 from libra.core.errors import UserError
-from libra.system.slurm.options import option_values
+from libra.system.slurm.config import option_values
 
 _CORES_PER_GPU: Final = 4
 """The CPU cores per GPU: three for a TP 1 engine's busy processes, and one for a colocated trainer rank."""

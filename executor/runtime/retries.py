@@ -5,9 +5,8 @@ from collections.abc import Callable
 from typing import Final
 
 from libra.core import events as ev
-from libra.core.actions import AbortTurn, DropTrajectory, SetTimer, StopReplica
+from libra.core.actions import AbortTurn, DropTrajectory, SetTimer, Step, StopReplica
 from libra.core.ids import DropReason, FailureKind, Place
-from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.policies.recovery import RecoveryConfig
 

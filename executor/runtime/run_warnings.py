@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from libra.system.attempts import RUN_FILE
-from libra.system.secrets.removing import without_secrets
+from libra.system.secrets import without_secrets
 
 _FILE: Final = "logs/warnings.log"
 _PREFIX: Final = "warning: "

@@ -11,9 +11,8 @@ from typing import Final
 
 from executor.runtime.retries import is_batch_timeout
 from libra.core import events as ev
-from libra.core.actions import DropTrajectory
+from libra.core.actions import DropTrajectory, Step
 from libra.core.ids import DropReason
-from libra.core.step import Step
 
 _HANDLED_ELSEWHERE: Final = (DropReason.SKIPPED, DropReason.REQUEUED, DropReason.START_FAILED)
 _FAULTS: Final = (DropReason.TOO_MANY_FAILURES, DropReason.PROMPT_TOO_LONG)

@@ -14,14 +14,11 @@ from typing import Any, Final, TextIO
 from executor.backend.trainer import StepLog
 from executor.system import progress
 from libra.core import events as ev
-from libra.core.actions import DropTrajectory, SubmitTurn
-from libra.core.endings import Ending
-from libra.core.ids import DropReason, Place
+from libra.core.actions import DropTrajectory, Step, SubmitTurn
+from libra.core.ids import DropReason, Ending, Place
 from libra.core.state import GONE
-from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.record.derived.endings import CUT_OFF_REMEDY, limits_warning
-from libra.record.derived.learning import describe_step, duration, is_cut_off
+from libra.record.learning import CUT_OFF_REMEDY, describe_step, duration, is_cut_off, limits_warning
 
 _PERIOD_S: Final = 1.0
 _ETA_WINDOW_STEPS: Final = 20

@@ -26,13 +26,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
+from executor.backend.saving import REQUEUE_S
 from executor.runtime.assembly import Outcome, RealBackend
 from executor.runtime.run_warnings import is_warning
 from executor.runtime.time_limit import TimeLimit
 from executor.storage.checkpoints import version_reached
 from executor.storage.run_folder import CHECKPOINTS
 from executor.storage.run_state import GOES_ON, Exit, Phase, RunState, stop_requested
-from executor.storage.save_timer import REQUEUE_S
 from executor.system import liveness, progress
 from executor.system.launchers.base import Launcher, NodeLost
 from executor.trainer.client import TrainerLost

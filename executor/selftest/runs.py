@@ -22,7 +22,7 @@ from executor.storage.plan_file import PlanFile
 from executor.storage.run_state import Exit, RunState, request_stop
 from executor.system.launchers.local import ManagedProcess, last_lines
 from libra.core.errors import UserError
-from libra.record.derived.curves import STEPS_FILE, read_curve
+from libra.record.learning import STEPS_FILE, read_curve
 from libra.record.reader import Run
 from libra.results.attempts import last_attempt
 from libra.system import atomic

@@ -3,13 +3,12 @@
 import json
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 import yaml
 
-from executor.selftest.layout import Layout, layout_of
 from executor.startup.plan import RunPlan, make_plan
 from executor.system.launchers.containers import uses_container
 from libra.config.document import apply_overrides, load_document, locate_files, mapping_document
@@ -89,6 +88,53 @@ _SMALLEST: Final[dict[str, Any]] = {
     "train_gpus": 1,
     "heterogeneous_rollout.instances": [{"tp": 1}],
 }
+
+
+class Layout(NamedTuple):
+    """The GPU placement and parallelism of the user's job, as config overrides.
+
+    Attributes:
+        settings: The overrides, or empty if the layout is unknown.
+        has_experts: Whether the job trains an MoE model.
+        missing: The reason why the layout is unknown.
+    """
+
+    settings: dict[str, Any]
+    has_experts: bool = False
+    num_dp_ranks: int = 1
+    missing: str = ""
+
+
+def layout_of(job: Document) -> Layout:
+    """Return the job's placement, parallel sizes and weight sync mode, whether configured or planned."""
+    if "workload" not in job.tree:
+        return Layout({}, missing="it needs a job file with a workload")
+    try:
+        resolved = resolve(job, REAL_RUN)
+        experiment = resolved.experiment
+        trainer, colocation = experiment.train_layout(), experiment.colocation_cost()
+    except UserError as error:
+        return Layout({}, missing=f"the job has no layout yet: {error}")
+    instances = experiment.heterogeneous_rollout.instances
+    settings: dict[str, Any] = {
+        "cluster": asdict(experiment.cluster),
+        "colocate": experiment.colocate,
+        "train_gpus": experiment.train_gpus,
+        "heterogeneous_rollout.instances": [
+            {"tp": each.tp, "dp": each.dp, "count": each.count} for each in instances
+        ],
+        "stream_training": experiment.stream_training,
+        "executor.weight_sync.mode": "direct" if resolved.executor.weight_sync.mode == "direct" else "disk",
+    }
+    if colocation:
+        settings["colocated_engines"] = "pause" if colocation.pauses else "sleep"
+    if experiment.trainer.fsdp:
+        settings["trainer.fsdp"] = True
+    else:
+        settings |= {
+            f"trainer.train_{name}_size": getattr(trainer, name) for name in ("tp", "pp", "cp", "ep")
+        }
+    return Layout(settings, bool(experiment.model.num_experts), trainer.dp)
 
 
 @dataclass(frozen=True)

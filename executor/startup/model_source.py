@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from executor.trainer.checkpoint_facts import read_facts
+from executor.trainer.checkpoint_metadata import read_facts
 from executor.trainer.models.shape import (
     ModelShape,
     is_small_file,
@@ -23,7 +23,7 @@ from executor.trainer.models.shape import (
     shape_from,
     shard_names,
 )
-from libra.config.models.hub_config import cached_snapshot
+from libra.config.model_files import cached_snapshot
 from libra.core.errors import UserError
 from libra.cost.model_config import ModelConfig, is_hub_id
 from libra.job.loading.adapter import ADAPTER_CONFIG

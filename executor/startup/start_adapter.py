@@ -14,9 +14,9 @@ from executor.trainer.models.shape import (
     checked_headers,
     refuse_adapter,
 )
-from libra.config.models.hub_config import cached_snapshot
+from libra.config.model_files import cached_snapshot
 from libra.core.errors import UserError
-from libra.cost.lora import LoraConfig, target_names
+from libra.cost.layers import LoraConfig, target_names
 from libra.cost.model_config import is_hub_id
 from libra.job.loading.adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, matrix_key, read_adapter
 

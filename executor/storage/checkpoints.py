@@ -1,6 +1,6 @@
 """Writes and finds a run's checkpoints: the trainer's state, and which prompts were trained on or dropped.
 
-    checkpoints/step-000010/trainer/...       written by the trainer's ranks
+checkpoints/step-000010/trainer/...       written by the trainer's ranks
     checkpoints/step-000010/progress.json     `Progress`: all prompts below `watermark`, and those in `beyond`
     checkpoints/step-000010/policy_state.json the policies' `state_dict` results, if any
     checkpoints/step-000013/interim           marks a checkpoint that the next one replaces
@@ -12,18 +12,21 @@ import asyncio
 import contextlib
 import json
 import shutil
+import threading
+import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
-from executor.storage.removal import remove_in_background
 from executor.system import progress as progress_module
-from executor.trainer.checkpoint_facts import read_facts
+from executor.trainer.checkpoint_metadata import read_facts
 from libra.core.errors import UserError
-from libra.policies.state import STATE_FILE
+from libra.policies.base import STATE_FILE
 from libra.record.versions import VERSION_KEY, stored_version
 from libra.system import atomic
+
+_SUFFIX: Final = ".deleted"
 
 
 @dataclass
@@ -105,7 +108,7 @@ class Progress:
         )
 
 
-CHECKPOINT_VERSION = 1
+_CHECKPOINT_VERSION = 1
 """The format version of `progress.json`. The trainer's files are versioned separately."""
 _PREFIX = "step-"
 _INTERIM = "interim"
@@ -204,7 +207,7 @@ class Checkpoints:
     async def _snapshot_when_notified(self, progress: Progress) -> tuple[str, bytes]:
         await self.heard.wait()
         return json.dumps(
-            {VERSION_KEY: CHECKPOINT_VERSION, **progress.to_plain()}
+            {VERSION_KEY: _CHECKPOINT_VERSION, **progress.to_plain()}
         ) + "\n", self.policy_state()
 
     async def begin(
@@ -284,5 +287,22 @@ def read_progress(checkpoint: Path) -> Progress:
             f"{path}: cannot be read ({error}); remove {checkpoint} to resume from an older one"
         ) from error
     if isinstance(plain, dict):
-        stored_version(plain, path, newest=CHECKPOINT_VERSION)
+        stored_version(plain, path, newest=_CHECKPOINT_VERSION)
     return Progress.from_plain(plain, str(path))
+
+
+def remove_in_background(folder: Path) -> threading.Thread:
+    """Rename a folder away at once, delete it in a background thread, and return that thread.
+
+    The process does not exit until the deletion ends. If it is killed, a later call deletes the leftovers.
+    """
+    folder.rename(folder.with_name(f".{uuid.uuid4().hex}{_SUFFIX}"))
+    doomed = list(folder.parent.glob(f".*{_SUFFIX}"))
+
+    def remove() -> None:
+        for each in doomed:
+            shutil.rmtree(each, ignore_errors=True)
+
+    thread = threading.Thread(target=remove, name="removal")
+    thread.start()
+    return thread

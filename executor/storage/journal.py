@@ -14,8 +14,8 @@ from typing import Self
 
 from executor.system import progress
 from executor.system.liveness import still_working
+from libra.core.actions import Step
 from libra.core.events import MetricsSampled, RunStarted, TrainStepFinished
-from libra.core.step import Step
 from libra.record.journal import (
     attempt_writer,
     header_line,

@@ -16,7 +16,7 @@ from executor.storage.run_folder import PLANS_FILE, write_json
 from libra.core.errors import UserError
 from libra.core.events import LAYOUT
 from libra.cost.training.layout import TrainLayout
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.record.versions import VERSION_KEY, stored_version
 
 PLANS_VERSION: Final = 1

@@ -1,6 +1,6 @@
 """The output folder of a training run, shared by all of its attempts.
 
-    run.json            the config and its hash, auto-chosen keys, source hashes, warnings and a done flag
+run.json            the config and its hash, auto-chosen keys, source hashes, warnings and a done flag
     attempts/001/       the first attempt's record, in the simulator's run directory format
     checkpoints/        `executor.storage.checkpoints`
     weights/v000012/    published weights (weight_sync.mode disk)
@@ -17,6 +17,9 @@ Only one driver uses a folder at a time, and files that Libra did not write are 
 A resume must keep most config keys that affect learning (see `identity`), but may change placement and speed.
 `executor.runtime.changes` compares file contents, and warns of permitted changes that alter a metric's
 meaning.
+
+Defines which config keys may change on resume: mainly those that affect only placement or speed. The other keys
+form the run's identity, as does any new key until it is listed here.
 """
 
 import copy
@@ -28,33 +31,38 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from executor.config import resolve_for_executor
 from executor.storage.checkpoints import Checkpoints, Progress, read_progress, version_reached
-from executor.storage.identity import identity
 from executor.storage.journal import recover
-from libra.config.reading.sources import workload_keys
+from libra.config.reading.short_keys import workload_keys
 from libra.config.reading.tree import Document
-from libra.core.error_parts import ANOTHER_OUT, FRESH, OUT, Key
-from libra.core.errors import RunFinished, Text, UserError
+from libra.core.errors import ANOTHER_OUT, FRESH, OUT, Key, RunFinished, Text, UserError
 from libra.core.ids import EndReason
 from libra.job.choices import Kind
+from libra.job.loading.aliases import ALIASES
 from libra.job.policies.sections import SECTIONS, kind_key
 from libra.job.resuming import StoredJob, placement_change
 from libra.job.router_files import HISTORY_FOLDER
 from libra.migrations.config import config_version
-from libra.migrations.run_folder import KEPT_DEFAULTS, Sampling, format_fields, migrated_run, sampling_of
-from libra.migrations.stored_secrets import without_stored_secrets
+from libra.migrations.run_folder import (
+    KEPT_DEFAULTS,
+    Sampling,
+    format_fields,
+    migrated_run,
+    sampling_of,
+    without_stored_secrets,
+)
+from libra.migrations.tree import value_of
+from libra.record.directory import remove, report_files
 from libra.record.host import WORLD_PACKAGES, code_hash
 from libra.record.manifest import config_sha256
-from libra.record.own_files import remove, report_files
 from libra.record.versions import stored_version
 from libra.system import atomic
 from libra.system.attempts import ATTEMPTS, LOCK_FILE, RUN_FILE, STATE_FILE
 from libra.system.locks import HeldLock, take_lock
-from libra.system.secrets.finding import secrets_in_environment
-from libra.system.secrets.removing import REMOVED, is_same_but_for_secrets
+from libra.system.secrets import REMOVED, is_same_but_for_secrets, secrets_in_environment
 from libra.usercode.snapshot import is_saved
 
 
@@ -134,7 +142,7 @@ def _at(tree: Any, path: tuple[str | int, ...]) -> Any:
     return tree
 
 
-RUN_VERSION = 2
+_RUN_VERSION = 2
 """The format version of `run.json`, `steps.jsonl` and the folder layout. A run keeps its initial version."""
 _CARRIED_OVER = ("tasks", "rewards", "inputs", "curves", "files_read", "python")
 """The `run.json` fields that each attempt takes from the last, to compare its own inputs with."""
@@ -229,7 +237,7 @@ class RunFolder:
             write_json(
                 root / RUN_FILE,
                 {
-                    **format_fields(known, RUN_VERSION),
+                    **format_fields(known, _RUN_VERSION),
                     "done": False,
                     "config_sha256": config_sha256(config),
                     "policies": dict(policies),
@@ -454,7 +462,7 @@ def read_run_file(root: Path) -> dict[str, Any] | None:
     except ValueError:
         known = None
     if isinstance(known, dict):  # First, because a newer format may have other fields.
-        stored_version(known, path, newest=RUN_VERSION)
+        stored_version(known, path, newest=_RUN_VERSION)
         config_version(known, path)
     if (
         not isinstance(known, dict)
@@ -493,3 +501,110 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
     """Write a JSON file atomically."""
     partial = path.with_name(f".{path.name}.{os.getpid()}")
     atomic.write_file(path, json.dumps(content, indent=2) + "\n", partial=partial)
+
+
+def _under(block: str, names: str) -> tuple[str, ...]:
+    return tuple(f"{block}.{name}" for name in names.split())
+
+
+_ENGINE: Final = "heterogeneous_rollout.engine"
+_TASK: Final = "workload.environment"
+
+_PLACEMENT: Final = (
+    *("hardware_config", "cluster", "colocate", "colocated_engines", "train_gpus", "slurm"),
+    *_under("heterogeneous_rollout", "enabled instances gpu_memory_utilization"),
+    *_under("executor", "launcher trainer_python rank"),
+    *_under("executor.engines", "python host ports endpoints api_key_variable omp_threads sleeping_gib"),
+    *_under(_TASK, "all_nodes slots_per_node images_path container.variables container.folders searxng.url"),
+    *_under(_TASK, "sandbox.folders sandbox.allow_unconfined"),
+    # A checkpoint loads under any layout. The `trainer` keys that affect learning are also stored under
+    # `executor`.
+    "trainer",
+    *ALIASES,
+    *_under("executor.trainer", "micro_batch_size max_seq_length_tokens seed custom_kernels"),
+)
+_SCHEDULING: Final = (
+    *("max_concurrent_rollouts", "start_ahead", "stream_training", "drain_interval"),
+    *("rollout_weight_reload_strategy", "heterogeneous_rollout.scheduling", "global_resource_planner"),
+    *_under("policies", "seed planning"),
+    *_under("policies.admission", "prefetch_trajectories kv_budget_fraction beyond_last_step"),
+    *_under(
+        _TASK, "sandbox.max_concurrent grader.max_programs reward_concurrency searxng.max_requests_per_s"
+    ),
+)
+_ENGINES: Final = (
+    *_under(_ENGINE, "enforce_eager max_num_seqs max_num_batched_tokens scheduling_policy speculation"),
+    *_under(_ENGINE, "block_size enable_prefix_caching kv_transfer kv_watermark_fraction"),
+    *_under(_ENGINE, "num_gpu_blocks_override num_redundant_experts"),
+    *_under("executor.engines", "kv_cache_memory_bytes stream_interval_tokens transport"),
+    *_under("executor.weight_sync", "required verify_after_sync keep_versions"),
+)
+_TIMEOUTS_AND_RETRIES: Final = (
+    *_under(
+        "executor", "max_run_s max_trainer_restarts weight_sync.deadline_s trainer.grpo.max_empty_batches"
+    ),
+    *_under("executor", "heartbeat_timeout_s hang_timeout_s trainer_timeout_s collective_timeout_s"),
+    *_under("executor.engines", "startup_timeout_s request_timeout_s silence_timeout_s health_period_s"),
+    *_under("executor.engines", "stop_grace_s lost_after_failures"),
+    *_under("policies.recovery", "max_restarts restart_delay_s max_failure_rate failure_window"),
+    *_under("policies.training", "max_filtered_groups sync_retry_s"),
+    *("executor.outage_limit_s", f"{_TASK}.searxng.outage_limit_s"),
+)
+_REPORTS_AND_PREDICTIONS: Final = (
+    *("name", "description", "model_arch_config", "cost"),
+    *_under("workload", "simulated limits slots evaluation"),
+    *_under("executor", "evaluation logging checkpoint metrics_period_s debug"),
+)
+_CHANGEABLE_WITH_WARNING: Final = (
+    *("total_steps", "executor.trainer.optimizer.lr_decay_steps", "executor.engines.extra_args"),
+    *_under("executor", "limit_reward tool_timeout_s score_timeout_s"),
+    *_under(_ENGINE, "quantization kv_cache_dtype"),
+    *_under(
+        _TASK,
+        "reward_on_error reward_timeout_s timeout_s max_body_bytes interpreter_path anthropic_variables",
+    ),
+)
+"""The keys that can affect learning, but may need changing to rescue a failed run.
+`executor.runtime.changes` warns if they change.
+"""
+
+CHANGEABLE: Final = (
+    *_PLACEMENT,
+    *_SCHEDULING,
+    *_ENGINES,
+    *_TIMEOUTS_AND_RETRIES,
+    *_REPORTS_AND_PREDICTIONS,
+    *_CHANGEABLE_WITH_WARNING,
+)
+"""The config keys and blocks that may change on resume."""
+
+_WITHOUT_SYNC: Final = ("sync_interval", "max_head_offpolicyness", "max_batches_ahead")
+"""The keys that are derived from `total_steps` when weight sync is off."""
+_SYNC_MODE: Final = "executor.weight_sync.mode"
+_EQUIVALENT: Final = {
+    _SYNC_MODE: ("disk", "direct"),
+    "policies.admission.kind": ("concurrency_and_staleness", "kv_aware"),
+    "policies.training.kind": ("async_grpo", "libra.methods.pace:PaceTraining"),
+}
+"""For each key, the values that are interchangeable on resume because they differ only in speed. Switching to
+any other value would change the training samples.
+"""
+
+
+def identity(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a resolved config without the keys that may change on resume."""
+    kept = Document(copy.deepcopy(dict(config)))
+    for source in (value_of(kept.tree, "workload.sources") or {}).values():
+        source.pop("max_in_flight", None)
+        source["workload"] = identity({"workload": source["workload"]})["workload"]
+    syncs = value_of(kept.tree, _SYNC_MODE) != "none"
+    for key in CHANGEABLE if syncs else (*CHANGEABLE, *_WITHOUT_SYNC):
+        kept.remove(key)
+    for key, values in _EQUIVALENT.items():
+        if value_of(kept.tree, key) in values:
+            kept.replace(key, " or ".join(values), "")
+    # Environment blocks are stored as written, so an empty block must equal a missing block.
+    for block in _under(_TASK, "sandbox searxng container grader"):
+        if value_of(kept.tree, block) == {}:
+            kept.remove(block)
+    return kept.tree

@@ -17,7 +17,7 @@ from typing import Final, Literal, Self
 from executor.storage.run_folder import STATE_FILE, STOP_FILE, write_json
 from libra.core.errors import UserError
 from libra.record.versions import VERSION_KEY
-from libra.system.secrets.removing import without_secrets
+from libra.system.secrets import without_secrets
 
 Phase = Literal["new", "submitted", "starting", "running", "saving", "requeued", "done", "stopped", "failed"]
 

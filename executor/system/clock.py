@@ -1,8 +1,8 @@
-"""Clocks and timers for real runs, and heartbeat timeouts that tolerate stalls of the driver itself."""
+"""Clocks, timers, heartbeat timeouts that tolerate stalls, and helpers for awaiting coroutines."""
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Final
 
 from libra.core import events as ev
@@ -83,3 +83,24 @@ async def unless_silent[T](answer: Coroutine[Any, Any, T], silence_s: float) -> 
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
+
+
+async def await_all[AnswerT](calls: Iterable[Awaitable[AnswerT]]) -> list[AnswerT]:
+    """Await all calls concurrently and return their results, raising the first error only after all end."""
+    answers: list[AnswerT] = []
+    for each in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(each, BaseException):
+            raise each
+        answers.append(each)
+    return answers
+
+
+async def unless_set[AnswerT](event: asyncio.Event, work: Awaitable[AnswerT]) -> AnswerT | None:
+    """Await `work` and return its result, or cancel it and return None as soon as `event` is set."""
+    working, waiting = asyncio.ensure_future(work), asyncio.ensure_future(event.wait())
+    try:
+        await asyncio.wait([working, waiting], return_when=asyncio.FIRST_COMPLETED)
+        return working.result() if working.done() else None
+    finally:
+        working.cancel()
+        waiting.cancel()

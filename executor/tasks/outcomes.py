@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final, TypeAlias
 
-from libra.core.endings import Ending
+from libra.core.ids import Ending
 
 START: Final = "start"
 TURN: Final = "turn"

@@ -7,8 +7,16 @@ import traceback
 from collections.abc import Mapping
 from typing import Any
 
-from executor.verl.compatibility import MANAGER_KEY, PLACE, VerlSettings, check_program, check_verl
-from executor.verl.job import OWN_ROUTING, Job, plan_job
+from executor.verl.job import (
+    MANAGER_KEY,
+    OWN_ROUTING,
+    PLACE,
+    Job,
+    VerlSettings,
+    check_program,
+    check_verl,
+    plan_job,
+)
 from executor.verl.record import Attempt, say
 from libra.core.errors import PolicyError, UserError, file_system_error
 from libra.core.ids import EndReason

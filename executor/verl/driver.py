@@ -9,19 +9,21 @@ import heapq
 import itertools
 import math
 import time
+import urllib.request
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from http.client import HTTPException
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from executor.engines.http.cache_report import CacheReport
+from executor.engines.http.client import EngineMetrics, read_cache, read_metrics
 from executor.verl.job import Job
 from executor.verl.link import Answered, Called, Ended, GroupArrived, Key, Message, Reply, Route
 from executor.verl.record import fallback_warning, mark_fallback, say
-from executor.verl.servers import Poll
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.errors import PolicyError
@@ -41,11 +43,34 @@ from libra.cost.serving.kv_cache import CacheGroups
 from libra.policies.recovery import Recovery
 from libra.record.journal import step_line
 
+_TIMEOUT_S: Final = 2.0
+_WITHOUT_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
 _LONGEST_WAIT_S: Final = 1.0
 """The most time between two worker calls that counts toward a policy stall. Workers call several times a
 second, so a longer gap means that they are busy.
 """
 _ANY_LENGTH: Final = 2**30
+
+
+class Poll(NamedTuple):
+    """A snapshot of the servers in verl's load balancer, with metrics for those that responded."""
+
+    servers: Sequence[str]
+    metrics: dict[str, EngineMetrics]
+    caches: dict[str, CacheReport | None]
+
+
+def poll(servers: Sequence[str], *, reads_counters: bool) -> Poll:
+    """Fetch each `host:port` server's vLLM metrics if `reads_counters` is true. This call blocks."""
+    found = Poll(servers, {}, {})
+    for server in servers if reads_counters else ():
+        with suppress(OSError, HTTPException):
+            with _WITHOUT_PROXY.open(f"http://{server}/metrics", timeout=_TIMEOUT_S) as response:
+                text = response.read().decode(errors="replace")
+            found.metrics[server] = read_metrics(text)
+            found.caches[server] = read_cache(text)
+    return found
 
 
 @dataclass(slots=True)

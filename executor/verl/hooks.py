@@ -1,6 +1,6 @@
 """Subclasses of verl's agent loop manager, worker and client, and the Ray actor for Libra's driver.
 
-If Libra only records a job, verl keeps its own client, which `record_only.py` observes. If Libra also
+If Libra only records a job, verl keeps its own client, which `turns.py` observes. If Libra also
 routes, every request still passes through verl's load balancer, and the policy only picks the server. The
 balancer therefore always knows the servers' loads and can take over at any moment.
 """
@@ -24,13 +24,11 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from verl.trainer.ppo.v1.agent_loop_tq import AgentLoopManagerTQ, AgentLoopWorkerTQ
 from verl.workers.rollout.llm_server import LLMServerClient
 
-from executor.verl.driver import Driver
+from executor.verl.driver import Driver, Poll, poll
 from executor.verl.job import Job
 from executor.verl.link import GroupArrived, Link, Message, Reply, Route
 from executor.verl.record import fallback_warning, job_file, mark_fallback, say
-from executor.verl.record_only import WATCHED, WatchedSample, harmless, watching
-from executor.verl.servers import Poll, poll
-from executor.verl.turns import Engines, Sample, ServerLeft, Turn
+from executor.verl.turns import WATCHED, Engines, Sample, ServerLeft, Turn, WatchedSample, harmless, watching
 from libra.frameworks.hosted import POLL_S
 
 _START_TIMEOUT_S: Final = 600.0

@@ -10,8 +10,7 @@ from typing import Final
 
 from libra.config.key_tree import leaves
 from libra.config.reading.tree import Document
-from libra.core.error_parts import ANOTHER_OUT, FRESH
-from libra.core.errors import UserError
+from libra.core.errors import ANOTHER_OUT, FRESH, UserError
 
 _SEPARATORS: Final = re.compile(r"""[\s=,:;"']+""")
 """Splits a command, an option or `file.py:name` into the words that may be paths."""

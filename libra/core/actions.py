@@ -8,13 +8,20 @@
    `CLOSING_EVENTS` (invariant I6). `ReplicaLost` completes no action: each action pending on the replica gets
    its own failure event.
 4. An action's `reason` is a short note for readers of the run record. No decision depends on it.
+
+One iteration of the controller's loop: an event and the actions that it triggered. Drivers dispatch steps, the run
+record stores them, and replays compare them. Action i of a step has the id `first_action_id + i`, so ids are
+consecutive over a run and need not be stored per action in memory.
 """
 
+from collections.abc import Sequence
+from dataclasses import field
 from typing import Final, TypeAlias
 
 from libra.core.events import (
     ActionFailed,
     EnvironmentPrepared,
+    Event,
     GradientsAccumulated,
     PlanReady,
     PromptsFetched,
@@ -31,7 +38,16 @@ from libra.core.events import (
     WeightsLoaded,
     WeightsPublished,
 )
-from libra.core.ids import ActionId, DropReason, GroupId, NodeId, ReplicaId, TrajectoryId, WeightVersion
+from libra.core.ids import (
+    ActionId,
+    DropReason,
+    EventSeq,
+    GroupId,
+    NodeId,
+    ReplicaId,
+    TrajectoryId,
+    WeightVersion,
+)
 from libra.core.value import value
 
 
@@ -417,3 +433,22 @@ CLOSING_EVENTS: Final[dict[type[Action], tuple[type, ...]]] = {
     SetTimer: (TimerFired, ActionFailed),
 }
 """The event types that complete each action type, as (success, failure). A timeout is a failure of kind `timeout`."""
+
+
+@value
+class Step:
+    """One event handled by the controller, with the actions that the policies returned for it.
+
+    Attributes:
+        seq: The event's sequence number.
+        now_s: When the event was handled, in seconds since the start of the run.
+        first_action_id: The id of `actions[0]`, or the next unused id if there are no actions.
+        policies: The class name of the policy that issued each action. It is empty if unknown.
+    """
+
+    seq: EventSeq
+    now_s: float
+    event: Event
+    first_action_id: ActionId
+    actions: Sequence[Action]
+    policies: Sequence[str] = field(default=(), compare=False)

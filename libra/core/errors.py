@@ -5,21 +5,170 @@ and exit with status 2. `PolicyError` is a bug in a policy, and exits with statu
 bug in Libra and shows its traceback.
 
 A `UserError` keeps the location, config key and options in its message as structured data
-(`libra.core.error_parts`). The same error can thus mention `--out` on the command line and `out=` in Python.
+(`libra.core.errors`). The same error can thus mention `--out` on the command line and `out=` in Python.
 All other text in the message stays as it is.
+
+Structured pieces of an error message, which the CLI and the Python API render differently. `str(part)` gives the
+CLI's wording.
 """
 
 import sys
+import traceback
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import PurePath
-from typing import TypeAlias, cast
+from types import FrameType, TracebackType
+from typing import Final, TypeAlias, cast
 
-from libra.core.error_parts import ALSO, ANOTHER_OUT, Option, Part, Place, Subject, in_python
-from libra.core.tracebacks import ShownBriefly
+ALSO: Final = " | also "
+"""The separator between several errors in one message, which is always a single line."""
+
+_PACKAGES: Final = frozenset({"libra", "sim", "executor", *sys.stdlib_module_names})
+_TRACEBACK_HEADER: Final = "Traceback (most recent call last):"
+_CAUSE_MESSAGE: Final = "The above exception was the direct cause of the following exception:"
+_CONTEXT_MESSAGE: Final = "During handling of the above exception, another exception occurred:"
 
 Text: TypeAlias = "Part | UserError | tuple[Text, ...]"
 """Content for an error message: one part, an error (which keeps its parts), or a tuple of these."""
+
+
+@dataclass(frozen=True)
+class Option:
+    """A user-facing option, with its spellings as a CLI flag and as a Python argument."""
+
+    flag: str
+    argument: str
+
+    def __str__(self) -> str:
+        return self.flag
+
+
+@dataclass(frozen=True)
+class Place:
+    """The source of an invalid value in an error message: a file, `file:line` or an option."""
+
+    name: str | Option
+
+    def __str__(self) -> str:
+        return f"{self.name}: "
+
+
+@dataclass(frozen=True)
+class Key:
+    """The dotted path of a config key that an error message mentions."""
+
+    path: str
+
+    def __str__(self) -> str:
+        return self.path
+
+
+class Subject(Key):
+    """The config key whose invalid value an error message is about."""
+
+
+@dataclass(frozen=True)
+class Function:
+    """A user's function in an error message, as `file.py:function` or `package.module:function`."""
+
+    name: str
+
+    def __str__(self) -> str:
+        return self.name
+
+
+Part: TypeAlias = str | Option | Place | Key | Function
+
+
+def option(name: str, value: object = None) -> Option:
+    """Build an `Option` whose CLI flag and Python argument are both derived from `name`.
+
+    Args:
+        value: The value to show. Use True for a boolean flag, or None to show only the name.
+    """
+    flag = f"--{name.replace('_', '-')}"
+    if value is None:
+        return Option(flag, f"{name}=")
+    return Option(flag if value is True else f"{flag} {value}", f"{name}={value!r}")
+
+
+def in_python(part: Part) -> str:
+    """Render part of an error message for Python callers, with arguments instead of CLI flags."""
+    if isinstance(part, Place):
+        return f"{in_python(part.name)}: "
+    return part.argument if isinstance(part, Option) else str(part)
+
+
+OUT: Final = option("out")
+FRESH: Final = option("fresh", True)
+ANOTHER_OUT: Final = ("give another ", OUT)
+SLURM: Final = Option("--slurm", "backend='slurm'")
+RAY: Final = Option("--ray", "backend='ray'")
+
+
+class ShownBriefly(Exception):
+    """A base class for exceptions whose displayed traceback hides Libra's internal frames.
+
+    IPython calls `_render_traceback_` to display them. `%debug` and `traceback` still see all frames.
+    """
+
+    _is_caused_by_users_code = False
+
+    def _render_traceback_(self) -> list[str]:
+        cause = self.__cause__ if self._is_caused_by_users_code else None
+        frames = _users_frames(None if cause is None else cause.__traceback__)
+        notes: list[str] = getattr(self, "__notes__", [])
+        return [*frames, "; ".join([f"{type(self).__name__}: {self}", *notes])]
+
+
+def _users_frames(trace: TracebackType | None) -> list[str]:
+    own = (each for each in traceback.walk_tb(trace) if _package_of(each[0]) not in _PACKAGES)
+    return [line.rstrip() for line in traceback.StackSummary.extract(own).format()]
+
+
+def _package_of(frame: FrameType) -> str:
+    # Under `python -m`, only `__spec__` has the main module's real name.
+    name = getattr(frame.f_globals.get("__spec__"), "name", frame.f_globals.get("__name__"))
+    return str(name).partition(".")[0]
+
+
+def _format_chained_errors(last: ShownBriefly) -> list[str]:
+    """Format the exceptions chained to `last`, oldest first, with only the user's frames."""
+    lines: list[str] = []
+    seen: list[BaseException] = [last]
+    while (earlier := _chained_to(error := seen[-1])) is not None and earlier not in seen:
+        seen.append(earlier)
+        frames = _users_frames(earlier.__traceback__)
+        is_reworded = isinstance(earlier, ShownBriefly) and not frames
+        is_shown = earlier is last.__cause__ and last._is_caused_by_users_code  # pyright: ignore[reportPrivateUsage]
+        if not (is_reworded or is_shown):
+            text = "".join(traceback.format_exception_only(earlier)).rstrip()
+            link = _CAUSE_MESSAGE if earlier is error.__cause__ else _CONTEXT_MESSAGE
+            lines = [*([_TRACEBACK_HEADER, *frames] if frames else []), text, "", link, "", *lines]
+    return lines
+
+
+def _chained_to(error: BaseException) -> BaseException | None:
+    return error.__cause__ or (None if error.__suppress_context__ else error.__context__)
+
+
+def _show_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    """Print an uncaught exception, hiding Libra's frames if user code triggered a Libra error.
+
+    A traceback without user frames indicates a bug in Libra, so it is printed in full.
+    """
+    if isinstance(error, ShownBriefly) and (calls := _users_frames(trace)):
+        explanation = error._render_traceback_()  # pyright: ignore[reportPrivateUsage]
+        lines = [*_format_chained_errors(error), _TRACEBACK_HEADER, *calls, *explanation]
+        sys.stderr.write("\n".join(lines) + "\n")
+    else:
+        sys.__excepthook__(kind, error, trace)
+
+
+# Keep any hook that the user has installed, and show all frames under `python -X dev`.
+if sys.excepthook is sys.__excepthook__ and not sys.flags.dev_mode:
+    sys.excepthook = _show_uncaught
 
 
 class UserError(ShownBriefly):
@@ -111,13 +260,13 @@ def without_place(error: UserError, place: str) -> UserError:
     return changed(error, lambda part: "" if part == Place(place) else part)
 
 
-def python_line(error: UserError) -> str:
+def _python_line(error: UserError) -> str:
     """Return the error's message with Python argument names instead of CLI flags."""
     return error.worded(in_python)
 
 
 @contextmanager
-def worded_for_python(word: Callable[[UserError], str] = python_line) -> Generator[None]:
+def worded_for_python(word: Callable[[UserError], str] = _python_line) -> Generator[None]:
     """Reword any `UserError` from this block or function to mention Python arguments, not CLI flags.
 
     `word` builds the new message. The error's other fields do not change.

@@ -6,9 +6,8 @@ The detector only observes, so replays do not need it.
 from typing import Final, Protocol
 
 from libra.core import events as ev
-from libra.core.actions import Action, DropTrajectory, FetchPrompts, RequeueGroup, SetTimer, SubmitTurn
+from libra.core.actions import Action, DropTrajectory, FetchPrompts, RequeueGroup, SetTimer, Step, SubmitTurn
 from libra.core.ids import Place, PromptId
-from libra.core.step import Step
 from libra.core.views import ClusterView
 
 _MAX_EPOCHS: Final = 3

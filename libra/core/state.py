@@ -10,8 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from libra.core.actions import Action, MigrateTrajectory, RequeueGroup, ResizeTrainer
 from libra.core.bookkeeping.entities import Group, Replica, Source, Trainer, Trajectory
-from libra.core.bookkeeping.group_tally import GroupTally, progress_of
-from libra.core.bookkeeping.load_index import LoadIndex, index_of, least_of
+from libra.core.bookkeeping.indexes import GroupTally, LoadIndex, index_of, least_of, progress_of
 from libra.core.bookkeeping.ranks import node_shares
 from libra.core.bookkeeping.slots import SlotCounts
 from libra.core.events import RunStarted

@@ -10,8 +10,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from libra.cost.hardware import Gpu, Model, catalogue_twin
-from libra.cost.serving.analytic import GPUS_PER_NODE
-from libra.cost.serving.data_parallel import crosses_network
+from libra.cost.serving.analytic import GPUS_PER_NODE, crosses_network
 from libra.cost.serving.step_time import ReplicaCost
 
 Basis: TypeAlias = Literal["measured", "checked", "unchecked"]

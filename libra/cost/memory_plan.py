@@ -19,9 +19,7 @@ from math import ceil
 from typing import Final, Literal, TypeAlias
 
 from libra.core.errors import UserError
-from libra.cost.architectures import is_cpu
-from libra.cost.colocation import ColocationCost, share_beside_trainer
-from libra.cost.hardware import GIB, Gpu, Model
+from libra.cost.hardware import GIB, Gpu, Model, is_cpu
 from libra.cost.sync import SyncCost, SyncCostConfig
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.layout_search import (
@@ -33,7 +31,7 @@ from libra.cost.training.layout_search import (
 )
 from libra.cost.training.memory import AUTO_MEMORY_SHARE, TrainMemory, fit_recompute, peak_memory
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
-from libra.cost.transitions import TransitionCost
+from libra.cost.transitions import ColocationCost, TransitionCost, share_beside_trainer
 
 EngineMode: TypeAlias = Literal["auto", "sleep", "pause"]
 

@@ -27,22 +27,17 @@ Limits of the fit:
   cost models predict.
 """
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
+from scipy import optimize
 
 from libra.core.averages import mean
 from libra.core.errors import UserError
-from libra.cost.regression import (
-    decorrelated,
-    decorrelated_noise,
-    least_squares,
-    near_prior,
-    overhead_and_factor,
-)
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training.step_time import TrainCost
 
@@ -54,7 +49,7 @@ _Part: TypeAlias = tuple[Floats, Floats, Floats, npt.NDArray[np.bool_]]
 MIN_TURNS: Final = 8
 """The minimum number of turns per TP size. Fewer cannot reliably determine three coefficients."""
 
-SAME_SIZE: Final = 0.05
+_SAME_SIZE: Final = 0.05
 """The minimum range of tokens per train step, relative to the mean, for fitting a per-token cost."""
 
 _MIN_RESUBMISSIONS: Final = 0.01
@@ -65,6 +60,16 @@ _JITTER_STEPS: Final = 16
 """The assumed uncertainty of a turn's timestamps, in engine steps."""
 _PASSES: Final = 3
 """The number of Gauss-Newton iterations, each starting from the previous one's step times."""
+
+_NOISE: Final = 0.1
+"""The assumed relative error of one measured duration."""
+_MIN_PRIOR_FRACTION: Final = 1e-3
+"""The minimum fraction of the total time that a term has in the prior, so that the fit can increase it."""
+_MIN_DURATION_S: Final = 1e-6
+_BLOCK: Final = 96
+"""The number of time intervals decorrelated together. Larger matrices make BLAS start threads, which is slow
+on a busy host.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,11 +211,11 @@ def _fit_turns(tp: int, parts: list[_Part], modelled: ReplicaCost | None, contex
         prior[-1] *= mean_step[-1] > 0
     else:
         prior = _linearized_coefficients(modelled, float(batches.max()), context_tokens)
-    terms, noise_s = prior, decorrelated_noise(seconds)
+    terms, noise_s = prior, _decorrelated_noise(seconds)
     spans = [(own[whole], began[whole], ended[whole]) for own, began, ended, whole in parts if whole.any()]
     if spans:
-        whitened = np.concatenate([decorrelated(*each, jitter_s) for each in spans])
-        terms = near_prior(whitened[:, :-1], whitened[:, -1], prior, noise_s)
+        whitened = np.concatenate([_decorrelated(*each, jitter_s) for each in spans])
+        terms = _near_prior(whitened[:, :-1], whitened[:, -1], prior, noise_s)
     if mean_step[-1]:
         terms = _with_resubmissions(terms, rows / np.sqrt(batches * (features @ terms))[:, None], noise_s)
     # Rescale to the total time, which includes outliers even though they do not affect the ratios.
@@ -230,7 +235,7 @@ def _with_resubmissions(terms: Floats, rows: Floats, noise_s: float) -> Floats:
     those ratios, because they include a wait for engine steps that the row does not count.
     """
     basis = np.column_stack([terms * [1, 1, 1, 0], terms * [0, 0, 0, 1]])
-    return basis @ near_prior(rows[:, :-1] @ basis, rows[:, -1], np.ones(2), noise_s)
+    return basis @ _near_prior(rows[:, :-1] @ basis, rows[:, -1], np.ones(2), noise_s)
 
 
 def _linearized_coefficients(cost: ReplicaCost, batch: float, context_tokens: float) -> Floats:
@@ -265,7 +270,7 @@ def fit_train(num_tokens: Floats, seconds: Floats, modelled: TrainCost | None = 
         fixed_s, per_token_s = max(0.0, 2 * once_s - twice_s), (twice_s - once_s) / mean_tokens
         terms = overhead_and_factor(per_token_s * num_tokens, seconds, fixed_s) * [1, per_token_s]
         terms *= seconds.sum() / (features @ terms).sum()
-    elif np.ptp(num_tokens) < SAME_SIZE * mean_tokens:
+    elif np.ptp(num_tokens) < _SAME_SIZE * mean_tokens:
         terms = np.array([seconds.mean(), 0.0])
     else:
         terms = least_squares(features, seconds)
@@ -373,3 +378,74 @@ def _mean_error(fitted_s: Floats, seconds: Floats) -> float:
 
 def _as_floats(column: Any) -> Floats:
     return np.asarray(column, dtype=np.float64)
+
+
+def least_squares(features: Floats, seconds: Floats) -> Floats:
+    """Return the non-negative least-squares coefficients."""
+    scale = np.abs(features).max(axis=0)
+    scale[scale == 0.0] = 1.0
+    return optimize.nnls(features / scale, seconds)[0] / scale
+
+
+def _near_prior(features: Floats, seconds: Floats, prior: Floats, noise_s: float) -> Floats:
+    """Fit positive coefficients that keep the proportions of `prior` unless the data contradict them.
+
+    Changing a proportion by a factor of e costs as much as one residual of `noise_s`. The Huber loss keeps an
+    outlier or a poor prior from dominating. If a feature is 0 in every row, its coefficient scales with the
+    other coefficients.
+    """
+    sizes = np.abs(features).sum(axis=0)
+    least = _MIN_PRIOR_FRACTION * float(sizes @ prior) / np.where(sizes > 0, sizes, np.inf)
+    prior = np.maximum(prior, least)
+
+    def residuals(logs: Floats) -> Floats:
+        errors = (features @ (prior * np.exp(logs)) - seconds) / noise_s
+        return np.concatenate([errors, logs - logs.mean()])
+
+    start = np.full(len(prior), np.log(np.abs(seconds).sum() / np.abs(features @ prior).sum()))
+    return prior * np.exp(optimize.least_squares(residuals, start, loss="huber").x)
+
+
+def overhead_and_factor(work_s: Floats, seconds: Floats, assumed_s: float) -> Floats:
+    """Fit `seconds = overhead + factor * work_s` to measured train steps, and return both coefficients.
+
+    If steps are faster than predicted, the fit lowers the overhead before the factor, because the work is
+    derived from the cost model and the overhead is only a guess.
+
+    Args:
+        work_s: Each step's compute time according to the cost model.
+        assumed_s: The initial guess of the overhead.
+    """
+    seconds = np.maximum(seconds, _MIN_DURATION_S)
+    features, noise_s = np.column_stack([np.ones(len(work_s)), work_s]), _NOISE * float(np.median(seconds))
+    prior = np.array([min(assumed_s, max(float(np.median(seconds - work_s)), noise_s)), 1.0])
+    errors_s = features @ _near_prior(features, seconds, prior, noise_s) - seconds
+    scatter_s = 1.48 * np.median(np.abs(errors_s))  # A robust estimate of the standard deviation.
+    spare = max(0, len(seconds) - 2)  # With fewer steps, the assumed noise gets more weight.
+    return _near_prior(features, seconds, prior, math.sqrt((spare * scatter_s**2 + noise_s**2) / (spare + 1)))
+
+
+def _decorrelated(rows: Floats, started_s: Floats, ended_s: Floats, jitter_s: float) -> Floats:
+    """Whiten regression rows whose errors are correlated because their time intervals overlap.
+
+    This is generalized least squares.
+
+    Args:
+        jitter_s: The timestamp noise, expressed as the length of an interval with the same error variance.
+    """
+    order = np.argsort(started_s, kind="stable")
+    parts: list[Any] = []
+    for block in np.array_split(order, -(-len(order) // _BLOCK)):
+        first, last = started_s[block], ended_s[block]
+        shared_s = np.maximum(0.0, np.minimum.outer(last, last) - np.maximum.outer(first, first))
+        lower = np.linalg.cholesky(shared_s + jitter_s * np.eye(len(block)))
+        parts.append(np.linalg.solve(lower, rows[block]))
+    return np.concatenate(parts)
+
+
+def _decorrelated_noise(seconds: Floats) -> float:
+    """Return the expected error of a regression row after whitening by `_decorrelated`.
+
+    The median of the durations in `seconds` is assumed to have a relative error of `_NOISE`.
+    """
+    return _NOISE * float(np.sqrt(np.median(seconds)))

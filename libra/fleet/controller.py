@@ -22,10 +22,8 @@ from libra.fleet import events as ev
 from libra.fleet.demand import DEMAND_UNIT, Demand
 from libra.fleet.events import Command, StopPipeline
 from libra.fleet.fair_shares import Rates
-from libra.fleet.gpus import gpu_ids
-from libra.fleet.ledger import Ledger
-from libra.fleet.pipeline import PipelineSpec
-from libra.fleet.state import Pipeline
+from libra.fleet.ledger import Ledger, Pipeline
+from libra.fleet.pipeline import PipelineSpec, gpu_ids
 from libra.fleet.view import NO_CHANGE, Allocator, FleetPlan, FleetView, GangState, rank_gpus
 
 Commands: TypeAlias = list[Command]

@@ -12,9 +12,8 @@ from typing import Final, TypeAlias
 
 from libra.core.value import value
 from libra.fleet.demand import DEMAND_UNIT
-from libra.fleet.gpus import GpuSet
 from libra.fleet.names import Priority, Role
-from libra.fleet.pipeline import PipelineSpec
+from libra.fleet.pipeline import GpuSet, PipelineSpec
 
 
 @value

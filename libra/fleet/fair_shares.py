@@ -17,8 +17,7 @@ import numpy as np
 from libra.core.value import value
 from libra.fleet import events as ev
 from libra.fleet.events import Command, GrantGpus
-from libra.fleet.gpus import NO_GPUS, GpuSet, gpu_ids
-from libra.fleet.pipeline import PipelineSpec
+from libra.fleet.pipeline import NO_GPUS, GpuSet, PipelineSpec, gpu_ids
 from libra.fleet.view import FleetView, GangState
 from libra.workloads.table import Floats
 

@@ -17,10 +17,9 @@ from math import inf
 from typing import Final, Protocol, TypeAlias
 
 from libra.core import events as run
-from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
+from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep, Step
 from libra.core.ids import ActionId, Place, ReplicaStatus, Supply
 from libra.core.ports import Emit, TrainerPort
-from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.fleet import events as ev
 from libra.fleet.demand import ToolWaits
@@ -135,7 +134,7 @@ class GpuRequests:
 
 
 class StepClock(Protocol):
-    """The timestamps of one train step's phases, as in `libra.record.fleet_runs.outcome.StepTimes`."""
+    """The timestamps of one train step's phases, as in `libra.record.fleet_runs.metrics.StepTimes`."""
 
     demand_s: float
     rolled_out_s: float

@@ -14,9 +14,8 @@ from typing import Final, TypeGuard
 import numpy as np
 
 from libra.core.errors import UserError
-from libra.fleet.gpus import gpu_ranges, gpu_set
 from libra.fleet.names import Role, pipeline_namespace
-from libra.fleet.pipeline import ClusterSpec, MoveCosts, PipelineSpec
+from libra.fleet.pipeline import ClusterSpec, MoveCosts, PipelineSpec, gpu_ranges, gpu_set
 
 TP_INSIDE_NODE: Final = (2, 4, 8)
 """The TP sizes allowed besides 1 and multiples of the node size."""

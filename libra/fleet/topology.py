@@ -10,9 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-from libra.fleet.gpus import NO_GPUS, GpuSet, gpu_ranges
 from libra.fleet.names import Role
-from libra.fleet.pipeline import PipelineSpec
+from libra.fleet.pipeline import NO_GPUS, GpuSet, PipelineSpec, gpu_ranges
 from libra.fleet.registration import Pool, RegistrationRefused
 
 VARIABLES: Final = (

@@ -1,7 +1,7 @@
 """The GPU allocator interface: a read-only view of the shared pool, and the plan that is returned.
 
 The pool's ledger validates a whole plan before applying any of it. Sets of GPUs and of ranks (rollout
-replicas) are bit masks (`libra.fleet.gpus`).
+replicas) are bit masks (`libra.fleet.pipeline`).
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,9 +11,8 @@ from typing import Final, Protocol
 
 from libra.core.ids import Word
 from libra.core.value import value
-from libra.fleet.gpus import NO_GPUS, GpuSet
 from libra.fleet.names import Priority, Role
-from libra.fleet.pipeline import PipelineSpec
+from libra.fleet.pipeline import NO_GPUS, GpuSet, PipelineSpec
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Final
 
-from libra.core.error_parts import Option, option
+from libra.core.errors import Option, option
 
 GPU: Final = option("gpu")
 GPUS: Final = option("gpus")

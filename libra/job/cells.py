@@ -12,8 +12,7 @@ from libra.config.reading.tree import Document
 from libra.config.validate import nearest_hint
 from libra.core.errors import UserError
 from libra.job.choices import point_origin
-from libra.job.policies.inheriting import inherit_settings
-from libra.job.policies.sections import kind_key, section_key
+from libra.job.policies.sections import inherit_settings, kind_key, section_key
 from libra.policies.registry import Role
 
 _NOT_AN_AXIS = frozenset({"seed", "sweep"})

@@ -13,11 +13,9 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal, TypeAlias
 
 from libra.config.key_tree import dotted, leaves
-from libra.config.reading.origin import Origin, Rank, typed
-from libra.config.reading.tree import Document, KeyPath
+from libra.config.reading.tree import Document, KeyPath, Origin, Rank, typed
 from libra.config.unchecked import origin_at, value_at
-from libra.core.error_parts import Place
-from libra.core.errors import Text, UserError, changed
+from libra.core.errors import Place, Text, UserError, changed
 
 CHOSEN: Final = Origin("chosen for the job", Rank.CHOSEN)
 PLANNED: Final = Origin("planned", Rank.CHOSEN)

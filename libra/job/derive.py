@@ -10,21 +10,18 @@ from libra.job.deriving.asynchrony import derive_limits
 from libra.job.deriving.context import (
     cut_at_model_limit,
     derive_lengths,
+    derive_preset,
     short_context_warnings,
     turns_of,
 )
-from libra.job.deriving.hardware import derive_hardware, require_inputs
-from libra.job.deriving.max_count import expand_max_counts
+from libra.job.deriving.hardware import derive_hardware, derive_model, expand_max_counts, require_inputs
 from libra.job.deriving.mix import derive_mix
-from libra.job.deriving.model import derive_model
-from libra.job.deriving.presets import derive_preset
 from libra.job.deriving.table import derive_sizes, derive_tokenizer, read_table, table_notes
 from libra.job.deriving.trainer import derive_profile
 from libra.job.loading.steps import name_of
-from libra.job.placing.candidates import PLACEMENT_KEYS, has_room_for
-from libra.job.placing.placement import derive_placement, placement_note
+from libra.job.placing import PLACEMENT_KEYS, derive_placement, has_room_for, placement_note
 from libra.job.resolved import Resolved
-from libra.job.spec.spec import Spec
+from libra.job.spec import Spec
 
 
 def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:

@@ -13,13 +13,12 @@ import numpy as np
 
 from libra.config.engine_layouts import spreads_experts, wide_sizes
 from libra.core.errors import UserError
-from libra.cost.architectures import is_cpu
-from libra.cost.hardware import Model, shares_kv_heads
+from libra.cost.hardware import Model, is_cpu, shares_kv_heads
 from libra.cost.serving.sources import rollout_costs
 from libra.cost.serving.step_time import ReplicaCost
 from libra.job.problem import ROLLOUT_TP, with_replicas
 from libra.job.resolved import Resolved
-from libra.job.runnable.data_parallel import dp_obstacle
+from libra.job.runnable.engines import dp_obstacle
 from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Problem
 from libra.planner.step_model import StepModel

@@ -20,8 +20,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
 from libra.config.document import apply_sets, load_document
-from libra.config.reading.origin import DEFAULT
-from libra.config.reading.tree import Document, KeyPath, Tree
+from libra.config.reading.tree import DEFAULT, Document, KeyPath, Tree
 from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.config.validate import take_private, validate
@@ -44,13 +43,13 @@ from libra.fleet.topology import (
     shares_of_variables,
 )
 from libra.job.choices import fill
-from libra.job.deriving.memory import PLANS_MEMORY
+from libra.job.deriving.trainer import PLANS_MEMORY
 from libra.job.loading.aliases import SYNC_MODE
 from libra.job.resolve import resolve
 from libra.job.resolved import Resolved, flatten, to_plain
 from libra.job.sizes import check_sizes
 from libra.record.manifest import config_sha256
-from libra.system.secrets.removing import without_secrets
+from libra.system.secrets import without_secrets
 
 GpuIds: TypeAlias = int | str | tuple[int | str, ...]
 """GPU ids, written as `0-15`, `0,1,2`, a single id, or a list of these."""

@@ -13,7 +13,7 @@ from libra.cost.model_config import is_hub_id
 from libra.job.loading.aliases import ready_for_plan
 from libra.job.planning import plan_settings
 from libra.job.router_files import WARM_START
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 
 _PLANNER: Final = "global_resource_planner"
 _RUN_RELATIVE_KEY: Final = "cmlfq_tree_path"

@@ -6,8 +6,7 @@ from dataclasses import fields, replace
 from functools import partial
 from typing import Any, Final
 
-from libra.config.reading.origin import Origin
-from libra.config.reading.tree import Tree
+from libra.config.reading.tree import Origin, Tree
 from libra.config.schema import ExperimentConfig
 from libra.core.layouts import instances_of
 from libra.core.ports import Solve
@@ -15,19 +14,21 @@ from libra.cost.training.layout_search import TrainerLayoutConfig
 from libra.job.choices import EVERY_KIND, PLANNED, RESUMED_PLAN
 from libra.job.problem import planning_problem
 from libra.job.resolved import Resolved
-from libra.job.source_limits import least_trajectory_s
 from libra.job.workload import kept_share, opened_workload, trained_share, with_mean_skipping
-from libra.planner.answer import answer
-from libra.planner.correction import with_train_scale
+from libra.planner.answer import answer, with_train_scale
 from libra.planner.evaluation import NUM_STEPS, Evaluation, Evaluator, solve_and_simulate
 from libra.planner.history import MAX_HISTORY, TrajectorySizes, sizes_of
-from libra.planner.plan import Plan
-from libra.planner.problem import Problem, TrainerAbilities
+from libra.planner.problem import Plan, Problem, TrainerAbilities
+from libra.planner.step_model import trajectory_s
+from libra.workloads.mix import MixWorkload
+from libra.workloads.mixing import MixedSource
 
 PLANNED_BEFORE: Final = Origin("the split of the resumed run")
 """The origin label for settings that a resumed run keeps from its initial plan. Settings from any other plan
 have `PLANNED`.
 """
+
+_NUM_SAMPLED: Final = 1024
 
 
 def problem_of(resolved: Resolved, abilities: TrainerAbilities | None = None, num_gpus: int = 0) -> Problem:
@@ -192,3 +193,29 @@ def request_of(
         "train_scale": train_scale,
     }
     return json.dumps(content, allow_nan=False)
+
+
+def least_trajectory_s(job: Resolved, problem: Problem) -> float:
+    """Return the fewest seconds per trajectory of the whole mix that its sources' limits allow, or 0."""
+    mix = job.experiment.workload
+    if not isinstance(mix, MixWorkload):
+        return 0.0
+    if not (mix.slots or any(each.max_in_flight or each.workload.slots for each in mix.sources.values())):
+        return 0.0
+    if any(getattr(each.workload, "simulated", each) is None for each in mix.sources.values()):
+        return 0.0
+    opened = opened_workload(job)
+    assert isinstance(opened, MixedSource)
+    token_s = min(each.decode_fixed_s(1) for each in problem.replicas)
+    own_s, shared_s = [0.0], 0.0
+    for name, fraction in mix.fractions.items():
+        source, sizes = mix.sources[name], sizes_of(opened.parts[name], _NUM_SAMPLED)
+        slots_s = fraction * trajectory_s(replace(problem, slots=source.workload.slots or mix.slots), sizes)
+        if source.workload.slots:
+            own_s.append(slots_s)
+        else:
+            shared_s += slots_s
+        if source.max_in_flight:
+            life_s = float((sizes.waits_s + token_s * sizes.output_tokens).mean())
+            own_s.append(fraction * life_s / source.max_in_flight)
+    return max(*own_s, shared_s)

@@ -13,7 +13,7 @@ from libra.cost.serving.sources import rollout_costs
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
 from libra.planner.problem import Problem, Routing, TrainerAbilities
-from libra.policies.routing.cmlfq_config import CmlfqConfig
+from libra.policies.routing.cmlfq import CmlfqConfig
 from libra.workloads.environment import episode_slots
 
 ROLLOUT_TP: Final = (1, 2, 4, 8)

@@ -18,9 +18,9 @@ from libra.job.derive import derive
 from libra.job.loading.steps import load, tree_to_validate
 from libra.job.resolved import Resolved
 from libra.job.resuming import resumed
-from libra.job.runnable.simulated import check_real_profile, check_real_values
-from libra.job.spec.spec import Spec, parse
-from libra.system.secrets.removing import remember_secrets
+from libra.job.runnable.rules import check_real_profile, check_real_values
+from libra.job.spec import Spec, parse
+from libra.system.secrets import remember_secrets
 from libra.system.slurm.config import SlurmConfig
 
 REAL_RUN: Final[Mapping[str, type[Any]]] = {"executor": ExecutorConfig, "slurm": SlurmConfig}

@@ -14,9 +14,8 @@ import numpy as np
 from libra.config.document import apply_overrides
 from libra.config.executor.block import ExecutorConfig
 from libra.config.key_tree import dotted, leaves
-from libra.config.reading.origin import DEFAULT, SET, Rank
-from libra.config.reading.sources import source_document
-from libra.config.reading.tree import Document, KeyPath, Tree
+from libra.config.reading.short_keys import source_document
+from libra.config.reading.tree import DEFAULT, SET, Document, KeyPath, Rank, Tree
 from libra.config.schema import ExperimentConfig, InstanceConfig
 from libra.config.unchecked import origin_at
 from libra.controller import Controller
@@ -25,11 +24,11 @@ from libra.core.errors import PolicyError, UserError
 from libra.core.streams import stream
 from libra.job.choices import Kind, without_choices
 from libra.job.loading.aliases import without_aliases
+from libra.job.policies.requirements import ahead_limits
 from libra.job.policies.sections import SECTIONS, kind_key
-from libra.job.policies.start_ahead import ahead_limits
 from libra.job.problem import planning_problem
 from libra.job.router_files import HistoryPaths, history_paths
-from libra.job.spec.spec import Spec
+from libra.job.spec import Spec
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.guard import described
 from libra.policies.kv_aware import KvAware
@@ -38,7 +37,7 @@ from libra.policies.replanning.replan import ReplanConfig
 from libra.policies.replanning.splitter import Splitter
 from libra.policies.start_ahead import StartAhead
 from libra.record.manifest import config_sha256
-from libra.system.secrets.removing import without_secrets
+from libra.system.secrets import without_secrets
 from libra.usercode.digest import code_of, digests_of
 from libra.workloads.environment import episode_slots
 from libra.workloads.job_load import EpisodeSlots

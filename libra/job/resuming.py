@@ -9,8 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from libra.config.reading.origin import Rank
-from libra.config.reading.tree import Document
+from libra.config.reading.tree import Document, Rank
 from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import has_key, origin_at, value_at
 from libra.core.errors import UserError

@@ -17,7 +17,7 @@ from typing import Any, Final
 from libra.config.reading.tree import Document, KeyPath
 from libra.core.errors import UserError
 from libra.policies.prediction.history import CompletedTrajectory
-from libra.policies.routing.cmlfq_config import check_shared_load
+from libra.policies.routing.cmlfq import check_shared_load
 from libra.record.trajectory_history import read_history
 
 HISTORY_FOLDER: Final = "evidence"

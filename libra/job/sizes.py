@@ -12,8 +12,7 @@ from typing import Any, Final, cast
 
 from libra.config.document import apply_sets, load_document
 from libra.config.reading.tree import Document, KeyPath, Tree
-from libra.core.error_parts import Subject
-from libra.core.errors import UserError
+from libra.core.errors import Subject, UserError
 
 MAX_CELLS: Final = 50_000
 """The maximum number of simulations in a sweep. All are validated and kept in memory before the first runs."""

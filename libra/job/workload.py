@@ -17,11 +17,11 @@ from libra.job.resolved import Resolved
 from libra.planner.history import LEAST_KEPT_SHARE, MAX_HISTORY
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.mix import MixWorkload
-from libra.workloads.mixing.rule import Mixer
+from libra.workloads.mixing import Mixer
 from libra.workloads.opening import WorkloadConfig, open_workload
 from libra.workloads.preset import load_preset, preset_names
-from libra.workloads.shaping.episodes import EpisodeLimits
-from libra.workloads.shaping.equal_rewards import computed_share, unequal_share
+from libra.workloads.shaping.groups import computed_share, unequal_share
+from libra.workloads.shaping.limits import EpisodeLimits
 from libra.workloads.synthetic import SUPPLY_FACTOR, PresetWorkload
 from libra.workloads.table import Floats, WorkloadSource
 

@@ -3,8 +3,7 @@
 from typing import Any, Final
 
 from libra.migrations.choices import FIRST_SPLIT
-from libra.migrations.step import OldDefault, Step
-from libra.migrations.tree import Tree, put, value_of
+from libra.migrations.tree import OldDefault, Step, Tree, put, value_of
 
 _OFFLOAD: Final = "trainer.optimizer.optimizer_cpu_offload"
 _CONSTANTS: Final[Tree] = {

@@ -12,6 +12,7 @@ from libra.migrations.config import (
     kept_defaults,
     migrated,
 )
+from libra.system.secrets import remember_secrets, without_secrets
 
 KEPT_DEFAULTS: Final = "kept_defaults"
 """The `run.json` key that lists the config keys whose defaults have changed since the run began."""
@@ -103,3 +104,24 @@ def scored_failures(evaluation: Mapping[str, Any]) -> tuple[int, float]:
     if "unsolved_reward" in evaluation:
         return num_episodes, evaluation["unsolved_reward"]
     return num_episodes + evaluation.get("num_failed", 0), evaluation["reward_mean"]
+
+
+def without_stored_secrets(known: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the content of `run.json` without secrets."""
+    remember_secrets(known.get("config"))  # Its warnings may quote them.
+    found = {
+        **known,
+        **{key: without_secrets(known[key]) for key in ("config", EARLIER_CONFIG) if key in known},
+    }
+    if known.get("warnings"):
+        found["warnings"] = without_secrets([without_secrets(line) for line in known["warnings"]])
+    if known.get("inputs"):
+        found["inputs"] = {**known["inputs"], "training": _of_settings(known["inputs"]["training"])}
+    if known.get("curves"):
+        found["curves"] = list(map(_of_settings, known["curves"]))
+    return found
+
+
+def _of_settings(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Remove secrets from the values of config keys. The other names are phrases, and their values digests."""
+    return {**values, **without_secrets({key: value for key, value in values.items() if " " not in key})}

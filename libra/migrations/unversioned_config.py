@@ -6,8 +6,7 @@ Those releases are told apart by the keys that their configs lack.
 from functools import partial
 from typing import Any, Final
 
-from libra.migrations.step import OldDefault, Step
-from libra.migrations.tree import Tree, drop, put, value_of
+from libra.migrations.tree import OldDefault, Step, Tree, drop, put, value_of
 
 _ROUTER: Final = "heterogeneous_rollout.scheduling"
 _PLANNER: Final = "global_resource_planner"

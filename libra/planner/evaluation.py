@@ -17,8 +17,7 @@ from typing import Final, Protocol
 from libra.core.errors import PolicyError, UserError
 from libra.core.invariants import InvariantViolation
 from libra.planner.history import TrajectorySizes
-from libra.planner.plan import Plan
-from libra.planner.problem import Problem
+from libra.planner.problem import Plan, Problem
 from libra.planner.search import Solution, solve
 
 NUM_STEPS: Final = 24

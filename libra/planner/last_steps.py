@@ -25,7 +25,7 @@ import numpy as np
 
 from libra.cost.transitions import JoinTime
 from libra.planner.history import GOLDEN, TrajectorySizes
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.step_model import StepModel
 from libra.workloads.table import Floats, Ints
 

@@ -19,7 +19,7 @@ from libra.core.bookkeeping.ranks import node_shares
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 from libra.cost.training.layout import TrainLayout
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 
 
 class Machines(Protocol):

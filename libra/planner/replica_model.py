@@ -5,19 +5,151 @@ n tokens, which also waits for its environment, therefore has two costs:
 
     work      = n * each + its prefills     the time that it adds to the replica, delaying all others on it
     duration  = n * (base + each) + waits   the time that it would take alone on the replica
+
+Models how much of a train step overlaps with rollout under streaming training. Suppose that group j of a batch
+completes at fraction `done[j]` of the rollout cycle, and groups j and later make up fraction `later[j]` of the
+training work. The step then ends at the maximum of `done[j] * cycle + later[j] * train`. Without streaming, this is
+`cycle + train`.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any, Final, Self
 
 import numpy as np
 
 from libra.cost.serving.step_time import ReplicaCost
-from libra.planner.concurrent_load import ConcurrentLoad
-from libra.planner.contexts import recomputed_token_s
-from libra.planner.history import TrajectorySizes, chance_of_longest
+from libra.planner.history import (
+    GOLDEN,
+    Tokens,
+    TrajectorySizes,
+    chance_of_longest,
+    expected_longest,
+    recomputed_token_s,
+)
 from libra.planner.problem import Problem
-from libra.planner.streaming import Arrivals
-from libra.workloads.table import Floats
+from libra.workloads.table import Floats, Ints
+
+_QUEUE_PARTS: Final = 8
+"""The number of discrete positions used to model the queue of trajectories that wait to start."""
+
+_NUM_BATCHES: Final = 64
+_MAX_POINTS: Final = 16
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ConcurrentLoad:
+    """The work of other trajectories that competes with a trajectory while it generates.
+
+    The model assumes that all trajectories of a cycle run concurrently. A cycle lasts from a weight sync
+    until the trajectories that it allowed to start have been trained on.
+
+    Attributes:
+        longest_tokens: The expected output of the longest trajectory.
+        overlap: For each trajectory, the fraction of a cycle's work that others do while it generates or
+            waits to start, [n]. The concurrency limit bounds it.
+        queueing: How far back each equal slice of a batch is in the queue to start, from 0 (not queued) to 1
+            (last), [slices, 1].
+        num_trajectories: The number of trajectories in a cycle.
+        num_draws: A batch's effective sample size, given that lengths within a group are correlated.
+        reloaded: The context tokens recomputed after weight loads, per started trajectory.
+    """
+
+    longest_tokens: float
+    overlap: Floats
+    queueing: Floats
+    num_trajectories: float
+    num_draws: float
+    reloaded: Tokens = field(default_factory=Tokens)
+
+    @classmethod
+    def of(
+        cls, problem: Problem, sizes: TrajectorySizes, num_trajectories: float = 0.0, num_draws: float = 0.0
+    ) -> "ConcurrentLoad":
+        """Estimate the competing load for a planning problem and a sample of trajectory sizes.
+
+        Args:
+            num_trajectories: The concurrent trajectories. The default is all that the staleness limit admits.
+            num_draws: The independent trajectories per batch. The default treats a group's samples as
+                independent.
+        """
+        output, cycle = sizes.output_tokens.astype(np.float64), problem.cycle
+        num_trajectories = num_trajectories or cycle.num_trajectories
+        num_draws = num_draws or cycle.num_beginning
+        longest_tokens = expected_longest(output, num_draws)
+        # All sequences get one token a step. So while one generates n tokens, another of m generates min(n, m).
+        beside = _mean_of_the_shorter(output)
+        if problem.counts_all_work:
+            # Only its own batch starts with it. The others generate at a constant rate, E[m] tokens each per
+            # cycle.
+            own_batch = min(1.0, cycle.num_beginning / num_trajectories)
+            beside = own_batch * beside + (1 - own_batch) * output.mean() * output / longest_tokens
+        # Under the concurrency limit, only this fraction of the cycle's trajectories gets a token per step.
+        at_once = min(1.0, problem.max_concurrent_rollouts / num_trajectories)
+        queued_share = cycle.num_queued / num_trajectories
+        overlap = np.minimum(np.minimum(beside, at_once * output) / output.mean() + queued_share, 1.0)
+        begun_share = 1.0 - cycle.num_queued / cycle.num_beginning
+        positions = (np.arange(_QUEUE_PARTS) + 0.5) / _QUEUE_PARTS
+        queueing = np.maximum(positions - begun_share, 0.0) / max(1.0 - begun_share, 1e-9)
+        return cls(longest_tokens, overlap, queueing[:, None], num_trajectories, num_draws)
+
+
+def _mean_of_the_shorter(values: Floats) -> Floats:
+    """Return, for each value n, the mean of min(n, m) over all values m."""
+    rising = np.sort(values)
+    num_shorter = np.searchsorted(rising, values)
+    sums = np.concatenate([[0.0], np.cumsum(rising)])
+    return (sums[num_shorter] + (len(rising) - num_shorter) * values) / len(rising)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Arrivals:
+    """A profile of when a batch's groups reach the trainer, for modelling streaming training.
+
+    Attributes:
+        done: When each group completes, as a fraction of the batch's rollout time, in ascending order.
+        later: For each group, the fraction of the batch's training work in it and all later groups.
+    """
+
+    done: Floats
+    later: Floats
+
+    @classmethod
+    def whole(cls) -> Self:
+        """Return the profile of a batch that arrives all at once, as it does without streaming."""
+        return cls(np.ones(1), np.ones(1))
+
+    @classmethod
+    def of(cls, life_s: Floats, tokens: Ints, group_size: int, batch_size: int) -> Self:
+        """Estimate when a batch's groups complete, averaged over batches sampled from past trajectories.
+
+        The batches are drawn evenly from the given trajectories. Group membership is not recorded, so a
+        group's trajectories are treated as independent. This overestimates its completion time.
+
+        Args:
+            life_s: Each trajectory's latency.
+            tokens: Each trajectory's length.
+        """
+        num_groups = max(1, batch_size // group_size)
+        draws = np.arange(_NUM_BATCHES * num_groups * group_size, dtype=np.float64)
+        rows = (draws * draws * GOLDEN % 1.0 * len(life_s)).astype(np.int64)
+        rows = rows.reshape(_NUM_BATCHES, num_groups, group_size)
+        done_s, work = life_s[rows].max(axis=2), tokens[rows].sum(axis=2)
+        order = np.argsort(done_s, axis=1, kind="stable")
+        done_s, work = (np.take_along_axis(each, order, axis=1).mean(axis=0) for each in (done_s, work))
+        points = np.unique(np.linspace(0, num_groups - 1, _MAX_POINTS).round().astype(np.int64))
+        return cls((done_s / done_s[-1])[points], (np.cumsum(work[::-1])[::-1] / work.sum())[points])
+
+    def end_s(self, cycle_s: Any, train_s: Any) -> Any:
+        """Return the time from the start of rollout to the end of the train step, for scalars or arrays."""
+        ends_s = [done * cycle_s + later * train_s for done, later in zip(self.done, self.later, strict=True)]
+        return np.maximum.reduce(np.broadcast_arrays(*ends_s))
+
+    def longest_cycle_s(self, end_s: float, train_s: float) -> float:
+        """Return the longest that a batch's rollout may take if training on it is to end by `end_s`.
+
+        Both times count from the start of rollout.
+        """
+        return float(((end_s - self.later * train_s) / self.done).min())
 
 
 @dataclass(frozen=True, slots=True, eq=False)

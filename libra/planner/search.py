@@ -14,12 +14,10 @@ import numpy as np
 
 from libra.planner.history import TrajectorySizes
 from libra.planner.infeasible import why_not
-from libra.planner.pipeline_depth import USUAL_STAGES, shallowest
-from libra.planner.plan import Plan
-from libra.planner.problem import Problem
+from libra.planner.problem import Plan, Problem
 from libra.planner.replica_sets import ReplicaSets
 from libra.planner.step_model import Prediction, StepModel
-from libra.planner.train_options import train_options
+from libra.planner.train_options import USUAL_STAGES, shallowest, train_options
 from libra.workloads.table import Floats, Ints
 
 _BOTTLENECK_PHRASES = {

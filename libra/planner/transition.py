@@ -24,7 +24,7 @@ from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 from libra.cost.transitions import TransitionCost
 from libra.planner.placement import PlacedReplica, Placement, place
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.transition_steps import (
     NO_GPUS,
     Change,

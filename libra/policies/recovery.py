@@ -1,5 +1,6 @@
 """The `give_up_or_restart` recovery policy, which handles failed turns, episodes and replicas."""
 
+from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, Literal
@@ -16,13 +17,12 @@ from libra.core.actions import (
     StartReplica,
     StartTrajectory,
     StopReplica,
+    StopRun,
 )
 from libra.core.bookkeeping.ranks import node_shares
-from libra.core.endings import SAMPLED_AGAIN
-from libra.core.ids import LIVE_PLACES, DropReason, FailureKind, Place, ReplicaId
+from libra.core.ids import LIVE_PLACES, SAMPLED_AGAIN, DropReason, FailureKind, Place, ReplicaId, TrajectoryId
 from libra.core.state import GONE
 from libra.core.views import ClusterView, ReplicaView
-from libra.policies.failure_rate import FailureRate
 
 _COLLECTION_KEY: Final = "batch-collection:"
 _ACTIVE: Final = frozenset(LIVE_PLACES) - {Place.BACKLOG, Place.FINISHED, Place.TRAINING}
@@ -240,3 +240,45 @@ def _has_free_gpus(replica: ReplicaView, view: ClusterView) -> bool:
     """Return whether the replica's nodes have enough free GPUs to restart it."""
     shares = node_shares(replica.node_id, replica.tp, view.gpus_per_node)
     return not view.free_gpus or all(view.free_gpus[node] >= count for node, count in shares)
+
+
+class FailureRate:
+    """Stops the run when more than `max_rate * window` of the last `window` episodes have failed.
+
+    An episode has failed if it could not start, or ended with an error instead of a reward. That includes an
+    error that the model's answer caused, although such an episode is trained on.
+    """
+
+    def __init__(self, max_rate: float, window: int) -> None:
+        self._max_rate = max_rate
+        self._window = window
+        self._num_ended = 0
+        self._failed: deque[int] = deque()  # The sequence numbers of recently failed episodes.
+
+    def on_finished(self, event: ev.TrajectoryFinished | ev.TrajectoryScored) -> Iterable[Action]:
+        """Count a finished episode, and drop it if it has an error instead of a reward."""
+        if event.error:
+            return self.on_failed(event.trajectory_id, DropReason.ENVIRONMENT_FAILED, event.error)
+        if isinstance(event, ev.TrajectoryScored) and event.fault:
+            return self._count_failure(event.fault)
+        self._num_ended += 1
+        return ()
+
+    def on_failed(self, trajectory_id: TrajectoryId, reason: DropReason, error: str) -> Iterable[Action]:
+        """Count and drop a failed episode, and stop the run if the failure rate is too high."""
+        return (DropTrajectory(trajectory_id, reason, error), *self._count_failure(error))
+
+    def _count_failure(self, error: str) -> Iterable[Action]:
+        self._num_ended += 1
+        failed = self._failed
+        failed.append(self._num_ended)
+        while failed[0] <= self._num_ended - self._window:
+            failed.popleft()
+        if len(failed) / self._window <= self._max_rate:
+            return ()
+        why = (
+            f"{len(failed)} of the last {min(self._window, self._num_ended)} episodes failed, the last with: "
+            f"{error}. Fix that, or raise policies.recovery.max_failure_rate ({self._max_rate:g}); the same "
+            "command then resumes"
+        )
+        return (StopRun(why),)

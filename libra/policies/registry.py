@@ -14,23 +14,24 @@ from libra.core.errors import UserError
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE
 from libra.policies.kv_aware import KvAware, KvAwareConfig
-from libra.policies.over_provision import OverProvision, OverProvisionConfig
+from libra.policies.over_provision import (
+    OverProvision,
+    OverProvisionConfig,
+    TailBatching,
+    TailBatchingConfig,
+    VerlRefill,
+    VerlRefillConfig,
+)
 from libra.policies.recovery import Recovery, RecoveryConfig
 from libra.policies.replanning.replan import Replan, ReplanConfig
-from libra.policies.routing.cmlfq import Cmlfq
-from libra.policies.routing.cmlfq_config import CmlfqConfig
-from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
-from libra.policies.routing.id_turn import IdTurn, IdTurnConfig
+from libra.policies.routing.cmlfq import Cmlfq, CmlfqConfig
+from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig, Oracle, OracleConfig
 from libra.policies.routing.la_mlfq import LaMlfq, LaMlfqConfig
-from libra.policies.routing.length_aware import LengthAware, LengthAwareConfig
-from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
-from libra.policies.routing.oracle import Oracle, OracleConfig
+from libra.policies.routing.length_baselines import IdTurn, IdTurnConfig, LengthAware, LengthAwareConfig
+from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig, VerlRouter, VerlRouterConfig
 from libra.policies.routing.srpt import Srpt, SrptConfig
-from libra.policies.routing.verl import VerlRouter, VerlRouterConfig
-from libra.policies.tail_batching import TailBatching, TailBatchingConfig
 from libra.policies.train_loop import TrainLoop, TrainLoopConfig
 from libra.policies.user_code_checks import place_of, takes
-from libra.policies.verl_refill import VerlRefill, VerlRefillConfig
 from libra.usercode.classes import is_importable, load_class
 from libra.usercode.loading import config_class
 from libra.usercode.pickling import with_hints

@@ -15,11 +15,11 @@ from typing import Any, Final, cast
 
 import numpy as np
 
+from libra.core.actions import Step
 from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, EndReason
-from libra.core.step import Step
 from libra.migrations.config import CONFIG_VERSION_KEY, config_version
-from libra.migrations.journal import is_pickled, pickled_entries
+from libra.migrations.record import is_pickled, pickled_entries
 from libra.record.manifest import RunInfo
 from libra.record.rows import recorded_class
 from libra.record.schema import ACTION_FIELDS, EVENT_FIELDS

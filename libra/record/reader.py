@@ -19,21 +19,19 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from libra.core.actions import Action
+from libra.core.actions import Action, Step
 from libra.core.errors import UserError
 from libra.core.events import Event
 from libra.core.ids import ActionId, EventSeq
-from libra.core.step import Step
 from libra.migrations.config import config_version
-from libra.migrations.record import with_missing_metrics
-from libra.migrations.tables import OLDEST_VERSION, UnreadableRow, upgrade_batch
+from libra.migrations.record import OLDEST_VERSION, UnreadableRow, upgrade_batch, with_missing_metrics
 from libra.record.directory import EDITED, first_change, read_json
 from libra.record.manifest import file_sha256
 from libra.record.rows import recorded_class, rows_to_actions, rows_to_events, stored_digests, values_of
 from libra.record.schema import ACTIONS, DERIVED, EVENTS, SCHEMA_VERSION, derived_schema
 from libra.record.summary.definitions import METRICS
 from libra.record.versions import VERSION_KEY, stored_version
-from libra.system.secrets.removing import remember_secrets, without_secrets
+from libra.system.secrets import remember_secrets, without_secrets
 
 if TYPE_CHECKING:  # pandas is imported lazily, so that showing only a summary does not load it.
     import pandas as pd

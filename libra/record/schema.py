@@ -19,7 +19,7 @@ from libra.core.actions import Action
 from libra.core.events import LAYOUT, Event
 
 SCHEMA_VERSION: Final = 8
-"""The record format's version. Additions do not change it; `libra.migrations.tables` says what does."""
+"""The record format's version. Additions do not change it; `libra.migrations.record` says what does."""
 
 EVENT_TYPES: Final[tuple[type, ...]] = get_args(Event)
 ACTION_TYPES: Final[tuple[type, ...]] = get_args(Action)
@@ -95,7 +95,7 @@ EVENTS: Final = union_schema([("seq", pa.int64()), ("t_s", pa.float64()), *_ROW_
 """The Arrow schema of the `events` table.
 
 `seq` is the event's position in the run, `t_s` is when the controller handled it, and `digest` is the row's
-checksum (`libra.record.digest`).
+checksum (`libra.record.rows`).
 """
 
 ACTIONS: Final = union_schema(

@@ -21,9 +21,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
+from libra.core.actions import Step
 from libra.core.errors import UserError
 from libra.core.ids import PromptId, ToolStatus
-from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.policies.prediction.history import CompletedTrajectory, Histories, ToolReturn
 from libra.system import atomic

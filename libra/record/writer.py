@@ -19,11 +19,11 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from libra.core.actions import Step
 from libra.core.events import TurnFinished
-from libra.core.step import Step
 from libra.record.derived import columns as col
+from libra.record.derived.cluster import ReplicaUsage
 from libra.record.derived.derive import Deriver
-from libra.record.derived.replicas import ReplicaUsage
 from libra.record.directory import RecordDraft
 from libra.record.manifest import HostInfo, RunInfo, manifest
 from libra.record.rows import RowBuffer, dictionary_array, with_policies

@@ -10,14 +10,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
-from libra.record.frames import Frame
-from libra.record.moves import moves
+from libra.record.frames import Frame, moves
 from libra.record.reader import Run
 from libra.results.arguments import Colour, check_window, folder_of, refuse
-from libra.results.downtime import outages, weight_loads
 from libra.results.gpu_time import gpu_time_frame, gpu_time_unit
 from libra.results.sources import source_columns
-from libra.results.steps import decisions, stragglers
+from libra.results.steps import decisions, outages, stragglers, weight_loads
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -145,7 +143,7 @@ class RecordedRun:
 
     def plot_gpu_time(self, *, ax: Axes | None = None) -> Figure:
         """Plot the run's GPU time by activity as a stacked bar."""
-        from libra.results.plots.gpu_time import plot_gpu_time
+        from libra.results.plots.utilisation import plot_gpu_time
 
         frame = self.gpu_time()
         return plot_gpu_time(frame, *gpu_time_unit(frame), ax=ax)
@@ -187,7 +185,7 @@ class RecordedRun:
 
     def plot_pools(self, *, ax: Axes | None = None) -> Figure:
         """Plot the number of GPUs in each role, such as training or rollout, over time."""
-        from libra.results.plots.pools import plot_pools
+        from libra.results.plots.utilisation import plot_pools
 
         return plot_pools(self.record.pools, self.record.plans, self.record.end_s, ax=ax)
 

@@ -5,7 +5,7 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from libra.system.secrets.removing import holds_secret
+from libra.system.secrets import holds_secret
 
 
 def partial_path(final: Path) -> Path:

@@ -1,4 +1,8 @@
-"""The help pages and usage errors that the simulator's and the executor's command lines share."""
+"""The help pages and usage errors that the simulator's and the executor's command lines share.
+
+The experimental features, as the help, the manual's navigation and the status page mark them. The mark says that a
+feature lacks evidence. What the manual shows of it stays compatible all the same.
+"""
 
 import argparse
 import difflib
@@ -6,8 +10,6 @@ import sys
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, NoReturn
-
-from libra.system.experimental import experimental_feature, marked
 
 _WIDTH: Final = 100
 _HELP_COLUMN: Final = 26
@@ -104,7 +106,7 @@ class Parser(argparse.ArgumentParser):
         lines = textwrap.wrap(
             self.description or f"{command.summary[0].upper()}{command.summary[1:]}.", _WIDTH
         )
-        if feature := experimental_feature(command.name):
+        if feature := _experimental_feature(command.name):
             lines.append(f"Experimental until {feature.promoting_run}.")
         lines += ["", f"example: {self.prog} {command.example}"]
         formatter = argparse.HelpFormatter(self.prog, max_help_position=_HELP_COLUMN, width=_WIDTH)
@@ -141,3 +143,54 @@ class HelpAll(argparse.Action):
         """Print the page, and exit."""
         sys.stdout.write(self.const)
         parser.exit()
+
+
+class Feature(NamedTuple):
+    """An experimental feature.
+
+    Attributes:
+        link: The section of the manual that describes it, relative to `docs/`. If the link has no anchor, the
+            whole page is marked.
+        promoting_run: The run that would remove the mark.
+        names: The commands and built-in policies that belong to it.
+    """
+
+    title: str
+    link: str
+    promoting_run: str
+    names: tuple[str, ...] = ()
+
+
+EXPERIMENTAL: Final = (
+    Feature(
+        "Advice on other frameworks' scripts",
+        "how-to/advice.md",
+        "a script that `libra advise` wrote runs faster than the original",
+        ("advise",),
+    ),
+    Feature("Outside agents", "how-to/agents.md", "an outside agent trains on a GPU", ("record",)),
+    Feature("Containers", "how-to/containers.md", "a job runs one of R2E-Gym's own images", ("images",)),
+    Feature("Recording and routing inside verl", "how-to/verl.md", "a verl job is recorded on a GPU"),
+    Feature(
+        "The trainer's custom kernels",
+        "reference/trainer.md#kernels",
+        "a model learns with the kernels on a GPU",
+    ),
+    Feature("Pace", "reference/mechanisms.md#pace", "Pace beats `built_in` in the benchmark", ("pace",)),
+    Feature(
+        "Overlap",
+        "reference/asynchrony.md#overlap",
+        "Overlap beats `built_in` in the benchmark",
+        ("overlap",),
+    ),
+)
+
+
+def _experimental_feature(name: str) -> Feature | None:
+    """Return the experimental feature to which a command or a built-in policy belongs, if there is one."""
+    return next((feature for feature in EXPERIMENTAL if name in feature.names), None)
+
+
+def marked(name: str, summary: str) -> str:
+    """Return the summary of a command or a built-in policy, with a mark if it is experimental."""
+    return f"{summary} (experimental)" if _experimental_feature(name) else summary

@@ -16,7 +16,6 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.system import atomic
-from libra.system.cache_folder import cache_folder
 
 PNG_MARK: Final = b"\x89PNG"
 _MARK_WITHIN_BYTES: Final = 1 << 20
@@ -140,3 +139,14 @@ def keep_numbered(path: Path, folder: Path | None = None, why: str = "may have b
     names = ((folder or path.parent) / f"{path.stem}.{number}{path.suffix}" for number in count(1))
     kept = path.rename(next(name for name in names if not os.path.lexists(name)))
     sys.stderr.write(f"note: the earlier {path.name} {why}, and is kept as {kept}\n")
+
+
+def cache_folder(name: str) -> Path:
+    """Return the named subfolder of Libra's cache.
+
+    Raises:
+        RuntimeError: If no cache location is set and the user has no home directory.
+    """
+    if own := os.environ.get("LIBRA_CACHE_DIR"):  # noqa: TID251
+        return Path(own, name)
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "libra", name)  # noqa: TID251

@@ -1,20 +1,26 @@
 """Imports a user's policy or environment class by name, with one-line error messages."""
 
+import re
 import sys
 import traceback
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
 from libra.core.errors import UserError
-from libra.system.secrets.removing import without_secrets
+from libra.system.secrets import without_secrets
 from libra.usercode.digest import MAIN, code_of
 from libra.usercode.edits import remember
 from libra.usercode.loading import is_file, load_module, module_name
-from libra.usercode.trust import check_may_load
 
 _import_time_digests: Final[dict[str, str]] = {}
 """The import-time digest of each class whose user modules were all first imported by Libra, by class name."""
+
+_SHIPPED: Final = re.compile(r"libra\.methods\.(?!py:)\w+:\w+")
+_is_allowed: ContextVar[bool] = ContextVar("is_user_code_allowed", default=True)
 
 
 def load_class(name: str) -> type[Any]:
@@ -99,3 +105,19 @@ def described(error: BaseException, module: str, otherwise: str = "") -> str:
     ] or own  # Skip the generated methods of dataclasses.
     # A SyntaxError's message already includes its location.
     return f"{text} ({own[-1]})" if own and not isinstance(error, SyntaxError) else text
+
+
+@contextmanager
+def without_user_code() -> Generator[None, None, None]:
+    """Within this context, loading a class that Libra does not ship raises UserError."""
+    token = _is_allowed.set(False)
+    try:
+        yield
+    finally:
+        _is_allowed.reset(token)
+
+
+def check_may_load(name: str) -> None:
+    """Raise UserError if the class or pickle `name` is user code, and that may not run now."""
+    if not (_is_allowed.get() or _SHIPPED.fullmatch(name)):
+        raise UserError(f"{name} is not loaded, because reading a result runs no user code")

@@ -18,10 +18,10 @@ from typing import Any, Final
 from libra.core.errors import UserError
 from libra.migrations.hashes import joined_forms
 from libra.migrations.pickles import has_unversioned_bytecode
+from libra.usercode.classes import check_may_load
 from libra.usercode.digest import code_of, copied_modules, digests_of, innermost
 from libra.usercode.loading import load_module, source_of
 from libra.usercode.pickling import Call, dumps, loads
-from libra.usercode.trust import check_may_load
 
 SUFFIX: Final = ".pickle"
 PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"

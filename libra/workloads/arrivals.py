@@ -6,8 +6,7 @@ from typing import Final
 
 import numpy as np
 
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 from libra.system.tables.table import Table
 from libra.workloads.table import Floats
 

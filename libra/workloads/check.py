@@ -4,10 +4,11 @@ An unusable trace raises the same `UserError` as a run would. Missing values tha
 listed in `TraceSummary.problems`.
 """
 
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -15,7 +16,7 @@ import numpy.typing as npt
 from libra.core.averages import mean
 from libra.core.errors import UserError
 from libra.system.attempts import attempts_of
-from libra.system.tables.frames import is_frame, stored_frame
+from libra.system.tables.writing import is_frame, stored_frame
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
@@ -24,11 +25,69 @@ from libra.workloads.parquet import RunSource, RunWorkload
 from libra.workloads.preset import NO_TOOL
 from libra.workloads.recorded import RecordedSource, is_recorded_run
 from libra.workloads.request_trace import RequestTraceSource, RequestTraceWorkload
-from libra.workloads.shaping.overview import overview
-from libra.workloads.table import TOOL_STATUS_CODES, Chunk, TurnData, WorkloadSource
+from libra.workloads.shaping.groups import size_range
+from libra.workloads.shaping.sequences import fork_lengths
+from libra.workloads.table import TOOL_STATUS_CODES, Chunk, Ints, TurnData, WorkloadSource
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 
-PERCENTILES = (10, 50, 90, 95, 99)
+_MAX_LISTED_SOURCES = 10
+
+_PERCENTILES = (10, 50, 90, 95, 99)
+
+
+def overview(parts: Sequence[Chunk | TurnData]) -> list[str]:
+    """Return lines on a trace's group sizes, turns and token lengths, and on any further sequences and sources."""
+    parts = [part for part in parts if len(part.group_id)]
+    if not parts:
+        return []
+    sizes = np.unique(np.concatenate([part.group_id for part in parts]), return_counts=True)[1]
+    turns = np.concatenate([np.diff(part.first_turn) for part in parts])
+    prompts = np.concatenate([part.prompt_tokens[part.first_turn[:-1]] for part in parts])
+    outputs = np.concatenate([np.add.reduceat(part.output_tokens, part.first_turn[:-1]) for part in parts])
+    return [
+        f"groups: {len(sizes):,} of {size_range(sizes)} rollouts, {len(turns):,} in all",
+        f"turns: {size_range(turns)} a rollout, {turns.sum():,} in all",
+        f"tokens (P50 / P90 / P99 / max): prompt {_percentiles(prompts)}, output {_percentiles(outputs)}",
+        *_sequences(parts),
+        *_sources(parts, turns, outputs),
+    ]
+
+
+def _sequences(parts: Sequence[Chunk | TurnData]) -> list[str]:
+    forks = [lengths for part in parts for lengths in fork_lengths(cast(Chunk, part)).values()]
+    if not forks:
+        return []
+    last_tokens = sum(
+        int((part.prompt_tokens + part.output_tokens)[part.first_turn[1:] - 1].sum()) for part in parts
+    )
+    counts = np.array([1 + len(each) for each in forks])
+    line = (
+        f"training sequences: {len(forks):,} rollouts have {size_range(counts)}, so the trainer gets "
+        f"{1 + sum(map(sum, forks)) / last_tokens:.2f} times the tokens of the last contexts"
+    )
+    num_overlapping = sum(
+        int(np.isfinite(part.overlap_s).sum()) for part in parts if part.overlap_s is not None
+    )
+    return [
+        line,
+        *([f"agents: {num_overlapping:,} calls overlap another agent's"] if num_overlapping else []),
+    ]
+
+
+def _sources(parts: Sequence[Chunk | TurnData], turns: Ints, outputs: Ints) -> list[str]:
+    names = np.array([name for part in parts for name in part.data_source or [""] * len(part.group_id)])
+    counts = Counter[str](names.tolist())
+    lines = [
+        f"source {name or 'without a name'}: {count:,} rollouts ({count / len(names):.0%}), with "
+        f"{turns[names == name].mean():.1f} turns and {outputs[names == name].mean():,.0f} output tokens on average"
+        for name, count in counts.most_common(_MAX_LISTED_SOURCES)
+    ]
+    rest = len(counts) - len(lines)
+    return [*lines, *([f"and {rest:,} more sources"] if rest else [])] if any(counts) else []
+
+
+def _percentiles(values: Ints) -> str:
+    return " / ".join(f"{each:,.0f}" for each in np.percentile(values, (50, 90, 99, 100)))
 
 
 def describe(chunks: Iterable[Chunk | TurnData]) -> dict[str, Any]:
@@ -94,7 +153,7 @@ def _columns(chunk: Chunk | TurnData) -> dict[str, npt.NDArray[Any]]:
 def _figures(values: npt.NDArray[Any]) -> dict[str, float]:
     figures = {
         f"p{p}": float(value)
-        for p, value in zip(PERCENTILES, np.percentile(values, PERCENTILES), strict=True)
+        for p, value in zip(_PERCENTILES, np.percentile(values, _PERCENTILES), strict=True)
     }
     return {"mean": float(values.mean()), **figures, "max": float(values.max())}
 

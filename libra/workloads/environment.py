@@ -10,11 +10,10 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from libra.core.error_parts import Key
-from libra.core.errors import UserError, changed
+from libra.core.errors import Key, UserError, changed
 from libra.workloads.job_load import EpisodeSlots, EvaluationLoad
 from libra.workloads.parquet import RunWorkload
-from libra.workloads.shaping.episodes import EpisodeLimits
+from libra.workloads.shaping.limits import EpisodeLimits
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.turn_table import TurnTableWorkload
 

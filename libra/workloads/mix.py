@@ -8,8 +8,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from libra.core.error_parts import Key, Part
-from libra.core.errors import UserError, changed
+from libra.core.errors import Key, Part, UserError, changed
 from libra.core.streams import stream
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.job_load import EpisodeSlots

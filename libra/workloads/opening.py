@@ -9,22 +9,27 @@ from typing import Final, assert_never
 
 import numpy as np
 
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.workloads.environment import EnvironmentWorkload, keys_under_simulated, under_simulated
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
 from libra.workloads.mix import MixWorkload, in_source, source_seed
-from libra.workloads.mixing.parts import MixedSource, MixPart
+from libra.workloads.mixing import MixedSource, MixPart
 from libra.workloads.parquet import RunSource, RunWorkload
 from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
 from libra.workloads.request_trace import RequestTraceSource, RequestTraceWorkload
-from libra.workloads.shaping.episodes import EpisodeLimits
 from libra.workloads.shaping.epochs import Epochs, LimitedSource
-from libra.workloads.shaping.groups import RegroupedSource, SampledSource, group_sizes
+from libra.workloads.shaping.groups import (
+    RegroupedSource,
+    SampledSource,
+    chosen_order,
+    group_sizes,
+    share_notes,
+)
 from libra.workloads.shaping.limits import (
+    EpisodeLimits,
     Limits,
     chunks_of,
     episode_loss,
@@ -32,7 +37,6 @@ from libra.workloads.shaping.limits import (
     truncation_notes,
     turns_within,
 )
-from libra.workloads.shaping.steps import chosen_order, share_notes
 from libra.workloads.synthetic import SUPPLY_FACTOR, PresetWorkload, SyntheticSource
 from libra.workloads.table import Chunk, Floats, Ints, TurnData, WorkloadSource
 from libra.workloads.turn_columns import facts_beside

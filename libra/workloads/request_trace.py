@@ -15,8 +15,8 @@ from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.system.tables.table import Table
 from libra.workloads.arrivals import rebased
-from libra.workloads.block_hashes import BlockHashes
 from libra.workloads.formats.detect import read_trace
+from libra.workloads.formats.serving import BlockHashes
 from libra.workloads.formats.trace import BLOCK_TOKENS, TIME_COLUMNS, ReadOptions, TimeUnit, Trace, counted
 from libra.workloads.shaping.limits import check_limits
 from libra.workloads.table import Chunk, Floats, Ints, Prefix, TurnData

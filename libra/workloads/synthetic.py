@@ -7,27 +7,51 @@ A trajectory's outputs sum to its sampled length, within one token per turn, unl
 """
 
 import math
+from collections.abc import Callable, Hashable
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, replace
 from functools import partial
 from statistics import NormalDist
-from typing import Literal
+from typing import Final, Literal
 
 import numpy as np
 import numpy.typing as npt
 
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
-from libra.workloads.chunk_cache import ChunkCache
 from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.preset import Preset, load_preset
-from libra.workloads.shaping.episodes import EpisodeLimits
-from libra.workloads.shaping.limits import check_limits, episode_notes, truncated
+from libra.workloads.shaping.limits import EpisodeLimits, check_limits, episode_notes, truncated
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, Floats, Ints
 
+_MAX_CHUNKS: Final = 256
+_MAX_TURNS: Final = 1_000_000
+"""The maximum number of cached turns, which take about 60 MB."""
+
 _SUCCESS, _FAILURE, _TIMEOUT = (TOOL_STATUS_CODES.index(name) for name in ("success", "failure", "timeout"))
+
+
+class ChunkCache:
+    """An LRU cache of trajectory batches (`Chunk`), bounded by their number and their total turns."""
+
+    def __init__(self) -> None:
+        self._chunks: dict[Hashable, Chunk] = {}
+
+    def get(self, key: Hashable, draw: Callable[[], Chunk]) -> Chunk:
+        """Return a copy of the chunk cached under `key`, calling `draw` to generate it on a miss."""
+        chunk = self._chunks[key] = self._chunks.pop(key, None) or draw()
+        kept = list(self._chunks.items())
+        num_turns = sum(each.num_turns for _, each in kept)
+        for oldest, each in kept:
+            if num_turns <= _MAX_TURNS and len(self._chunks) <= _MAX_CHUNKS:
+                break
+            self._chunks.pop(oldest, None)
+            num_turns -= each.num_turns
+        values = {each.name: getattr(chunk, each.name) for each in fields(chunk)}
+        return replace(
+            chunk, **{name: each.copy() for name, each in values.items() if isinstance(each, np.ndarray)}
+        )
 
 
 @dataclass(frozen=True)

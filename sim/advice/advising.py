@@ -19,7 +19,6 @@ from libra.frameworks.options import GPU, GPUS
 from libra.job.findings.margins import error_of
 from libra.system.progress_bar import Bar
 from sim.advice.diagnosis import diagnosed
-from sim.advice.intervals import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, Evidence, ranges_of
 from sim.advice.lengths import LENGTHS_FILE
 from sim.advice.preparing import Prepared
 from sim.advice.readers.source import shown
@@ -28,7 +27,7 @@ from sim.advice.result import Advice, Option
 from sim.advice.space import FrameworkSpace
 from sim.advice.steps import BudgetedTrials, StepTimes
 from sim.advice.studies import FrameworkStudy, Render, Study
-from sim.advice.wording import NOT_ADVISED
+from sim.advice.wording import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, NOT_ADVISED, Evidence, ranges_of
 from sim.results.judging import Judgement, judge
 from sim.searches.halving import Round, climb, search
 from sim.searches.setups import with_settings

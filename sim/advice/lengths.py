@@ -9,8 +9,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.core.error_parts import option
-from libra.core.errors import UserError
+from libra.core.errors import UserError, option
 from libra.core.streams import stream
 from libra.frameworks.job import Job, Turns
 from libra.frameworks.options import RESPONSE_TOKENS

@@ -10,25 +10,23 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.config.document import apply_overrides
-from libra.config.reading.origin import assignment
-from libra.config.reading.tree import Document
+from libra.config.reading.tree import Document, assignment
 from libra.core.asynchrony import plain_number
-from libra.core.error_parts import Option, option
-from libra.core.errors import UserError, without_place
+from libra.core.errors import Option, UserError, option, without_place
 from libra.cost.gpu_config import is_gpu_path
 from libra.cost.hardware import find_gpu, find_model, gpu_names
 from libra.cost.serving.speculation import KEY
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
-from libra.frameworks.cost_models.experiment import Pricing, resized
 from libra.frameworks.job import Job
 from libra.frameworks.options import GPU, RESPONSE_TOKENS, WORKLOAD
 from libra.frameworks.settings import Routine, holding
+from libra.frameworks.simulated_experiment import Pricing, resized
 from libra.job.choices import is_chosen
-from libra.job.deriving.model import model_warnings
+from libra.job.deriving.hardware import model_warnings
 from libra.job.findings.key_effects import unpriced_warnings
 from libra.job.resolve import spec_of
 from libra.job.runnable.rules import faults, refusal_warnings
-from libra.job.spec.spec import Spec
+from libra.job.spec import Spec
 from libra.job.workload import (
     DEFAULT_CONTEXT,
     assumed_preset,
@@ -39,15 +37,15 @@ from libra.planner.history import TrajectorySizes, sizes_of
 from libra.workloads.environment import episode_slots
 from libra.workloads.opening import open_workload, workload_notes, workload_warnings
 from libra.workloads.parquet import RunWorkload
-from sim.advice.costs.models import PricedModel, model_of, named_model, scorer_of
-from sim.advice.intervals import ENGINE_OPTIONS, Evidence, evidence_for
 from sim.advice.lengths import Lengths, Means, from_means, from_workload
+from sim.advice.models import PricedModel, model_of, named_model, scorer_of
 from sim.advice.readers.accounting import unknown_keys
 from sim.advice.readers.logs import Log
 from sim.advice.readers.source import Source
 from sim.advice.request import JOB, Inputs, Request
 from sim.advice.steps import StepTimer, resolved_of
 from sim.advice.studies import FrameworkStudy, LibraStudy, Study, executor_job, on_gpus, static, with_start
+from sim.advice.wording import ENGINE_OPTIONS, Evidence, evidence_for
 from sim.backend.config import SimConfig
 from sim.searches.rollout_notes import rollout_notes
 from sim.searches.setups import untried_drafts

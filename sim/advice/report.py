@@ -10,9 +10,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-from libra.core.error_parts import ANOTHER_OUT
-from libra.core.errors import UserError
-from libra.record.own_files import report_files
+from libra.core.errors import ANOTHER_OUT, UserError
+from libra.record.directory import report_files
 from libra.system.outputs import refuse_inputs
 from sim.advice.result import Advice, Option
 from sim.advice.wording import diagnosis_table, gains_text, legend_of, summary_of

@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.config.document import apply_sets, load_document
-from libra.config.reading.examples import EXAMPLES
+from libra.config.reading.locating import EXAMPLES
 from libra.config.reading.short_keys import is_record
 from libra.config.reading.tree import Document
-from libra.core.error_parts import option
-from libra.core.errors import UserError
+from libra.core.errors import UserError, option
 from libra.frameworks.files import is_file
 from libra.frameworks.job import MAX_BATCH, MAX_GPUS, MAX_STALENESS, MAX_STEPS, MAX_TOKENS
 from libra.frameworks.options import GPUS, LOG, MODEL, RESPONSE_TOKENS, VERSION, WORKLOAD, number_of

@@ -16,13 +16,13 @@ from libra.core.errors import UserError
 from libra.cost.hardware import require_tp
 from libra.cost.serving.sources import rollout_costs
 from libra.cost.sync import SyncCost
-from libra.frameworks.cost_models.experiment import Pricing, trajectories_in_flight
 from libra.frameworks.job import Deployment, Engines, Framework, Mode, nodes_of
 from libra.frameworks.settings import Settings
+from libra.frameworks.simulated_experiment import Pricing, trajectories_in_flight
 from libra.planner.problem import Problem
 from libra.planner.step_model import StepModel
-from sim.advice.costs.trainers import DEGREES, SAFE_MEMORY_SHARE, Trainers
 from sim.advice.steps import StepTimer
+from sim.advice.trainers import DEGREES, SAFE_MEMORY_SHARE, Trainers
 
 _ENGINE_SHARES: Final = {True: 0.8, False: 0.85}
 """The largest GPU memory fraction to recommend for rollout engines, by whether they are colocated."""

@@ -17,20 +17,22 @@ import numpy as np
 
 from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
+from libra.core import events as ev
+from libra.core.actions import Step, SubmitTurn
 from libra.core.asynchrony import AGE, AHEAD
 from libra.core.errors import UserError
 from libra.job.resolve import resolve
 from libra.job.resolved import Resolved, hash_tree
 from libra.planner.history import TrajectorySizes
-from libra.workloads.shaping.representative import first_groups
+from libra.workloads.shaping.subsampling import first_groups
 from libra.workloads.table import Floats, WorkloadSource
 from sim.advice.lengths import expected_batches
-from sim.advice.stage_times import StageWatch
 from sim.backend.config import SimConfig
-from sim.runner.estimating.sample import expected_steps, representative
-from sim.runner.evaluation.drawn import DrawnSource
+from sim.backend.driver import SimDriver
+from sim.runner.estimating import expected_steps, representative
 from sim.runner.fitted_sizes import OUTSIDE
 from sim.runner.measuring import Measurement, measure, usual_scale
+from sim.runner.plan_steps import DrawnSource
 from sim.searches.measurements import Trial
 from sim.searches.setups import with_settings
 
@@ -49,6 +51,9 @@ _DRAWN: Final[dict[str, Any]] = {
     "sim.tool_timeout_s": 1e9,
     "cost.train.skip_equal_rewards": False,  # Drawn trajectories have no rewards.
 }
+
+_TAIL_SHARE: Final = 0.25
+"""Rollout counts as being in its long tail while less than this fraction of a batch is in flight."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,3 +290,48 @@ class BudgetedTrials:
             return Measurement({}, str(error))
         self._has_result |= work > 0
         return Measurement({"trained_tokens_per_s": 1 / step_s, "makespan_s": step_s})
+
+
+class StageWatch:
+    """Sums the time that each train step spends in each stage.
+
+    Args:
+        is_synchronous: Whether a step's rollout counts only from its first turn, after the weight sync.
+    """
+
+    def __init__(self, *, is_synchronous: bool) -> None:
+        self._is_synchronous = is_synchronous
+        self._is_serving = not is_synchronous
+        self._in_flight = 0
+        self._now_s = self._tail = 0.0
+        self._sums = [0.0, 0.0, 0.0, 0.0]
+        self._steps: list[list[float]] = []
+
+    def begin(self, driver: SimDriver) -> None:
+        """Do nothing. The batch size, which a scale model changes, is known after the first step."""
+
+    def on_step(self, step: Step) -> None:
+        """Add the time since the last event to the stages that were under way."""
+        event, sums = step.event, self._sums
+        passed_s, self._now_s = step.now_s - self._now_s, step.now_s
+        sums[0] += passed_s
+        if self._is_serving and self._in_flight:
+            sums[1] += passed_s
+            sums[2] += passed_s * (self._in_flight < self._tail)
+        if type(event) is ev.TrajectoryFinished:
+            self._in_flight -= 1
+        elif type(event) is ev.TrajectoryStarted:
+            self._in_flight += 1
+        elif type(event) is ev.GradientsAccumulated or type(event) is ev.TrainStepFinished:
+            sums[3] += event.finished_s - event.started_s
+            if type(event) is ev.TrainStepFinished:
+                self._steps.append(sums)
+                self._sums, self._tail = [0.0, 0.0, 0.0, 0.0], _TAIL_SHARE * event.num_trajectories
+                self._is_serving = not self._is_synchronous
+        if not self._is_serving and any(type(action) is SubmitTurn for action in step.actions):
+            self._is_serving = True
+
+    def shares(self) -> list[float]:
+        """Return the fractions of the steps after the first that rollout, its tail and training took."""
+        total_s, *stages_s = map(sum, zip(*(self._steps[1:] or self._steps), strict=True))
+        return [each / total_s for each in stages_s]

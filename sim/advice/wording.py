@@ -1,15 +1,169 @@
-"""Text formatting shared by the console output and the HTML report of `libra advise`."""
+"""The 80 % prediction intervals of `libra advise`, and the text that its console output and report share.
 
+The constants `STEP`, `RATIO` and `PAIRS` come from published runs. `python -m
+benchmarks.frameworks.advice_runs` recomputes them by cross-validation, holding out one data source at a time.
+"""
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from sim.advice.intervals import pairs_of
+from libra.cost.accuracy import ASYNCHRONY_FACTOR
+from libra.cost.hardware import Gpu, Model, catalogue_name
 
 if TYPE_CHECKING:
     from sim.advice.result import Advice, Option
 
+Range = tuple[float, float]
+STEP: Final = (0.75, 1.5)
+RATIO: Final = (0.83, 1.17)
+"""The P10 and P90 of measured / predicted for the step-time ratio of a faster setup to a slower one.
+
+`STEP` is the same for a single step time.
+"""
+PAIRS: Final[dict[str, tuple[int, float, float]]] = {
+    "dynamic batching": (3, 0.48, 1.0),
+    "CUDA graphs": (2, 0.73, 0.95),
+    "trainer layout": (10, 0.38, 1.12),
+    "recomputation": (1, 0.99, 0.99),
+    "no offloading": (1, 0.69, 0.69),
+    "rollout TP": (9, 0.56, 1.19),
+    "token budget": (3, 0.96, 1.18),
+    "engine memory": (1, 0.72, 0.72),
+    "placement": (4, 0.62, 0.96),
+    "sequence limit": (1, 0.52, 0.52),
+}
+"""Per kind of change, the number of published before/after pairs and their min and max step-time ratio."""
+LEAST_GAIN: Final = 1.05
+"""The minimum speedup for recommending a change to an external framework's job."""
+LEAST_TP_GAIN: Final = 1.1
+"""The minimum speedup for recommending a different rollout TP size."""
+LEAST_MEMORY_GAIN: Final = 1.08
+"""The minimum speedup for a change that uses more memory. It is about the median error of a ratio."""
+_UNMODELLED_FACTOR: Final = 2.0
+"""The assumed factor by which an unmodelled feature may lengthen or shorten a step."""
+_MINOR: Final = re.compile(
+    r"validation|evaluation|checkpoints|fused kernels|kernel\W|engine options|interleaved|partial FSDP|"
+    r"routing replay|DeepEP|multi-token|LoRA in the critic|the data plane|offloading between stages"
+)
+_ONLY_FASTER: Final = re.compile(r"partial rollouts|skipped|shared prompts|dynamic scheduling|INT4|LoRA")
+_ONLY_SLOWER: Final = re.compile(
+    r"a (teacher|reward model|second rollout)|images|profiling|offloading|deterministic|quant|tools|TRL|transformers"
+)
+"""Matches the start of the name of an unmodelled feature that can only slow a step down.
+
+A feature that matches neither this, `_ONLY_FASTER` nor `_MINOR` widens both ends of the interval.
+"""
+ENGINE_OPTIONS: Final = {
+    "an engine's option": r"(^--sglang-|engine_kwargs\.|vllm_kwargs\.|sglang_cfg\.)(?!.*(log|metric|port=|seed|"
+    r"router|timeout|parser|tokenizer|context.length|model_len|swap_space|preprocessor|prefill.size|backend=f))"
+}
+"""A pattern for engine options that are not modelled, excluding those known to matter little."""
+_NEMO_MODELS: Final = ("DeepSeek-V3", "Qwen3-235B-A22B", "Qwen3-30B-A3B", "Nemotron-3-Nano-30B-A3B")
+"""The MoE models that NeMo RL's cost profile was fitted to. Held-out MoE models are predicted poorly."""
+
 NOT_ADVISED: Final = "but is not advised, since"
 _MINOR_PERCENT: Final = 2.0
 """Changes with a smaller effect on step time are not named in the summary or compared with published runs."""
+
+
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """The error estimates from which the prediction intervals of a job's step times are derived.
+
+    Attributes:
+        percent: The percent error of a step time that is not calibrated to a log.
+        basis: The source of the estimates.
+        margin: The percent error of a ratio of two step times, if none was measured.
+        measured: The empirical (low, high) multipliers for a step time and for a ratio, if any.
+        doubts: The job's features that are not modelled and could dominate the step time.
+    """
+
+    percent: float
+    basis: str
+    margin: float = 0.0
+    measured: tuple[Range, Range] | None = None
+    doubts: tuple[str, ...] = ()
+
+    def widened(self, topics: Sequence[str]) -> "Evidence":
+        """Return a copy with wider intervals, for a job that uses the unmodelled features named in `topics`.
+
+        Minor features are ignored.
+        """
+        return replace(self, doubts=(*self.doubts, *(each for each in topics if not _MINOR.match(each))))
+
+    def step_range(self, step_s: float) -> Range:
+        """Return the prediction interval around a simulated step time."""
+        low, high = self.measured[0] if self.measured else _error_factors(self.percent)
+        low /= _UNMODELLED_FACTOR if any(not _ONLY_SLOWER.match(each) for each in self.doubts) else 1
+        high *= _UNMODELLED_FACTOR if any(not _ONLY_FASTER.match(each) for each in self.doubts) else 1
+        return low * step_s, high * step_s
+
+    def ratio_range(self, ratio: float, *, adds_asynchrony: bool = False) -> Range:
+        """Return the prediction interval around a simulated ratio of two step times.
+
+        If the job has unmodelled features, the interval also allows for 0.5 to 1.5 times the simulated
+        change.
+
+        Args:
+            adds_asynchrony: Whether an asynchronous step is divided by an on-policy one, which lowers the low end.
+        """
+        low, high = (
+            self.measured[1] if self.measured else (100 / (100 + self.margin), (100 + self.margin) / 100)
+        )
+        if self.measured and ratio > 1:
+            low, high = 1 / high, 1 / low
+        scale = scale_of(ratio) if self.measured else 1.0
+        ratios = (ratio**0.5, ratio**1.5) if self.doubts else (ratio,)
+        low = low**scale
+        if adds_asynchrony:
+            low = math.exp(-math.hypot(math.log(low), math.log(ASYNCHRONY_FACTOR)))
+        return low * min(ratios), high**scale * max(ratios)
+
+
+def scale_of(ratio: float) -> float:
+    """Return the power to which error factors are raised for a predicted step-time ratio.
+
+    It is 1 + |ln ratio|, because larger changes are predicted less accurately.
+    """
+    return 1 + abs(math.log(ratio))
+
+
+def _error_factors(percent: float) -> Range:
+    """Return the low and high multipliers on a prediction that is within `percent` of the true value."""
+    return 1 / (1 + percent / 100), 1 / (1 - min(0.75, percent / 100))
+
+
+def evidence_for(framework: str, gpu: Gpu, model: Model) -> Evidence:
+    """Return the prediction error estimates for a job with this framework, GPU and model."""
+    basis = "published runs of verl, slime and NeMo RL"
+    evidence = Evidence(100 * (STEP[1] - 1), basis, measured=(STEP, RATIO))
+    if framework == "nemo_rl" and model.num_experts and catalogue_name(model) not in _NEMO_MODELS:
+        return evidence.widened([f"NeMo RL's own costs for {model.name} on {gpu.name}"])
+    return evidence.widened(["TRL's own costs, which no run has checked"] if framework == "trl" else [])
+
+
+def pairs_of(name: str) -> tuple[int, float, float]:
+    """Return the number of published before/after runs of a change, and their min and max effect in %."""
+    count, least, most = max(PAIRS.get(each, (0, 1.0, 1.0)) for each in name.split(" with "))
+    return count, 100 * (least - 1), 100 * (most - 1)
+
+
+def ranges_of(shares: Mapping[str, float]) -> dict[str, tuple[int, float, float]]:
+    """Add 80 % intervals to `shares`, the percent effect of each config change on step time.
+
+    Each result is (number of published before/after measurements, low, high). Changes without such
+    measurements are omitted.
+    """
+    after, found = 100.0, dict[str, tuple[int, float, float]]()
+    for name, percent in shares.items():
+        before, after = after, after + percent
+        if count := pairs_of(name)[0]:
+            low, high = (after * each ** scale_of(after / before) - before for each in RATIO)
+            found[name] = count, low, high
+    return found
 
 
 def summary_of(advice: "Advice") -> str:

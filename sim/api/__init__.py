@@ -19,8 +19,7 @@ if TYPE_CHECKING:
     from sim.api.compare_call import compare
     from sim.api.run_call import run
     from sim.api.search_call import search
-    from sim.api.sweep_call import sweep
-    from sim.api.sweep_job import SweepJob, reopen
+    from sim.api.sweep_call import SweepJob, reopen, sweep
     from sim.results.comparing import Comparison
     from sim.searches.result import SearchResult
 
@@ -29,9 +28,9 @@ __all__ = ["Comparison", "SearchResult", "SweepJob", "compare", "reopen", "run",
 _MODULE_OF: Final = {
     "Comparison": "sim.results.comparing",
     "SearchResult": "sim.searches.result",
-    "SweepJob": "sim.api.sweep_job",
+    "SweepJob": "sim.api.sweep_call",
     "compare": "sim.api.compare_call",
-    "reopen": "sim.api.sweep_job",
+    "reopen": "sim.api.sweep_call",
     "run": "sim.api.run_call",
     "search": "sim.api.search_call",
     "sweep": "sim.api.sweep_call",

@@ -1,13 +1,24 @@
-"""Checks of the arguments that several calls share."""
+"""Checks and defaults of the arguments that several calls share: numbers, names and output folders."""
 
-from collections.abc import Mapping
-from typing import Any, get_args
+import shutil
+import tempfile
+import weakref
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeAlias, cast, get_args
 
 from libra.core.errors import UserError
 from libra.record.writer import Level
+from libra.results.arguments import refuse
+from libra.results.attempts import temporary_folders
+from libra.results.run import RecordedRun
+from sim.results.labels import name_of
+from sim.results.run import run_of
 from sim.runner.measuring import ESTIMATE
 
 BACKENDS = ("local", "slurm", "ray")
+
+GivenRun: TypeAlias = RecordedRun | str | Path
 
 
 def check_level(record: str) -> None:
@@ -21,3 +32,91 @@ def with_estimate(overrides: Mapping[str, Any] | None, estimate: object) -> Mapp
     if not isinstance(estimate, bool):
         raise UserError(f"estimate={estimate!r:.40}: must be True or False")
     return {**(overrides or {}), **ESTIMATE} if estimate else overrides
+
+
+def output_folder(out: str | Path | None) -> tuple[Path, Path | None]:
+    """Return the output folder and the folder to delete later.
+
+    If `out` is given, the result is `(out, None)`. Otherwise both are the same new temporary folder.
+    """
+    if out is not None:
+        return Path(out), None
+    temporary = Path(tempfile.mkdtemp(prefix="libra-"))
+    temporary_folders.add(temporary)
+    return temporary, temporary
+
+
+def discard(temporary: Path | None) -> None:
+    if temporary is not None:
+        shutil.rmtree(temporary, ignore_errors=True)
+        temporary_folders.discard(temporary)
+
+
+def delete_when_unreferenced(temporary: Path | None, holders: Sequence[object]) -> None:
+    """Delete the temporary folder once all `holders` are garbage-collected, or at process exit."""
+    if temporary is None:
+        return
+    alive = set(range(len(holders)))
+
+    def release(number: int) -> None:
+        alive.discard(number)
+        if not alive:
+            discard(temporary)
+
+    for number, holder in enumerate(holders):
+        weakref.finalize(holder, release, number)
+
+
+def named_runs(first: object, others: Sequence[object]) -> dict[str, RecordedRun]:
+    """Return the runs passed to `sim.compare` by name, calling unnamed runs a, b, c and so on.
+
+    Raises:
+        UserError: If the arguments are invalid.
+    """
+    if isinstance(first, Mapping | list | tuple) and others:
+        raise UserError("compare: give one mapping or list, or runs one after another, not both")
+    if isinstance(first, Mapping):
+        given = dict(cast(Mapping[str, object], first))
+    else:
+        runs = cast(Sequence[object], first) if isinstance(first, list | tuple) else (first, *others)
+        given = {chr(ord("a") + i): run for i, run in enumerate(runs)}
+    if not given:
+        raise UserError("compare: give at least one run, as {name: result}")
+    return {name: run_of(name, run) for name, run in given.items()}
+
+
+def baseline_run(baseline: object, runs: Mapping[str, RecordedRun]) -> str:
+    """Return the key in `runs` of the baseline, which may be given as a run or as a name.
+
+    Raises:
+        UserError: If there is no such run.
+    """
+    for name, run in runs.items():
+        if baseline is run or name_of(baseline) == str(name):
+            return name
+    refuse("baseline", baseline, f"there is no such run; there are {', '.join(map(str, runs))}")
+
+
+def baseline_arm(baseline: Any, arms: Iterable[object]) -> str | None:
+    """Return the name of a sweep's baseline variant, which may be given as a policy or as a name.
+
+    Args:
+        arms: The `policies`, `admissions`, `planners` and `trainings` arguments of `sim.sweep`. The baseline
+            is looked up in the first that is not None.
+
+    Raises:
+        UserError: If no name can be derived from `baseline`.
+    """
+    if baseline is None:
+        return None
+    compared = next((each for each in arms if each is not None), None)
+    if isinstance(compared, Mapping):
+        named = cast(Mapping[str, Any], compared)
+        if not (isinstance(baseline, str) and baseline in named):
+            alike = {name: policy for name, policy in named.items() if type(policy) is type(baseline)}
+            baseline = next((str(name) for name, policy in alike.items() if policy == baseline), baseline)
+    elif isinstance(baseline, str) and isinstance(compared, list | tuple) and baseline in compared:
+        baseline = baseline.rpartition(":")[2]
+    if (name := name_of(baseline)) is None:
+        refuse("baseline", baseline, "give one of the policies, or the name of its arm")
+    return name

@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 
 from libra.core.errors import ResultWarning
 from libra.results.run import RecordedRun
-from sim.api.naming import GivenRun, baseline_run, named_runs
-from sim.api.warnings import warn_if_resumed
+from sim.api.arguments import GivenRun, baseline_run, named_runs
+from sim.api.job_check import warn_if_resumed
 from sim.results.comparing import Comparison, comparison_of
 
 

@@ -1,7 +1,6 @@
 """Sensitivity analysis of a sweep's conclusions to uncertain cost model parameters."""
 
-from libra.job.findings.margins import TOO_CLOSE, is_timed
-from libra.job.findings.uncertain_costs import NUM_SEEDS
+from libra.job.findings.margins import NUM_SEEDS, TOO_CLOSE, is_timed
 from sim.results.stats import DECIDED
 from sim.results.sweep import SweepResult
 from sim.runner.locks import next_writer
@@ -9,7 +8,7 @@ from sim.sweeps.config import MOVED_COSTS_FILE
 from sim.sweeps.cost_sensitivity import move_costs
 from sim.sweeps.execute import Backend, LocalProcesses, Output
 from sim.sweeps.grid import Cell, Grid
-from sim.sweeps.workers.when_worthwhile import WorkersWhenWorthwhile
+from sim.sweeps.workers.parallelism import WorkersWhenWorthwhile
 
 
 def add_cost_ranges(output: Output, grid: Grid, backend: Backend) -> None:

@@ -1,22 +1,33 @@
-"""Job validation without simulation, for `sim.check` and `libra check`."""
+"""Job validation without simulation, and the warnings that tell Python callers when a result could mislead."""
 
-from collections.abc import Mapping
+from __future__ import annotations
+
+import logging
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
-from libra.config.reading.origin import DEFAULT
-from libra.core.errors import worded_for_python
+from libra.config.reading.tree import DEFAULT
+from libra.core.errors import ResultWarning, worded_for_python
+from libra.core.events import RunStarted
 from libra.job.loading.aliases import ALIASES
 from libra.job.loading.steps import is_real_job
 from libra.job.resolve import resolve
 from libra.job.resolved import Resolved, flatten, to_plain
 from libra.job.sources.arguments import Experiment, Policy, given_document, put_policies, say
+from libra.results.run import RecordedRun
 from libra.usercode.edits import reload_edited
 from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
 from sim.results.explaining.summary import wrapped
 from sim.results.text import paragraphs
-from sim.runner.inputs.checked import findings_of
+from sim.runner.endings import cells_cut_off, cut_off_message
+from sim.runner.job_checks import findings_of
+
+if TYPE_CHECKING:
+    from sim.results import RunResult, SweepResult
+    from sim.sweeps.execute import CellResult
 
 _Rows: TypeAlias = list[tuple[str, Any, str]]
 """Settings, each as its key, its value and its origin."""
@@ -134,3 +145,61 @@ def given_job(
     job = resolve(document, {"sim": SimConfig})
     say(job.notes)
     return job
+
+
+def warn_of_run(result: RunResult) -> None:
+    """Emit a run's warnings, attributed to the user code that called the API."""
+    _warn([result], [], result.warnings)
+
+
+def warn_of_sweep(result: SweepResult, failed: Sequence[CellResult]) -> None:
+    """Emit a sweep's warnings, including those about simulations that failed or hit the time limit.
+
+    They are attributed to the user code that called the API.
+    """
+    runs, num_cells = result.runs({}), len(result.frame)
+    folders = [each.directory for each in runs]
+    problems = [cut_off_message(cut_off, num_cells)] if (cut_off := cells_cut_off(folders)) else []
+    if failed:
+        problems.append(
+            f"{len(failed)} of {num_cells} cells failed; the first: {failed[0].name}: {failed[0].error}"
+        )
+    _warn(runs, problems, result.warnings)
+
+
+def warn_if_resumed(name: str, result: RecordedRun) -> None:
+    """Warn if a real run was resumed from a checkpoint, because its metrics then omit earlier steps.
+
+    The warning is attributed to the user code that called the API.
+    """
+    if result.manifest.get("world") != "executor" or not result.is_full:
+        return
+    first = next(result.record.steps(), None)
+    if first is not None and isinstance(first.event, RunStarted) and first.event.version:
+        warnings.warn(
+            f"{name} was resumed, so its metrics cover only the steps after step {first.event.version}; compare "
+            "rates, not totals",
+            ResultWarning,
+            stacklevel=3,
+        )
+
+
+def _warn(runs: Sequence[RunResult], problems: Iterable[str], of_result: Iterable[str]) -> None:
+    for note in dict.fromkeys(note for each in runs for note in each.record.manifest.get("notes", [])):
+        if note.startswith("workload: "):
+            # A fix follows a semicolon. Unless logging is configured, only such a note goes to stderr.
+            logging.getLogger("libra").log(logging.WARNING if ";" in note else logging.INFO, "note: %s", note)
+    for line in (*_unapplied_splits(runs), *problems):
+        warnings.warn(line, stacklevel=5)
+    for line in of_result:
+        warnings.warn(line, ResultWarning, stacklevel=5)
+
+
+def _unapplied_splits(runs: Iterable[RunResult]) -> list[str]:
+    reasons: list[str] = []
+    for each in runs:
+        if each.is_full and "planning" in each.record.policies:
+            reasons += each.plans.query("reason == 'chosen'")["declined"].dropna().tolist()
+    if not reasons:
+        return []
+    return [f"{len(reasons)} of the planner's splits were not applied; the last: {reasons[-1]}"]

@@ -7,8 +7,8 @@ from typing import Any, Final
 from libra.config.inputs import named_files, refuse_to_delete
 from libra.core.ids import EndReason
 from libra.job.resolved import Resolved
+from libra.record.directory import record_files
 from libra.record.host import HostClock
-from libra.record.own_files import record_files
 from sim.runner.simulation import simulate
 from sim.sweeps.removable import check_removable
 

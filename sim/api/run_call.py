@@ -8,14 +8,12 @@ from typing import Any
 
 from libra.core.errors import ResultWarning, UserError
 from libra.core.ids import EndReason
-from libra.core.keywords import explains_keywords
+from libra.core.names import explains_keywords
 from libra.job.sources.arguments import Experiment, Policy
 from libra.record.writer import Level
-from sim.api.arguments import check_level, with_estimate
-from sim.api.folders import delete_when_unreferenced, discard, output_folder
-from sim.api.job_check import given_job
+from sim.api.arguments import check_level, delete_when_unreferenced, discard, output_folder, with_estimate
+from sim.api.job_check import given_job, warn_of_run
 from sim.api.one_run import simulate_into
-from sim.api.warnings import warn_of_run
 from sim.results import RunResult
 from sim.results.progress import is_watched, simulated_time
 from sim.runner.extent import print_estimate

@@ -6,9 +6,16 @@ from pathlib import Path
 from typing import Any
 
 from libra.core.errors import UserError
-from libra.core.keywords import explains_keywords
-from libra.job.sources.arguments import Experiment, Policy, given_document, put_policies, say
-from libra.job.sources.backends import BackendName, chosen_backend
+from libra.core.names import explains_keywords
+from libra.job.sources.arguments import (
+    BackendName,
+    Experiment,
+    Policy,
+    chosen_backend,
+    given_document,
+    put_policies,
+    say,
+)
 from libra.usercode.edits import reload_edited
 from sim.api.arguments import BACKENDS
 from sim.api.sweeping import retired_option_notes

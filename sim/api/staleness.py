@@ -8,18 +8,17 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from libra.core.asynchrony import AGE, AHEAD, NO_AGE_LIMIT, limits_label
-from libra.core.error_parts import option
-from libra.core.errors import ResultWarning, UserError
-from libra.core.keywords import explains_keywords
+from libra.core.errors import ResultWarning, UserError, option
+from libra.core.names import explains_keywords
 from libra.job.choices import is_chosen
-from libra.job.findings.concurrency import staleness_window
+from libra.job.deriving.asynchrony import staleness_window
 from libra.job.resolved import Resolved
 from libra.job.sources.arguments import Experiment
 from sim import api
 from sim.api.job_check import given_job
 from sim.results.staleness import AXIS, Limits, StalenessResult
+from sim.runner.extent import first_steps
 from sim.runner.measuring import ESTIMATE
-from sim.runner.shortening import first_steps
 
 _IN_FLIGHT: Final = "max_concurrent_rollouts"
 

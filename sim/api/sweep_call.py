@@ -1,40 +1,126 @@
 """The call `sim.sweep`."""
 
+import os
 import sys
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from libra.config.reading.tree import Document
-from libra.core.keywords import explains_keywords
+from libra.core.errors import worded_for_python
+from libra.core.names import explains_keywords
 from libra.job.policies.snapshots import check_can_travel, is_from_main
 from libra.job.resolved import Resolved
-from libra.job.sources.arguments import Arms, Experiment, Policy, given_document, put_sweep, say
-from libra.job.sources.backends import BackendName, ChosenBackend, chosen_backend
+from libra.job.sources.arguments import (
+    Arms,
+    BackendName,
+    ChosenBackend,
+    Experiment,
+    Policy,
+    chosen_backend,
+    given_document,
+    put_sweep,
+    say,
+)
 from libra.record.writer import Level
+from libra.results.arguments import folder_of
+from libra.system.slurm.jobs import PendingReasons, wait_while
 from libra.usercode.edits import reload_edited
 from libra.usercode.snapshot import capture
-from sim.api.arguments import BACKENDS, check_level, with_estimate
+from sim.api.arguments import (
+    BACKENDS,
+    baseline_arm,
+    check_level,
+    delete_when_unreferenced,
+    discard,
+    output_folder,
+    with_estimate,
+)
 from sim.api.cost_ranges import add_cost_ranges
-from sim.api.folders import delete_when_unreferenced, discard, output_folder
-from sim.api.naming import baseline_arm
-from sim.api.sweep_job import SweepJob
-from sim.api.sweeping import retired_option_notes, run_sweep
-from sim.api.warnings import warn_of_sweep
+from sim.api.job_check import warn_of_sweep
+from sim.api.sweeping import every_cell_failed, retired_option_notes, run_sweep
 from sim.results.progress import is_watched
 from sim.results.run import is_search_result
+from sim.results.sweep import SweepResult
 from sim.runner.provenance import provenance
 from sim.sweeps.choices import Begun
 from sim.sweeps.execute import Backend
 from sim.sweeps.grid import Cell, entries_of, expand, sweep_name
-from sim.sweeps.inputs import Inputs
+from sim.sweeps.identity import Inputs
+from sim.sweeps.isolation import with_policies
 from sim.sweeps.opening import check_worlds, opened_sweep
-from sim.sweeps.policy_snapshots import with_policies
 from sim.sweeps.workers.choice import open_backend
 from sim.sweeps.workers.parallelism import local_backend, num_jobs
+from sim.sweeps.workers.slurm_array import cancel_arrays, failures_of_arrays, live_elements, report_pending
 
 _WINNER = "winner"
+
+
+class SweepJob(SweepResult):
+    """The results of a sweep, with methods to monitor, wait for or cancel its Slurm job.
+
+    The tables contain the simulations that had finished when the object was created or `wait` last returned.
+    """
+
+    @property
+    def status(self) -> str:
+        """The sweep's state: `queued` or `running` on Slurm, `done`, or `incomplete`.
+
+        A sweep is incomplete if some of its simulations failed or never ran.
+        """
+        if states := {each.state for each in live_elements(self.directory)}:
+            return "queued" if states == {"PENDING"} else "running"
+        statuses = SweepResult(self.directory).frame["status"]
+        return "incomplete" if statuses.isin(["failed", "missing"]).any() else "done"
+
+    @worded_for_python()
+    def wait(self, timeout_s: float | None = None) -> Self:
+        """Block until the sweep's Slurm job ends, reload the results and return this object.
+
+        This reports why array tasks are pending, and warns about failed or cancelled simulations. An
+        interrupt leaves the job running.
+
+        Args:
+            timeout_s: The maximum time to wait, or None for no limit.
+
+        Raises:
+            TimeoutError: If the job is still queued or running after `timeout_s`.
+            UserError: If no simulation finished, or the job can never start.
+        """
+        directory, pending = self.directory, PendingReasons()
+
+        def is_active() -> bool:
+            report_pending(live := live_elements(directory), pending)
+            return bool(live)
+
+        wait_while(is_active, timeout_s, str(directory), f"sim.reopen({str(directory)!r})")
+        failed = failures_of_arrays(directory)
+        vars(self).clear()  # Discard values cached from the partial results.
+        SweepResult.__init__(self, directory)
+        if failed and not self.runs({}):
+            raise every_cell_failed(failed)
+        warn_of_sweep(self, failed)
+        return self
+
+    def cancel(self) -> None:
+        """Cancel the sweep's Slurm job, keeping the finished simulations.
+
+        Repeat the original `sweep` call to run the rest.
+        """
+        cancel_arrays(live_elements(self.directory))
+
+
+def reopen(directory: str | os.PathLike[str]) -> SweepJob:
+    """Open an existing sweep, and return the same kind of object as `sweep`.
+
+    Args:
+        directory: The sweep's folder.
+
+    Raises:
+        UserError: If the folder does not contain a sweep.
+    """
+    return SweepJob(folder_of("directory", directory).expanduser())
 
 
 @explains_keywords
@@ -147,14 +233,14 @@ def _sweep_backend(
     """
     if chosen.kind == "local":
         if jobs > 1:
-            check_processes(resolved)
+            _check_processes(resolved)
         return local_backend(jobs)
     with_policies(cells)
     check_worlds(resolved)
     return open_backend(chosen, jobs, document, Inputs.of(resolved), follows=False)
 
 
-def check_processes(resolved: Iterable[Resolved]) -> None:
+def _check_processes(resolved: Iterable[Resolved]) -> None:
     """Raise UserError if a policy class defined in a notebook cannot be sent to worker processes."""
     if not hasattr(sys.modules["__main__"], "__file__"):
         for entry in entries_of(resolved):

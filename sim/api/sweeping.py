@@ -8,7 +8,7 @@ from libra.core.errors import UserError
 from sim.results.progress import progress_bar
 from sim.sweeps.execute import Backend, CellResult, Output, SweepOutcome, is_finished, run_cells
 from sim.sweeps.grid import Cell
-from sim.sweeps.jobs import write_jobs
+from sim.sweeps.incremental import write_jobs
 
 
 def run_sweep(

@@ -17,30 +17,27 @@ from libra.cost.memory_plan import Sizing, degrees_of, plan_memory
 from libra.cost.serving.kv_cache import CacheGroups
 from libra.cost.serving.sources import RolloutCostConfig
 from libra.cost.serving.step_time import ReplicaCost
-from libra.cost.training.groups import groups_s
+from libra.cost.training.groups import groups_s, part_s, priced_length
 from libra.cost.training.layout import TrainLayout, check_layout
-from libra.cost.training.lengths import priced_length
 from libra.cost.training.memory import feasibility
 from libra.cost.training.shared_prompts import Group
 from libra.cost.training.step_time import TrainCost
-from libra.cost.training.streaming import part_s
 from libra.cost.transitions import JoinTime
 from libra.job.planning import solver_of
-from libra.job.policies.start_ahead import evaluation_limit
+from libra.job.policies.requirements import evaluation_limit
 from libra.job.resolved import Resolved
 from libra.job.workload import has_single_turns, mixer_of, workload_of
 from libra.planner.evaluation import Evaluator
 from libra.planner.placement import first_fit, train_gpus_at_start
 from libra.workloads.environment import EnvironmentWorkload, episode_slots, prompt_limit
 from libra.workloads.mix import MixWorkload, has_tasks
-from libra.workloads.shaping.episodes import EpisodeLimits
+from libra.workloads.shaping.limits import EpisodeLimits
 from libra.workloads.table import WorkloadSource
 from sim.backend.config import SimConfig
 from sim.backend.driver import SimulatedBackend
 from sim.backend.evaluation import EvaluationPlan
 from sim.backend.migrations import KvPrice
-from sim.backend.plan import Cluster, ReplicaPlan, TrainerPlan
-from sim.backend.step_time import StepPrice
+from sim.backend.plan import Cluster, ReplicaPlan, StepPrice, TrainerPlan
 from sim.engine.base import CostTable
 from sim.engine.clock import to_ticks
 from sim.engine.spec import EngineSpec, QueueOrder

@@ -1,26 +1,35 @@
 """The simulator's driver, which owns the clock, builds a run's simulated components and ends the run.
 
 Events pass through `sim.backend.event_loop`.
+
+Merges a trajectory's consecutive turns, which makes a simulation several times faster but less exact. Merging
+preserves a trajectory's output tokens, final context length, tool time, and mean context per decoded token. It
+loses each removed turn's fixed overhead and chance of a prefix-cache miss. The last turn stays separate, because
+its tool call computes the reward.
 """
 
 import gc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 
+import numpy as np
+
 from libra.controller import Controller
 from libra.core import events as ev
-from libra.core.ids import EndReason, Place, ReplicaId, WeightVersion
+from libra.core.actions import SolvePlan, Step
+from libra.core.errors import UserError
+from libra.core.events import ActionFailed
+from libra.core.ids import ActionId, EndReason, FailureKind, Place, ReplicaId, WeightVersion
 from libra.core.ports import Emit, Ports, Solve
-from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.cost.training.shared_prompts import Group
 from libra.workloads.environment import prompt_limit
 from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.mix import MixWorkload
-from libra.workloads.mixing.rule import Mixer
+from libra.workloads.mixing import Mixer
 from libra.workloads.opening import mix_parts
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.backend.bounds import Done, WorkColumns
@@ -29,18 +38,12 @@ from sim.backend.engines import SimEngines
 from sim.backend.environment import SimEnvironment
 from sim.backend.episodes import ChunkLists, Episode
 from sim.backend.evaluation import EvaluationPlan, SimEvaluator
-from sim.backend.event_loop import EventLoop, SimClockPort
+from sim.backend.event_loop import EventLoop, SimClockPort, watch_time
 from sim.backend.faults import ReplicaFaults, ToolFaults
-from sim.backend.group_reward import GroupReward, score_group
-from sim.backend.merged_turns import merged
 from sim.backend.migrations import KvPrice
-from sim.backend.mixed_prompts import MixedPrompts
 from sim.backend.plan import Cluster, ReplicaPlan, TrainerPlan
-from sim.backend.planner import SimPlanner
-from sim.backend.prompts import GroupPrompts
-from sim.backend.slots import Queues, SlotQueues, SourceQueues
-from sim.backend.source import SimSource
-from sim.backend.time_limit import watch_time
+from sim.backend.slots import GroupReward, Queues, SlotQueues, SourceQueues, score_group
+from sim.backend.source import GroupPrompts, MixedPrompts, SimSource
 from sim.backend.trainer import SimTrainer
 from sim.engine.clock import Clock, to_seconds, to_ticks
 
@@ -357,3 +360,71 @@ class SimDriver:
         if self._on_progress is not None:
             self._on_progress(to_seconds(self.clock.now))
         self.clock.call_later(to_ticks(self._config.metrics_period_s), self._poll_metrics)
+
+
+class SimPlanner:
+    """Runs the plan solver immediately, and delivers its result after a fixed simulated delay.
+
+    The solver's wall-clock time is ignored, so runs are reproducible byte for byte.
+
+    Args:
+        solve: The solver, or None if the experiment does no planning.
+        solve_s: The simulated seconds that each solve takes.
+    """
+
+    def __init__(self, clock: Clock, solve: Solve | None, solve_s: float, emit: Emit) -> None:
+        self._clock = clock
+        self._solve = solve
+        self._solve_s = solve_s
+        self._emit = emit
+
+    def solve(self, action_id: ActionId, action: SolvePlan) -> None:
+        """Solve for a resource plan, and emit `PlanReady`, or `ActionFailed` if there is no solver or plan."""
+        if self._solve is None:
+            self._emit(ActionFailed(action_id, FailureKind.REFUSED, "this run has no solver"))
+            return
+        try:
+            answer = self._solve(action).event(action_id, self._solve_s)
+        except UserError as error:
+            answer = ActionFailed(action_id, FailureKind.REFUSED, str(error))
+        self._clock.call_later(to_ticks(self._solve_s), lambda: self._emit(answer))
+
+
+def merged(chunk: Chunk, max_turns: int, timeout_s: float) -> Chunk:
+    """Return a batch of trajectories with consecutive turns merged, to make simulating them faster.
+
+    Args:
+        max_turns: The most turns that a trajectory keeps, which must be at least 2.
+        timeout_s: The tool timeout, which caps each call before the latencies are summed.
+    """
+    if chunk.turns_back is not None:  # The calls of several agents have no common context.
+        return replace(chunk, tool_latency_s=np.minimum(chunk.tool_latency_s, timeout_s))
+    counts = np.diff(chunk.first_turn)
+    turn = np.arange(chunk.num_turns) - np.repeat(chunk.first_turn[:-1], counts)
+    part = turn * (max_turns - 1) // np.maximum(np.repeat(counts, counts) - 1, 1)
+    begins = np.flatnonzero((turn == 0) | (part != np.roll(part, 1)))
+    ends = np.append(begins[1:], chunk.num_turns) - 1
+
+    def sums(values: np.ndarray) -> np.ndarray:
+        return np.add.reduceat(values, begins)
+
+    prompts, outputs = chunk.prompt_tokens, chunk.output_tokens
+    output = sums(outputs)
+    mean_context = sums(outputs * (prompts + outputs / 2)) / output
+    prompt = np.rint(mean_context - output / 2).astype(np.int64)
+    # If the context shrinks between turns, this prompt may fall outside the original turns' range.
+    longest = np.maximum.reduceat(prompts + outputs, begins)
+    prompt = np.maximum(np.minimum(prompt, longest - output), prompts[begins])
+    rewritten = sums(np.where(turn > 0, np.roll(prompts + outputs, 1) - chunk.prefix_tokens, 0))
+    kept = np.clip(np.roll(prompt + output, 1) - rewritten, 0, prompt)
+    return replace(
+        chunk,
+        first_turn=np.searchsorted(begins, chunk.first_turn),
+        prompt_tokens=prompt,
+        output_tokens=output,
+        prefix_tokens=np.where(turn[begins] == 0, chunk.prefix_tokens[begins], kept),
+        tool=chunk.tool[ends],
+        tool_latency_s=sums(np.minimum(chunk.tool_latency_s, timeout_s)),
+        tool_status=chunk.tool_status[ends],
+        payload_tokens=sums(chunk.payload_tokens),
+    )

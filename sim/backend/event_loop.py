@@ -1,6 +1,6 @@
 """The event loop of one simulated RL pipeline, which may share its clock with others.
 
-    event -> controller.handle -> record -> dispatch -> ports -> (later) event
+event -> controller.handle -> record -> dispatch -> ports -> (later) event
 
 Ports emit events into a queue, and each event is handled to completion in order of emission. Together with
 the fixed order of simultaneous events (`sim.engine.clock`), this makes a run depend only on its config and
@@ -13,12 +13,11 @@ from typing import Final, cast
 
 from libra.controller import Controller
 from libra.core import events as ev
-from libra.core.actions import Action, SetTimer
+from libra.core.actions import Action, SetTimer, Step
 from libra.core.errors import PolicyError
 from libra.core.ids import ActionId, EndReason, FailureKind
 from libra.core.livelock import ProgressWatch
 from libra.core.ports import Emit, Ports, dispatch
-from libra.core.step import Step
 from sim.engine.clock import TICKS_PER_S, Clock, to_seconds, to_ticks
 
 _numbered = cast(Callable[[Sequence[Action], ActionId], Iterable[tuple[ActionId, Action]]], enumerate)
@@ -28,6 +27,9 @@ MAX_EVENTS_AT_ONCE: Final = 1_000_000
 Legitimate bursts of arrivals are far smaller.
 """
 _MAX_TIMERS_AT_ONCE: Final = 100_000
+
+IDLE_LIMIT_S: Final = 1_000_000.0
+"""The simulated time without progress after which a run is cut off, such as one that only waits for timers."""
 
 
 class SimClockPort:
@@ -143,3 +145,18 @@ class EventLoop:
         """Handle the final `RunEnding` event, and ignore all events emitted afterwards."""
         self._is_over = True
         self._record(self._controller.handle(to_seconds(self._clock.now), ev.RunEnding(reason)))
+
+
+def watch_time(
+    clock: Clock, limit_s: float | None, progress: Callable[[], int], end: Callable[[], None]
+) -> None:
+    """Call `end` after `limit_s` or, if that is None, after `IDLE_LIMIT_S` in which `progress` did not change."""
+    before = progress()
+
+    def check() -> None:
+        if limit_s is None and progress() != before:
+            watch_time(clock, None, progress, end)
+        else:
+            end()
+
+    clock.call_later(to_ticks(limit_s or IDLE_LIMIT_S), check)

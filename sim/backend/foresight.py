@@ -9,10 +9,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from libra.core import events as ev
-from libra.core.actions import DropTrajectory, RequeueGroup
+from libra.core.actions import DropTrajectory, RequeueGroup, Step
 from libra.core.errors import UserError
 from libra.core.ids import TrajectoryId
-from libra.core.step import Step
 from libra.workloads.opening import mix_parts
 from libra.workloads.shaping.requeued import Resampler
 from libra.workloads.table import WorkloadSource

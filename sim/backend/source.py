@@ -1,6 +1,6 @@
 """The simulator's source of prompts, which implements the `PromptSource` port."""
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import replace
 from typing import TypeAlias
 
@@ -8,9 +8,13 @@ from libra.core import events as ev
 from libra.core.actions import FetchPrompts, RequeueGroup
 from libra.core.ids import ActionId, FailureKind, GroupId, PromptId, Supply, TrajectoryId
 from libra.core.ports import Emit
+from libra.core.views import ClusterView, GroupView
+from libra.cost.training.shared_prompts import Group
+from libra.workloads.mixing import Mixer
+from libra.workloads.shaping.groups import are_equal
 from libra.workloads.shaping.requeued import Resampler
 from libra.workloads.shaping.sequences import fork_lengths
-from libra.workloads.table import Chunk, WorkloadSource
+from libra.workloads.table import Chunk, Prefix, WorkloadSource
 from sim.backend.episodes import ChunkLists, Episode, path_of
 from sim.backend.faults import ToolFaults
 from sim.engine.clock import Clock, to_ticks
@@ -199,3 +203,91 @@ def open_chunk(chunk: Chunk, block_size: int, tool_faults: ToolFaults) -> tuple[
         for (_, _, episode), count in zip(opened, chunk.forked_tokens.tolist(), strict=True):
             episode.forked_tokens = count
     return opened, columns
+
+
+class GroupPrompts:
+    """Tracks each GRPO group's sequences, shared prompt and rewards, as input to the trainer's cost model.
+
+    Prompts and rewards come from the workload, and the finished trajectories from the controller's state.
+    """
+
+    def __init__(self, view: ClusterView, *, skips_equal_rewards: bool) -> None:
+        self._view = view
+        self._rewards: dict[int, float] | None = {} if skips_equal_rewards else None
+        self._tokens: dict[int, int] = {}
+        self._forks: dict[int, list[int]] = {}
+
+    def add(self, chunk: Chunk, columns: ChunkLists) -> None:
+        """Record the sequences, shared prompt lengths and rewards of a newly loaded batch of trajectories."""
+        self._forks |= {int(chunk.trajectory_id[row]): each for row, each in columns.fork_lengths.items()}
+        common: dict[int, Prefix] = {}
+        for group_id, prefix in zip(chunk.group_id.tolist(), chunk.prefix, strict=True):
+            common[group_id] = _common_prefix(common.get(group_id, prefix), prefix)
+        self._tokens |= {group_id: sum(tokens for _, tokens in prefix) for group_id, prefix in common.items()}
+        if self._rewards is not None:
+            self._rewards.update(zip(chunk.trajectory_id.tolist(), chunk.reward.tolist(), strict=True))
+
+    def lengths(self, group_ids: Iterable[GroupId]) -> list[int]:
+        """Return the length of each training sequence of these complete groups."""
+        found: list[int] = []
+        for group_id in group_ids:
+            for member in self._view.groups[group_id].members():
+                forks = self._forks.get(member.trajectory_id, ())
+                found += (*forks, member.prompt_tokens - sum(forks))
+        return found
+
+    def groups(self, group_ids: Iterable[GroupId]) -> list[Group]:
+        """Return (shared prompt tokens, sequence lengths) for each complete group.
+
+        Groups with all-equal rewards are omitted if the trainer skips them. The shared count excludes the
+        prompt's last token, which each member computes itself.
+        """
+        found: list[Group] = []
+        for group_id in group_ids:
+            group = self._view.groups[group_id]
+            if (lengths := tuple(self.lengths([group_id]))) and not self._is_skipped(group):
+                found.append((max(0, min(self._tokens[group_id], min(lengths) - 1) - 1), lengths))
+        return found
+
+    def _is_skipped(self, group: GroupView) -> bool:
+        rewards = self._rewards
+        return rewards is not None and are_equal([rewards[each.trajectory_id] for each in group.members()])
+
+
+def _common_prefix(first: Prefix, second: Prefix) -> Prefix:
+    common: list[tuple[int, int]] = []
+    for (chain, tokens), (other, other_tokens) in zip(first, second, strict=False):
+        if chain != other:
+            break
+        common.append((chain, min(tokens, other_tokens)))
+        if tokens != other_tokens:
+            break
+    return tuple(common)
+
+
+class MixedPrompts:
+    """A `PromptSource` that takes each group from the source that the mix's rule or the policy names.
+
+    Its prompts end with the first source that is due and has none left, since any other would change the shares.
+    """
+
+    supply = Supply.PULL
+
+    def __init__(self, sources: Sequence[SimSource], mixer: Mixer, emit: Emit) -> None:
+        self._sources, self._mixer, self._emit = sources, mixer, emit
+
+    def fetch(self, action_id: ActionId, action: FetchPrompts) -> None:
+        """Emit arrivals for at least the requested number of trajectories, in whole groups."""
+        count, ran_out, draws = 0, "", self._mixer.draws(action.data_source)
+        while count < action.num_trajectories and not ran_out:
+            index = next(draws)
+            size = self._sources[index].send_group()
+            count, ran_out = count + size, "" if size else self._mixer.names[index]
+        self._emit(ev.PromptsFetched(action_id, count, bool(ran_out), ran_out))
+
+    def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
+        """Emit arrivals for a new attempt at a group whose trajectories were dropped."""
+        self._sources[action.group_id % len(self._sources)].requeue(action_id, action)
+
+    def start_pushing(self) -> None:
+        """Do nothing, because the prompts of a mix are fetched."""

@@ -8,9 +8,8 @@ from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, GroupId, ReplicaStatus, WeightVersion
 from libra.core.ports import Emit
 from libra.core.views import ClusterView
-from sim.backend.plan import Cluster, TrainerPlan
-from sim.backend.prompts import GroupPrompts
-from sim.backend.step_time import whole_step_s
+from sim.backend.plan import Cluster, TrainerPlan, whole_step_s
+from sim.backend.source import GroupPrompts
 from sim.engine.clock import Clock, to_seconds, to_ticks
 
 

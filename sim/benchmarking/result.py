@@ -23,16 +23,15 @@ from libra.results.plots.style import house_style
 from libra.system.tables.writing import frame_csv_bytes
 from sim.benchmarking import text
 from sim.benchmarking.plot import plot_ratios
-from sim.benchmarking.ratios import THROUGHPUT, Ratio, are_same_runs, paired_ratio
 from sim.benchmarking.suite import BASELINE, DEFAULTS, Scenario
-from sim.results.data.unused import NEVER_ACTED
-from sim.results.naming import name_of
+from sim.benchmarking.text import THROUGHPUT, Ratio, are_same_runs, paired_ratio
+from sim.results.data.job_differences import NEVER_ACTED
+from sim.results.judging import benchmark_distortion, discarded_share
+from sim.results.labels import name_of
 from sim.results.report import page
-from sim.results.report.parts import explanation, render, write_page
-from sim.results.report.pictures import Picture
+from sim.results.report.parts import Picture, explanation, render, write_page
 from sim.results.report_folder import report_folder
 from sim.results.text import markup, paragraphs
-from sim.results.verdicts import benchmark_distortion, discarded_share
 
 BOUND: Final = "bound_tokens_per_s"
 AVERAGED: Final = [

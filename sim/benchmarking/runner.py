@@ -1,23 +1,33 @@
 """Runs one benchmarked method's sweep, reusing cached simulations until the code or settings change."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
+from math import nan
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 import pandas as pd
 
+from libra.core.errors import UserError
+from libra.core.ids import NodeId, ReplicaId
+from libra.cost.training.step_time import TrainCost
+from libra.job.planning import problem_of
 from libra.job.resolved import Resolved
+from libra.planner.problem import Problem
+from libra.planner.train_options import train_layouts
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from sim.benchmarking import records, rules
-from sim.benchmarking.bound import least_makespan_s
-from sim.benchmarking.ratios import THROUGHPUT
+from sim.backend.bounds.any_setup import SetupBounds, setup_bounds
+from sim.backend.cluster import build_backend
+from sim.backend.config import sim_config
+from sim.backend.plan import ReplicaPlan
+from sim.benchmarking import rules
 from sim.benchmarking.result import BOUND, Outcome
 from sim.benchmarking.suite import AXIS, BASELINE, MethodSweep, Scenario, as_given
+from sim.benchmarking.text import THROUGHPUT
 from sim.results.data.conditions import job_statement
 from sim.results.progress import progress_bar
 from sim.results.sweep import SweepResult
@@ -125,7 +135,7 @@ class _Runner:
         for (case, seed), row in cells.iterrows():
             place = f"{sweep.cases[case][1]}, seed {seed}"
             if row["status"] == "finished":
-                warned += [(place, line) for line in records.all_warnings(self.record(case, seed))]
+                warned += [(place, line) for line in rules.all_warnings(self.record(case, seed))]
             else:
                 causes.append(f"{place}: {row['error'] or 'cut off at sim.max_sim_s'}")
         reported = cells.drop(index=scenario.seeds[0], level="seed")
@@ -143,10 +153,10 @@ class _Runner:
             runs,
             causes,
             broken_rule=next(filter(None, broken), ""),
-            never_acted=list(records.idle_mechanisms(recorded, resolved)),
+            never_acted=list(rules.idle_mechanisms(recorded, resolved)),
             warnings=warned,
-            changes_setup=not scenario.is_open and any(map(records.changes_setup, recorded)),
-            files=records.files_read(recorded),
+            changes_setup=not scenario.is_open and any(map(rules.changes_setup, recorded)),
+            files=rules.files_read(recorded),
             job=job_statement(recorded),
             record=lambda: first,
         )
@@ -157,9 +167,9 @@ class _Runner:
         They measure uneven sample lengths and prompt reordering. The baseline's runs also get the scenario's
         upper bound on throughput.
         """
-        figures = {"step_length_spread": records.step_length_spread(run), **records.reordering(run)}
+        figures = {"step_length_spread": rules.step_length_spread(run), **rules.reordering(run)}
         if self._method == BASELINE:
-            least_s = least_makespan_s(as_given(scenario, run.config["seed"]))
+            least_s = _least_makespan_s(as_given(scenario, run.config["seed"]))
             figures[BOUND] = run.summary[THROUGHPUT] * run.summary["makespan_s"] / least_s
         return figures
 
@@ -180,3 +190,45 @@ class _Runner:
         is_untrained = (frame["status"] == "finished") & ~(frame[THROUGHPUT] > 0)
         frame.loc[is_untrained, ["status", "error", THROUGHPUT]] = ["failed", "it trained on nothing", None]
         return frame
+
+
+def bounds_of(resolved: Resolved, problem: Problem) -> SetupBounds:
+    """Return lower bounds on the makespan over all of the problem's rollout and trainer layouts.
+
+    Raises `ValueError` if the job cannot be bounded.
+    """
+    world = build_backend(resolved)
+    assert world.cluster is not None
+    replicas: list[ReplicaPlan] = []
+    for cost in problem.replicas:
+        with suppress(UserError):  # Next to a colocated trainer, the smallest TP size may not fit.
+            replicas.append(world.cluster.replica(ReplicaId(0), cost.tp, NodeId(0)))
+    trainers = [
+        TrainCost(problem.gpu, problem.model, layout, problem.train_cost, problem.gpus_per_node)
+        for layout in train_layouts(problem, problem.num_gpus)
+    ]
+    if not trainers:
+        raise ValueError("no trainer that the planner knows fits")
+    timeout_s = sim_config(resolved).call_limit_s
+    return setup_bounds(world.workload, replicas, trainers, resolved.experiment, tool_timeout_s=timeout_s)
+
+
+def _least_makespan_s(resolved: Resolved) -> float:
+    """Return a lower bound on a job's makespan under any GPU layout, or NaN if none can be computed.
+
+    The bound holds even if tool sandboxes are started ahead of time.
+    """
+    problem = problem_of(resolved)
+    sizes = {
+        "train_tp_size": 0,
+        "train_pp_size": 0,
+        "train_dp_size": 0,
+        "train_cp_size": 1,
+        "train_ep_size": 0,
+    }
+    try:
+        return bounds_of(
+            resolved, replace(problem, trainer=replace(problem.trainer, **sizes))
+        ).started_ahead_s
+    except ValueError:  # The job uses speculative decoding or shared prompts, or runs out of prompts.
+        return nan

@@ -1,34 +1,64 @@
-"""`sim.benchmark`, which compares the user's scheduling method with the reference methods."""
+"""`sim.benchmark`, which compares the user's scheduling method with the reference methods.
 
+Runs the user's policies and the default policies with the same speedup settings. The settings (switches) are
+features such as streaming training. Matching them ensures that only the policies are compared.
+"""
+
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
+from math import ceil
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, TypeAlias
+from urllib.parse import quote
 
+from libra.config.key_tree import dotted, leaves
 from libra.config.reading.tree import Document
-from libra.config.unchecked import value_at
-from libra.core.error_parts import option
-from libra.core.errors import UserError
-from libra.core.keywords import explains_keywords
-from libra.core.names import nearest_names
+from libra.config.unchecked import has_key, origin_at, value_at
+from libra.core.errors import UserError, option
+from libra.core.names import explains_keywords, nearest_names
+from libra.job.choices import PLANNED
+from libra.job.planned_file import standing_alone
 from libra.job.policies.sections import kind_key, section_key
+from libra.job.resolve import resolve
 from libra.job.resolved import hash_tree
-from libra.job.sources.arguments import Experiment, Policy, plain, put_policies, say
-from libra.job.sources.methods import method_settings
+from libra.job.sources.arguments import (
+    Experiment,
+    Policy,
+    given_document,
+    method_settings,
+    plain,
+    put_policies,
+    say,
+)
 from libra.policies.registry import Role
 from libra.usercode.edits import reload_edited
-from sim.benchmarking import shipped
+from sim.backend.config import SimConfig
+from sim.benchmarking import shipped, suite
 from sim.benchmarking import suite as suites
-from sim.benchmarking.citation import citation
-from sim.benchmarking.own_job import scenarios_of, searched_setup
-from sim.benchmarking.result import BenchmarkResult, Outcome, best_references
+from sim.benchmarking.result import BenchmarkResult, Entry, Outcome, best_references
 from sim.benchmarking.runner import Simulations
-from sim.benchmarking.suite import BASELINE, Scenario
-from sim.benchmarking.switches import control_outcomes, matched_entry
+from sim.benchmarking.shipped import citation
+from sim.benchmarking.suite import BASELINE, METHOD_KEYS, STALENESS, Scenario, read_scenarios, track_of
+from sim.results.data.job_differences import Config, job_difference, other_settings
+from sim.runner.extent import first_steps
 from sim.runner.provenance import provenance
-from sim.searches.setups import Setup
+from sim.searches import placements
+from sim.searches.halving import DEFAULT_CANDIDATES, DEFAULT_STEPS, rounds_of, search
+from sim.searches.setups import STREAMING, Setup, with_settings
 from sim.searches.space import Space
+from sim.searches.trials import opened_trials
+from sim.sweeps.execute import Backend
 from sim.sweeps.workers.parallelism import local_backend, num_jobs
+
+_SUFFIX: Final = " + switches"
+_CONTROL: Final = "default policies"
+
+_Setups: TypeAlias = dict[str, dict[str, Any]]
+_SETUPS_PER_PLACEMENT: Final = 2
+_INSTANCES: Final = "heterogeneous_rollout.instances"
+_IN_FLIGHT: Final = "max_concurrent_rollouts"
 
 
 @explains_keywords
@@ -81,7 +111,7 @@ def benchmark(
     reload_edited(experiment, policy, set, admission, planner, training)
 
     def best_static(space: Space, label: str) -> Setup:
-        return searched_setup(space, Path(out) / label / "static-search", backend, fresh=fresh)
+        return _searched_setup(space, Path(out) / label / "static-search", backend, fresh=fresh)
 
     fixed, label = _scenarios(suite, experiment, best_static)
     known = fixed if seeds is None else suites.with_seeds(fixed, seeds)
@@ -136,12 +166,12 @@ def benchmark(
     ties = shipped.read_ties() if experiment is None else ()
     best = {each.scenario.name: (each, methods[each.method]) for each in best_references(outcomes) if entry}
     has_policies = any(each is not None for each in roles.values())
-    about, matched = matched_entry(
+    about, matched = _matched_entry(
         simulations, settings, own, best, list(known.values()), has_policies=has_policies
     )
     if has_policies:
         defaults = [each for each in outcomes if each.method == suites.DEFAULTS]
-        control = control_outcomes(simulations, settings, about, defaults, chosen, list(known.values()))
+        control = _control_outcomes(simulations, settings, about, defaults, chosen, list(known.values()))
         about = replace(about, control=control[0].method if control else "")
         outcomes += control
     return BenchmarkResult(
@@ -166,7 +196,7 @@ def _scenarios(
         raise UserError(
             "an experiment takes the place of the suite; leave out one", place=option("suite", suite)
         )
-    scenarios, label, notes = scenarios_of(experiment, best_static)
+    scenarios, label, notes = _scenarios_of(experiment, best_static)
     say(notes)
     return scenarios, label
 
@@ -229,3 +259,224 @@ def _entry_of(
             raise UserError(f"{name}: has no policy and no setting; give one, or leave the name out")
         return {}, ""
     return settings, str(name or "+".join(kind.rpartition(":")[2] for kind in kinds) or "mine")
+
+
+def _matched_entry(
+    simulations: Simulations,
+    settings: Mapping[str, Any],
+    own: Sequence[Outcome],
+    best: Mapping[str, tuple[Outcome, Mapping[str, Any]]],
+    known: Sequence[Scenario],
+    *,
+    has_policies: bool,
+) -> tuple[Entry, list[Outcome]]:
+    """Rerun the user's policies with the best reference method's speedup settings, for a fair comparison.
+
+    Args:
+        own: The outcomes of the user's method as given.
+        best: The best reference's outcome and settings, by scenario.
+        known: All scenarios of the suite.
+
+    Returns:
+        A description of the user's method, and the reruns' outcomes ([] if no settings were missing).
+    """
+    name = simulations.entry
+    matched: list[Outcome] = []
+    added: dict[str, dict[str, Any]] = {}
+    differences: dict[str, str] = {}
+    for outcome in own:
+        place = outcome.scenario.name
+        if outcome.status == "finished" and place in best:
+            rival, its_settings = best[place]
+            rival_job, job = _job_of(rival, its_settings), _job_of(outcome, settings)
+            if has_policies and (switches := _missing_switches(settings, job, rival_job)):
+                added[place] = switches
+                outcome = _with_switches(simulations, settings, switches, outcome.scenario, known)
+                job = _job_of(outcome, {**settings, **switches}) if outcome.status == "finished" else job
+            differences[place] = str(job_difference(rival_job, job) or "in nothing")
+        matched.append(replace(outcome, method=name + _SUFFIX))
+    if not added:
+        return Entry(name, differences=differences), []
+    return Entry(name, name + _SUFFIX, added, differences), matched
+
+
+def _control_outcomes(
+    simulations: Simulations,
+    settings: Mapping[str, Any],
+    about: Entry,
+    defaults: Sequence[Outcome],
+    chosen: Sequence[Scenario],
+    known: Sequence[Scenario],
+) -> list[Outcome]:
+    """Run the default policies with the user's speedup settings, to isolate the effect of the user's policies.
+
+    Returns [] if the user's method has no such settings.
+
+    Args:
+        defaults: Any known outcomes of the default policies without those settings.
+    """
+    given = {dotted(path): value for path, value in leaves(settings)}
+    own = {key: given[key] for key in suite.SWITCHES if key in given}
+    if not (own or about.switches):
+        return []
+    plain = {each.scenario.name: each for each in defaults}
+    outcomes: list[Outcome] = []
+    for scenario in chosen:
+        switches = {**own, **about.switches.get(scenario.name, {})}
+        if switches or scenario.name not in plain:
+            outcome = _with_switches(replace(simulations, entry=_CONTROL), {}, switches, scenario, known)
+        else:
+            outcome = plain[scenario.name]
+        outcomes.append(replace(outcome, method=_CONTROL + _SUFFIX))
+    return outcomes
+
+
+def _job_of(outcome: Outcome, settings: Mapping[str, Any]) -> Config:
+    sweep = suite.accepted_setups(outcome.method, settings, [outcome.scenario])
+    setups = [setup for _, setup in sweep.cases.values()]
+    return sweep.resolved[setups.index(outcome.setup.removesuffix(suite.CHANGED))].tree()
+
+
+def _missing_switches(settings: Mapping[str, Any], job: Config, rival_job: Config) -> dict[str, Any]:
+    """Return the speedup settings in which `rival_job` differs from the user's job, with its values.
+
+    Settings that the user gave explicitly are part of their method, and are left out.
+    """
+    given = {dotted(path) for path, _ in leaves(settings)}
+    own, rival = other_settings(job), other_settings(rival_job)
+    return {key: rival[key] for key in suite.SWITCHES if key not in given and own[key] != rival[key]}
+
+
+def _with_switches(
+    simulations: Simulations,
+    settings: Mapping[str, Any],
+    switches: Mapping[str, Any],
+    scenario: Scenario,
+    known: Sequence[Scenario],
+) -> Outcome:
+    """Run a method in one scenario with extra speedup settings (`switches`), and return its outcome.
+
+    Each set of switches is cached as a separate sweep, because scenarios may need different sets.
+    """
+    label = "+".join([simulations.entry, *switches])
+    sweep = suite.accepted_setups(label, {**settings, **switches}, known)
+    return replace(simulations, entry=label).outcomes(label, sweep, [scenario])[0]
+
+
+def _scenarios_of(
+    experiment: Experiment, best_static: Callable[[Space, str], Setup] | None = None
+) -> tuple[dict[str, Scenario], str, list[str]]:
+    """Build a benchmark scenario from the user's job for each placement (colocated or disaggregated).
+
+    A job that specifies its rollout replicas keeps them. Any other job gets the GPU layouts with the shortest
+    predicted step times. Raises `UserError` for an invalid job.
+
+    Args:
+        best_static: A function that finds one more layout to try, given the search space and the results
+            folder's name.
+
+    Returns:
+        The scenarios, the name of their results folder, and notes for the user.
+    """
+    document = given_document(experiment, None, None)
+    document.tree.pop("sweep", None)
+    removed = _remove_method(document)
+    given = resolve(document, {"sim": SimConfig})
+    document, notes = given.document, list(given.notes)
+    has_setup = origin_at(document, _INSTANCES) != PLANNED
+    limit = given.spec.experiment.max_concurrent_rollouts
+    if removed:
+        notes.append(f"note: each method has its own {', '.join(removed)}, so the job's are left out")
+    space = Space(document, static=True)
+    job = space.given.experiment
+    # Tail batching and over-provisioning start more than one batch even at staleness 0.
+    limit = limit or ceil(max(2, job.batches_ahead + 1) * job.batch_size)
+    shared = {_IN_FLIGHT: limit, STALENESS: job.max_head_offpolicyness}
+    shared |= first_steps(space.given, space.trial_steps) | {"batch_size": job.batch_size}
+    by_placement: dict[bool, _Setups] = {}
+    label = f"job-{quote(job.name, safe='')}"
+    setups: Iterable[tuple[str, bool, dict[str, Any]]] = [("given", job.colocate, {})]
+    if not has_setup:
+        setups = _best_setups(space, best_static(space, label) if best_static else None)
+    for name, is_colocated, own in setups:
+        settings = own | shared | {section_key("routing"): {"max_queue_length": limit}}
+        tree = standing_alone(with_settings(document, settings)).tree
+        by_placement.setdefault(is_colocated, {})[name] = tree
+    seeds = next(iter(read_scenarios().values())).seeds
+    scenarios = [
+        Scenario(
+            "colocated" if is_colocated else "split",
+            job.max_head_offpolicyness,
+            space.trial_steps * job.batch_size,
+            trees,
+            seeds,
+            track_of(is_colocated, job.max_head_offpolicyness, job.max_batches_ahead),
+            _of_other_placement(by_placement, is_colocated),
+            batches_ahead=job.max_batches_ahead,
+        )
+        for is_colocated, trees in by_placement.items()
+    ]
+    return {each.name: each for each in scenarios}, label, notes
+
+
+def _of_other_placement(by_placement: Mapping[bool, _Setups], is_colocated: bool) -> _Setups:
+    """Return the disaggregated GPU layouts if `is_colocated`, and otherwise the colocated ones.
+
+    The baseline tries both kinds, so that all speedups are relative to the best synchronous layout.
+    """
+    suffix = "split" if is_colocated else "colocated"
+    return {f"{name}-{suffix}": tree for name, tree in by_placement.get(not is_colocated, {}).items()}
+
+
+def _remove_method(document: Document) -> list[str]:
+    """Remove the job's own policies and speedup settings, which each method sets, and return their keys."""
+    given = [key for key in METHOD_KEYS if key != STALENESS and has_key(document, key)]
+    for key in given:
+        document.remove(key)
+    return given
+
+
+def _best_setups(space: Space, searched: Setup | None) -> Iterator[tuple[str, bool, dict[str, Any]]]:
+    """Yield (name, is colocated, settings) for each GPU layout to benchmark.
+
+    These are the best-ranked layouts that have equal-sized replicas and support streaming training, plus
+    `searched`, the winner of a layout search.
+    """
+    for is_colocated, plans in (
+        (True, space.colocations),
+        (False, placements.ranked(space.splits, space.model)),
+    ):
+        equal = [plan for plan in plans if len(set(plan.rollout_tp)) == 1]
+        is_winners = searched is not None and searched.colocated == is_colocated
+        if searched is not None and is_winners:
+            equal.sort(key=lambda plan: plan.rollout_tp != searched.plan.rollout_tp)
+        streaming = (space.setup(plan, colocated=is_colocated, mechanisms=[STREAMING]) for plan in equal)
+        setups = {
+            _name_of(each): each for each in islice(filter(space.allows, streaming), _SETUPS_PER_PLACEMENT)
+        }
+        if (
+            searched is not None
+            and is_winners
+            and all(each.plan != searched.plan for each in setups.values())
+        ):
+            setups[f"{_name_of(searched)}-searched"] = searched
+        for name, setup in setups.items():
+            settings = space.settings(setup).items()
+            yield (
+                name,
+                is_colocated,
+                {key: value for key, value in settings if not key.startswith(METHOD_KEYS)},
+            )
+
+
+def _name_of(setup: Setup) -> str:
+    return "+".join(f"{count}xtp{tp}" for tp, count in Counter(setup.rollout_tp).items())
+
+
+def _searched_setup(space: Space, directory: Path, backend: Backend, *, fresh: bool) -> Setup:
+    """Search for the best static GPU layout, caching trials in `directory` until the code or job changes."""
+    job = space.given.experiment
+    num_steps = min(space.trial_steps, DEFAULT_STEPS)
+    rounds = rounds_of(DEFAULT_CANDIDATES, num_steps, ceil(job.batches_ahead), job.seed)
+    with opened_trials(directory, space.document, space.given, lambda _: backend, fresh=fresh) as trials:
+        return search(space, trials, rounds).ranking()[0]

@@ -6,18 +6,19 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields, replace
 from math import log
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import pandas as pd
 
+from libra import __version__
 from libra.job.resolved import hash_tree
 from libra.record.reader import Run
 from libra.system import atomic
 from sim.benchmarking import suite
-from sim.benchmarking.ratios import COMPARED, THROUGHPUT, are_same_runs
 from sim.benchmarking.result import AVERAGED, Outcome
 from sim.benchmarking.runner import Simulations
 from sim.benchmarking.suite import BASELINE, DEFAULTS, Scenario
+from sim.benchmarking.text import COMPARED, THROUGHPUT, are_same_runs
 from sim.runner.provenance import provenance
 
 _UNSTORED_FIELDS: Final = ("method", "scenario", "runs", "record")
@@ -204,3 +205,32 @@ def _outcome(method: str, scenario: Scenario, row: Any) -> Outcome:
     given: dict[str, Any] = {name: value for name, value in row.items() if name != _CODE}
     given["runs"] = runs
     return Outcome(method, scenario, **given)
+
+
+def citation(suite: str, policy: object, arguments: Mapping[str, Any]) -> list[str]:
+    """Return a citation line with the versions, and the `sim.benchmark` call that reproduces the result.
+
+    `suite` is empty for the user's own job.
+    """
+    what = "benchmark on a job of your own"
+    if suite:
+        what = f"benchmark {suite}, with the references' results {digest()}"
+    words = [] if policy is None else [_source(policy)]
+    words += [f"{name}={_source(value)}" for name, value in arguments.items() if value is not None]
+    return [f"Cite as: Libra {__version__}, {what}.", f"To repeat it: sim.benchmark({', '.join(words)})"]
+
+
+def _source(value: object) -> str:
+    """Format a value as Python source, writing classes by name."""
+    if isinstance(value, type):
+        return value.__name__
+    if isinstance(value, Path):
+        return repr(str(value))
+    if isinstance(value, Mapping):
+        items = cast(Mapping[object, object], value).items()
+        return "{" + ", ".join(f"{key!r}: {_source(item)}" for key, item in items) + "}"
+    if isinstance(value, list):
+        return "[" + ", ".join(map(_source, cast(list[object], value))) + "]"
+    if isinstance(value, tuple):
+        return "(" + "".join(f"{_source(item)}, " for item in cast(tuple[object, ...], value)).rstrip() + ")"
+    return repr(value)

@@ -8,20 +8,18 @@ from numbers import Integral
 from typing import Any, Final
 
 from libra.config.document import apply_overrides, load_document
-from libra.config.reading.examples import EXAMPLES
+from libra.config.reading.locating import EXAMPLES
 from libra.config.reading.tree import Document
 from libra.config.unchecked import has_key, router_defaults
 from libra.core.asynchrony import AHEAD, limits_label
-from libra.core.error_parts import option
-from libra.core.errors import UserError
+from libra.core.errors import UserError, option
 from libra.job.cells import points_of
 from libra.job.choices import fill
 from libra.job.loading.steps import read_age_limit
-from libra.job.policies.inheriting import inherit_settings
-from libra.job.policies.sections import section_key
+from libra.job.policies.sections import inherit_settings, section_key
 from libra.job.resolve import resolve
 from libra.job.resolved import Resolved
-from libra.job.sources.methods import LAYOUT_METHODS, METHODS, methods_in
+from libra.job.sources.arguments import LAYOUT_METHODS, METHODS, methods_in
 from libra.migrations.tree import value_of
 from sim.backend.config import SimConfig
 from sim.sweeps.grid import expand

@@ -1,17 +1,29 @@
-"""Formats the benchmark's tables and their footnotes."""
+"""The throughput ratios between benchmarked methods, and the tables and footnotes that show them."""
 
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from math import isnan
+from dataclasses import dataclass
+from math import exp, isnan
 from typing import Any, Final
+
+import numpy as np
+import pandas as pd
 
 from libra.core.asynchrony import in_words
 from libra.core.names import listed
 from libra.record.frames import Frame
-from sim.benchmarking.ratios import THROUGHPUT, Ratio
+from libra.record.summary.text import Metrics
 from sim.benchmarking.suite import BASELINE, Scenario
+from sim.results.data.job_differences import OUTCOME
+from sim.results.judging import Outcome, outcome_of, seeds_are_copies
+from sim.results.stats import difference_of_pairs
 from sim.results.text import columns_of_text
+
+THROUGHPUT: Final = "trained_tokens_per_s"
+COMPARED: Final = [THROUGHPUT, *OUTCOME]
+_RELATIVE_TOLERANCE: Final = 1e-9
+"""The relative tolerance for floating-point differences between machines."""
 
 Table = list[list[str]]
 
@@ -26,6 +38,44 @@ LEGEND: Final = (
 )
 MORE: Final = "All methods and notes: details() in Python, --details in a command, or the report."
 _NUMBER: Final = re.compile(r"(?<![\w.])\d[\d,.]*( to \d[\d,.]*)?")
+
+
+@dataclass(frozen=True, slots=True)
+class Ratio:
+    """A throughput ratio's geometric mean over seeds, with its 95 % confidence interval (NaN for one seed)."""
+
+    mean: float
+    low: float
+    high: float
+    verdict: Outcome
+
+
+def paired_ratio(scenarios: Sequence[tuple[Frame, Frame]]) -> Ratio:
+    """Return a method's throughput relative to a baseline's, as a geometric mean over scenarios.
+
+    Args:
+        scenarios: For each scenario, the method's and the baseline's metrics, indexed by seed.
+    """
+    own, rival = (_mean_logarithm(runs) for runs in zip(*scenarios, strict=True))
+    if all(seeds_are_copies(_pairs(*each)) for each in scenarios):
+        own, rival = own[:1], rival[:1]
+    found = difference_of_pairs(rival, own, "higher")
+    mean, low, high = (exp(found[name]) for name in ("difference", "low", "high"))
+    return Ratio(mean, low, high, outcome_of(found["verdict"], 100 * (mean - 1), 100 * (high - low) / 2))
+
+
+def are_same_runs(own: Frame, rival: Frame) -> bool:
+    """Return whether two methods took the same time for the same work on all of `own`'s seeds, up to rounding."""
+    first, second = (runs.reindex(index=own.index, columns=COMPARED).to_numpy(float) for runs in (own, rival))
+    return np.allclose(first, second, rtol=_RELATIVE_TOLERANCE, atol=0, equal_nan=True)
+
+
+def _pairs(own: Frame, rival: Frame) -> list[tuple[Metrics, Metrics]]:
+    return [(own.loc[seed].to_dict(), rival.loc[seed].to_dict()) for seed in own.index]
+
+
+def _mean_logarithm(scenarios: Sequence[Frame]) -> np.ndarray:
+    return np.log(pd.concat([runs[THROUGHPUT] for runs in scenarios], axis=1).to_numpy(float)).mean(axis=1)
 
 
 def aligned(table: Table) -> list[str]:

@@ -12,15 +12,12 @@ import yaml
 from libra.config.document import apply_overrides
 from libra.config.reading.tree import Document
 from libra.config.validate import named_field
-from libra.core.error_parts import option
-from libra.core.errors import UserError
+from libra.core.errors import UserError, option
 from libra.cost.serving.speculation import KEY, AcceptanceConfig, SpeculationConfig
 from libra.system.outputs import Output
 from libra.system.tables.names import value_at
-from sim.engine.acceptance import replay
-from sim.engine.group_acceptance import replay_groups
-from sim.runner.inputs.draft_counters import counted_acceptance
-from sim.runner.inputs.rollouts import RolloutReader
+from sim.engine.acceptance import replay, replay_groups
+from sim.runner.draft_inputs import RolloutReader, counted_acceptance
 
 _OPTIONS = ("method", "num_speculative_tokens", "prompt_lookup_min", "prompt_lookup_max")
 _HEADER = (

@@ -18,7 +18,7 @@ from libra.system.progress_bar import Bar
 from libra.workloads.preset import preset_names
 from libra.workloads.synthetic import PresetWorkload
 from sim.results.text import columns_of_text
-from sim.validation.route_accuracy.asked import Asked, make_preset, read_trace
+from sim.validation.route_accuracy.cases import Asked, make_preset, read_trace
 from sim.validation.route_accuracy.measure import Curve, Table, curve_point, table_of
 
 _NO_SHARE = "-"

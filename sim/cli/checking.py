@@ -7,7 +7,7 @@ import argparse
 from pathlib import Path
 from typing import Any, cast, get_args
 
-from libra.config.reading.examples import named_experiments
+from libra.config.reading.locating import named_experiments
 from libra.core.errors import UserError
 from libra.workloads.check import check_trace
 from libra.workloads.formats.detect import FORMAT_NAMES

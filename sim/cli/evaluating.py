@@ -10,7 +10,7 @@ from typing import Any
 
 from libra.core.errors import UserError
 from libra.system.text import decoded_text
-from sim.runner.evaluation.requests import answer_to
+from sim.runner.plan_requests import answer_to
 
 
 def add_arguments(verbs: Any) -> None:
@@ -18,7 +18,7 @@ def add_arguments(verbs: Any) -> None:
     parser = verbs.add_parser(
         "evaluate",
         description="Simulate an experiment under several plans, on trajectories drawn from a history. The request "
-        "format is in sim/runner/evaluation/requests.py.",
+        "format is in sim/runner/plan_requests.py.",
     )
     parser.add_argument(
         "request", type=Path, nargs="?", metavar="REQUEST.json", help="the request (default: stdin)"

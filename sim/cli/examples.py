@@ -4,14 +4,16 @@ import argparse
 import re
 import sys
 from pathlib import Path
+from typing import Final
 
 import yaml
 
 from libra.config.document import load_document
 from libra.config.install_paths import ROOT
-from libra.config.reading import examples
+from libra.config.reading import locating
 from libra.core.errors import UserError
 from libra.system import atomic
+from sim.cli.commands import FIRST_JOB
 
 _IN_A_COMMAND = re.compile(r"(?<= )(?:examples|requirements)/\S+")
 _INTRODUCTORY_EXAMPLES = {
@@ -29,13 +31,24 @@ Adding a description to an example's file would make its config differ from that
 runs.
 """
 
+MAIN_EXAMPLES: Final = {
+    FIRST_JOB: "How much faster could a published recipe on 40 H100 be? (search)",
+    "coding_agent": "What is the fastest setup for a small coding agent on 8 H100? (search)",
+    "agent_tutorial": "How do I simulate my agent from a table of its turns? (copy, run)",
+    "reasoning": "Does my policy speed up long-tailed answers? (sweep)",
+    "quickstart_methods": "What do the planner, the router and the elastic pool each add? (sweep)",
+    "train/lookup_cpu": "Does real training work here? (executor run; train/lookup_gpu on a GPU)",
+    "own_reward": "How do I train on my own data and reward? (copy, executor run)",
+}
+"""The question that each example answers, and the command to use it with."""
+
 
 def copy(args: argparse.Namespace) -> int:
     """Copy an example job and the files it references, keeping relative paths and never overwriting."""
-    known = examples.shipped_experiments()
-    example = examples.select(args.example.removesuffix(".yaml"), known)
-    if example.is_relative_to(examples.EXAMPLES):
-        root, folder = examples.EXAMPLES, args.out or examples.LOCAL
+    known = locating.shipped_experiments()
+    example = locating.select(args.example.removesuffix(".yaml"), known)
+    if example.is_relative_to(locating.EXAMPLES):
+        root, folder = locating.EXAMPLES, args.out or locating.LOCAL
     else:
         root, folder = ROOT, args.out or Path()
     files = _files_of(example, root)
@@ -81,7 +94,7 @@ def _files_of(example: Path, root: Path) -> list[Path]:
 def described_experiments() -> list[tuple[str, str]]:
     """Return each example job's name and one-line description, with the introductory ones first."""
     rows: list[tuple[str, str]] = []
-    named = examples.named_experiments()
+    named = locating.named_experiments()
     for name, path in ({name: named[name] for name in _INTRODUCTORY_EXAMPLES} | named).items():
         try:
             description = str(
@@ -91,3 +104,10 @@ def described_experiments() -> list[tuple[str, str]]:
             description = f"cannot be read: {error}"
         rows.append((name, description.strip().partition("\n")[0]))
     return rows
+
+
+def own_experiments() -> list[tuple[str, str]]:
+    """Return the name and path of each job in the local `experiments/` folder that is not a shipped example."""
+    shipped = locating.shipped_experiments()
+    local = locating.experiments_in(locating.LOCAL)
+    return [(name, f"Your own, in {path}") for name, path in local.items() if name not in shipped]

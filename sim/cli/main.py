@@ -155,7 +155,7 @@ def _add_plan(verbs: Any, chosen: str) -> None:
     )
     _add_experiment(plan)
     if chosen == "plan":
-        import_module("sim.cli.plans.planning").add_arguments(plan)
+        import_module("sim.cli.planning").add_arguments(plan)
 
 
 def _add_report(verbs: Any) -> None:

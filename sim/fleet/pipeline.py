@@ -2,6 +2,12 @@
 
 This is the simulator's counterpart of `executor.fleet.backend`. Both use `libra.fleet.pool_client` to decide what
 to send to the pool. The pool's commands run as clock callbacks, never in the middle of a controller step.
+
+Simulates how a shared GPU pool wakes a pipeline's rollout replicas and puts them to sleep.
+
+- A replica that goes to sleep aborts its turns, which keep their tokens.
+- A replica wakes with the latest weights, even if they were published while it was waking.
+- Every operation completes exactly once.
 """
 
 from collections.abc import Callable, Sequence
@@ -9,39 +15,34 @@ from dataclasses import dataclass
 from functools import partial
 
 from libra.core import events as run
-from libra.core.actions import AccumulateGradients, StartTrainStep
-from libra.core.ids import ActionId, EndReason, Place, ReplicaId, WeightVersion
+from libra.core.actions import AccumulateGradients, StartTrainStep, Step
+from libra.core.errors import UserError
+from libra.core.ids import NO_ACTION, ActionId, EndReason, Place, ReplicaId, WeightVersion
 from libra.core.ports import Emit, Ports
-from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.cost.training.shared_prompts import Group
 from libra.fleet import events as ev
 from libra.fleet.names import Priority, Role
-from libra.fleet.pipeline import PipelineSpec
+from libra.fleet.pipeline import MoveCosts, PipelineSpec
 from libra.fleet.pipeline_loops import Ended
 from libra.fleet.pool_client import STALLED, GpuRequests, PoolPort, PoolProtocol, StreamingGate, Then
 from libra.job.fleet import FleetSection
 from libra.job.resolved import Resolved
-from libra.record.fleet_runs.outcome import Standing, StepTimes
+from libra.record.fleet_runs.metrics import Standing, StepTimes
 from libra.record.fleet_runs.timeline import Timeline
-from sim.backend.driver import SimulatedBackend
+from sim.backend.config import sim_config
+from sim.backend.driver import SimPlanner, SimulatedBackend
 from sim.backend.engines import SimEngines
 from sim.backend.environment import SimEnvironment
 from sim.backend.episodes import Episode
 from sim.backend.event_loop import EventLoop, SimClockPort
 from sim.backend.faults import ReplicaFaults, ToolFaults
 from sim.backend.foresight import EpisodeForesight
-from sim.backend.plan import TrainerPlan
-from sim.backend.planner import SimPlanner
-from sim.backend.prompts import GroupPrompts
-from sim.backend.source import SimSource
-from sim.backend.step_time import StepPrice, whole_step_s
-from sim.backend.tool_timeout import sim_config
+from sim.backend.plan import StepPrice, TrainerPlan, whole_step_s
+from sim.backend.source import GroupPrompts, SimSource
 from sim.backend.trainer import SimTrainer
 from sim.engine.clock import Clock, to_seconds, to_ticks
-from sim.fleet.faults import Breakage, Fault
-from sim.fleet.pipeline_model import work_times
-from sim.fleet.ranks import TurnRanks
+from sim.fleet.pipeline_model import Breakage, Fault, work_times
 from sim.runner.assembly import warm_history
 from sim.runner.fitted_sizes import SizeWatch
 
@@ -421,3 +422,63 @@ class PooledPipeline:
         if self._grants:
             return f"waits for the GPUs of {next(iter(self._grants))}"
         return "is starting" if self.standing is Standing.BUILDING else f"is at step {self.num_trained}"
+
+
+class TurnRanks:
+    """A simulator of sleep and wake for a pipeline's rollout replicas (ranks).
+
+    Args:
+        load_s: The time to load weights. It is included in the wake time `costs.wake_s`, and comes last.
+    """
+
+    def __init__(self, clock: Clock, costs: MoveCosts, load_s: float) -> None:
+        # Set before first use. The engines need `published`, so they are built later.
+        self.engines: SimEngines
+        self.published = WeightVersion(0)
+        self._clock = clock
+        self._costs = costs
+        self._load_s = load_s
+        self._waking: dict[int, Ended] = {}
+
+    def boot(self) -> None:
+        """Start all engines and immediately put them to sleep."""
+        self.engines.boot()
+        for replica_id in self.engines.replicas:
+            self.engines.sleep(replica_id)
+
+    def wake(self, rank: int, ended: Ended) -> None:
+        """Wake a rollout replica, and call `ended` once it serves."""
+        assert rank not in self._waking
+        assert self.engines.replicas[ReplicaId(rank)].engine is None
+        self._waking[rank] = ended
+        memory_s = self._costs.wake_s - self._load_s
+        self._clock.call_later(to_ticks(memory_s), lambda: self._load(rank, ended))
+
+    def _load(self, rank: int, ended: Ended) -> None:
+        """Load the latest weights into a waking replica, repeating if newer ones are published meanwhile."""
+        version = self.published
+
+        def read() -> None:
+            if self._waking.get(rank) is not ended:
+                return  # The replica was put to sleep meanwhile.
+            if version < self.published:
+                return self._load(rank, ended)
+            del self._waking[rank]
+            self.engines.bring_up(self.engines.replicas[ReplicaId(rank)], NO_ACTION)
+            ended(None)
+
+        self._clock.call_later(to_ticks(self._load_s), read)
+
+    def sleep(self, rank: int, ended: Ended) -> None:
+        """Put a rollout replica to sleep, and call `ended` once its GPUs are free.
+
+        The replica may already be asleep. If it is still waking, the wake fails.
+        """
+        replica_id = ReplicaId(rank)
+        waking = self._waking.pop(rank, None)
+        if waking is not None:
+            error = UserError(f"rank {rank} was put to sleep before it served")
+            self._clock.call_later(0, lambda: waking(error))
+        if self.engines.replicas[replica_id].engine is not None:
+            self.engines.sleep(replica_id)
+        self._clock.call_later(to_ticks(self._costs.sleep_s), lambda: ended(None))

@@ -4,17 +4,20 @@ A backend (`PipelineModel`) performs the work that `libra.fleet.pipeline_loops` 
 `sim.fleet.fluid` implements it.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
 from libra.config.schema import ExperimentConfig
+from libra.core.ids import Word
+from libra.core.streams import stream
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.training.lengths import priced_length
+from libra.cost.training.groups import priced_length
 from libra.cost.training.step_time import TrainCost
 from libra.cost.transitions import TransitionCost
 from libra.fleet.pipeline_loops import Ended, Work
-from sim.backend.step_time import StepPrice
+from sim.backend.plan import StepPrice
+from sim.fleet.config import FleetFaultConfig
 
 
 class PipelineModel(Protocol):
@@ -99,3 +102,77 @@ def work_times(experiment: ExperimentConfig, tp: int, train_scale: float = 1.0) 
         load_s=sync.load_s(tp),
         save_s=transitions.checkpoint_save_s(),
     )
+
+
+class Breakage(Word):
+    """A kind of injected fault: a failing train step, an ignored wake command, or total unresponsiveness."""
+
+    RAISING = "raising"
+    DEAF = "deaf"
+    SILENT = "silent"
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A fault to inject into a pipeline, and the step from which it applies."""
+
+    breakage: Breakage
+    step: int
+
+
+def draw_faults(config: FleetFaultConfig, num_steps: Mapping[str, int], seed: int) -> dict[str, Fault]:
+    """Randomly assign at most one fault to each pipeline, at a step below its `num_steps`."""
+    rng = stream(seed, "fleet.faults")
+    names: Sequence[str] = sorted(num_steps)
+    kinds = [kind for kind in Breakage for _ in range(getattr(config, kind))]
+    chosen = rng.permutation(len(names))[: len(kinds)].tolist()
+    return {
+        names[index]: Fault(kind, int(rng.integers(num_steps[names[index]])))
+        for index, kind in zip(chosen, kinds, strict=True)
+    }
+
+
+class FaultyModel:
+    """A wrapper around a simulated pipeline backend that injects a fault from a given step on."""
+
+    def __init__(self, model: PipelineModel, fault: Fault) -> None:
+        self._model = model
+        self._fault = fault
+        self._rollout_id = -1
+        self.is_silent = False
+
+    def perform(self, work: Work, step: int, ended: Ended) -> None:
+        """Forward work to the wrapped backend, but fail or stop responding at the faulty train step."""
+        fault = self._fault
+        if work is Work.DISPATCH:
+            self._rollout_id = step
+        if work is Work.TRAIN and step >= fault.step:
+            if fault.breakage is Breakage.RAISING:
+                return ended(RuntimeError(f"train step {step} broke (sim.faults)"))
+            self.is_silent |= fault.breakage is Breakage.SILENT
+        self._model.perform(work, step, self._unless_silent(ended))
+
+    def wake(self, rank: int, ended: Ended) -> None:
+        """Wake a rollout replica, unless the injected fault makes it ignore the command."""
+        if self._fault.breakage is Breakage.DEAF and self._rollout_id >= self._fault.step:
+            return
+        self._model.wake(rank, self._unless_silent(ended))
+
+    def sleep(self, rank: int, ended: Ended) -> None:
+        """Put a rollout replica to sleep, omitting the callback if the pipeline has stopped responding."""
+        self._model.sleep(rank, self._unless_silent(ended))
+
+    def completed(self) -> int:
+        """Return the number of finished trajectories in the running rollouts."""
+        return self._model.completed()
+
+    def inflight_tokens(self) -> tuple[int, ...]:
+        """Return the tokens that each replica would lose by sleeping now."""
+        return self._model.inflight_tokens()
+
+    def _unless_silent(self, ended: Ended) -> Ended:
+        def told(error: BaseException | None) -> None:
+            if not self.is_silent:
+                ended(error)
+
+        return told

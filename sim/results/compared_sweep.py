@@ -12,10 +12,9 @@ import pandas as pd
 from libra.job.findings.margins import is_timed
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from libra.record.summary.data_text import Metrics
+from libra.record.summary.text import Metrics
 from libra.results.arguments import refuse
-from sim.results.cost_range import ONLY_SEEDS, CostRange
-from sim.results.cost_sensitivity import range_of_pairs
+from sim.results.cost_range import ONLY_SEEDS, CostRange, range_of_pairs
 from sim.results.data.conditions import (
     largest_error,
 )
@@ -24,12 +23,9 @@ from sim.results.data.sweep import RunT, SweepData
 from sim.results.data.sweep_files import (
     CellKey,
 )
-from sim.results.judging import Judgement, judge
-from sim.results.labels import label
-from sim.results.naming import Arm, points_of
+from sim.results.judging import DataDifference, Judgement, Work, judge, seeds_are_copies, unequal_work
+from sim.results.labels import Arm, label, points_of
 from sim.results.stats import DECIDED, PairedDifference, paired_difference
-from sim.results.verdicts import DataDifference, seeds_are_copies
-from sim.results.work import Work, unequal_work
 from sim.runner.measuring import Measurement
 from sim.sweeps.cost_sensitivity import Moved, read_moved
 

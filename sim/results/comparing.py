@@ -13,18 +13,16 @@ import pandas as pd
 from libra.core.layouts import gpus_of, name_of
 from libra.job.sources.env_table import TASKS, VARIABLES
 from libra.record.reader import Run
-from libra.record.summary.duration_text import is_estimate
 from libra.record.summary.metrics import METRICS
+from libra.record.summary.text import is_estimate
 from sim.results.data.conditions import job_statement, played_workload, sample_line, setting, setup_parts
 from sim.results.data.job_differences import job_difference
-from sim.results.data.leading import LEADING, leading_first
-from sim.results.explaining.cause import cause
+from sim.results.explaining.explanation import cause
 from sim.results.explaining.summary import wrapped
-from sim.results.labels import change_in_words, label, number
+from sim.results.judging import LENGTH_TOLERANCE, Work, unequal_work
+from sim.results.labels import LEADING, change_in_words, label, leading_first, number
 from sim.results.report_folder import report_folder
 from sim.results.text import fit_columns, markup, paragraphs
-from sim.results.verdicts import LENGTH_TOLERANCE
-from sim.results.work import Work, unequal_work
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -13,18 +13,23 @@ is that cost's *effect*. Errors of different costs are treated as independent:
 - A change of scheduling policy adds an error term that sets a minimum spread, because the simulator also has
   errors that no cost describes.
 - Against an on-policy variant, the range is wider at the end that favours asynchrony.
+
+Estimates how far cost model error could change a comparison of two sweep variants. The input is reruns in which one
+time estimate was raised by its error bar.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from math import exp, expm1, hypot, isfinite, log, sqrt
+from math import exp, expm1, hypot, isfinite, log, nan, sqrt
 from statistics import fmean, variance
 from typing import Any, Final, NamedTuple
 
 from libra.core.asynchrony import stored_batches_ahead
 from libra.cost.accuracy import ASYNCHRONY_FACTOR
-from libra.job.findings.uncertain_costs import UncertainCost
+from libra.job.findings.margins import UncertainCost
 from libra.migrations.tree import value_of
+from libra.record.reader import Run
+from sim.sweeps.cost_sensitivity import Moved, key_of
 
 ONLY_SEEDS: Final = (
     "Its interval covers only seeds; sweep.cost_range: always adds the range across uncertain costs."
@@ -239,3 +244,42 @@ def _layout_effects(effects: Sequence[Effect]) -> Iterator[Effect]:
         name, doubt = f"training with {layout}", "the error of single ranks"
         cost = replace(effect.cost, name=name, identity=name, factor=_LAYOUT_FACTOR, doubt=doubt)
         yield _scaled(Effect(cost, effect.logs), log(_LAYOUT_FACTOR) / log(effect.cost.factor))
+
+
+def range_of_pairs(
+    pairs: Sequence[tuple[Run, Run]], moved: Mapping[str, Sequence[Moved]], metric: str
+) -> CostRange | None:
+    """Return a variant's gain in `metric` with its range under cost model error, or None if unavailable.
+
+    Args:
+        pairs: The (baseline, variant) runs for each seed.
+        moved: For each run's key, the results of reruns that each raised one time estimate by its error bar.
+            Both baseline and variant need reruns.
+    """
+    known = [pair for pair in pairs if all(key_of(run) in moved for run in pair)] if moved else []
+    if not known:
+        return None
+    baseline, arm = (_effects(runs, moved, metric) for runs in zip(*known, strict=True))
+    if not (baseline and arm):
+        return None
+    before, after = (fmean(run.summary[metric] for run in runs) for runs in zip(*pairs, strict=True))
+    if not (before > 0 and after > 0):
+        return None
+    first, second = (run.config for run in known[0])
+    end = asynchronous_end(first, second, metric)
+    return CostRange.of(
+        after / before, baseline, arm, of_policy=differ_in_policy(first, second), favoured_end=end
+    )
+
+
+def _effects(runs: Sequence[Run], moved: Mapping[str, Sequence[Moved]], metric: str) -> list[Effect]:
+    """Return how sensitive a variant's metric is to each uncertain time estimate, or [] if any is unknown."""
+    by_seed = [{each.cost: each.metrics.get(metric, nan) for each in moved[key_of(run)]} for run in runs]
+    before = [run.summary.get(metric, nan) for run in runs]
+    effects: list[Effect] = []
+    for cost in by_seed[0]:
+        effect = effect_of(cost, before, [values.get(cost, nan) for values in by_seed])
+        if effect is None:
+            return []
+        effects.append(effect)
+    return effects

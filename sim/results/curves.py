@@ -11,10 +11,10 @@ from libra.results.arguments import refuse
 from libra.results.run import RecordedRun
 from sim.results.compared_sweep import JudgedSweep
 from sim.results.data.job_differences import policy_name
-from sim.results.data.settings import Setting
+from sim.results.data.sweep import Setting
 from sim.results.data.sweep_files import CellKey
 from sim.results.labels import label, named
-from sim.results.plots.curves import Curves
+from sim.results.plots.sweep import Curves
 from sim.results.stats import Interval, interval_over_seeds
 
 

@@ -20,10 +20,9 @@ import pandas as pd
 
 from libra.record.frames import Frame
 from sim.results.data.sweep_files import SweepFile
-from sim.results.grouping import grouped
 from sim.results.judging import Judgement
 from sim.results.labels import number
-from sim.results.stats import Floats, Interval, interval_over_seeds
+from sim.results.stats import Floats, Interval, grouped, interval_over_seeds
 
 MAKESPAN: Final = "makespan_s"
 BOUND: Final = "schedule_bound_s"

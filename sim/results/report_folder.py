@@ -4,7 +4,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from libra.results.arguments import folder_of, refuse
-from libra.results.snapshots import temporary_folders
+from libra.results.attempts import temporary_folders
 
 
 def report_folder(out: str | Path | None, own: Path | None, name: str) -> Path:

@@ -16,11 +16,10 @@ from sim.results.data.conditions import (
 from sim.results.data.sweep import status_of
 from sim.results.explaining import explanation
 from sim.results.explaining.sweep import ExplainedSweep
-from sim.results.labels import label
-from sim.results.naming import Arm, points_of
+from sim.results.labels import Arm, label, points_of
 from sim.results.regret import MAKESPAN, makespan_frame, policy_axis
 from sim.results.shown_run import ShownRun
-from sim.results.table import sweep_footnotes, sweep_rows
+from sim.results.sweep_text import sweep_footnotes, sweep_rows
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -70,7 +69,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
 
     def plot_differences(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
         """Plot each variant's paired difference from the baseline, with its interval and a dot per seed."""
-        from sim.results.plots.differences import plot_differences
+        from sim.results.plots.sweep import plot_differences
 
         chosen = self._metric(metric)
         rows = self.differences(chosen)
@@ -97,7 +96,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
                 use.
         """
         from sim.results import curves
-        from sim.results.plots.curves import plot_curves
+        from sim.results.plots.sweep import plot_curves
 
         chosen, along = self._metric(metric), curves.setting_named(setting, self._settings)
         values = curves.changes(self, chosen) if paired else curves.means(self, chosen)
@@ -133,7 +132,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
 
     def plot_gpu_time(self, points: Sequence[Arm] | Arm | None = None, *, ax: Axes | None = None) -> Figure:
         """Plot each variant's GPU time by activity as a stacked bar."""
-        from libra.results.plots.gpu_time import plot_gpu_time
+        from libra.results.plots.utilisation import plot_gpu_time
 
         frame = self.gpu_time(points)
         return plot_gpu_time(frame, *explanation.gpu_time_unit(frame), ax=ax)
@@ -143,7 +142,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
 
         See `sim.results.plots.plot_bars`.
         """
-        from sim.results.plots.throughput import plot_bars
+        from sim.results.plots.sweep import plot_bars
 
         chosen = self._metric(metric)
         shown = label(chosen)
@@ -169,7 +168,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         Raises:
             UserError: If no sweep axis changes the router.
         """
-        from sim.results.plots.throughput import plot_bars
+        from sim.results.plots.sweep import plot_bars
 
         axis = policy_axis(self)
         if not axis:

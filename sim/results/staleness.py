@@ -14,9 +14,9 @@ from libra.core.averages import mean
 from libra.record.frames import Frame
 from sim.results.data.conditions import job_statement, sample_line
 from sim.results.explaining.summary import wrapped
+from sim.results.judging import Work
 from sim.results.sweep import SweepResult
 from sim.results.text import columns_of_text, markup, paragraphs
-from sim.results.work import Work
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -116,7 +116,7 @@ class StalenessResult:
 
     def plot(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
         """Plot throughput against mean and maximum staleness, with a line for each `max_batches_ahead`."""
-        from sim.results.plots.staleness import plot_staleness
+        from sim.results.plots.sweep import plot_staleness
 
         return plot_staleness(self.frame, ax)
 

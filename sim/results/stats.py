@@ -27,9 +27,8 @@ import numpy.typing as npt
 from libra.core import averages
 from libra.core.streams import stream
 from libra.record.summary.metrics import METRICS
-from sim.results.grouping import grouped
 
-if TYPE_CHECKING:  # This import loads pandas, which a run's summary does not need.
+if TYPE_CHECKING:
     from libra.record.frames import Frame
 
 Floats: TypeAlias = npt.NDArray[np.float64]
@@ -41,8 +40,8 @@ Verdict: TypeAlias = Literal[
 ]  # fmt: skip
 
 DECIDED: Final = ("better", "worse", "higher", "lower", "better, other data", "worse, other data")
-CONFIDENCE: Final = 0.95
-NUM_RESAMPLES: Final = 10_000
+_CONFIDENCE: Final = 0.95
+_NUM_RESAMPLES: Final = 10_000
 MIN_BOOTSTRAP_PAIRS: Final = 8
 
 
@@ -233,7 +232,7 @@ def verdict_of(low: float, high: float, better: Better) -> Verdict:
 def _t_quantile(count: int) -> float:
     from scipy.special import stdtrit  # A single run needs no scipy, and scipy.stats takes a second to load.
 
-    return float(stdtrit(count - 1, 0.5 + CONFIDENCE / 2))
+    return float(stdtrit(count - 1, 0.5 + _CONFIDENCE / 2))
 
 
 def _student_bounds(values: Floats) -> tuple[float, float]:
@@ -245,7 +244,7 @@ def _student_bounds(values: Floats) -> tuple[float, float]:
 @lru_cache(maxsize=16)
 def _resamples(count: int) -> npt.NDArray[np.int64]:
     """Return bootstrap indices of shape (NUM_RESAMPLES, count), one set per sample size for all metrics."""
-    return stream(0, "bootstrap", count).integers(0, count, size=(NUM_RESAMPLES, count))
+    return stream(0, "bootstrap", count).integers(0, count, size=(_NUM_RESAMPLES, count))
 
 
 def _percentiles(resampled: Floats, count: int) -> tuple[float, float]:
@@ -254,3 +253,12 @@ def _percentiles(resampled: Floats, count: int) -> tuple[float, float]:
     tail = float(ndtr(-sqrt(count / (count - 1)) * _t_quantile(count)))
     low, high = np.quantile(resampled, [tail, 1.0 - tail])
     return float(low), float(high)
+
+
+def grouped(frame: Frame, axes: Sequence[str]) -> list[tuple[dict[str, str], Frame]]:
+    """Return each combination of values of `axes` with its rows, in the frame's order.
+
+    Without axes, all rows form one group.
+    """
+    groups = frame.groupby(list(axes), sort=False) if axes else [((), frame)]
+    return [(dict(zip(axes, map(str, key), strict=True)), part) for key, part in groups]

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NoReturn
 from sim.results.data.sweep_files import (
     read_sweep_file,
 )
-from sim.results.naming import Arm
+from sim.results.labels import Arm
 from sim.results.report_folder import report_folder
 from sim.results.run import RunResult
 from sim.results.shown_sweep import ShownSweep

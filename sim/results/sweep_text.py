@@ -1,19 +1,28 @@
 """Formats a sweep's results as a short summary (text or HTML) or as detailed text."""
 
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from typing import Final, Protocol
+
+import numpy as np
+
+from libra.record.frames import Frame
+from libra.record.summary.metrics import METRICS
 from libra.results.run import RecordedRun
+from sim.results.data.sweep_files import CellKey, FailedCell, SweepFile, points_in_order
 from sim.results.explaining import explanation
-from sim.results.explaining.fairness import difference_lines, reservations
 from sim.results.explaining.summary import duration_line, wrapped
-from sim.results.explaining.sweep import ExplainedSweep
-from sim.results.labels import label, sentence
+from sim.results.explaining.sweep import ExplainedSweep, difference_lines, reservations
+from sim.results.labels import HEADLINE, difference, interval, label, number, sentence
 from sim.results.regret import REGRET_TITLE, regret_notes, regret_rows
-from sim.results.stats import PairedDifference
-from sim.results.table import has_estimates, sweep_footnotes, sweep_rows, verdict_notes
+from sim.results.stats import DECIDED, MIN_BOOTSTRAP_PAIRS, PairedDifference, mean_interval
 from sim.results.text import fit_columns, markup, paragraphs
 from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
 
 _MAIN_COLUMNS = 5
 """The number of summary columns after the axes: metric, difference, interval, verdict and seed count."""
+
+_MAX_CAUSES: Final = 3
 
 
 def answer(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
@@ -61,7 +70,7 @@ def _joined(*blocks: list[str]) -> str:
 
 def _title(sweep: ExplainedSweep[RecordedRun]) -> str:
     count = len(sweep.file.seeds)
-    metric = label(sweep.file.metric).text + ", estimated" * has_estimates(sweep)
+    metric = label(sweep.file.metric).text + ", estimated" * _has_estimates(sweep)
     return f"{sweep.name}: {metric}, mean over {count} seed{'s' if count > 1 else ''}"
 
 
@@ -77,7 +86,7 @@ def _notes(sweep: ExplainedSweep[RecordedRun], basis: str) -> list[str]:
         *sweep.job_summary.splitlines(),
         *difference_lines(sweep),
         more,
-        *verdict_notes(sweep),
+        *_verdict_notes(sweep),
         *(f"warning: {line}" for line in sweep.warnings),
     ]
 
@@ -136,3 +145,128 @@ def _regret_and_win_lines(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
     if wins:
         lines += ["", win_title(sweep), *win_lines(wins), *wrapped(win_notes(found))]
     return lines
+
+
+class Sweep(Protocol):
+    """The subset of `sim.results.sweep.SweepResult` that the comparison table needs."""
+
+    @property
+    def file(self) -> SweepFile: ...
+    @property
+    def axis(self) -> str: ...
+    @property
+    def axes(self) -> list[str]: ...
+    @property
+    def other_axes(self) -> list[str]: ...
+    @property
+    def metrics(self) -> list[str]: ...
+    @property
+    def frame(self) -> Frame: ...
+    @property
+    def failed(self) -> Sequence[FailedCell]: ...
+    def cell_name(self, key: CellKey) -> str: ...
+    def differences(self, metric: str | None = None) -> list[PairedDifference]: ...
+    def at(self, point: Mapping[str, str]) -> Frame: ...
+
+
+def _has_estimates(sweep: Sweep) -> bool:
+    """Return whether any of a sweep's simulations stopped early for an estimate."""
+    return "is_estimate" in sweep.frame and bool(sweep.frame["is_estimate"].eq(1).any())
+
+
+def sweep_rows(sweep: Sweep) -> list[list[str]]:
+    """Return the rows of a sweep's comparison table, header first, or [] if no run has finished.
+
+    Column `n` counts the seeds in each mean.
+    """
+    left_out = sweep.file.metric, "makespan_s" if _has_estimates(sweep) else "job_hours"
+    extra = [name for name in HEADLINE if name in sweep.metrics and name not in left_out]
+    shown = label(sweep.file.metric)
+    compared = {(row.axis, _key(sweep, row)): row for row in sweep.differences()}
+    marks = {
+        (metric, row.axis, _key(sweep, row))
+        for metric in extra
+        for row in sweep.differences(metric)
+        if row.verdict in DECIDED
+    }
+    columns = [*sweep.other_axes, sweep.axis] if sweep.axis else []
+    head = [*columns, shown.unit or shown.name, "difference", "95 % interval", "verdict", "n"]
+    rows = [head + [HEADLINE[metric] for metric in extra]]
+    for point in _ordered_points(sweep):
+        cells = sweep.at(point)
+        values = cells[sweep.file.metric].dropna().to_numpy(dtype=np.float64)
+        row = compared.get((sweep.axis, tuple(point.values())))
+        own = [number(mean_interval(values).mean * shown.scale)]
+        if row is not None:
+            own += [
+                difference(row),
+                interval(row),
+                row.verdict if row.method != "none" or row.caveat else "-",
+            ]
+        else:
+            own += ["baseline" if sweep.file.baseline else "-", "", ""]
+        is_unpaired = row is not None and 0 < row.num_pairs < len(values)
+        own.append(f"{len(values)} ({row.num_pairs} paired)" if row and is_unpaired else str(len(values)))
+        for metric in extra:
+            mark = "*" if (metric, sweep.axis, tuple(point.values())) in marks else " "
+            own.append(number(float(cells[metric].mean()) * label(metric).scale) + mark)
+        rows.append([*(point[axis] for axis in columns), *own])
+    return rows if sweep.frame["status"].eq("finished").any() else []
+
+
+def sweep_footnotes(sweep: Sweep) -> list[str]:
+    """Return the footnotes for a sweep's comparison table."""
+    notes: list[str] = []
+    rows = sweep.differences()
+    if rows:
+        against = ", ".join(f"{axis}={point}" for axis, point in sweep.file.baseline.items())
+        known = METRICS.get(sweep.file.metric)
+        better = f"; {known.better} is better" if known and known.better != "neutral" else ""
+        notes.append(f"difference: mean of paired differences over seeds, against {against}{better}")
+        methods = {row.method for row in rows}
+        if "student t" in methods:
+            notes.append(f"interval: Student t, because a bootstrap needs {MIN_BOOTSTRAP_PAIRS} pairs")
+        if "estimates" in methods:
+            notes.append("interval: that of the estimates, where it is narrower than that of the seeds")
+        if any(row.verdict.endswith("other data") for row in rows):
+            notes.append(
+                "other data: the arm does not train on what its baseline does; the warnings say by how much"
+            )
+        if any(name in sweep.metrics for name in HEADLINE):
+            notes.append("*: the paired difference from the baseline has an interval without 0")
+    return notes + _verdict_notes(sweep)
+
+
+def _verdict_notes(sweep: Sweep) -> list[str]:
+    """Return the footnotes about inconclusive comparisons and failed, missing or cut-off runs."""
+    notes: list[str] = []
+    rows = sweep.differences()
+    if any(row.method == "none" and row.num_pairs < 2 for row in rows):
+        notes.append("one pair of seeds gives no interval: run more seeds for a verdict")
+    for verdict, caveat in dict.fromkeys((row.verdict, row.caveat) for row in rows if row.caveat):
+        notes.append(f"{verdict}: no verdict on an arm and its baseline, because {caveat}")
+    status = sweep.frame["status"].value_counts()
+    causes: dict[str, list[str]] = {}
+    for cell in sweep.failed:
+        causes.setdefault(cell.error.strip().partition("\n")[0], []).append(sweep.cell_name(cell.key))
+    for word in ("failed", "missing"):
+        if word in status:
+            notes.append(f"{status[word]} of {len(sweep.frame)} cells {word}")
+    for cause, (first, *rest) in islice(causes.items(), _MAX_CAUSES):
+        notes.append(f"failed: {first}{f' and {len(rest)} more' * bool(rest)}: {cause}")
+    for word in sorted(set(status.index) - {"finished", "failed", "missing"}):
+        limit = " at sim.max_sim_s" if word == "time_limit" else ""
+        notes.append(f"{status[word]} of {len(sweep.frame)} cells cut off{limit} ({word}), in no mean")
+    return notes
+
+
+def _key(sweep: Sweep, row: PairedDifference) -> tuple[str, ...]:
+    return tuple(row.point if axis == row.axis else row.others[axis] for axis in sweep.axes)
+
+
+def _ordered_points(sweep: Sweep) -> list[dict[str, str]]:
+    """Return the sweep's grid points in table order.
+
+    Points that differ only on the comparison axis are adjacent, with the baseline first.
+    """
+    return points_in_order(sweep.file, sweep.axis)

@@ -7,7 +7,7 @@ Each pair is compared once per combination of the sweep's non-policy axes, seed 
 - tied: The mean difference is below 1 %, and the interval extends at most 1 % to either side.
 - undecided: More seeds are needed, or the difference is within the cost model's error.
 
-A comparison is skipped if the policies did unequal work (`sim.results.work`) or trained on different data.
+A comparison is skipped if the policies did unequal work (`sim.results.judging`) or trained on different data.
 """
 
 from collections import Counter
@@ -19,11 +19,11 @@ from typing import Final
 
 import numpy as np
 
+from sim.results.judging import MARGIN_PERCENT, Outcome, outcome_of
 from sim.results.labels import label
 from sim.results.regret import MAKESPAN, Sweep, policy_axis
 from sim.results.stats import PairedDifference, direction, paired_difference
 from sim.results.text import MAX_WIDTH, columns_of_text
-from sim.results.verdicts import MARGIN_PERCENT, Outcome, outcome_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ from pathlib import Path
 from libra.core.ids import LIVE_PLACES, EndReason, Place
 from libra.core.views import ClusterView
 from libra.record.directory import read_json
-from sim.backend.time_limit import IDLE_LIMIT_S
+from sim.backend.event_loop import IDLE_LIMIT_S
 
 FINISHED: frozenset[str] = frozenset(
     each.value for each in (EndReason.COMPLETED, EndReason.STEPS_DONE, EndReason.ESTIMATED)

@@ -5,20 +5,27 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
 from math import nan
-from typing import Final
+from typing import Any, Final
 
+from libra.core.actions import Step
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.core.step import Step
 from libra.job.resolved import Resolved
 from libra.job.workload import workload_of
-from libra.record.summary.duration_text import describe_duration
+from libra.record.summary.text import describe_duration
 from libra.record.writer import Level
 from sim.backend.driver import SimDriver, SimulatedBackend
 from sim.runner.endings import FINISHED
-from sim.runner.estimating.estimator import Estimator, job_figures
-from sim.runner.estimating.fit import Fit
-from sim.runner.estimating.sample import SHORT, Sample, reason_for_whole, representative, sample_of
+from sim.runner.estimating import (
+    SHORT,
+    Estimator,
+    Fit,
+    Sample,
+    job_figures,
+    reason_for_whole,
+    representative,
+    sample_of,
+)
 from sim.runner.scale_model import scale_model
 
 SCALE_NOTE: Final = "this is a scale model"
@@ -136,3 +143,16 @@ def print_estimate(option: str, subject: str, text: str) -> None:
     from libra.system.progress_bar import Bar
 
     Bar.write(f"progress: {subject and f'{subject}: '}{text}; {option} stops here", file=sys.stderr)
+
+
+def first_steps(job: Resolved, num_steps: int) -> dict[str, Any]:
+    """Return the config overrides that end a job after `num_steps` train steps.
+
+    Unless that is the job's own last step, rollout keeps starting groups. Otherwise the replicas would run empty
+    in the last simulated steps, which the job itself does only at its end.
+    """
+    settings: dict[str, Any] = {"total_steps": num_steps}
+    admission = job.policies["admission"].config
+    if num_steps != job.experiment.total_steps and hasattr(admission, "beyond_last_step"):
+        settings["policies.admission.beyond_last_step"] = True
+    return settings

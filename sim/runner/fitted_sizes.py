@@ -13,12 +13,12 @@ import numpy as np
 
 from libra.config.schema import ExperimentConfig
 from libra.core import events as ev
-from libra.core.step import Step
+from libra.core.actions import Step
 from libra.job.resolved import Resolved
 from libra.planner.evaluation import NUM_STEPS
 from libra.planner.history import TrajectorySizes
-from libra.planner.plan import Plan
-from sim.runner.evaluation.steps import StepSimulator
+from libra.planner.problem import Plan
+from sim.runner.plan_steps import StepSimulator
 
 OUTSIDE: Final = "the costs were fitted to"
 """The common prefix of the extrapolation warnings."""

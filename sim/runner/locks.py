@@ -4,8 +4,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from libra.core.error_parts import ANOTHER_OUT
-from libra.core.errors import UserError
+from libra.core.errors import ANOTHER_OUT, UserError
 from libra.system.locks import take_lock, wait_until_free
 
 

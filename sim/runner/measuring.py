@@ -17,7 +17,7 @@ from libra.job.choices import EVERY_KIND
 from libra.job.resolved import Resolved
 from libra.policies.prediction.history import CompletedTrajectory
 from libra.record.reader import Run
-from libra.record.summary.duration_text import is_estimate
+from libra.record.summary.text import is_estimate
 from libra.workloads.table import WorkloadSource
 from sim.runner.endings import FINISHED
 from sim.runner.extent import SCALE_NOTE

@@ -1,11 +1,12 @@
-"""Identifies the code version of a simulated run, for its manifest."""
+"""Identifies the code version of a simulated run, for its manifest and for the result of a replay."""
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from libra.core.errors import UserError
+from libra.migrations.record import commit_of
 from libra.record.host import WORLD_PACKAGES, code_hash, git_state
 from libra.record.manifest import package_versions
 
@@ -49,3 +50,32 @@ def source_hash() -> str:
 def software_hash(source: str) -> str:
     """Combine the hash of Libra's source with the versions of Python and the numerical libraries."""
     return hashlib.sha256(f"{source}{package_versions()}".encode()).hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayResult:
+    """The result of replaying a recorded run and comparing the actions with the record.
+
+    Attributes:
+        num_events: The number of events compared.
+        num_actions: The number of actions compared.
+        difference: The first mismatch, with its sequence number, or "".
+    """
+
+    num_events: int
+    num_actions: int
+    difference: str = ""
+
+
+def version_note(manifest: Mapping[str, Any], changed_roles: Sequence[str] = ()) -> str:
+    """Return a hint to append to a replay mismatch if different code made the record, or ""."""
+    packages, recorded = WORLD_PACKAGES.get(manifest.get("world", "")), manifest.get("code_hash")
+    older = [f"the {role} policy" for role in changed_roles]
+    fix = "use that version"
+    if packages and recorded and recorded != code_hash(packages):
+        older.append("Libra")
+        if commit := commit_of(manifest):
+            fix = f"check out commit {commit}"
+    if not older:
+        return ""
+    return f" (recorded with another version of {' and '.join(older)}; {fix} for an exact replay)"

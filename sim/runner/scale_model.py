@@ -16,11 +16,10 @@ from libra.job.choices import EVERY_KIND
 from libra.job.resolved import Resolved
 from libra.job.workload import trains_every_group
 from libra.workloads.job_load import EpisodeSlots
-from libra.workloads.shaping.thinning import ThinnedSource
+from libra.workloads.shaping.subsampling import ThinnedSource
 from sim.backend.config import FaultConfig
 from sim.backend.driver import SimulatedBackend
-from sim.backend.plan import Cluster, ReplicaPlan
-from sim.backend.step_time import StepPrice, whole_step_s
+from sim.backend.plan import Cluster, ReplicaPlan, StepPrice, whole_step_s
 
 _FEWEST_REPLICAS: Final = 2
 _FEWEST_SHARED_REPLICAS: Final = 4

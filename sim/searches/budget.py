@@ -6,7 +6,7 @@ from typing import Final
 
 from libra.job.deriving.table import fewest_steps
 from libra.job.planning import workload_sizes
-from sim.runner.estimating.sample import expected_steps
+from sim.runner.estimating import expected_steps
 from sim.searches.confirming import FreshSeeds
 from sim.searches.halving import DEFAULT_STEPS, Round
 from sim.searches.progress import duration

@@ -15,8 +15,8 @@ from libra.config.schema import HeterogeneousRolloutConfig
 from libra.core.errors import UserError
 from libra.core.names import listed
 from libra.job.choices import is_chosen
+from libra.job.findings.margins import NUM_SEEDS
 from libra.job.findings.statement import placement_of
-from libra.job.findings.uncertain_costs import NUM_SEEDS
 from libra.job.loading.aliases import SYNC_MODE
 from libra.job.policies.sections import section_key
 from libra.job.resolve import resolve

@@ -6,12 +6,12 @@ from math import isfinite
 from typing import Any
 
 from libra.config.schema import ExperimentConfig
-from libra.job.findings.concurrency import staleness_window
+from libra.job.deriving.asynchrony import staleness_window
 from libra.job.findings.statement import placement_of
 from libra.job.planning import workload_sizes
-from libra.job.policies.start_ahead import ahead_limits
+from libra.job.policies.requirements import ahead_limits
 from sim.results.data.conditions import setup_parts
-from sim.results.verdicts import is_negligible
+from sim.results.judging import is_negligible
 from sim.searches.choices import Choice
 from sim.searches.confirming import Confirmed
 from sim.searches.cost_range import GainRange

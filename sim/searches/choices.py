@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from libra.core.errors import UserError
 from libra.job.resolved import hash_tree
-from sim.results.explaining.non_gpu_bottlenecks import own_time_cause, slot_cause
-from sim.runner.estimating.sample import expected_steps
+from sim.results.explaining.bottleneck import own_time_cause, slot_cause
+from sim.runner.estimating import expected_steps
 from sim.searches.batching import together
 from sim.searches.confirming import Confirmed, FreshSeeds
 from sim.searches.halving import Round, Standings, rounds_of

@@ -8,7 +8,7 @@ from typing import Any
 
 from libra.core.errors import UserError
 from libra.core.names import listed
-from libra.job.findings.uncertain_costs import moves_of, notable_in_any
+from libra.job.findings.margins import moves_of, notable_in_any
 from libra.job.resolved import Resolved
 from sim.results.cost_range import CostRange, Effect, differ_in_policy, effect_of
 from sim.searches.batching import together

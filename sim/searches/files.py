@@ -7,12 +7,11 @@ from typing import Any, Final
 
 import yaml
 
-from libra.config.reading.moved import with_origin
-from libra.core.error_parts import ANOTHER_OUT
-from libra.core.errors import UserError
+from libra.config.reading.locating import with_origin
+from libra.core.errors import ANOTHER_OUT, UserError
 from libra.job.planned_file import dumped, planned_experiment, standing_alone
 from libra.job.policies.snapshots import move_to_files, spare_copies
-from libra.record.own_files import move, remove, report_files
+from libra.record.directory import move, remove, report_files
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
 from libra.system.outputs import is_unedited, keep_numbered, refuse_inputs, write_own_file

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from libra.job.planning import plan_settings
 from libra.job.resolved import Resolved, to_plain
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from sim.searches.setups import (
     COST_ROUTER,
     KEEPABLE,

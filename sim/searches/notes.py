@@ -4,7 +4,7 @@ from functools import partial
 
 from libra.cost.serving.sources import rollout_costs
 from libra.job.choices import PLANNED
-from libra.job.deriving.model import model_warnings
+from libra.job.deriving.hardware import model_warnings
 from sim.searches.rollout_notes import rollout_notes
 from sim.searches.setups import SPECULATION, untried_drafts, untried_start_ahead
 from sim.searches.space import Space

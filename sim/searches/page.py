@@ -14,8 +14,7 @@ from libra.results.plots.style import house_style
 from sim.results.labels import number
 from sim.results.plots.choices import plot_choices
 from sim.results.report import page
-from sim.results.report.parts import explanation, render
-from sim.results.report.pictures import Picture
+from sim.results.report.parts import Picture, explanation, render
 from sim.results.text import markup, paragraphs
 from sim.searches.answer import INTERRUPTED
 from sim.searches.tables import (

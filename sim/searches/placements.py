@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 
 from libra.cost.training.layout import TrainLayout
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.replica_sets import ReplicaSets
 from libra.planner.step_model import StepModel
 from libra.planner.train_options import train_layouts, train_options

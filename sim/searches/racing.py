@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from libra.job.planning import workload_sizes
 from libra.workloads.environment import episode_slots
 from sim.results.judging import judge
-from sim.runner.estimating.sample import expected_steps
+from sim.runner.estimating import expected_steps
 from sim.searches.batching import together
 from sim.searches.confirming import Confirmed, FreshSeeds
 from sim.searches.halving import Round, Standings, search

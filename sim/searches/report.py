@@ -10,20 +10,18 @@ from libra.core.ids import EndReason
 from libra.job.choices import is_chosen
 from libra.job.findings.margins import error_of
 from libra.job.findings.statement import PLACEMENT, job_lines
-from libra.planner.host_memory import HostMemory, host_memory
-from libra.record.summary.data_text import describe_data, mean_of
-from libra.record.summary.duration_text import describe_duration
+from libra.planner.train_options import HostMemory, host_memory
+from libra.record.summary.text import describe_data, describe_duration, mean_of
 from sim.results.data.conditions import describe_costs
-from sim.results.data.job_differences import job_difference
-from sim.results.data.unused import warnings_of_seeds
-from sim.results.explaining.cause import cause
-from sim.results.verdicts import (
+from sim.results.data.job_differences import job_difference, warnings_of_seeds
+from sim.results.explaining.explanation import cause
+from sim.results.judging import (
     MARGIN_PERCENT,
     NEGLIGIBLE_PERCENT,
     is_negligible,
 )
 from sim.runner.fitted_sizes import OUTSIDE
-from sim.runner.inputs.checked import findings_of
+from sim.runner.job_checks import findings_of
 from sim.runner.measuring import Measurement
 from sim.searches.confirming import Confirmed
 from sim.searches.cost_range import GainRange

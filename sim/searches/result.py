@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import pandas as pd
 
 from libra.core.errors import UserError
-from libra.migrations.search import migrated_confirmation
+from libra.migrations.json_files import migrated_confirmation
 from libra.record.directory import read_json
 from libra.record.reader import Run
 from libra.record.versions import OUTPUT_VERSION, stored_version

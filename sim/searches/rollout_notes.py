@@ -1,7 +1,7 @@
 """Notes on speculative decoding and FP8, printed before a search tries them."""
 
-from libra.cost.serving.trained_draft import require_head
-from libra.job.findings.fast_rollouts import draft_warnings, fp8_warnings, rollout_warnings
+from libra.cost.serving.speculation import require_head
+from libra.job.findings.warnings import draft_warnings, fp8_warnings, rollout_warnings
 from libra.job.resolved import Resolved
 from sim.searches.setups import SPECULATION, kept_settings
 

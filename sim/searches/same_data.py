@@ -4,9 +4,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from libra.core.error_parts import option
-from libra.core.errors import UserError
-from sim.results.verdicts import DataDifference, distortion, distorts_more
+from libra.core.errors import UserError, option
+from sim.results.judging import DataDifference, distortion, distorts_more
 from sim.runner.measuring import Measurement
 from sim.searches.trials import Trial, Trials
 

@@ -11,12 +11,11 @@ from typing import Final
 
 from libra.config.reading.tree import Document
 from libra.config.unchecked import origin_at
-from libra.core.error_parts import option
-from libra.core.errors import UserError
+from libra.core.errors import UserError, option
 from libra.job.policies.snapshots import move_to_files
 from libra.job.sources.arguments import say
 from sim.results.progress import progress_bar
-from sim.runner.estimating.sample import expected_steps, reason_for_whole
+from sim.runner.estimating import expected_steps, reason_for_whole
 from sim.runner.locks import next_writer
 from sim.runner.measuring import usual_scale
 from sim.searches.budget import default_steps, expected_duration
@@ -36,7 +35,7 @@ from sim.searches.variants import Scope
 from sim.sweeps.choices import Begun
 from sim.sweeps.execute import Backend
 from sim.sweeps.grid import sweep_name
-from sim.sweeps.inputs import Inputs
+from sim.sweeps.identity import Inputs
 
 _OWN_KEYS: Final = {"merged_turns": 0, "scale": 1, "estimate": False}
 _OPTION_LIMITS: Final = {"candidates": 10_000, "seeds": 1_000}

@@ -6,8 +6,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from libra.config.document import apply_overrides
-from libra.config.reading.origin import DEFAULT
-from libra.config.reading.tree import Document
+from libra.config.reading.tree import DEFAULT, Document
 from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import has_key, origin_at
 from libra.core.layouts import AttentionDp, counted_layouts, instances_of
@@ -16,10 +15,10 @@ from libra.job.loading.aliases import SYNC_MODE, ready_for_plan
 from libra.job.loading.steps import is_real_job
 from libra.job.planned_file import with_own_engines
 from libra.job.planning import plan_settings
+from libra.job.policies.requirements import lacks_evaluation_room
 from libra.job.policies.sections import section_key
-from libra.job.policies.start_ahead import lacks_evaluation_room
 from libra.job.resolved import Resolved
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 
 PLANNER: Final = "global_resource_planner"
 _ADMISSION: Final = section_key("admission")

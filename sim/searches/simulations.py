@@ -6,11 +6,11 @@ from typing import Final
 
 from libra.job.resolved import Resolved, hash_tree
 from libra.policies.routing.load_balance import LoadBalanceConfig
-from sim.runner.estimating.sample import expected_steps
+from sim.runner.estimating import expected_steps
 from sim.searches.batching import in_next_batch
 from sim.sweeps.execute import Backend, CellResult, Output, is_finished, run_cells
 from sim.sweeps.grid import Cell
-from sim.sweeps.inputs import Inputs
+from sim.sweeps.identity import Inputs
 
 _MERGED_SPEEDUP: Final = 5
 """The approximate speedup from merging turns, used only to order a batch."""

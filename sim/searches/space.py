@@ -10,8 +10,7 @@ from typing import Any, Final
 from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
-from libra.core.error_parts import option
-from libra.core.errors import UserError
+from libra.core.errors import UserError, option
 from libra.cost.hardware import find_gpu
 from libra.cost.serving.speculation import KEY as DRAFT_KEY
 from libra.cost.serving.step_time import ReplicaCost
@@ -19,7 +18,7 @@ from libra.cost.training.layout import TrainLayout
 from libra.job.choices import FROM_TABLE, PLANNED
 from libra.job.deriving.table import trial_steps
 from libra.job.dp_attention import layouts_of, with_best_layouts
-from libra.job.findings.fast_rollouts import fp8_problem
+from libra.job.findings.warnings import fp8_problem
 from libra.job.planning import problem_of, workload_sizes
 from libra.job.resolve import resolve
 from libra.job.resolved import Resolved
@@ -27,11 +26,11 @@ from libra.job.runnable.engines import check_engine_tp
 from libra.job.runnable.rules import faults
 from libra.job.workload import opened_workload, start_latencies, trained_share
 from libra.planner.infeasible import why_not
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.sharing import has_margin
 from libra.planner.step_model import StepModel
 from sim.backend.config import SimConfig
-from sim.runner.verl_limits import check_host
+from sim.runner.assembly import check_host
 from sim.searches import placements
 from sim.searches.given import GivenSetup, given_settings
 from sim.searches.setups import (

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import UserError
-from libra.job.findings.uncertain_costs import NUM_SEEDS
-from sim.results.verdicts import NEGLIGIBLE_PERCENT, copies_warning, seeds_are_copies
+from libra.job.findings.margins import NUM_SEEDS
+from sim.results.judging import NEGLIGIBLE_PERCENT, copies_warning, seeds_are_copies
 from sim.searches.answer import closing_lines, reason_lines, warning_lines, winner_lines
 from sim.searches.batching import together
 from sim.searches.changes import changes_of

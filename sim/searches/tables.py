@@ -8,9 +8,9 @@ from typing import Any, Final, TypeAlias
 
 from libra.core.names import listed
 from sim.results.explaining.summary import wrapped
+from sim.results.judging import MARGIN_PERCENT
 from sim.results.labels import number
 from sim.results.text import columns_of_text
-from sim.results.verdicts import MARGIN_PERCENT
 
 Row: TypeAlias = Mapping[str, Any]
 Table: TypeAlias = list[list[str]]

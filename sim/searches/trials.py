@@ -16,16 +16,16 @@ from libra.job.choices import choices_of
 from libra.job.resolved import Resolved
 from libra.record.reader import Run
 from libra.workloads.synthetic import PresetWorkload
+from sim.runner.extent import first_steps
 from sim.runner.measuring import ESTIMATE, Measurement
 from sim.runner.provenance import provenance
-from sim.runner.shortening import first_steps
 from sim.searches.measurements import Trial
 from sim.searches.setups import with_settings
 from sim.searches.simulations import Simulations, Wanted
 from sim.sweeps.config import CELLS, SweepConfig
 from sim.sweeps.execute import Backend, Output
 from sim.sweeps.grid import Cell, Grid
-from sim.sweeps.inputs import Inputs
+from sim.sweeps.identity import Inputs
 from sim.sweeps.opening import opened_sweep
 
 ONLY_ARM = "as given"

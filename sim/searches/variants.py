@@ -10,7 +10,7 @@ from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
 from libra.core.asynchrony import AGE, AHEAD
 from libra.job.choices import is_chosen
-from libra.job.placing.candidates import SEQUENCES
+from libra.job.spec import SEQUENCES
 from sim.searches.setups import Setup
 from sim.searches.space import Space
 

@@ -15,8 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from libra.config.document import apply_overrides
 from libra.core.errors import UserError
-from libra.job.findings.margins import is_timed
-from libra.job.findings.uncertain_costs import UncertainCost, moves_of, notable_in_any
+from libra.job.findings.margins import UncertainCost, is_timed, moves_of, notable_in_any
 from libra.job.resolved import hash_tree
 from libra.record.directory import read_json
 from libra.record.reader import Run

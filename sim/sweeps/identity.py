@@ -3,6 +3,10 @@
 `sweep.json` records the inputs known at the start: each variant's settings, the files read while loading its
 config, and the code. Each simulation's `host.json` records files first read at run time, such as a policy's
 own data file.
+
+Verifies that Libra's code and a sweep's input files have not changed since the sweep started. A simulation that
+runs hours later, or on another machine, may see different versions. Its record would then pair the sweep's hashes
+with results from other code, so remote workers check first. The config and the policies are snapshotted separately.
 """
 
 import os
@@ -13,14 +17,17 @@ from typing import Any, Final
 
 from libra.config.key_tree import dotted, leaves
 from libra.config.reading.tree import Document
+from libra.core.errors import UserError
 from libra.job.loading.steps import name_of
 from libra.job.resolved import Resolved, hash_tree, policy_hash
-from libra.job.sources.cell_files import cell_name
+from libra.job.sources.arguments import cell_name
+from libra.record.host import code_hash
 from libra.record.versions import VERSION_KEY
 from libra.usercode.reads import digest_of, watching_reads
+from sim.runner.provenance import PACKAGES
 from sim.sweeps.choices import without_site
 from sim.sweeps.config import SWEEP_VERSION
-from sim.sweeps.grid import Cell, Grid, declared_files, entries_of
+from sim.sweeps.grid import Cell, Grid, declared_files, entries_of, file_digests
 
 STAMPS: Final = "stamps"
 """The `sweep.json` key for each variant's fingerprint."""
@@ -139,3 +146,26 @@ def _settings(tree: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 def _is_upper_section(path: tuple[str, ...], value: Any) -> bool:
     return isinstance(value, dict) and bool(value) and dotted(path[:-1]).count(".") < 1
+
+
+@dataclass(frozen=True, slots=True)
+class Inputs:
+    """The SHA-256 hashes of Libra's code and a sweep's input files, for detecting later changes.
+
+    Error messages use the keys of `digests` to identify the changed input.
+    """
+
+    digests: Mapping[str, str]
+
+    @classmethod
+    def of(cls, resolved: Sequence[Resolved]) -> "Inputs":
+        """Hash the current code and input files, raising `UserError` if a file cannot be read."""
+        return cls({"Libra's code": code_hash(PACKAGES), **file_digests(resolved)})
+
+    def check_unchanged(self, cells: Sequence[Cell]) -> None:
+        """Raise `UserError` if the code or input files that this process sees differ from the stored hashes."""
+        for name, digest in Inputs.of([cell.resolve() for cell in cells]).digests.items():
+            if self.digests.get(name) != digest:
+                raise UserError(
+                    f"{name} is not what the sweep began with; restore it, or start the sweep again"
+                )

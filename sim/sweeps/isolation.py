@@ -1,4 +1,4 @@
-"""Prevents a user's policy from leaking state into later sweep simulations in the same process.
+"""Gives each simulation of a sweep a snapshot of the user's policy, and keeps its state from leaking to the next.
 
 Each simulation gets a copy of the policy's class and module, seeded global random generators, and the
 process's original environment variables.
@@ -6,19 +6,19 @@ process's original environment variables.
 
 import os
 import random  # noqa: TID251
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import numpy as np
 
-from libra.job.policies.snapshots import CapturedPolicies
+from libra.job.policies.snapshots import CapturedPolicies, check_can_travel, own_policies
 from libra.job.resolved import Resolved
 from libra.policies.registry import PolicyEntry
 from libra.usercode.digest import code_of
+from libra.usercode.snapshot import Snapshot
 from sim.sweeps.grid import Cell
-from sim.sweeps.policy_snapshots import with_snapshots
 
 _VARIABLES: Final = os.environ  # noqa: TID251 - it is only restored here
 
@@ -109,3 +109,37 @@ def _seeded_globals(seed: int) -> Iterator[None]:
     finally:
         random.setstate(python_state)
         np.random.set_state(numpy_state)  # noqa: NPY002
+
+
+def with_snapshots(cells: Sequence[Cell]) -> list[Cell]:
+    """Return a sweep's simulations (`cells`) with snapshots of user policy code attached.
+
+    Simulations with the same policies share a snapshot.
+    """
+    captured: dict[object, CapturedPolicies] = {}
+    carrying: list[Cell] = []
+    for cell in cells:
+        document = cell.document
+        if not isinstance(document.policies, CapturedPolicies) and (entries := own_policies(document)):
+            key = *entries, *(each.policy for each in entries.values())
+            captured[key] = captured.get(key) or CapturedPolicies(entries)
+            document = replace(document, policies=captured[key])
+        carrying.append(replace(cell, document=document))
+    return carrying
+
+
+def snapshots_of(cells: Sequence[Cell]) -> list[Snapshot]:
+    """Return the distinct snapshots of user policy code attached to a sweep's simulations."""
+    carried = (cell.document.policies for cell in cells)
+    return list(dict.fromkeys(each.snapshot for each in carried if isinstance(each, CapturedPolicies)))
+
+
+def with_policies(cells: Sequence[Cell]) -> list[Cell]:
+    """Return a sweep's simulations with their policy code attached, ready to run on another machine.
+
+    Raises UserError if a policy class cannot be pickled.
+    """
+    cells = with_snapshots(cells)
+    for snapshot in snapshots_of(cells):
+        check_can_travel(snapshot)
+    return cells

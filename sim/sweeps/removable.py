@@ -4,8 +4,7 @@ import json
 from pathlib import Path
 from typing import Any, cast
 
-from libra.core.error_parts import ANOTHER_OUT, FRESH
-from libra.core.errors import UserError
+from libra.core.errors import ANOTHER_OUT, FRESH, UserError
 from libra.system.locks import is_in_use
 from sim.sweeps.config import SWEEP_FILE
 

@@ -3,33 +3,97 @@
 The cost models still determine how each duration scales with layout and size. Engine steps and train steps
 get one factor per term that the record can identify, and every other duration is fitted through a single
 setting. The fits are robust to outliers, such as a first step that compiles kernels.
+
+Fits `cost.rollout.step_time_factors` by resimulating a recorded run until the turn latencies match. The factors'
+proportions come from a regression that splits the engine step time into cost terms. The regression runs on both the
+record and the simulation, so effects that it omits (context length, speculative decoding, MoE experts) are omitted
+from both.
+
+The factors' overall scale comes from the time per output token. That time includes queueing, which a real
+record cannot isolate.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final
+from tempfile import TemporaryDirectory
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
+from libra.config.document import apply_overrides
+from libra.config.reading.tree import Document
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
-from libra.cost.regression import overhead_and_factor
+from libra.cost.hardware import find_gpu
+from libra.cost.run_costs import Floats, StepFit, fit_steps, overhead_and_factor
+from libra.cost.serving.sources import RolloutCostConfig
+from libra.cost.serving.speculation import KEY, schedule_of
+from libra.cost.training.step_time import TrainCost, TrainCostConfig
+from libra.frameworks.hosted import HostedJob, steps_of, stored_job
+from libra.job.resolve import resolve
 from libra.job.resolved import Resolved
 from libra.record.reader import Run
 from sim.backend.cluster import build_backend
-from sim.validation.engine_factors import FACTORS_KEY, fit_engines
-from sim.validation.sizes import ranges, recorded_sizes
-from sim.validation.tables import pauses_for_loads
-from sim.validation.train_steps import RecordedSteps
+from sim.backend.config import SimConfig
+from sim.runner.simulation import simulate
+from sim.validation.tables import (
+    RecordedSteps,
+    columns_of,
+    pauses_for_loads,
+    ranges,
+    recorded_sizes,
+    replica_costs,
+    turn_columns,
+    weighted_quantile,
+)
 from sim.validation.validate import action_durations, experiment_of, open_verified
-from sim.validation.verl_trainer import fit_gaps, require_fittable
 
 _TIME_FACTOR: Final = "cost.train.time_factor"
 _FIXED: Final = "cost.train.fixed_s"
 
 Model = Callable[[Resolved], Sequence[float]]
 """A function that predicts the seconds of each measured operation under a given config."""
+
+_FACTORS_KEY: Final = "cost.rollout.step_time_factors"
+_ROUNDS: Final = 5
+"""The maximum number of fitting iterations. One is not enough, because slower steps lead to larger batches."""
+_CONVERGENCE_TOLERANCE: Final = 0.005
+_LIMITS: Final = (0.01, 100.0)
+_NOISE_RATIO: Final = 1.25
+"""If the cost terms' errors are within this ratio of each other, all terms are scaled equally. Two
+simulations of the same job differ by as much.
+"""
+_DIVERGED: Final = 2.0
+"""The error ratio above which the fit falls back to its best iteration. A cost term estimated from too few
+turns can oscillate and diverge.
+"""
+_TERMS: Final = ("engine step", "sequence", "prefilled token", "resubmission")
+
+_Factors: TypeAlias = float | tuple[float, ...]
+_Row: TypeAlias = tuple[str, float, int, float, float, float]
+"""A report row: the fitted quantity, its factor, the number of turns, and its seconds as measured, as
+predicted before the fit and as predicted after it.
+"""
+
+_EFFICIENCY: Final = "cost.train.compute.trainer_efficiency"
+_SLOWDOWNS: Final = (1, 2, 4, 8, 16, 32)
+"""Candidate slowdown factors for the trainer's compute alone. Each is tried, because compute scales with the
+token count while communication may not.
+"""
+_TIE_TOLERANCE: Final = 0.01
+"""Two fits count as equally good if their errors differ by less than this fraction of the median gap between
+rollouts.
+"""
+_HANDOVER: Final = (
+    "cost.sync.handover_fixed_s",
+    "cost.sync.publish_fixed_s",
+    "cost.sync.load_fixed_s",
+    "cost.transition.sleep_per_gpu_s",
+    "cost.transition.wake_fixed_s",
+)
+"""The config keys of the fixed delays between two rollouts, excluding the trainer's own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +181,7 @@ def calibrate_run(directory: Path) -> RunCalibration:
     calibration = RunCalibration(open_verified(directory))
     if not len(calibration.run.turns):
         raise UserError(f"{directory}: has no turn to fit costs to; give a run that generated something")
-    require_fittable(calibration.run.directory)
+    _require_fittable(calibration.run.directory)
     steps = RecordedSteps(calibration.run, calibration.resolved().experiment)
     calibration._fit_train_steps(steps)
     calibration.fit(
@@ -130,9 +194,9 @@ def calibrate_run(directory: Path) -> RunCalibration:
     of_engines = _engine_transitions(calibration.run, pauses=colocation is not None and colocation.pauses)
     for what, key, measured, model in (*of_engines, *_trainer_transitions(calibration.run)):
         calibration.fit(what, key, measured, model)
-    calibration.settings[FACTORS_KEY], rows = fit_engines(calibration.run, calibration.resolved)
-    calibration.rows += [Fitted(row[0], FACTORS_KEY, *row[1:]) for row in rows]
-    if gaps := fit_gaps(calibration.run.directory, calibration.settings):
+    calibration.settings[_FACTORS_KEY], rows = _fit_engines(calibration.run, calibration.resolved)
+    calibration.rows += [Fitted(row[0], _FACTORS_KEY, *row[1:]) for row in rows]
+    if gaps := _fit_gaps(calibration.run.directory, calibration.settings):
         calibration.settings |= gaps.settings
         calibration.rows += [Fitted("between rollouts", *each, *gaps[1:]) for each in gaps.settings.items()]
     calibration.settings["cost.fitted_sizes"] = ranges(recorded_sizes(calibration.run))
@@ -207,3 +271,248 @@ def _trainer_transitions(run: Run) -> Iterator[tuple[str, str, list[float], Mode
             return [by_kind[kind]] * len(pauses[kind])
 
         yield f"trainer {kind}", f"cost.transition.{key}", pauses[kind], model
+
+
+class _Speed(NamedTuple):
+    """The measured speed of the engines of one TP size in one run.
+
+    `step` is None if there were too few turns to fit the step time.
+    """
+
+    num_turns: int
+    token_s: float
+    step: StepFit | None
+
+
+def _fit_engines(
+    run: Run, resolved: Callable[[dict[str, Any]], Resolved]
+) -> tuple[dict[int, _Factors], list[_Row]]:
+    """Fit multipliers on the modelled inference step time, so that a simulation matches the recorded run.
+
+    Returns the multipliers by TP size, and rows for the report.
+
+    Args:
+        resolved: A function that returns the run's config with the given overrides.
+    """
+    given = resolved({}).experiment
+    measured, drafts = _speeds(run, given), _pinned_draft_lengths(given)
+    own = given.cost.rollout
+    setting = {tp: _as_config_value(_factors(own, tp)) for tp in own.step_time_factors}
+    first = last = _simulated(resolved(drafts))
+    tried = [(setting, first)]
+    for number in range(_ROUNDS):
+        config = replace(own, step_time_factors=setting)
+        # Fit the proportions only once the overall scale is about right, since they depend on the batch
+        # sizes.
+        changes = {
+            tp: _correction(measured[tp], last[tp], of_terms=number > 0) for tp in measured if tp in last
+        }
+        if number and all(np.allclose(each, 1.0, atol=_CONVERGENCE_TOLERANCE) for each in changes.values()):
+            break
+        setting = setting | {
+            tp: _as_config_value(each * _factors(config, tp)) for tp, each in changes.items()
+        }
+        last = _simulated(resolved(drafts | {_FACTORS_KEY: setting}))
+        tried.append((setting, last))
+    if _max_error_ratio(measured, last) > _DIVERGED:
+        setting, last = min(tried, key=lambda each: _max_error_ratio(measured, each[1]))
+    shown = sorted(measured.keys() & first.keys() & last.keys())
+    return setting, [
+        row for tp in shown for row in _rows(tp, setting[tp], [measured[tp], first[tp], last[tp]])
+    ]
+
+
+def _max_error_ratio(measured: dict[int, _Speed], simulated: dict[int, _Speed]) -> float:
+    """Return the largest factor, in either direction, between measured and simulated time per token."""
+    ratios = [measured[tp].token_s / simulated[tp].token_s for tp in measured if tp in simulated]
+    return max((max(each, 1 / each) for each in ratios), default=1.0)
+
+
+def _simulated(resolved: Resolved) -> dict[int, _Speed]:
+    with TemporaryDirectory() as scratch:
+        simulate(resolved, Path(scratch) / "run", on_problem=lambda problem: None)
+        return _speeds(Run.open(Path(scratch) / "run"), resolved.experiment)
+
+
+def _pinned_draft_lengths(experiment: ExperimentConfig) -> dict[str, Any]:
+    """Return a config override that pins the run's draft lengths for speculative decoding.
+
+    Otherwise, the fitted costs would select different lengths. Returns {} for a trained draft model or
+    several TP sizes.
+    """
+    speculation, costs = experiment.heterogeneous_rollout.engine.speculation, experiment.rollout_costs()
+    # One schedule covers all TP sizes, and a trained draft model's schedule also sets its number of passes.
+    if not speculation.enabled or speculation.is_trained or len(costs) > 1:
+        return {}
+    (cost,) = costs.values()
+    return {f"{KEY}.num_speculative_tokens_per_batch_size": [list(row) for row in schedule_of(cost)]}
+
+
+def _speeds(run: Run, experiment: ExperimentConfig) -> dict[int, _Speed]:
+    """Measure the time per output token and fit the step costs, for each TP size in the run.
+
+    The time includes queueing and prefill, and is the median over all tokens.
+    """
+    turns: Any = run.turns
+    tables, costs = (turn_columns(run), columns_of(pauses_for_loads(run))), replica_costs(experiment, run)
+    is_timed = (turns["status"] == "finished") & (turns["finished_s"] > turns["started_s"])
+    speeds: dict[int, _Speed] = {}
+    for tp, own in turns[is_timed & (turns["output_tokens"] > 0)].groupby("tp"):
+        tokens = own["output_tokens"].to_numpy(np.float64)
+        seconds = (own["finished_s"] - own["submitted_s"]).to_numpy() / tokens
+        step = None
+        with suppress(UserError):
+            step = fit_steps(*tables, int(tp), costs[tp])
+        speeds[int(tp)] = _Speed(len(own), weighted_quantile(seconds, tokens, 0.5), step)
+    return speeds
+
+
+def _terms(step: StepFit) -> Floats:
+    return np.array(
+        [step.decode_base_s, step.decode_per_seq_s, step.prefill_per_token_s, step.resubmission_s]
+    )
+
+
+def _correction(real: _Speed, simulated: _Speed, *, of_terms: bool) -> Floats:
+    level = np.full(len(_TERMS), real.token_s / simulated.token_s)
+    if real.step is None or simulated.step is None:
+        return level
+    # The simulation omits work that the run dropped or left unfinished, so correct the scale for the load
+    # difference.
+    load, simulated_load = (
+        [1.0, each.mean_sequences, each.mean_prefill_tokens, each.mean_resubmissions]
+        for each in (real.step, simulated.step)
+    )
+    terms, simulated_terms = _terms(real.step), _terms(simulated.step)
+    level *= (simulated_terms @ simulated_load) / (simulated_terms @ load)
+    errors = terms / simulated_terms
+    if not real.step.mean_resubmissions:
+        errors[3] = errors[1]
+    if not of_terms or errors.max() <= _NOISE_RATIO * errors.min():
+        return level
+    return level * errors * (simulated_terms @ load) / (terms @ load)
+
+
+def _factors(config: RolloutCostConfig, tp: int) -> Floats:
+    """Return the four multipliers on the modelled engine step time at a TP size.
+
+    They scale the time per step, per sequence, per prefilled token and per resubmitted (interrupted) request.
+    The last defaults to the per-sequence multiplier.
+    """
+    given = config.factors_at(tp)
+    return np.array([*given, given[1]][: len(_TERMS)])
+
+
+def _as_config_value(factors: Floats) -> _Factors:
+    rounded = tuple(float(f"{factor:.4g}") for factor in np.clip(factors, *_LIMITS))
+    if len(set(rounded)) == 1:
+        return rounded[0]
+    return rounded[:3] if rounded[3] == rounded[1] else rounded
+
+
+def _rows(tp: int, setting: _Factors, speeds: list[_Speed]) -> Iterator[_Row]:
+    terms, count = [_terms(each.step).tolist() for each in speeds if each.step], speeds[0].num_turns
+    if isinstance(setting, tuple) and len(terms) == len(speeds):
+        for name, factor, measured_s, before_s, after_s in zip(_TERMS, setting, *terms, strict=False):
+            yield f"{name} at TP {tp}", factor, count, measured_s, before_s, after_s
+    else:
+        measured_s, before_s, after_s = (each.token_s for each in speeds)
+        yield f"output token at TP {tp}", float(np.mean(setting)), count, measured_s, before_s, after_s
+
+
+class GapFit(NamedTuple):
+    """Cost settings fitted to the gaps between rollouts, with the median measured and predicted gap."""
+
+    settings: dict[str, float]
+    num_gaps: int
+    measured_s: float
+    before_s: float
+    after_s: float
+
+
+def _require_fittable(record: Path) -> None:
+    """Raise `UserError` if a verl job's record cannot be used to fit costs.
+
+    This is the case if its rollouts overlapped training, so that their times cannot be separated, or if its
+    inference engines had no cost model.
+    """
+    hosted = stored_job(record)
+    if not isinstance(hosted, HostedJob):
+        return
+    fix = "give it to `libra advise`, which fits its whole steps"
+    if not hosted.is_priced:
+        raise UserError("its engines could not be modelled when it was recorded", place=record, fix=fix)
+    if hosted.job().deployment.mode.staleness:
+        raise UserError(
+            "is of an asynchronous job, whose rollouts overlap its training", place=record, fix=fix
+        )
+
+
+def _fit_gaps(record: Path, settings: dict[str, Any]) -> GapFit | None:
+    """Fit a verl job's trainer costs to the time between its rollout phases, when the trainer runs.
+
+    Returns None unless the record is of a verl job with several steps. `settings` contains the costs fitted
+    so far.
+    """
+    if stored_job(record) is None:
+        return None
+    steps = steps_of(record)
+    measured_s, mean_tokens = steps.gaps_s, steps.mean_tokens[:-1]
+    if not len(measured_s):
+        return None
+    usual_s = float(np.median(measured_s))
+    before_s, handover_s = _gap(record, settings)
+    fitted: dict[str, float] = {}
+    if handover_s > usual_s / 2:  # This job switches its GPUs between phases faster than assumed.
+        fitted = dict.fromkeys(_HANDOVER, 0.0)
+        handover_s = _gap(record, settings | fitted)[1]
+    trainer_s = np.maximum(measured_s - handover_s, measured_s / 10)
+    experiment = _resolved(record, settings).experiment
+    fits = [_fit_trainer(experiment, mean_tokens, trainer_s, slowdown) for slowdown in _SLOWDOWNS]
+    errors_s = [float(np.median(np.abs(seconds - trainer_s))) for _, seconds in fits]
+    best = next(
+        at for at, error_s in enumerate(errors_s) if error_s <= min(errors_s) + _TIE_TOLERANCE * usual_s
+    )
+    fitted |= {key: float(f"{value:.4g}") for key, value in fits[best][0].items()}
+    return GapFit(fitted, len(measured_s), usual_s, before_s, handover_s + float(np.median(fits[best][1])))
+
+
+def _fit_trainer(
+    experiment: ExperimentConfig, mean_tokens: Floats, trainer_s: Floats, slowdown: float
+) -> tuple[dict[str, float], Floats]:
+    """Fit the trainer's fixed overhead and time factor to the measured step times, `trainer_s`.
+
+    The modelled compute efficiency is first divided by `slowdown`. Returns the settings and each step's
+    predicted time.
+    """
+    cost = experiment.cost.train
+    compute = replace(cost.compute, trainer_efficiency=cost.compute.trainer_efficiency / slowdown)
+    own = {_EFFICIENCY: compute.trainer_efficiency} if slowdown > 1 else {}
+    plain = replace(cost, compute=compute, time_factor=1.0, fixed_s=0.0)
+    work_s = np.array([_train_s(experiment, plain, each) for each in mean_tokens])
+    fixed_s, factor = overhead_and_factor(work_s, trainer_s, cost.fixed_s)
+    return own | {_TIME_FACTOR: factor, _FIXED: fixed_s / factor}, fixed_s + factor * work_s
+
+
+def _train_s(experiment: ExperimentConfig, config: TrainCostConfig, mean_tokens: float) -> float:
+    gpu, per_node = find_gpu(experiment.hardware_config), experiment.cluster.gpus_per_node
+    cost = TrainCost(gpu, experiment.model, experiment.train_layout(), config, per_node)
+    return cost.step_s(experiment.batch_size * mean_tokens, mean_tokens)
+
+
+def _gap(record: Path, settings: dict[str, Any]) -> tuple[float, float]:
+    """Simulate two training steps, and return the seconds between their rollout phases: (total, not training)."""
+    resolved = _resolved(record, settings)
+    with TemporaryDirectory() as scratch:
+        simulate(resolved, Path(scratch) / "run", on_problem=lambda problem: None)
+        steps = steps_of(Path(scratch) / "run")
+    gap_s = float(steps.gaps_s[0])
+    experiment = resolved.experiment
+    return gap_s, gap_s - _train_s(experiment, experiment.cost.train, float(steps.mean_tokens[0]))
+
+
+def _resolved(record: Path, settings: dict[str, Any]) -> Resolved:
+    workload = {"kind": "run", "path": str(record.resolve()), "order": "file", "num_epochs": 2}
+    document = Document({"workload": workload, "total_steps": 2})
+    apply_overrides(document, settings, "calibration")
+    return resolve(document, {"sim": SimConfig})

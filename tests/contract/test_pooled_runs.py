@@ -11,11 +11,11 @@ import pytest
 
 from libra.core import events as ev
 from libra.core.actions import StartTrainStep
-from libra.fleet.allocators.static_split import StaticSplit
+from libra.fleet.allocators.baselines import StaticSplit
 from libra.fleet.pool_client import STALLED, PoolProtocol
 from libra.fleet.view import Move
 from libra.job.fleet import resolve_fleet
-from libra.record.fleet_runs.outcome import Standing
+from libra.record.fleet_runs.metrics import Standing
 from libra.record.fleet_runs.record import fields_text
 from sim.backend.config import SimConfig
 from sim.fleet.config import FleetSimConfig

@@ -3,7 +3,7 @@
 import pytest
 
 from executor.engines.command import find_vllm
-from executor.startup.checks.ask_vllm import ask_vllm
+from executor.startup.checks.submitting import ask_vllm
 from libra.core.errors import UserError
 from libra.cost.serving.speculation import KEY
 from tests.support.drafts import with_eagle3

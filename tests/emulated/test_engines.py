@@ -10,7 +10,7 @@ from executor.engines.command import Transfer, find_vllm
 from executor.engines.http.client import EngineClient, is_up, new_session
 from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.ids import ReplicaId
 from tests.support.fake_run import this_machine

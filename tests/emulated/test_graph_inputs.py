@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from executor.engines.command import find_vllm
-from executor.startup.checks.ask_vllm import engine_commands
+from executor.startup.checks.submitting import engine_commands
 from tests.support.hostgpu.runs import PYTHON, ROOT, plan_of, tiny_model
 from tests.support.tiny_families import make_family
 

@@ -6,7 +6,7 @@ import pytest
 
 from executor.engines.command import find_vllm
 from executor.tasks.episodes import TurnPrompt
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.cost.serving.speculation import SpeculationConfig
 from tests.real.test_group_drafts import Pair

@@ -23,11 +23,10 @@ from libra.policies.over_provision import OverProvisionConfig
 from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
 from libra.policies.recovery import RecoveryConfig
 from libra.policies.routing.buckets import Bucket
-from libra.policies.routing.cmlfq import Cmlfq
-from libra.policies.routing.cmlfq_config import CmlfqConfig
+from libra.policies.routing.cmlfq import Cmlfq, CmlfqConfig
 from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
-from libra.policies.routing.id_turn import IdTurn, IdTurnConfig
 from libra.policies.routing.la_mlfq import LaMlfq, LaMlfqConfig
+from libra.policies.routing.length_baselines import IdTurn, IdTurnConfig
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
 from libra.policies.routing.srpt import Srpt, SrptConfig
 from libra.policies.train_loop import TrainLoopConfig

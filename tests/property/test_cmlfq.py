@@ -9,8 +9,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind, Place, ReplicaId, ReplicaStatus, ToolStatus
 from libra.policies.routing.buckets import Bucket
-from libra.policies.routing.cmlfq import BucketQueues, Cmlfq
-from libra.policies.routing.cmlfq_config import CmlfqConfig
+from libra.policies.routing.cmlfq import BucketQueues, Cmlfq, CmlfqConfig
 from tests.support.fake_world import ready, rng
 from tests.unit.libra.policies.board import NOTHING, Board
 

@@ -10,18 +10,21 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import EndReason, FailureKind, NodeId, Place, ReplicaId, ReplicaStatus, ToolStatus
 from libra.policies.admission import AdmissionConfig
-from libra.policies.over_provision import OverProvisionConfig
+from libra.policies.over_provision import OverProvisionConfig, TailBatchingConfig
 from libra.policies.recovery import RecoveryConfig
 from libra.policies.routing.buckets import Bucket
-from libra.policies.routing.cmlfq import Cmlfq
-from libra.policies.routing.cmlfq_config import CmlfqConfig
+from libra.policies.routing.cmlfq import Cmlfq, CmlfqConfig
 from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
-from libra.policies.routing.id_turn import IdTurn, IdTurnConfig
 from libra.policies.routing.la_mlfq import LaMlfq, LaMlfqConfig
-from libra.policies.routing.length_aware import LengthAware, LengthAwareConfig, LengthThresholds
+from libra.policies.routing.length_baselines import (
+    IdTurn,
+    IdTurnConfig,
+    LengthAware,
+    LengthAwareConfig,
+    LengthThresholds,
+)
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
 from libra.policies.routing.srpt import Srpt, SrptConfig
-from libra.policies.tail_batching import TailBatchingConfig
 from libra.policies.train_loop import TrainLoopConfig
 from tests.support.costs import copying, round_cost
 from tests.support.defects import Dropper

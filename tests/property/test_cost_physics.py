@@ -7,7 +7,7 @@ import pytest
 
 from libra.core.errors import UserError
 from libra.cost.hardware import catalogue, find_gpu, find_model, gpu_names, model_names
-from libra.cost.lora import LoraConfig
+from libra.cost.layers import LoraConfig
 from libra.cost.serving.sources import RolloutCostConfig, committed_calibrations, rollout_costs
 from libra.cost.serving.speculation import SpeculationConfig, with_speculation
 from libra.cost.sync import SyncCost, SyncCostConfig

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from executor.testing import fake_engine
-from executor.testing.fake_engine import FakeConfig
+from executor.testing import fake_server
+from executor.testing.fake_server import FakeConfig
 from libra.core.continuation import ENDED, Continuation
 from libra.core.ids import EndReason
 from libra.record.reader import Run
@@ -104,7 +104,7 @@ def train(folder, environment, *sets, on_servers=lambda servers: None):
     plan = plan_with(folder, ENVIRONMENTS[environment], *SIZES, *sets)
     fake = FakeConfig(max_model_len=256, stream_interval_tokens=1)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fake_engine, "next_token", scripted_token)
+        patch.setattr(fake_server, "next_token", scripted_token)
         run = run_fake(
             folder, given=plan, fake=fake, trainer=SharingTrainer(), on_servers=on_servers, limit_s=300
         )

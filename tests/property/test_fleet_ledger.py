@@ -16,9 +16,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from libra.fleet import events as ev
 from libra.fleet.controller import FleetStep
 from libra.fleet.events import Command, GrantGpus, SleepRank, StopPipeline, WakeRank
-from libra.fleet.gpus import gpu_ids
 from libra.fleet.names import Priority, Role
-from libra.fleet.pipeline import ClusterSpec, PipelineSpec
+from libra.fleet.pipeline import ClusterSpec, PipelineSpec, gpu_ids
 from libra.fleet.view import NO_CHANGE, FleetPlan, GangState, Grant, Move, PlanRefused, RankState
 from tests.support.examples import examples
 from tests.unit.libra.fleet.pools import Scripted, content, pool

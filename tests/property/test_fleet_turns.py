@@ -7,8 +7,8 @@ import hypothesis.strategies as st
 from hypothesis import HealthCheck, assume, event, given, settings
 
 from libra.core import events as ev
+from libra.core.actions import Step
 from libra.core.ids import EndReason
-from libra.core.step import Step
 from libra.fleet.names import Role
 from libra.fleet.pipeline import ClusterSpec, MoveCosts, PipelineSpec
 from sim.backend.cluster import build_backend

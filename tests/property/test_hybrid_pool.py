@@ -12,8 +12,7 @@ from libra.config.schema import ClusterConfig
 from libra.core.errors import UserError
 from libra.planner.elastic.config import ElasticHybridConfig
 from libra.planner.elastic.loan import LoanState, Order, Report
-from libra.planner.elastic.pool import HybridPool
-from libra.planner.elastic.signal import BorrowSignal
+from libra.planner.elastic.pool import BorrowSignal, HybridPool
 from libra.planner.placement import place
 from libra.planner.transition import ActivePlan, Transition, TransitionConfig, TransitionRun, plan_transition
 from libra.planner.transition_steps import Step

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 
 from benchmarks.speed.engine_script import scaled as scaled_cost
+from libra.core.actions import Step
 from libra.core.events import MetricsSampled
 from libra.core.ids import EndReason
-from libra.core.step import Step
 from sim.backend.cluster import build_backend
 from sim.backend.driver import SimulatedBackend
 from sim.backend.plan import ReplicaPlan

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from libra.config.schema import ClusterConfig
 from libra.core.errors import UserError
 from libra.planner.placement import PlacedReplica, adopt, place
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.transition import (
     UNDO_ATTEMPTS,
     ActivePlan,

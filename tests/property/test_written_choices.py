@@ -9,7 +9,7 @@ import yaml
 from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 
-import sim.cli.plans.planning as plan_command
+import sim.cli.planning as plan_command
 from executor.cli.loading import load_with_notes
 from libra.config.document import load_document, mapping_document
 from libra.config.key_tree import dotted, leaves

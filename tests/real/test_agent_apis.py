@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from executor.startup.checks.prompts import check_prompts
+from executor.startup.checks.preview import check_prompts
 from executor.tasks.prompts.chat import ChatTokens
 from tests.support import bpe_run, fake_run
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from tests.support import fake_run, scripted
 from tests.support.agents import call
 

@@ -22,7 +22,7 @@ from executor.startup.model_source import find_source
 from executor.tasks.environments.base import Message, Observation
 from executor.tasks.episodes import TurnPrompt
 from executor.tasks.prompts.chat import ChatTokens
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev

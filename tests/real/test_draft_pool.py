@@ -10,8 +10,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from executor.engines.vllm_plugins.draft_pool import DraftPool
-from executor.engines.vllm_plugins.group_drafts import GroupDrafts
+from executor.engines.vllm_plugins.group_drafts import DraftPool, GroupDrafts
 from libra.cost.serving.speculation import SpeculationConfig
 from tests.unit.sim.backend import test_speculation as stock
 from tests.unit.sim.engine import test_group_drafts as searched

@@ -5,9 +5,9 @@ import copy
 import numpy as np
 import pytest
 
-from executor.monitoring.logprob_gap import _ROUNDING
+from executor.monitoring.batch_checks import _ROUNDING
 from executor.trainer.models.any_family import PROBE_TOKENS, random_sample
-from libra.job.runnable.fp8 import MAX_FP8_PROBE_ERROR
+from libra.job.runnable.fast_rollouts import MAX_FP8_PROBE_ERROR
 from tests.real.test_colocated import MODEL
 
 pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.filterwarnings("default")]

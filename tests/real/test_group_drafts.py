@@ -23,13 +23,13 @@ from executor.engines.serving import Surroundings
 from executor.startup.model_source import find_source
 from executor.tasks.episodes import TurnPrompt
 from executor.testing.tiny_model import make_tiny_model
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import ReplicaId
 from libra.cost.serving.speculation import KEY
 from sim.engine import acceptance
-from sim.engine.group_acceptance import replay_groups
+from sim.engine.acceptance import replay_groups
 from tests.real.test_colocated import MODEL, check_run
 from tests.real.test_run import Command
 from tests.real.test_speculation import QUESTIONS, SPECULATION, picked, serving, table_of

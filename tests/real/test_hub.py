@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from executor.system.launchers.base import import_path
-from executor.trainer.checkpoint_facts import write_facts
+from executor.trainer.checkpoint_metadata import write_facts
 from tests.support.fake_run import EXPERIMENT, write_model
 
 pytestmark = pytest.mark.real

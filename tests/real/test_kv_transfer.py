@@ -14,7 +14,7 @@ from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.testing.tiny_model import make_tiny_model
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev

@@ -11,7 +11,7 @@ import pytest
 
 from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import StepResult
-from executor.trainer.checkpoint_facts import read_facts
+from executor.trainer.checkpoint_metadata import read_facts
 from executor.trainer.models.shape import read_shape
 from tests.support.examples import IS_SOAK
 from tests.support.layouts import BFLOAT16, CASES, FLOAT32, GATHERED, NUM_RANKS, OWN_FILE
@@ -132,7 +132,7 @@ def test_missing_routes_and_those_of_another_model_are_refused(root):
 
 @pytest.mark.parametrize("name", cases(CASES))
 def test_export_is_exact_from_the_ranks_and_from_their_checkpoint(root, name):
-    from executor.trainer.checkpoint_weights import read_weights
+    from executor.trainer.checkpoint_reader import read_weights
 
     found, model = found_in(root, name), root / CASES[name].model
     dtype = next(iter(found["start"].values())).dtype

@@ -60,7 +60,7 @@ def assert_equal_to_the_oracle(out, model, ledger):
     import torch
     from safetensors.torch import load_file
 
-    from executor.trainer.checkpoint_weights import read_weights
+    from executor.trainer.checkpoint_reader import read_weights
 
     version, checkpoint = max(checkpoints_of(out).items())
     rows, seed = (

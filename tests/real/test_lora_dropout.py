@@ -17,7 +17,7 @@ import torch.distributed as dist
 from executor.trainer.fsdp.backend import init_ranks
 from executor.trainer.loop.training import Trainer
 from executor.trainer.spec import TrainerSpec
-from libra.cost.lora import LoraConfig
+from libra.cost.layers import LoraConfig
 from tests.support.plain_grpo import batch_of, config_of
 
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

@@ -10,7 +10,7 @@ from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.models.any_family import random_sample
 from executor.trainer.spec import TrainerSpec
 from libra.core.errors import UserError
-from libra.cost.lora import LoraConfig
+from libra.cost.layers import LoraConfig
 from tests.real.test_fsdp import alone  # noqa: F401
 from tests.support.every_family import make_tiny
 from tests.support.plain_grpo import Plain, assert_equal_tensors, batch_of, config_of

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from executor.api.job_code import reward_key
+from executor.api.job_writer import reward_key
 from libra.usercode.snapshot import identity
 
 pytestmark = pytest.mark.real

@@ -2,7 +2,7 @@
 
 import pytest
 
-from libra.policies.state import STATE_FILE
+from libra.policies.base import STATE_FILE
 from libra.record.reader import Run
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from tests.real.test_run import Command, assert_replays, attempts_of, model

@@ -56,7 +56,7 @@ print(on_ray.status, again.status)
 
 _ON_AN_OPEN_CONNECTION = """
 import contextlib, json, os, psutil, ray, sim
-from sim.sweeps.workers.ray_instance import start_instance
+from sim.sweeps.workers.ray_tasks import start_instance
 
 with contextlib.ExitStack() as stack:
     start_instance(ray, stack)

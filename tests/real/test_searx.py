@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from executor.system.launchers.port_pool import reserve_port
+from executor.system.launchers.network import reserve_port
 from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.corpus import page_of

@@ -22,14 +22,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benchmarks.gpu.whole_run.speculation import read_counters
 from executor.engines.command import Transfer, find_vllm
 from executor.engines.http.client import new_session
-from executor.engines.http.transport import GENERATE
-from executor.engines.http.wire import GenerateRequest
+from executor.engines.http.wire import GENERATE, GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.engines.weights import DiskUpdate
 from executor.startup.model_source import find_source
 from executor.system.launchers.local import LocalLauncher
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.ids import ReplicaId, WeightVersion
 from libra.cost.serving.speculation import KEY, SpeculationConfig

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 from executor.cli.main import main
-from executor.monitoring.final_check import FinalCheck
-from executor.system.launchers.port_pool import reserve_port
+from executor.monitoring.models import FinalCheck
+from executor.system.launchers.network import reserve_port
 from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import TrainBatch
 from executor.trainer.buckets import buckets
@@ -158,7 +158,7 @@ def tp2_checkpoint(models, plain_steps, tmp_path_factory):
     """A run at TP 2: everything that a driver asks of a trainer, once. Its checkpoint after step 2."""
     out, model = tmp_path_factory.mktemp("tp2"), models / "untied"
 
-    from executor.trainer.checkpoint_weights import read_weights
+    from executor.trainer.checkpoint_reader import read_weights
 
     async def use(client, processes):
         await client.publish(0, "disk", out)

@@ -18,7 +18,7 @@ from executor.engines.weights import Packing
 from executor.system.launchers.local import LocalLauncher
 from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.buckets import buckets
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from tests.real.test_trainer import running
 from tests.support.plain_grpo import batch_of, config_of

@@ -9,7 +9,7 @@ import pytest
 import torch
 from transformers import AutoTokenizer, GenerationConfig
 
-from executor.monitoring.final_model import write_final_model
+from executor.monitoring.models import write_final_model
 from executor.tasks.environments.base import Message, Observation
 from executor.tasks.prompts.chat import ChatTokens
 from executor.trainer.client import weights_folder

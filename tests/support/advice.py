@@ -64,7 +64,7 @@ def shrink_search(monkeypatch, budget_turns=None, *, other_sizes=(), is_rough=Fa
     if budget_turns is not None:
         monkeypatch.setattr("sim.advice.advising._BUDGET_TURNS", budget_turns)
     if is_rough:
-        monkeypatch.setattr("sim.runner.estimating.estimator._NARROW", inf)
-        monkeypatch.setattr("sim.runner.estimating.sample._FEWEST_GROUPS", 1)
+        monkeypatch.setattr("sim.runner.estimating._NARROW", inf)
+        monkeypatch.setattr("sim.runner.estimating._FEWEST_GROUPS", 1)
     if not with_executor:
         monkeypatch.setattr("sim.advice.preparing._add_executor", lambda *args, **keywords: None)

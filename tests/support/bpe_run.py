@@ -11,7 +11,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
 from executor.tasks.prompts.chat import ChatTokens
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from tests.support import fake_run
 
 CONTEXT = 2048

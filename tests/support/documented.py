@@ -14,7 +14,7 @@ from contextlib import suppress
 from enum import EnumType
 from pathlib import Path
 
-from libra.config.reading.examples import shipped_experiments
+from libra.config.reading.locating import shipped_experiments
 from tests.support.parsers import commands_of, parser_of
 from tools.key_tables import key_rows
 

@@ -9,8 +9,7 @@ from executor.engines.launch import ReplicaPlan
 from executor.engines.turns import TurnOutcome
 from executor.engines.weights import BroadcastUpdate, DiskUpdate, WeightUpdate
 from executor.tasks.episodes import TurnPrompt
-from executor.testing.fake_engine import FakeConfig
-from executor.testing.fake_server import FakeServer
+from executor.testing.fake_server import FakeConfig, FakeServer
 from libra.core.errors import UserError
 from libra.core.ids import NextStep, ReplicaId, TrajectoryId, WeightVersion
 

@@ -9,8 +9,8 @@ from executor.engines.http.client import new_session
 from executor.engines.launch import ReplicaPlan
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
-from executor.testing.fake_engine import FakeConfig
-from libra.config.executor.engines import EnginesConfig
+from executor.testing.fake_server import FakeConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev

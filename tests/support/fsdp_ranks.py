@@ -10,7 +10,7 @@ from pathlib import Path
 
 from executor.trainer.batch import TrainBatch
 from executor.trainer.spec import TrainerSpec
-from libra.cost.lora import LoraConfig
+from libra.cost.layers import LoraConfig
 from tests.support.plain_grpo import OPTIMIZER, batch_of, config_of
 from tests.support.tiny_families import FAMILIES, make_family
 

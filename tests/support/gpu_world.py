@@ -14,7 +14,7 @@ from libra.cost.sync import SyncCost
 from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import TransitionCost, TransitionCostConfig
 from libra.planner.placement import Placement
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.transition_steps import Change, Drain, Resize, Start, Stop
 
 COSTS = TransitionCost(SyncCost(find_gpu("A800"), find_model("Qwen3-14B")))

@@ -9,7 +9,7 @@ from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaStatus, Supply, WeightVersion
 from libra.cost.training.layout import TrainLayout
 from libra.planner.config import PlannerConfig
-from libra.planner.elastic.signal import BorrowSignal
+from libra.planner.elastic.pool import BorrowSignal
 from libra.policies.admission import AdmissionConfig
 from libra.policies.recovery import RecoveryConfig
 from libra.policies.replanning.lending import Lending
@@ -37,7 +37,7 @@ CHANGES = (act.DrainReplica, act.StopReplica, act.StartReplica, act.ResizeTraine
 
 @dataclass
 class Told:
-    """In the place of `libra.policies.replanning.borrowing.Borrower`. wants: trainer replicas on loan."""
+    """In the place of `libra.policies.replanning.lending.Borrower`. wants: trainer replicas on loan."""
 
     wants: int = 0
     planned_train_gpus: int = 0

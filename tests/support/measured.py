@@ -14,9 +14,7 @@ from libra.cost.serving.calibration import EngineSettings
 from libra.cost.serving.fit import TRACE_COLUMNS
 from libra.cost.serving.step_time import ReplicaCost
 from sim.engine.base import CostTable
-from sim.validation.traces.client import Played
-from sim.validation.traces.fitting import engine_spec, replay
-from sim.validation.traces.mixed import mixed_step_s
+from sim.validation.traces.fitting import Played, engine_spec, mixed_step_s, replay
 from sim.validation.traces.records import REQUEST_COLUMNS, Trace
 
 SETTINGS = EngineSettings(

@@ -25,7 +25,7 @@ from vllm.platforms.cpu import CpuPlatform
 
 from executor.engines.vllm_plugins.weight_sync import WeightSyncExtension
 from executor.engines.weights import UNPACKED, Packing
-from executor.system.launchers.port_pool import reserve_port
+from executor.system.launchers.network import reserve_port
 from executor.trainer.common import transfer
 
 HOST, CPU = "127.0.0.1", torch.device("cpu")

@@ -2,7 +2,7 @@
 
 import json
 
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from tests.support import fake_run
 
 UNITTEST = "python3 -m unittest discover -v -s . -p 'test_*.py'"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 
-from executor.system.launchers.port_pool import can_bind
+from executor.system.launchers.network import can_bind
 from libra.system.slurm.commands import ask
 
 ROOT = Path(__file__).resolve().parents[2]

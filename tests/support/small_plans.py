@@ -15,8 +15,7 @@ from libra.cost.training.layout_search import Degrees, TrainerLayoutConfig, layo
 from libra.cost.training.memory import feasibility
 from libra.cost.training.step_time import TrainCostConfig
 from libra.planner.history import TrajectorySizes
-from libra.planner.plan import Plan
-from libra.planner.problem import Constraints, Problem, TrainerAbilities
+from libra.planner.problem import Constraints, Plan, Problem, TrainerAbilities
 
 
 def history(output=(100, 400, 2_000), prompt=500, payload=100, waits_s=5.0):

@@ -15,8 +15,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from executor.testing.fake_engine import FakeConfig
-from executor.testing.fake_server import FakeServer
+from executor.testing.fake_server import FakeConfig, FakeServer
 
 
 def write_programs(folder: Path) -> Path:

@@ -11,7 +11,7 @@ from unittest import mock
 
 from benchmarks.frameworks import verl_calls as calls
 from executor.verl.link import GroupArrived
-from executor.verl.record_only import WATCHED, WatchedSample, watching
+from executor.verl.turns import WATCHED, WatchedSample, watching
 from libra.core.ids import EndReason
 
 PROMPT_TOKENS, POLL_S = 100, 2.0

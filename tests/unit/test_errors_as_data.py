@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 COMMANDS_ONLY = ("libra/system/command_line.py", 
     "sim/cli/", "sim/validation/", "sim/fleet/", "sim/results/report/", "executor/fleet/", "executor/testing/",
     "executor/cli/recording.py", "executor/cli/checking.py", "executor/cli/exporting.py", "executor/cli/fleet.py",
-    "executor/tasks/agents/recorder.py", "executor/trainer/checkpoint_weights.py", "libra/job/sources/env",
+    "executor/tasks/agents/recorder.py", "executor/trainer/checkpoint_reader.py", "libra/job/sources/env",
     "sim/sweeps/workers/element.py", "executor/selftest/", "executor/cli/selftest.py",
 )  # fmt: skip
 """No Python call raises the errors of these files."""
@@ -33,13 +33,13 @@ WITH_NOTES = (
     "executor/cli/",
     "sim/searches/report.py",
     "sim/results/explaining/sweep.py",
-    "sim/sweeps/assignments.py",
+    "sim/sweeps/grid.py",
 )
 """These also write notes, which may name flags."""
 SPELLED = {
     "executor/startup/plan.py": "the same --seed",  # vLLM's
     "libra/config/document.py": "--set ",  # `apply_sets` reads the command line.
-    "libra/job/findings/uncertain_costs.py": "calibrate --run RUN --out",  # A result names this command.
+    "libra/job/findings/margins.py": "calibrate --run RUN --out",  # A result names this command.
 }
 READS_ANOTHER_PROGRAM = ("libra/system/slurm/", "executor/system/launchers/watchdog.py")
 """Slurm says why it refuses only in words."""

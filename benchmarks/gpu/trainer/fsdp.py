@@ -18,7 +18,7 @@ from executor.trainer.models.shape import read_shape
 from executor.trainer.spec import TrainerSpec
 from libra.config.executor.trainer import GrpoConfig, OptimizerConfig, TrainerConfig
 from libra.core.errors import UserError
-from libra.cost.lora import LoraConfig
+from libra.cost.layers import LoraConfig
 
 
 def fsdp_against_transformers(name: str, longest: int, scratch: Path) -> Iterator[dict[str, Any]]:

@@ -16,7 +16,7 @@ from torch import Tensor
 from transformers import AttentionInterface, AutoConfig, AutoModelForCausalLM
 
 from executor.trainer.packing import Packed
-from libra.cost.lora import LoraConfig
+from libra.cost.layers import LoraConfig
 
 
 def _attention(

@@ -16,7 +16,7 @@ from benchmarks.gpu.train import own_process
 from benchmarks.gpu.whole_run.e2e import new_folder, same_e2e, write_json
 from benchmarks.gpu.whole_run.emulation import emulation_of
 from benchmarks.gpu.whole_run.job import Job
-from libra.job.deriving.engines import CPU_KV_BYTES
+from libra.job.deriving.executor_block import CPU_KV_BYTES
 
 
 def run_bare(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -> None:

@@ -40,7 +40,7 @@ from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 from libra.job.fleet import resolve_fleet
 from libra.job.resolve import resolve
-from libra.record.fleet_runs.outcome import FleetRun
+from libra.record.fleet_runs.metrics import FleetRun
 from libra.record.reader import Run
 from sim.backend.config import SimConfig
 from sim.fleet.config import FleetSimConfig

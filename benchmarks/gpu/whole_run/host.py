@@ -32,7 +32,7 @@ from executor.engines.replica import RealReplica
 from executor.system.access import new_secret
 from executor.system.launchers.local import LocalLauncher
 from executor.testing.tiny_model import make_tiny_model
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion

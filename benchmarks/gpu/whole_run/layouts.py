@@ -16,7 +16,7 @@ from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.client import TrainerClient, weights_folder
 from executor.trainer.models.shape import weight_files
 from executor.trainer.processes import TrainerProcesses
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.executor.trainer import OptimizerConfig, TrainerConfig
 from libra.core.errors import UserError
 

@@ -30,7 +30,7 @@ from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.system.access import new_secret
 from executor.system.launchers.local import LocalLauncher
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion
@@ -38,7 +38,7 @@ from libra.cost.hardware import Gpu, Model, find_gpu
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
 from libra.cost.serving.speculation import AcceptanceConfig, SpeculationConfig
 from libra.cost.serving.step_time import ReplicaCost
-from libra.job.runnable.speculation import proposer_of
+from libra.job.runnable.fast_rollouts import proposer_of
 from libra.job.runnable.vllm import Device, Installed
 
 _DRAFT_TOKENS, _TRAINED_TOKENS, _OUTPUT_TOKENS = 4, 3, 2048

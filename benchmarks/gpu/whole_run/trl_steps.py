@@ -13,7 +13,7 @@ from typing import Any
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.whole_run.job import Job, reward_of
 from benchmarks.gpu.whole_run.trl_script import Script
-from libra.cost.lora import LoraConfig
+from libra.cost.layers import LoraConfig
 
 
 class Steps:

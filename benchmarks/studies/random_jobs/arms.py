@@ -11,7 +11,7 @@ from benchmarks.studies.random_jobs.jobs import Job, Settings
 from benchmarks.studies.random_jobs.simulating import pace_of, resolved_of
 from libra.job.planning import configured_plan, plan_settings, with_initial_plan
 from libra.job.resolved import Resolved
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.record.reader import Run
 from sim.runner.simulation import simulate
 

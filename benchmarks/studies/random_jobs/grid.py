@@ -16,7 +16,7 @@ from benchmarks.studies.random_jobs.jobs import Job, Settings
 from benchmarks.studies.random_jobs.simulating import Pace, pace_of, resolved_of
 from libra.core.errors import UserError
 from libra.job.planning import plan_settings, problem_of, workload_sizes
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.replica_sets import ReplicaSets
 from libra.planner.sharing import SharedModel
 from libra.planner.step_model import StepModel

@@ -19,7 +19,7 @@ from libra.core.errors import UserError
 from libra.job.planning import plan_settings, problem_of, workload_sizes
 from libra.job.workload import with_mean_skipping
 from libra.planner.history import TrajectorySizes
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.search import solve
 
 REPLANNING: Final[Settings] = {

@@ -29,16 +29,19 @@ from executor.engines.http.features import (
     first_call,
     from_openapi,
 )
-from executor.engines.http.transport import BATCHED, GENERATE, Transport, stock_transport
 from executor.engines.http.wire import (
+    BATCHED,
+    GENERATE,
     GenerateRequest,
     GenerateResult,
+    Transport,
     read_messages,
     read_scores,
     read_version,
     refusal,
     score_body,
     score_completions_body,
+    stock_transport,
 )
 from executor.engines.vllm_plugins.token_route import RANK_HEADER
 from executor.system import access

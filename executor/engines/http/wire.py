@@ -1,4 +1,4 @@
-"""Pure functions that encode vLLM requests as JSON and decode the responses.
+"""An engine's routes for generation, and pure functions that encode requests and decode responses.
 
 A response streams as messages of a few tokens each. They are kept as bytes and parsed together when the turn
 ends or is interrupted, because parsing each on arrival would cost the driver several times as much.
@@ -9,19 +9,22 @@ import io
 import json
 from array import array
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from executor.engines.errors import PromptTooLong, RequestRefused
+from executor.engines.http.features import Features
+from executor.engines.vllm_plugins import scheduler, token_route
 from executor.tasks.environments.base import ParsedCall
 from libra.core.continuation import inexact_settings
 
-UNKNOWN_VERSION: Final = -1
+_UNKNOWN_VERSION: Final = -1
 _TOO_LONG = ("maximum model length", "maximum context length", "is longer than the maximum", "max_model_len")
 _MALFORMED = (ValueError, TypeError, KeyError, AttributeError, OverflowError, EOFError)
 
@@ -118,11 +121,11 @@ class GenerateResult:
             routed_experts=None if experts is None else experts[: len(experts) - surplus],
         )
 
-    def versions(self, otherwise: int = UNKNOWN_VERSION) -> list[int]:
+    def versions(self, otherwise: int = _UNKNOWN_VERSION) -> list[int]:
         """Return each token's weight version, using `otherwise` for untagged tokens."""
         versions = [otherwise] * len(self.token_ids)
         for span in self.version_spans:
-            if span.version != UNKNOWN_VERSION:
+            if span.version != _UNKNOWN_VERSION:
                 versions[span.start : span.end] = [span.version] * (span.end - span.start)
         return versions
 
@@ -310,10 +313,10 @@ def read_version(text: object) -> int:
     try:
         return int(str(text))
     except ValueError:
-        return UNKNOWN_VERSION
+        return _UNKNOWN_VERSION
 
 
-def error_text(answer: object) -> str:
+def _error_text(answer: object) -> str:
     """Return the first line of the error message in an engine's response."""
     text: object = answer
     if isinstance(answer, dict):
@@ -326,6 +329,30 @@ def error_text(answer: object) -> str:
 
 def refusal(where: str, answer: object, status: int) -> RequestRefused:
     """Build the exception for an engine's error response, prefixing its message with `where`."""
-    text = error_text(answer)
+    text = _error_text(answer)
     kind = PromptTooLong if status == 400 and any(hint in text for hint in _TOO_LONG) else RequestRefused
     return kind(f"{where}: refused with status {status}: {text}", status)
+
+
+@dataclass(frozen=True, slots=True)
+class Transport:
+    """An HTTP route for generation requests.
+
+    Attributes:
+        engine_id: A format string that converts a request id to the id that the abort route expects.
+    """
+
+    path: str
+    body: Callable[[GenerateRequest], dict[str, Any]]
+    engine_id: str
+
+
+BATCHED: Final = Transport(token_route.PATH, generate_body, scheduler.REQUEST_PREFIX + "{}")
+GENERATE: Final = Transport("/inference/v1/generate", generate_body, "generate-tokens-{}")
+
+
+def stock_transport(features: Features, model: str) -> Transport:
+    """Return the best built-in vLLM generation route that the engine supports."""
+    if features.generate:
+        return GENERATE
+    return Transport("/v1/completions", partial(completions_body, model=model), "cmpl-{}-0")

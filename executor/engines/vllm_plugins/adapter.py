@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from libra.cost.lora import LoraConfig
+from libra.cost.layers import LoraConfig
 
 _ID: Final = 1
 _KEY: Final = "libra_lora"

@@ -6,6 +6,10 @@ because another engine died.
 Methods are called through /collective_rpc, and return `{"error": why}` or `{}` instead of raising for an
 aborted broadcast. After an exception, vLLM would leave the other workers' results unread and mistake them for
 those of later calls.
+
+A vLLM plugin that preserves a trained draft model while the engine sleeps. Sleep discards all weights, and weight
+sync restores only the policy's. vLLM 0.32 and later can preserve parameters natively, but this works in every
+supported version.
 """
 
 # pyright: reportMissingImports=false
@@ -13,21 +17,50 @@ those of later calls.
 import json
 import threading
 from datetime import timedelta
+from itertools import chain
 from typing import Any, Final
 
 import torch
 from torch import Tensor
 
 from executor.engines.vllm_plugins.adapter import AdapterLoader
-from executor.engines.vllm_plugins.frozen_draft import FrozenDraft
+from executor.engines.vllm_plugins.data_parallel import RankSeeds
 from executor.engines.vllm_plugins.group_drafts import GroupDrafts
-from executor.engines.vllm_plugins.rank_seeds import RankSeeds
 from executor.sharing.colocation.bucket_loader import BucketLoader
 from executor.trainer.communicators import ABORT_KEY, Abortable, join_unless
 
 _CONNECT_TIMEOUT: Final = timedelta(seconds=30)
 _POLL_S: Final = 0.1
 _DISTRIBUTED: Any = torch.distributed
+
+
+def _own_tensors(draft: Any, policy: Any) -> list[Tensor]:
+    """Return the draft's parameters and buffers, except those that it shares with the policy."""
+    shared = {each.data_ptr() for each in chain(policy.parameters(), policy.buffers())}
+    return [each for each in chain(draft.parameters(), draft.buffers()) if each.data_ptr() not in shared]
+
+
+class FrozenDraft:
+    """A vLLM worker mixin that restores the speculative draft model's weights after sleep."""
+
+    def libra_keep_draft(self: Any) -> dict[str, str]:
+        """Back up the speculative draft model to host memory, so that it survives the engine's sleep.
+
+        Call this once. It overrides the worker's `wake_up`, which vLLM looks up by name, to restore the
+        backup.
+        """
+        if (draft := self.get_draft_model()) is None:
+            return {}
+        kept = [(each, each.detach().to("cpu", copy=True)) for each in _own_tensors(draft, self.get_model())]
+        wake_up = self.wake_up
+
+        def wake_with_draft(tags: list[str] | None = None) -> None:
+            wake_up(tags)
+            for tensor, copy in kept if tags is None or "weights" in tags else ():
+                tensor.data.copy_(copy)
+
+        self.wake_up = wake_with_draft
+        return {}
 
 
 class _AbortableGroup:

@@ -11,8 +11,8 @@ from pathlib import Path
 from executor.storage.plan_file import Entry, PlanFile, StoredPlan
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.actions import Step
 from libra.core.ids import NO_ACTION
-from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.planner.transition_steps import STEP_OF_PLAN
 from libra.record.summary.changes import predicted_loss

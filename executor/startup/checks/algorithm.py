@@ -12,9 +12,9 @@ from executor.startup.checks.memory import Verdict
 from executor.startup.plan import RunPlan
 from executor.system.launchers.base import import_path
 from executor.system.launchers.containers import uses_container
-from libra.config.executor.algorithms import ESTIMATORS, LOSSES
+from libra.config.executor.trainer import ESTIMATORS, LOSSES
 from libra.core.errors import UserError
-from libra.job.deriving.algorithm import SECTION
+from libra.job.deriving.trainer import SECTION
 from libra.usercode.shadowing import module_command
 
 _NEEDS_GPU: Final = re.compile(r"cuda|nvidia|triton", re.IGNORECASE)

@@ -23,7 +23,6 @@ from executor.engines.errors import EngineError, RequestRefused
 from executor.engines.launch import StaticLauncher
 from executor.monitoring.dashboards import check_dashboards
 from executor.startup.checks.algorithm import check_loss
-from executor.startup.checks.engine_warnings import check_engine_settings
 from executor.startup.checks.memory import (
     Verdict,
     check_host_memory,
@@ -32,20 +31,20 @@ from executor.startup.checks.memory import (
     smaller_gpu_fit,
     trainer_fit,
 )
-from executor.startup.checks.prompts import check_prompts
+from executor.startup.checks.preview import check_prompts
 from executor.startup.checks.site import check_mounts, device_mismatch
-from executor.startup.hub_copy import needs_copy
 from executor.startup.model_source import ModelSource
-from executor.startup.plan import RunPlan
+from executor.startup.plan import RunPlan, lost_updates
 from executor.startup.planning import swaps_trainer
+from executor.startup.shared_files import needs_copy
 from executor.startup.start_adapter import start_tokens
 from executor.startup.tasks import by_source
 from executor.storage.run_folder import CHECKPOINTS
-from executor.system.awaiting import await_all
+from executor.system.clock import await_all
 from executor.system.launchers.agent import Agent
 from executor.system.launchers.base import Launcher, Node, Process, Program, last_words
 from executor.system.launchers.containers import uses_container
-from executor.system.launchers.port_pool import check_host
+from executor.system.launchers.network import check_host
 from executor.tasks.environments.base import Environment, Prepared, describe_error
 from executor.tasks.environments.deadline import OverdueError, await_in_time
 from executor.tasks.environments.lifetime import close_environment as _close_environment
@@ -55,14 +54,16 @@ from executor.tasks.tools.sandbox import NotConfined, Sandbox
 from executor.trainer.models.fast_kernels import SLOW_PATH
 from executor.trainer.processes import NUM_PORTS, rank_environment
 from libra.config.unchecked import origin_at
-from libra.core.error_parts import ANOTHER_OUT, OUT, Key
-from libra.core.errors import UserError
+from libra.core.errors import ANOTHER_OUT, OUT, Key, UserError
 from libra.core.ids import NodeId
+from libra.cost.model_config import ModelConfig
 from libra.job.choices import KEPT_DEFAULT
-from libra.job.deriving.model import SIMULATED_MODEL, model_mismatch
-from libra.job.findings.idle import layout_warnings
-from libra.job.runnable.caches import check_shared_memory
-from libra.job.runnable.sampling import PROCESSED_LOGPROBS
+from libra.job.deriving.hardware import SIMULATED_MODEL, model_mismatch
+from libra.job.findings.warnings import layout_warnings, unused_draft
+from libra.job.runnable.engines import check_shared_memory
+from libra.job.runnable.fast_rollouts import rounding_warnings
+from libra.job.runnable.trainer import PROCESSED_LOGPROBS
+from libra.job.runnable.vllm import Device
 from libra.usercode.shadowing import module_command
 from libra.workloads.mix import about_source
 
@@ -73,6 +74,8 @@ HEALTH_TIMEOUT_S: Final = 3.0
 PREFLIGHT_S: Final = 3000.0
 """The timeout for an environment's own checks, which may download a container image."""
 CLOSE_S: Final = 120.0
+
+_LAYERS: Final = "eagle_aux_hidden_state_layer_ids"
 
 
 def check_inputs(plan: RunPlan, *, own_process: bool = False, is_on_its_host: bool = True) -> None:
@@ -102,7 +105,7 @@ def check_inputs(plan: RunPlan, *, own_process: bool = False, is_on_its_host: bo
         import_tokenizers_only()
     tokens = load_tokens(plan)
     by_source(plan.sources(), lambda own: check_prompts(own, tokens))
-    download_model(plan)
+    _download_model(plan)
 
 
 def runs_user_code(plan: RunPlan) -> bool:
@@ -111,7 +114,7 @@ def runs_user_code(plan: RunPlan) -> bool:
     return any(":" in kind or kind == "dataset" for kind in kinds)
 
 
-def download_model(plan: RunPlan) -> None:
+def _download_model(plan: RunPlan) -> None:
     """Download an uncached hub model's weights. Raise UserError first if the run would not fit in memory."""
     source = ModelSource(plan.model_path, plan.repo_id)
     if not source.needs_download:
@@ -172,7 +175,7 @@ def check_settings(plan: RunPlan) -> list[Verdict]:
         *check_loss(plan),
         *(Verdict("layout", "warning", line) for line in layout_warnings(plan.resolved)),
         *caches,
-        *check_engine_settings(plan),
+        *_check_engine_settings(plan),
     ]
 
 
@@ -599,3 +602,35 @@ async def _wait_for_success(rank: Process) -> None:
                 ", that node's network, GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME",
             ),
         )
+
+
+def _check_engine_settings(plan: RunPlan) -> list[Verdict]:
+    """Return warnings about the engines' speculative decoding and numerical precision."""
+    speculation = plan.resolved.experiment.heterogeneous_rollout.engine.speculation
+    lines = (*unused_draft(speculation), *_ignored_layers(plan), *rounding_warnings(plan.config))
+    verdicts = [Verdict("engines", "warning", line) for line in lines]
+    if problem := lost_updates(plan.trainer, plan.engine_dtype):
+        verdicts.append(Verdict("precision", "warning", problem))
+    return verdicts
+
+
+def _ignored_layers(plan: RunPlan) -> list[str]:
+    """Warn if vLLM may give an EAGLE-3 draft model the hidden states of the wrong target layers.
+
+    The draft expects the layers that it was trained on.
+    """
+    speculation, installed = plan.resolved.experiment.heterogeneous_rollout.engine.speculation, plan.installed
+    file = Path(speculation.draft_model, "config.json")
+    if not (speculation.enabled and speculation.draft_model and file.is_file()):
+        return []
+    if installed is None or installed.device is Device.CPU or not installed.is_before(0, 32):
+        return []
+    draft = ModelConfig.read(file.parent).fields
+    nested, depth = draft.get("eagle_config"), plan.shape.priced.num_layers
+    layers = nested.get(_LAYERS) if isinstance(nested, dict) else None
+    if draft.get(_LAYERS) or layers in (None, [2, depth // 2, depth - 3]):  # That list is vLLM's default.
+        return []
+    return [
+        f"vllm {installed.version} may ignore {_LAYERS} under eagle_config in {file}, and then accepts fewer "
+        "drafts; copy that key to the top level"
+    ]

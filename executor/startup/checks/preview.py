@@ -1,23 +1,38 @@
-"""A preview of a job's first prompts, its stop tokens and the rewards of reference answers.
+"""Checks that a job's first prompts render and fit, and previews them with their stop tokens and rewards.
 
 Environments do not declare their answer format, so common formats are tried until one scores higher than an
 empty response.
 """
 
-from collections.abc import Sequence
+import asyncio
+import inspect
+import logging
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from executor.startup.checks.trial import Trial
+from executor.startup.plan import RunPlan
 from executor.tasks.environments.base import End, Environment, Observation, Task, ToolCall, call_tool
-from executor.tasks.environments.lifetime import checked, fault_of
-from executor.tasks.environments.oversized import is_oversized
+from executor.tasks.environments.hosting import HostsPrograms
+from executor.tasks.environments.lifetime import (
+    IS_TRIAL,
+    OpenEpisodes,
+    checked,
+    close_environment,
+    fault_of,
+    reset_in_time,
+)
+from executor.tasks.environments.oversized import is_oversized, most_characters
 from executor.tasks.prompts.chat import ChatTokens
 from executor.tasks.rewards.groups import Completion
 from executor.tasks.rewards.weighted_rewards import WeightedRewards, rewards_of
 from executor.tasks.tools.queueing import WorkLimit
 from executor.tasks.tools.result import EnvironmentFailed
 from libra.config.executor.block import ExecutorConfig
+from libra.core.errors import Key, UserError
+from libra.core.streams import stream
 
 _ANSWER_FORMATS: Final = (
     "{}",
@@ -32,6 +47,14 @@ _ANSWER_FORMATS: Final = (
 _MAX_TURNS: Final = 8
 _TASK_S: Final = 120.0
 _SHOWN_CHARACTERS: Final = 60
+
+_LOG: Final = logging.getLogger(__name__)
+_NUM_PROMPTS_LOOKED_AT: Final = 256
+_NUM_SLOW_RESETS: Final = 8
+_NUM_AGENTS: Final = 3
+"""The number of agent programs started to check prompts. It is small, since data rows do not predict prompt
+length.
+"""
 
 
 @dataclass(slots=True)
@@ -209,3 +232,227 @@ def reward_warnings(previews: Sequence[TaskPreview]) -> list[str]:
         f"({unpaid[0].place}: {unpaid[0].rewards()}); check the reward and the answer column, unless the reward "
         "needs a form of answer that was not tried"
     ]
+
+
+class Trial:
+    """Opens and closes an environment's episodes for preflight checks.
+
+    Args:
+        seed: The experiment's seed.
+        reset_limit_s: The timeout for an asynchronous `reset`.
+        tokens: The tokenizer for an agent program's requests.
+    """
+
+    def __init__(
+        self, environment: Environment, seed: int, reset_limit_s: float, tokens: ChatTokens | None = None
+    ) -> None:
+        if isinstance(environment, HostsPrograms):
+            environment.use_trial_tokens(tokens)
+        self.environment = environment
+        self._seed = seed
+        self._reset_limit_s = reset_limit_s
+        self._open = OpenEpisodes()
+        self.is_slow = False
+        """Whether any `reset` was asynchronous, for example to start a container."""
+
+    @asynccontextmanager
+    async def episode(self, index: int) -> AsyncIterator[tuple[Any, Observation]]:
+        """Yield a new episode of task `index` and its initial prompt. Environment errors propagate."""
+        rng = stream(self._seed, "environment.episode", index)
+        state: Any = self.environment.reset(self.environment.tasks[index], rng)
+        if inspect.isawaitable(state):
+            self.is_slow = True
+            state = await reset_in_time(state, self._reset_limit_s, on_late=self._open.discard)
+        self._open.add(state, state)
+        try:
+            yield state, checked(state.first_prompt, (Observation,), "first_prompt")
+        finally:
+            await self._open.close_all()
+
+    def run[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run `work` in a new event loop, and then close the environment."""
+
+        async def closing() -> T:
+            IS_TRIAL.set(True)
+            try:
+                return await work()
+            finally:
+                await self._open.close_all()
+                await close_environment(self.environment)
+
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            pass
+        else:  # An event loop is already running, as in a notebook.
+            with ThreadPoolExecutor(1) as pool:
+                return pool.submit(asyncio.run, closing()).result()
+        return asyncio.run(closing())
+
+
+def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
+    """Warn about overlong prompts. Raise UserError for a task that cannot be used, unless `skip_bad_rows` is set.
+
+    Tokenizing a large dataset takes minutes, so prompts that are certain to fit are mostly skipped.
+    """
+    if tokens is None:
+        return
+    experiment, kind = plan.resolved.experiment, plan.environment_kind
+    trial = Trial(plan.environment, experiment.seed, plan.config.tool_timeout_s, tokens)
+    # TRL gives every prompt the full completion length, so warn its users about prompts that get less.
+    room = plan.config.sampling.max_new_tokens if plan.trainer.grpo.convention == "trl" else 1
+    survey = _PromptScan(trial, tokens, experiment.heterogeneous_rollout.max_model_len, room)
+    trial.run(survey.look)
+    for problem, place in survey.problems.items():
+        raise UserError(f"{problem} (first in {place})")
+    for warning, place in survey.warnings.items():
+        _LOG.warning("warning: %s (first in %s)", warning, place)
+    if survey.faults:
+        index, fault = next(iter(survey.faults.items()))
+        first = f"{_place(plan.environment.tasks[index], index)} does not start: {fault}"
+        if len(survey.faults) == survey.num_opened:
+            raise UserError(f"{kind}: {first}")
+        counts = f"{len(survey.faults):,} of {survey.num_opened:,} tasks tried"
+        _skip_or_refuse(plan, f"{kind}: {first} ({counts})")
+    _report_lengths(survey, plan)
+
+
+def _skip_or_refuse(plan: RunPlan, problem: str) -> None:
+    may_skip = getattr(getattr(plan.environment, "config", None), "skip_bad_rows", None)
+    if not may_skip:
+        skipping = (
+            () if may_skip is None else (", or set ", Key("workload.environment.skip_bad_rows"), ": true")
+        )
+        raise UserError(problem, fix=("fix or remove such tasks", *skipping))
+    _LOG.warning("warning: %s; a run leaves such tasks out", problem)
+
+
+def _report_lengths(survey: "_PromptScan", plan: RunPlan) -> None:
+    kind, tasks = plan.environment_kind, plan.environment.tasks
+    if huge := survey.oversized:
+        place, found = (
+            _place(tasks[huge[0]], huge[0]),
+            f"its prompt exceeds {most_characters(survey.limit):,} characters",
+        )
+        if len(huge) == len(tasks):
+            raise UserError(f"{found}; shorten it", place=place)
+        _skip_or_refuse(plan, f"{place}: {found} ({len(huge):,} of {len(tasks):,} tasks)")
+    enough = max([*survey.cramped, *survey.too_long.values()], default=0) + survey.room
+    if survey.cramped:
+        _LOG.warning(
+            "warning: heterogeneous_rollout.max_model_len: %d leaves %d of %d prompts less room than max_new_tokens; "
+            "%d would fit all",
+            *(survey.limit, len(survey.cramped), len(tasks), enough),
+        )
+    if not (too_long := survey.too_long):
+        return
+    key, problem = "heterogeneous_rollout.max_model_len", f"{survey.limit} leaves no room for an answer to"
+    remedy = f"{enough} would fit all"
+    if len(too_long) + len(huge) == len(tasks):
+        raise UserError(f"{problem} any task of {kind}; raise it ({remedy})", key=key)
+    counts = f"{len(too_long):,} of {len(plan.environment.tasks):,} tasks"
+    _LOG.warning(
+        "warning: %s: %s %s, which are skipped (the first is task %d; %s)",
+        key,
+        problem,
+        counts,
+        min(too_long),
+        remedy,
+    )
+
+
+class _PromptScan:
+    """A scan of the tasks' initial prompts for length problems and errors.
+
+    Attributes:
+        too_long: Overlong prompts' token counts, by task index.
+        faults: Why each failed task did not start.
+        problems, warnings: Where in the data each fault of the chat template, and each warning, first occurred.
+        oversized: The tasks too large to tokenize.
+        cramped: The lengths of prompts that leave fewer than `room` tokens for the response.
+    """
+
+    def __init__(self, trial: Trial, tokens: ChatTokens, limit: int, room: int = 1) -> None:
+        self._trial, self._tokens, self.limit, self.room = trial, tokens, limit, room
+        self.oversized: list[int] = []
+        self.cramped: list[int] = []
+        self.too_long: dict[int, int] = {}
+        self.faults: dict[int, str] = {}
+        self.problems: dict[str, str] = {}
+        self.warnings: dict[str, str] = {}
+        self.num_opened = 0
+
+    async def look(self) -> None:
+        # The first tasks measure the chat template's overhead. A token has at least one byte, so a later task
+        # is tokenized only if it has enough bytes to be too long, or a new sequence of roles.
+        added_tokens = 0
+        shapes: set[tuple[object, ...]] = set()
+        environment = self._trial.environment
+        tasks = (
+            environment.tasks[:_NUM_AGENTS] if isinstance(environment, HostsPrograms) else environment.tasks
+        )
+        for index, task in enumerate(tasks):
+            is_sample = index < (_NUM_SLOW_RESETS if self._trial.is_slow else _NUM_PROMPTS_LOOKED_AT)
+            shape = (bool(_tools(task)), *((each.role, *each.extra) for each in task.messages))
+            is_new = shape not in shapes
+            shapes.add(shape)
+            may_be_long = (
+                len(self.too_long) == index or added_tokens + _num_bytes(task) + self.room > self.limit
+            )
+            if not (is_sample or is_new or may_be_long):
+                continue
+            self.num_opened += 1
+            length = await self._measure(index, task, is_new)
+            if self.faults.pop(index, None):  # Only a task that fails twice counts.
+                length = await self._measure(index, task, is_new)
+            if is_sample and length:
+                added_tokens = max(
+                    added_tokens, length - len(self._tokens.encode(str(task.text), plain=True))
+                )
+            if length >= self.limit:
+                self.too_long[index] = length
+            elif length and length + self.room > self.limit:
+                self.cramped.append(length)
+
+    async def _measure(self, index: int, task: Task, is_new: bool) -> int:
+        """Return the token count of a task's initial prompt, or 0 if it cannot be tokenized.
+
+        A bad prompt in a data file raises UserError, unless `skip_bad_rows` is set.
+        """
+        prompt: Observation | None = None
+        try:
+            async with self._trial.episode(index) as (_, prompt):
+                if is_oversized(prompt, self.limit):
+                    self.oversized.append(index)
+                    return 0
+                if not (length := len(self._tokens.first_prompt(prompt))):
+                    raise UserError("first_prompt is empty")
+                if is_new and (problem := self._tokens.prompt_problem(prompt)):
+                    self.problems.setdefault(problem, _place(task, index))
+                for warning in self._tokens.prompt_warnings(prompt) if is_new else ():
+                    self.warnings.setdefault(warning, _place(task, index))
+                return length
+        except BaseException as error:
+            self.faults[index] = fault_of(error)
+        may_skip = getattr(getattr(self._trial.environment, "config", None), "skip_bad_rows", False)
+        if prompt is not None and getattr(task, "place", "") and not may_skip:
+            raise UserError(
+                self.faults[index],
+                place=task.place,
+                fix=("fix its prompt, or set ", Key("workload.environment.skip_bad_rows"), ": true"),
+            )
+        return 0
+
+
+def _place(task: Task, index: int) -> str:
+    return getattr(task, "place", "") or f"task {index}"
+
+
+def _tools(task: Task) -> object:
+    return getattr(task, "tools", ())
+
+
+def _num_bytes(task: Task) -> int:
+    texts = [message.content for message in task.messages] or [str(task.text)]
+    texts += [str(each) for each in (_tools(task), *(message.extra for message in task.messages)) if each]
+    return sum(len(text.encode("utf-8", "replace")) for text in texts)

@@ -14,8 +14,7 @@ from libra.config.launchers import abilities_of
 from libra.core.errors import UserError
 from libra.job.resolved import Resolved
 from libra.job.runnable.vllm import Device, Installed, vllm_on_paper
-from libra.system.slurm.config import SlurmConfig
-from libra.system.slurm.options import for_containers
+from libra.system.slurm.config import SlurmConfig, for_containers
 
 _CONTAINER_START_TIMEOUT_S: Final = 1800.0
 """The container start timeout, which allows for downloading and unpacking the image."""

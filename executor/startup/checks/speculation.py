@@ -1,20 +1,22 @@
-"""Selection of speculative decoding draft lengths from the cost model, within vLLM's limits."""
+"""Selection of speculative decoding draft lengths, and checks that a draft model matches the target model."""
 
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from libra.config.reading.origin import Origin
-from libra.config.reading.tree import Document
+from executor.trainer.models.shape import shard_names, weight_files
+from libra.config.reading.tree import Document, Origin
 from libra.config.schema import EngineConfig, ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
+from libra.cost.families import has_mtp_head, text_part
 from libra.cost.hardware import Model
-from libra.cost.serving.speculation import KEY, schedule_of, step_ratio
+from libra.cost.model_config import ModelConfig
+from libra.cost.serving.speculation import KEY, SpeculationConfig, schedule_of, step_ratio
 from libra.cost.serving.step_time import ReplicaCost
 from libra.job.choices import EVERY_KIND
 from libra.job.resolved import Resolved
-from libra.job.runnable.speculation import drafts_fully
+from libra.job.runnable.fast_rollouts import check_draft_model, drafts_fully
 from libra.job.runnable.vllm import Device, Installed
 
 _LENGTHS: Final = f"{KEY}.num_speculative_tokens_per_batch_size"
@@ -130,3 +132,33 @@ def _describe_predicted_speedup(experiment: ExperimentConfig, tp: int) -> str:
         f"modelled at {speeds[best]:.2f} times the plain speed at batch {best}, and {speeds[worst]:.2f} times at "
         f"batch {worst}"
     )
+
+
+def check_draft(
+    speculation: SpeculationConfig, model: Model, folder: Path, max_model_len: int, *, on_paper: bool
+) -> None:
+    """Raise UserError unless speculative decoding's draft model suits the target model in `folder`.
+
+    Args:
+        on_paper: Tolerate missing files, which may be on another machine.
+    """
+    check_draft_model(speculation, model, max_model_len, on_paper=on_paper)
+    if speculation.enabled and speculation.method == "mtp" and (folder / "config.json").is_file():
+        _check_head(model, folder)
+
+
+def _check_head(model: Model, folder: Path) -> None:
+    if not has_mtp_head(text_part(ModelConfig.read(folder))):
+        raise UserError(
+            f"mtp, but {folder} has no multi-token prediction head; use eagle3", key=f"{KEY}.method"
+        )
+    if not all((folder / name).exists() for name in shard_names(folder)) and not any(
+        folder.glob("*.index.json")
+    ):
+        return  # The weights have not been downloaded from the hub yet.
+    if not any("mtp." in name or f"layers.{model.num_layers}." in name for name in weight_files(folder)):
+        raise UserError(
+            f"mtp, but the weights in {folder} lack the head that its config.json names, as after saving with "
+            "transformers; use the original release, or eagle3",
+            key=f"{KEY}.method",
+        )

@@ -15,8 +15,7 @@ from typing import Final
 from executor.system.launchers import task
 from executor.system.launchers.base import Program
 from executor.system.launchers.guard import OWN_TMPDIR
-from libra.system.slurm.config import SlurmConfig
-from libra.system.slurm.options import for_containers, option_values
+from libra.system.slurm.config import SlurmConfig, for_containers, option_values
 
 _ENV_PREFIXES: Final = {"apptainer": "APPTAINERENV_", "singularity": "SINGULARITYENV_"}
 _SHELL_CHARACTERS: Final = re.compile(r"""[$`"\\]""")

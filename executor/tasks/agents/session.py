@@ -17,7 +17,7 @@ from executor.tasks.agents.runner import AgentRunner
 from executor.tasks.environments.base import Observation
 from executor.tasks.environments.faults import STALLED, UNKNOWN
 from libra.config.tasks.agent import AgentConfig
-from libra.core.endings import Ending
+from libra.core.ids import Ending
 
 _KEEP_ALIVE_S: Final = 5.0
 _RETRY_HEADER: Final = "X-Stainless-Retry-Count"

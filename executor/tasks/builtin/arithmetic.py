@@ -17,8 +17,7 @@ from executor.tasks.tools.python_tool import calculate
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
 from libra.config.tasks.generated import ArithmeticConfig
-from libra.core.endings import Ending
-from libra.core.ids import ToolStatus
+from libra.core.ids import Ending, ToolStatus
 from libra.core.streams import stream
 
 TOOL_NAME: Final = "calculator"

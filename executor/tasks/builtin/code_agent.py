@@ -44,8 +44,7 @@ from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
 from libra.config.tasks.coding import CodeAgentConfig
 from libra.config.tasks.parts import ColumnsConfig
-from libra.core.endings import Ending
-from libra.core.ids import ToolStatus
+from libra.core.ids import Ending, ToolStatus
 
 TOOLS: Final = (
     Tool(

@@ -31,8 +31,7 @@ from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
 from libra.config.tasks.questions import DapoMathConfig
-from libra.core.endings import Ending
-from libra.core.ids import ToolStatus
+from libra.core.ids import Ending, ToolStatus
 
 PYTHON: Final = Tool("python", "Run a program.", {"code": Parameter("the program")})
 CHECKER: Final = "answer_checker"

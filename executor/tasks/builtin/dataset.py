@@ -23,8 +23,7 @@ from executor.tasks.rewards.weighted_rewards import WeightedRewards
 from executor.tasks.tools.result import ToolResult
 from libra.config.tasks.parts import Part
 from libra.config.tasks.questions import DatasetConfig
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 
 _PROMPTS: Final = ("prompt", "messages", "question", "problem")
 _ANSWERS: Final = ("answer", "ground_truth", "solution", "label")

@@ -15,8 +15,7 @@ from executor.tasks.repos.tasks import RepairTask
 from executor.tasks.repos.workspaces import Place
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
-from libra.core.endings import Ending
-from libra.core.ids import ToolStatus
+from libra.core.ids import Ending, ToolStatus
 
 _Step: TypeAlias = Callable[[Place], Awaitable[ToolResult]]
 _KILLED: Final = 128 + signal.SIGKILL

@@ -16,8 +16,7 @@ from executor.tasks.datasets.files import data_files, read_rows
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
 from executor.tasks.datasets.splits import task_files
 from executor.tasks.tools.private import DATA, hide
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 from libra.system.tables.names import folded
 
 _TOTAL: Final = re.compile(r"(?:(?:grand |sub-? ?)?totals?|summe|gesamt|合计|总计|合計)\s*:?", re.IGNORECASE)

@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.tasks.datasets.files import data_files, tables_among
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 
 _HELD_OUT: Final = (
     *("validation", "valid", "val", "valset", "validate", "dev", "devset"),

@@ -13,7 +13,7 @@ from executor.tasks.environments.endings import graded
 from executor.tasks.prompts.actions import ANSWER
 from executor.tasks.prompts.written_calls import without_thoughts
 from executor.tasks.tools.math_grader import MathGrader
-from libra.core.endings import Ending
+from libra.core.ids import Ending
 
 _LABEL = re.compile(
     r"(?P<hashes>#{4,})|(?<![^\W_])answer[*_]*(?:\s*(?P<verb>is\b[*_]*\s*[:\uff1a]?)|\s*[:=\uff1a])"

@@ -21,7 +21,7 @@ from executor.tasks.prompts.actions import ANSWER, ActionReader, action_end
 from executor.tasks.prompts.tool_calls import Call, Tool, closing_tags, tool_call, tool_messages
 from executor.tasks.tools.result import ToolResult
 from libra.config.tasks.parts import DialogueConfig
-from libra.core.endings import Ending
+from libra.core.ids import Ending
 from libra.system.tables.names import value_at
 
 

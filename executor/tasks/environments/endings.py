@@ -1,6 +1,6 @@
 """The end reasons that a truncated turn or an unfinished grader gives an episode."""
 
-from libra.core.endings import Ending
+from libra.core.ids import Ending
 
 
 def cutting_limit(turn_end: int, max_model_len: int) -> Ending:

@@ -15,9 +15,9 @@ from executor.tasks.environments.faults import (
 )
 from executor.tasks.environments.lifetime import fault_of
 from executor.tasks.outcomes import Cause, Failure
-from libra.core.endings import Ending
 from libra.core.errors import UserError
-from libra.system.secrets.removing import without_secrets
+from libra.core.ids import Ending
+from libra.system.secrets import without_secrets
 
 _MAX_TRACEBACK_CHARACTERS: Final = 4000
 UNREPEATABLE: Final = Failure(

@@ -11,7 +11,7 @@ from executor.tasks.environments.base import Closing, Environment, describe_erro
 from executor.tasks.environments.deadline import CANCEL_S, OverdueError, await_in_time, stop_left_behind
 from executor.tasks.environments.faults import STALLED
 from executor.tasks.tools.result import CallFailed
-from libra.core.error_parts import Key
+from libra.core.errors import Key
 
 _CLOSE_TIMEOUT_S: Final = 120.0
 _LOG: Final = logging.getLogger(__name__)

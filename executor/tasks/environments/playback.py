@@ -15,8 +15,7 @@ from executor.tasks.environments.base import End, Observation, StepOutcome, Task
 from executor.tasks.environments.playback_slots import PlayedSlots
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import ToolResult
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 from libra.core.ids import Supply, ToolStatus
 from libra.core.streams import stream
 from libra.workloads.job_load import EpisodeSlots

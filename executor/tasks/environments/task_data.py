@@ -14,8 +14,7 @@ from executor.tasks.datasets.loading import collect, load
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments.base import Message, Task
 from libra.config.tasks.parts import ColumnsConfig
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 from libra.system.tables.names import find_name, folded
 from libra.workloads.formats.trace import SOURCE_COLUMNS
 

@@ -30,8 +30,7 @@ from executor.tasks.prompts.dialects import Dialect, dialect_of
 from executor.tasks.prompts.tags import masked
 from executor.tasks.prompts.tool_calls import INVALID
 from executor.tasks.prompts.written_calls import without_thoughts
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 
 NO_CHAT: Final = "set chat: false"
 _REPLACEMENT_CHARACTER: Final = "\ufffd"

@@ -8,7 +8,7 @@ from executor.tasks.repos.files import Files
 from executor.tasks.repos.workspaces import LocalPlace, Place
 from executor.tasks.tools.sandbox import Sandbox
 from executor.tasks.tools.workspace import Workspaces
-from libra.config.tasks.containers import ContainerCommands
+from libra.config.tasks.coding import ContainerCommands
 from libra.config.tasks.parts import SandboxConfig
 
 

@@ -40,8 +40,7 @@ from executor.tasks.rewards.worker import (
 )
 from executor.tasks.tools.queueing import Slots
 from executor.tasks.tools.result import CallFailed, EnvironmentFailed
-from libra.core.error_parts import Function
-from libra.core.errors import Text, UserError
+from libra.core.errors import Function, Text, UserError
 from libra.usercode.loading import is_file
 from libra.usercode.snapshot import identity
 

@@ -11,8 +11,7 @@ from executor.tasks.environments.base import Task
 from executor.tasks.rewards.groups import Completion, Reward, Schedule, Scores, trial_group
 from executor.tasks.rewards.reward_function import RewardFailed, RewardFunction
 from libra.config.tasks.parts import Part
-from libra.core.error_parts import Function
-from libra.core.errors import UserError
+from libra.core.errors import Function, UserError
 
 _LOG: Final = logging.getLogger(__name__)
 

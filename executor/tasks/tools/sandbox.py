@@ -18,8 +18,7 @@ from executor.tasks.tools.threads import ONE_THREAD
 from executor.tasks.tools.view import check_folders
 from executor.tasks.tools.workspace import remove_tree
 from libra.config.tasks.parts import SandboxConfig
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from libra.core.errors import Key, UserError
 
 _ORPHAN_GRACE_S = 2
 _SHELL = "/bin/sh"

@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from executor.trainer.algorithms.plugin import Plugin
-from libra.config.executor.algorithms import ESTIMATORS, Traits
-from libra.job.deriving.algorithm import traits_of
+from libra.config.executor.trainer import ESTIMATORS, Traits
+from libra.job.deriving.trainer import traits_of
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]

@@ -4,8 +4,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from libra.core.error_parts import Function
-from libra.core.errors import UserError
+from libra.core.errors import Function, UserError
 from libra.policies.guard import described
 from libra.usercode.loading import load_module, module_name
 

@@ -13,8 +13,7 @@ from dataclasses import replace
 import numpy as np
 
 from executor.trainer.algorithms.advantages import estimate
-from libra.config.executor.algorithms import ESTIMATORS, LOSSES
-from libra.config.executor.trainer import GrpoConfig
+from libra.config.executor.trainer import ESTIMATORS, LOSSES, GrpoConfig
 from libra.core.errors import UserError
 
 _TOKENS, _SEQUENCES = 5, 4

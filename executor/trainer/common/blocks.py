@@ -17,7 +17,7 @@ from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, Metadata
 from torch.distributed.checkpoint.planner import LoadPlan, SavePlan, TensorWriteData, WriteItem, WriteItemType
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 
-from executor.trainer.checkpoint_facts import MODEL_FILES
+from executor.trainer.checkpoint_metadata import MODEL_FILES
 from executor.trainer.checkpoint_reader import CheckpointReader
 from executor.trainer.common.exchange import broadcast_bytes
 from executor.trainer.models.hf_folder import copy_small_files

@@ -6,14 +6,13 @@ import torch
 import torch.distributed as dist
 
 from executor.tasks.environments.serving import write_own_stop_tokens
-from executor.trainer.checkpoint_facts import read_facts
+from executor.trainer.checkpoint_metadata import check_resumable, read_facts
 from executor.trainer.fsdp.loading import ShardedModel
 from executor.trainer.fsdp.optimizer import read_state
 from executor.trainer.fsdp.weights import ShardStream
 from executor.trainer.models.shape import read_shape, refuse_adapter
-from executor.trainer.resuming import check_resumable
 from libra.config.executor.trainer import TrainerConfig
-from libra.cost.lora import LoraConfig, target_names
+from libra.cost.layers import LoraConfig, target_names
 
 
 def write_final(checkpoint: Path, model: Path, folder: Path) -> None:

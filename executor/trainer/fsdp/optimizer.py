@@ -10,8 +10,7 @@ from torch import Tensor
 
 from executor.sharing.colocation.offload import host_tensor
 from executor.trainer.buckets import buckets
-from executor.trainer.checkpoint_reader import CheckpointReader
-from executor.trainer.checkpoint_weights import DAMAGE, damaged
+from executor.trainer.checkpoint_reader import DAMAGE, CheckpointReader, damaged
 from executor.trainer.common.adam import adam_update, dither, squared_norm
 from executor.trainer.common.blocks import Block, read_blocks
 from executor.trainer.fsdp.loading import local, own_rows

@@ -89,9 +89,8 @@ def _run(spec: TrainerSpec, rank: int) -> None:
 
 def _serve(spec: TrainerSpec) -> None:
     from executor.trainer.common.transfer import DirectTransfer
-    from executor.trainer.loop.publishing import Publisher
     from executor.trainer.loop.server import Server
-    from executor.trainer.loop.training import Trainer
+    from executor.trainer.loop.training import Publisher, Trainer
 
     if spec.config.fsdp:
         from executor.trainer.fsdp.backend import init_ranks

@@ -19,7 +19,7 @@ from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from executor.trainer.token_spans import Run
+from executor.trainer.packing import Run
 
 _FUSED: Final = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION]
 CUDNN_FROM_TOKENS: Final = 2048

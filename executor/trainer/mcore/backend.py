@@ -10,7 +10,7 @@ from torch import Tensor
 
 from executor.sharing.colocation.offload import Offloader
 from executor.trainer.batch import Softmax
-from executor.trainer.checkpoint_facts import read_facts
+from executor.trainer.checkpoint_metadata import read_facts
 from executor.trainer.common.backend import Backend, Place
 from executor.trainer.common.blocks import write_gathered
 from executor.trainer.mcore import checkpoint, grpo
@@ -20,9 +20,8 @@ from executor.trainer.mcore.layers import use_kernels
 from executor.trainer.mcore.model import build_model, for_training, unwrapped
 from executor.trainer.mcore.optimizer import ShardedAdam
 from executor.trainer.mcore.shards import shards_of
-from executor.trainer.models.base_model import base_digest, check_base
 from executor.trainer.models.hf_folder import stream_hf
-from executor.trainer.models.shape import ModelShape
+from executor.trainer.models.shape import ModelShape, base_digest, check_base
 from executor.trainer.packing import Packed, packer_of
 from executor.trainer.spec import TrainerSpec
 from libra.config.executor.trainer import OptimizerConfig, TrainerConfig

@@ -13,9 +13,8 @@ import torch
 from megatron.core import parallel_state
 from torch import Tensor
 
-from executor.trainer.checkpoint_facts import read_facts, write_facts
-from executor.trainer.checkpoint_reader import CheckpointReader
-from executor.trainer.checkpoint_weights import DAMAGE, damaged, stored_name
+from executor.trainer.checkpoint_metadata import read_facts, write_facts
+from executor.trainer.checkpoint_reader import DAMAGE, CheckpointReader, damaged, stored_name
 from executor.trainer.common.blocks import Block, read_blocks, writer
 from executor.trainer.mcore.model import unwrapped
 from executor.trainer.mcore.optimizer import MASTER, MOMENTS, Piece, ShardedAdam, set_rates, spread

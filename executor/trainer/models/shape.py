@@ -1,4 +1,4 @@
-"""Reading and validation of a Hugging Face model's architecture. Does not import torch.
+"""Reading, validation and fingerprinting of a Hugging Face model's folder. Does not import torch.
 
 Models that cannot be trained exactly are rejected. RoPE scaling (Llama 3 and YaRN) is computed here and
 applied to Megatron's plain rotary embedding, because Megatron hard-codes most Llama 3 parameters and its YaRN
@@ -15,10 +15,9 @@ from typing import Any, Final, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from executor.trainer.models.any_family import read_any_model
-from libra.config.models.safetensors import read_header
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
+from executor.trainer.models.any_family import digest_of_tensors, read_any_model
+from libra.config.model_files import read_header
+from libra.core.errors import ANOTHER_OUT, Key, UserError
 from libra.cost.hardware import Model
 from libra.cost.model_config import QUANTIZED, ModelConfig
 from libra.job.loading.adapter import ADAPTER_CONFIG
@@ -63,7 +62,7 @@ class RopeScaling:
         return np.interp(pairs, [first, max(last, first + 1)], [1.0, 1 / self.factor])
 
 
-def read_rope(config: ModelConfig) -> tuple[float, RopeScaling | None]:
+def _read_rope(config: ModelConfig) -> tuple[float, RopeScaling | None]:
     """Read the RoPE base and scaling from a config in the format of transformers 4 or 5.
 
     Raises `UserError` for unsupported scaling.
@@ -247,7 +246,7 @@ def shape_from(config: dict[str, Any], path: Path, *, fsdp: bool = False) -> Mod
     if fsdp:
         return layered_shape(*read_any_model(reader))
     model = Model(**reader.model_fields())
-    theta, scaling = read_rope(reader)
+    theta, scaling = _read_rope(reader)
     longest = reader.size("max_position_embeddings")
     return shape_with(
         model,
@@ -389,3 +388,21 @@ def _read_json(path: Path) -> dict[str, Any]:
     if not isinstance(content, dict):
         raise UserError(f"{path}: must be a mapping; use a complete model")
     return content
+
+
+def base_digest(model: Path) -> str:
+    """Return a hash of a model folder's weights, or "" if some are not downloaded yet."""
+    files = [model / name for name in shard_names(model)]
+    return digest_of_tensors(files) if all(map(Path.exists, files)) else ""
+
+
+def check_base(checkpoint: Path, stored: str | None, found: str, model: str | Path) -> None:
+    """Raise `UserError` if the checkpoint was trained from different base weights than `model`.
+
+    The check is skipped if either digest is unknown.
+    """
+    if stored and found and stored != found:
+        raise UserError(
+            f"{checkpoint}: was trained from other weights than {model} holds",
+            fix=("restore that model, or ", ANOTHER_OUT),
+        )

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from libra.core.endings import SAMPLED_AGAIN, Ending
+from libra.core.ids import SAMPLED_AGAIN, Ending
 
 _SIDE_CALL_TOKENS: Final = 64
 

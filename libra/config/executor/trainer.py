@@ -6,12 +6,10 @@ Its layout and memory settings are copies of the experiment's top-level `trainer
 import dataclasses
 import math
 from dataclasses import dataclass, field
-from typing import Literal, Self
+from typing import Final, Literal, Self
 
-from libra.config.executor.algorithms import check_name
 from libra.core.errors import UserError
-from libra.cost.training.keys import TrainerKeys
-from libra.cost.training.layout import Recompute
+from libra.cost.training.layout import Recompute, TrainerKeys
 from libra.cost.training.layout_search import TrainerOptimizerConfig
 
 
@@ -142,8 +140,8 @@ class GrpoConfig:
     def __post_init__(self) -> None:
         if self.mini_batches < 1:
             raise ValueError(f"mini_batches must be at least 1, got {self.mini_batches}")
-        check_name("advantage", self.advantage)
-        check_name("loss", self.loss)
+        _check_name("advantage", self.advantage)
+        _check_name("loss", self.loss)
         is_unbounded = self.clip == 1 and self.loss != "clipped"
         if not (0 < self.clip < 1 or is_unbounded) or (self.clip_high is not None and self.clip_high <= 0):
             raise ValueError(
@@ -271,3 +269,42 @@ class TrainerConfig(TrainerKeys):
                 key="trainer",
             )
         return dataclasses.replace(self, train_dp_size=dp_size)
+
+
+@dataclass(frozen=True, slots=True)
+class Traits:
+    """The properties of an advantage estimator.
+
+    Attributes:
+        skips_equal_rewards: Groups whose rewards are all equal give no learning signal and are not trained
+            on.
+        needs_whole_batch: Advantages depend on other groups, so none is known until the batch is complete.
+    """
+
+    skips_equal_rewards: bool = False
+    needs_whole_batch: bool = False
+
+
+ESTIMATORS: Final = {
+    "grpo": Traits(skips_equal_rewards=True),
+    "dr_grpo": Traits(skips_equal_rewards=True),
+    "rloo": Traits(skips_equal_rewards=True),
+    "reinforce_pp": Traits(needs_whole_batch=True),
+}
+
+
+LOSSES: Final = ("clipped", "gspo", "cispo")
+
+
+def _check_name(key: str, name: str) -> None:
+    """Raise ValueError unless `name` is a built-in estimator or loss, or a `source:function` path.
+
+    Args:
+        key: `advantage` or `loss`.
+    """
+    known = ESTIMATORS if key == "advantage" else LOSSES
+    source, _, function = name.rpartition(":")
+    if name not in known and not (source and function.isidentifier()):
+        raise ValueError(
+            f"{key} must be {', '.join(known)}, file.py:function or package.module:function, got {name!r}"
+        )

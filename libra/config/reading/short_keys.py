@@ -1,15 +1,14 @@
-"""Expands the shorthand config keys `model`, `data` and `reward` into their full forms.
+"""Expands the shorthand keys `model`, `data` and `reward`, and gives each source of a mix as a job of its own.
 
 It also expands a workload that is given as just the path of a rollout table or run record.
 """
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, cast
 
-from libra.config.reading.origin import Origin
-from libra.config.reading.sources import source_places, workload_keys
-from libra.config.reading.tree import Document
+from libra.config.reading.tree import Document, KeyPath, Origin, copied
 from libra.core.errors import UserError
 from libra.system.attempts import ATTEMPTS
 
@@ -20,7 +19,7 @@ _KEYS: Final = {
     "reward": (f"{_TASKS}.reward_function", "reward.py:score"),
 }
 """The full key path and an example value for each shorthand key."""
-A_TABLE: Final = Origin("what workload.path holds")
+_A_TABLE: Final = Origin("what workload.path holds")
 """The origin that marks a workload's `kind` as inferred from its path."""
 _REWARDS_KEY: Final = f"{_TASKS}.rewards"
 
@@ -37,7 +36,7 @@ def _is_folder(folder: Path, name: str) -> bool:
     return bool(name) and os.path.isdir(folder / name)
 
 
-def expand_table(document: Document) -> None:
+def _expand_table(document: Document) -> None:
     """Infer the `kind` (`turns` or `run`) of a workload that is given by its path, in place.
 
     The workload may be a bare path, or a mapping with `path` and no `kind`.
@@ -50,10 +49,10 @@ def expand_table(document: Document) -> None:
             document.replace(key, {"path": value}, document.origin(tuple(key.split("."))))
         workload = _section(document, key)
         # An override may have replaced the path from which the kind was inferred.
-        is_stated = "kind" in workload and document.origin((*key.split("."), "kind")) != A_TABLE
+        is_stated = "kind" in workload and document.origin((*key.split("."), "kind")) != _A_TABLE
         if "path" in workload and not is_stated:
             document.replace(
-                f"{key}.kind", "run" if is_record(folder / str(workload["path"])) else "turns", A_TABLE
+                f"{key}.kind", "run" if is_record(folder / str(workload["path"])) else "turns", _A_TABLE
             )
 
 
@@ -76,7 +75,7 @@ def expand_short_keys(document: Document) -> None:
     Raises:
         UserError: If a shorthand key is malformed, or the same file also sets its full key.
     """
-    expand_table(document)
+    _expand_table(document)
     _expand_source_slots(document)
     tree = document.tree
     if not (
@@ -134,3 +133,41 @@ def _section(document: Document, dotted: str) -> dict[str, Any]:
     for name in dotted.split("."):
         node = cast(dict[str, Any], node).get(name) if isinstance(node, dict) else None
     return cast(dict[str, Any], node) if isinstance(node, dict) else {}
+
+
+def source_places(document: Document) -> dict[str, KeyPath]:
+    """Return the key path of each source's workload by the source's name, or {} if the job has no mix."""
+    mix = document.section(("workload",)).tree
+    sources: Any = mix.get("sources")
+    if mix.get("kind") != "mix" or not isinstance(sources, dict):
+        return {}
+    named = cast(dict[Any, Any], sources).items()
+    return {
+        name: ("workload", "sources", name, "workload")
+        for name, each in named
+        if isinstance(each, dict) and isinstance(name, str) and name and "." not in name
+    }
+
+
+def workload_keys(document: Document) -> list[str]:
+    """Return the dotted key of the job's workload, or those of its sources' workloads."""
+    return [".".join(map(str, place)) for place in source_places(document).values()] or ["workload"]
+
+
+def source_document(document: Document, name: str) -> Document:
+    """Return a copy of the config whose workload is that of one source, with the same origins."""
+    place = source_places(document)[name]
+    own = document.section(place)
+    origins = {path: origin for path, origin in document.origins.items() if path[:1] != ("workload",)}
+    origins |= {("workload", *path): origin for path, origin in own.origins.items()}
+    origins["workload",] = document.origin(place)
+    return replace(document, tree=copied(document.tree) | {"workload": own.tree}, origins=origins)
+
+
+def take_back(document: Document, name: str, own: Document) -> None:
+    """Put the workload of a `source_document` back into the mix, with what has changed in it."""
+    place = source_places(document)[name]
+    document.tree["workload"]["sources"][name]["workload"] = own.tree["workload"]
+    document.origins |= {
+        (*place, *path[1:]): each for path, each in own.origins.items() if path[0] == "workload"
+    }

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from libra.config.tasks.parts import Part
-from libra.system.secrets.removing import without_secrets
+from libra.system.secrets import without_secrets
 
 MAX_BODY_BYTES: Final = 8 * 2**20
 

@@ -6,6 +6,9 @@ attention time only once attention is compute-bound.
 
 The fitted constants use the `fit` rows of benchmarks/data/rollout_ratios.csv. To measure speculative steps,
 run `python -m benchmarks.gpu --phases speculation`.
+
+The architecture, memory and step cost of a speculative decoding draft model (EAGLE-3 or MTP). The draft model is
+one decoder layer that reads the policy model's hidden states.
 """
 
 from dataclasses import dataclass, field, replace
@@ -13,15 +16,15 @@ from functools import lru_cache
 from itertools import groupby, pairwise
 from typing import Final, Literal, NamedTuple
 
-from libra.cost.architectures import architecture_of
-from libra.cost.hardware import Gpu, Model
-from libra.cost.serving.analytic import SHARES
+from libra.core.errors import UserError
+from libra.cost import layers
+from libra.cost.hardware import BF16_BYTES, Gpu, Model, architecture_of
+from libra.cost.serving.analytic import SHARES, analytic_cost
 from libra.cost.serving.group_drafts import DELIVERY_PERIOD_S
 from libra.cost.serving.step_time import DraftStep, ReplicaCost, captured_tokens
-from libra.cost.serving.trained_draft import pass_cost
 
 KEY: Final = "heterogeneous_rollout.engine.speculation"
-MAX_DRAFT_TOKENS: Final = 32
+_MAX_DRAFT_TOKENS: Final = 32
 _ASSUMED_ACCEPTED: Final = (0.15, 0.25, 0.31, 0.35, 0.38, 0.4, 0.42, 0.43)
 """A conservative guess of the accepted tokens per step, for draft lengths 1, 2 and so on.
 benchmarks/published/README.md has measured values.
@@ -88,6 +91,9 @@ _MIN_GAIN: Final = 0.03
 """The minimum fraction of the time per token that a longer draft must save to be chosen."""
 _TIERS: Final = (0, 1, 2, 4, 8, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512, 768, 1024)
 """The batch sizes after which the automatic draft length may change. It is 0 beyond the last one."""
+
+_EAGLE_VOCABULARY: Final = 32_000
+"""The output vocabulary size of typical EAGLE-3 draft models, which keep only the most frequent tokens."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,11 +184,11 @@ class SpeculationConfig:
             raise ValueError(
                 f"group_drafts extends only the n-gram methods, not {self.method}; set it to false"
             )
-        if not 1 <= longest <= MAX_DRAFT_TOKENS:
-            raise ValueError(f"num_speculative_tokens must be from 1 to {MAX_DRAFT_TOKENS}, got {longest}")
-        if not 1 <= self.prompt_lookup_min <= self.prompt_lookup_max <= MAX_DRAFT_TOKENS:
+        if not 1 <= longest <= _MAX_DRAFT_TOKENS:
+            raise ValueError(f"num_speculative_tokens must be from 1 to {_MAX_DRAFT_TOKENS}, got {longest}")
+        if not 1 <= self.prompt_lookup_min <= self.prompt_lookup_max <= _MAX_DRAFT_TOKENS:
             raise ValueError(
-                f"prompt_lookup_min must be from 1 to prompt_lookup_max, and that at most {MAX_DRAFT_TOKENS}; got "
+                f"prompt_lookup_min must be from 1 to prompt_lookup_max, and that at most {_MAX_DRAFT_TOKENS}; got "
                 f"{self.prompt_lookup_min} and {self.prompt_lookup_max}"
             )
         if 0 < (known := len(self.acceptance.accepted_tokens)) < self.longest:
@@ -445,3 +451,71 @@ def _with_group_drafts(step: DraftStep, batch: int, on_host: bool) -> DraftStep:
         context_s=stretch * context_s,
         host_s=stretch * (step.host_s + host_s),
     )
+
+
+def require_head(model: Model, method: str) -> None:
+    """Raise `UserError` if `method` is `mtp` but the model has no multi-token prediction head."""
+    if method == "mtp" and not model.has_mtp_head:
+        raise UserError(
+            f"speculation.method: mtp, but {model.name} has no multi-token prediction head; use eagle3"
+        )
+
+
+@lru_cache(maxsize=64)
+def draft_of(model: Model, method: str) -> Model:
+    """Return a typical one-layer draft model for speculative decoding with `model`.
+
+    Its embeddings are marked as tied, so that only the output layer is counted.
+    """
+    hidden = model.hidden
+    if method == "mtp":
+        layer = next(each for each in reversed(model.layers or [model.kinds[0][0]]) if each.mixer.kv_width)
+        inputs, own = 2 * hidden * hidden, model
+    else:
+        heads, kv_heads, width = model.num_heads, model.num_kv_heads, model.head_dim
+        mixer = layers.attention(hidden, heads, kv_heads, width, bias=False, qk_norm=False)
+        ffn = 3 * hidden if model.num_experts else model.ffn
+        layer = layers.Layer(mixer, layers.dense(hidden, ffn), 3 * hidden)
+        # EAGLE-3 merges three hidden states, and its attention also takes the token embedding as input.
+        inputs = hidden * (3 * hidden + (heads + 2 * kv_heads) * width)
+        vocabulary = min(model.vocabulary, _EAGLE_VOCABULARY)
+        own = replace(model, vocabulary=vocabulary, weight_dtype="bf16", num_experts=0, experts_per_token=0)
+    layer = replace(layer, mixer=replace(layer.mixer, params=layer.mixer.params + inputs))
+    return replace(own, num_layers=1, layers=(layer,), tied_embeddings=True, lora=None)
+
+
+def pass_cost(gpu: Gpu, model: Model, method: str, tp: int) -> ReplicaCost:
+    """Return the draft model's cost as a `ReplicaCost`, in which a decode step is one draft pass.
+
+    Raises:
+        UserError: If `method` needs a head that the model lacks.
+    """
+    require_head(model, method)
+    draft = draft_of(model, method)
+    sampling_s = SHARES.seq_s * draft.vocabulary / model.vocabulary
+    # No draft model was measured on a B200, so assume the lower bandwidth.
+    return analytic_cost(gpu, draft, tp, 1, replace(SHARES, seq_s=sampling_s, has_full_b200_bandwidth=False))
+
+
+def beside_draft(cost: ReplicaCost, model: Model, method: str, *, has_fixed_cache: bool) -> ReplicaCost:
+    """Return the cost with its KV capacity reduced by the draft model's weights and KV cache.
+
+    Args:
+        has_fixed_cache: Whether the cache size in bytes is configured, so the draft's weights do not reduce
+            it.
+
+    Raises:
+        UserError: If `mtp` is requested without a multi-token prediction head, or no KV cache remains.
+    """
+    require_head(model, method)
+    draft, tp = draft_of(model, method), cost.tp
+    shared = draft.embedding_params * BF16_BYTES / model.rank_tp(tp) if method == "mtp" else 0
+    cache_bytes = cost.kv_capacity_tokens * model.kv_bytes_per_token(tp)
+    cache_bytes -= 0 if has_fixed_cache else draft.served_bytes(tp) - shared
+    tokens = int(cache_bytes // (model.kv_bytes_per_token(tp) + draft.kv_bytes_per_token(tp)))
+    if tokens // cost.attention_ranks <= model.state_tokens(tp):
+        raise UserError(
+            f"the {method} draft leaves {model.name} no KV cache at tp {tp}; use a larger tp or "
+            "gpu_memory_utilization"
+        )
+    return replace(cost, kv_capacity_tokens=tokens)

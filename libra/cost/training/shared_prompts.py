@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from libra.cost.hardware import Model
-from libra.cost.training.cudnn import CUDNN_FROM_TOKENS
+from libra.cost.training.memory import CUDNN_FROM_TOKENS
 from libra.cost.training.step_time import TrainCost, forward_time
 
 _KV_COPY_DIVISOR: Final = 8

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from math import floor
 
 from libra.fleet.allocators.draft import Draft, pick, ranks_on
-from libra.fleet.gpus import GpuSet, gpu_ids
+from libra.fleet.pipeline import GpuSet, gpu_ids
 from libra.fleet.view import NO_CHANGE, FleetPlan, FleetView, GangState, PipelineView
 
 

@@ -10,14 +10,13 @@ from operator import is_
 from typing import Final, TypeAlias
 
 from libra.core.value import value
-from libra.fleet.allocators.claims import Claims
-from libra.fleet.allocators.draft import Draft, gpus_of
-from libra.fleet.gpus import NO_GPUS, GpuSet, gpu_ids
+from libra.fleet.allocators.draft import Draft, gpus_of, pick
+from libra.fleet.pipeline import NO_GPUS, GpuSet, gpu_ids
 from libra.fleet.view import FleetView, PipelineView
 
 Place: TypeAlias = tuple[float, float, float, int, str]
 
-TURN_PER_MOVE: Final = 9
+_TURN_PER_MOVE: Final = 9
 """The minimum time slice, as a multiple of a replica's sleep plus wake time. This caps the overhead at 10 %."""
 
 TAIL: Final = 4
@@ -27,7 +26,7 @@ An r2e_gym rollout takes 512 s on 8 GPUs and still 438 s on 48, where the ratio 
 """
 
 
-DRAFTED: Final = -1
+_DRAFTED: Final = -1
 """The revision that marks a `Holder` as out of sync with its pipeline, such as after draft changes."""
 
 
@@ -57,12 +56,12 @@ class Holder:
     def __init__(self, order: int, pipeline: PipelineView, turn_s: float) -> None:
         spec = pipeline.spec
         self.name, self.order, self.pipeline, self.gpus = spec.pipeline_id, order, pipeline, pipeline.gpus
-        self.turn_s = max(turn_s, (spec.costs.sleep_s + spec.costs.wake_s) * TURN_PER_MOVE)
+        self.turn_s = max(turn_s, (spec.costs.sleep_s + spec.costs.wake_s) * _TURN_PER_MOVE)
         self.have = self.wants = self.owed = self._num_moves = 0
         self.serving = self.spare = NO_GPUS
         self.changed_s = self.waits_since_s = self.left_gpu_s = 0.0
         self._ripe: dict[float, tuple[GpuSet, float]] = {}
-        self._update_levels(DRAFTED)
+        self._update_levels(_DRAFTED)
 
     def read(self, slept: int, owed_gpu_s: float, now_s: float) -> None:
         """Refresh the cache from the pipeline, treating the replicas in the bit mask `slept` as asleep."""
@@ -84,7 +83,7 @@ class Holder:
         self.waits_since_s = inf if have else min(pipeline.unserved_since_s, now_s)
         self.left_gpu_s = pipeline.demand.remaining_gpu_s
         self.owed = int(owed_gpu_s / (pipeline.tp * self.turn_s))
-        self._update_levels(DRAFTED if slept else pipeline.revision)
+        self._update_levels(_DRAFTED if slept else pipeline.revision)
 
     def _update_levels(self, revision: int) -> None:
         self.revision = revision
@@ -115,7 +114,7 @@ class Holder:
         """Record that the pipeline gains a replica."""
         self.have += 1
         self.changed_s, self.waits_since_s = now_s, inf
-        self._update_levels(DRAFTED)
+        self._update_levels(_DRAFTED)
 
     def lose(self, rank: int, now_s: float) -> None:
         """Record that one of the pipeline's replicas goes to sleep."""
@@ -124,7 +123,7 @@ class Holder:
         self.serving &= ~self.pipeline.ranks[rank].gpus
         if not self.have:
             self.waits_since_s = now_s
-        self._update_levels(DRAFTED)
+        self._update_levels(_DRAFTED)
 
     def ripe(self, now_s: float, hold_s: float) -> tuple[GpuSet, float]:
         """Return the GPUs of replicas that have served for `hold_s`, and when another replica will have."""
@@ -314,3 +313,41 @@ class Holders:
     def _invalidate(self, holder: Holder) -> None:
         if holder in self.refusals:
             self.withdrawn.append(self.refusals.pop(holder))
+
+
+class Claims:
+    """A summary of which GPUs several pipelines may use, and which they train on, for placing replicas."""
+
+    def __init__(self, view: FleetView) -> None:
+        named, self._contested = NO_GPUS, NO_GPUS
+        self._trained, trained_by_several = NO_GPUS, NO_GPUS
+        for pipeline in view.pipelines.values():
+            own = pipeline.gpus | pipeline.gang_gpus
+            self._contested |= named & own
+            named |= own
+            trained_by_several |= self._trained & pipeline.gang_gpus
+            self._trained |= pipeline.gang_gpus
+        self._trained_by_several = trained_by_several
+
+    def alone(self, pipeline: PipelineView) -> GpuSet:
+        """Return the pipeline's rollout GPUs that no other pipeline may use."""
+        return pipeline.gpus & ~self._contested
+
+    def disturbed(self, pipeline: PipelineView) -> GpuSet:
+        """Return the pipeline's rollout GPUs that other pipelines use for non-rollout work, such as training."""
+        others = self._trained_by_several | (self._trained & ~pipeline.gang_gpus)
+        return pipeline.gpus & others
+
+    def pick(self, pipeline: PipelineView, room: GpuSet, among: int | None = None) -> int | None:
+        """Return the index of a replica whose GPUs are all in `room`, or None.
+
+        Prefer GPUs that no other pipeline may use, then GPUs on which no other pipeline trains.
+
+        Args:
+            among: A bit mask of candidates. The default is the sleeping replicas.
+        """
+        for within in (self.alone(pipeline), ~self.disturbed(pipeline), -1):
+            rank = pick(pipeline, room & within, among)
+            if rank is not None:
+                return rank
+        return None

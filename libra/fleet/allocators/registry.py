@@ -5,10 +5,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from libra.core.errors import UserError
+from libra.fleet.allocators.baselines import RoundRobin, RoundRobinConfig, StaticSplit, StaticSplitConfig
 from libra.fleet.allocators.fair_share import FairShare, FairShareConfig
 from libra.fleet.allocators.gap_ratio import GapRatio, GapRatioConfig
-from libra.fleet.allocators.round_robin import RoundRobin, RoundRobinConfig
-from libra.fleet.allocators.static_split import StaticSplit, StaticSplitConfig
 from libra.fleet.view import Allocator
 
 

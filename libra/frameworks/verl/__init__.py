@@ -4,9 +4,8 @@ Built-in defaults come from `verl/trainer/config` at the last release of each ve
 """
 
 from libra.frameworks.verl.changing import changes, modes, refusals
-from libra.frameworks.verl.keys import CLUSTER_KEYS, DIALECT, MODEL_KEY, NAME, NOT_MODELLED
+from libra.frameworks.verl.keys import CLUSTER_KEYS, DIALECT, MODEL_KEY, NAME, NOT_MODELLED, release
 from libra.frameworks.verl.reading import read
-from libra.frameworks.verl.versions import release
 
 __all__ = [
     "CLUSTER_KEYS",

@@ -6,7 +6,7 @@ from libra.frameworks import job as jobs
 from libra.frameworks.graphs import graph_changes
 from libra.frameworks.job import Deployment, Job, Mode, Trainer
 from libra.frameworks.settings import ENTRY, Changes, Settings, holding
-from libra.frameworks.verl import keys, sampler, versions
+from libra.frameworks.verl import deployment, keys
 from libra.frameworks.verl.keys import ACTOR, MEGATRON, MODEL, RECOMPUTE, ROLLOUT, V1
 
 
@@ -25,24 +25,24 @@ def refusals(settings: Settings, job: Job) -> list[str]:
         ),
         "the batch must divide among the trainer's GPUs": job.batch_size
         % (setup.train_gpus if job.fsdp else dp),
-        "the prompts must divide among the GPUs": versions.minor_of(settings) < 5
+        "the prompts must divide among the GPUs": keys.minor_of(settings) < 5
         and (job.generated or job.batch_size) // settings.count(f"{ROLLOUT}n", 1) % setup.train_gpus,
         "a mini-batch must divide into each rank's micro-batches": is_static
         and mini % (dp * job.micro_batch_size),
         "ppo_micro_batch_size must give each rank a sample": 0
         < shared * trainer.cp
         < setup.train_gpus * job.fsdp,
-        "log_prob_use_dynamic_bsz must equal use_dynamic_bsz": versions.has_engine_workers(settings)
+        "log_prob_use_dynamic_bsz must equal use_dynamic_bsz": keys.has_engine_workers(settings)
         and job.logprob_batch is not None
         and bool(job.logprob_batch.tokens) == is_static,
         "sequence parallelism needs use_remove_padding": job.padded and trainer.cp > 1,
-        "CUDA graphs need free_cache_engine=False": versions.minor_of(settings) < 5
+        "CUDA graphs need free_cache_engine=False": keys.minor_of(settings) < 5
         and is_vllm
         and not engines.eager
         and settings.flag(keys.FREE_CACHE, True),
         "max_num_seqs must not exceed max_num_batched_tokens": is_vllm
         and engines.max_num_seqs > job.priced[jobs.BATCHED_TOKENS],
-        "separate_async needs whole mini-batches": versions.program_of(settings) == "main"
+        "separate_async needs whole mini-batches": keys.program_of(settings) == "main"
         and not setup.colocated
         and settings.count("data.train_batch_size", 1024)
         % settings.count(f"{ACTOR}ppo_mini_batch_size", 256),
@@ -57,22 +57,22 @@ def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
     and schedules that would exceed it are omitted.
     """
     if not staleness:  # The keys needed to leave an older version's experimental trainer are unknown.
-        return [Mode(True)] * (job.deployment.colocated or versions.minor_of(settings) == versions.NEWEST)
-    if versions.program_of(settings) == "recipe" or not versions.has_key(settings, f"{V1}trainer_mode"):
+        return [Mode(True)] * (job.deployment.colocated or keys.minor_of(settings) == keys.NEWEST)
+    if keys.program_of(settings) == "recipe" or not keys.has_key(settings, f"{V1}trainer_mode"):
         return []
-    placements, program = (True,) if job.reward_model else (True, False), versions.program_of(settings)
+    placements, program = (True,) if job.reward_model else (True, False), keys.program_of(settings)
     # This trainer has no sampler, so sample age equals the number of batches ahead.
     if program == "one_step_off":
         return [Mode(colocate, staleness, True) for colocate in placements]
     if program == "fully_async" and staleness == job.deployment.mode.staleness:
         return []  # The main trainer would drop old groups, which this job trains on.
-    offered = (sampler.sampled_mode(settings, staleness, colocate=each) for each in placements)
-    return [mode for mode in offered if not sampler.exceeds_age_limit(mode)]
+    offered = (deployment.sampled_mode(settings, staleness, colocate=each) for each in placements)
+    return [mode for mode in offered if not deployment.exceeds_age_limit(mode)]
 
 
 def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
     """Return the verl config changes that give the job the `wanted` deployment."""
-    given, program = job.deployment, versions.program_of(settings)
+    given, program = job.deployment, keys.program_of(settings)
     found: Changes = {}
     if wanted.mode != given.mode:
         found |= _to_main_trainer(settings, job) if program in ("fully_async", "one_step_off") else {}
@@ -88,7 +88,7 @@ def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
     found |= jobs.changed_fields(given.engines, wanted.engines, keys.ENGINE_KEYS)
     limit_key = f"{ROLLOUT}engine_kwargs.sglang.cuda_graph_max_bs"
     found |= graph_changes(settings, given.engines, wanted.engines, limit_key)
-    if given.engines.eager and not wanted.engines.eager and versions.minor_of(settings) < 5:
+    if given.engines.eager and not wanted.engines.eager and keys.minor_of(settings) < 5:
         found[keys.FREE_CACHE] = "False"
     return found | _trainer_changes(settings, job, wanted.trainer)
 
@@ -113,7 +113,7 @@ def _to_main_trainer(settings: Settings, job: Job) -> Changes:
     found[keys.BYPASS] = str(not job.priced["cost.train.recompute_logprobs"])
     if job.total_steps:
         found["trainer.total_training_steps"] = str(job.total_steps)
-    if versions.strategy_of(settings) == "megatron":
+    if keys.strategy_of(settings) == "megatron":
         found["model_engine"] = "megatron"
     if settings.peek(keys.FREE_CACHE).lower() == "false":
         found[keys.FREE_CACHE] = "True"
@@ -135,8 +135,8 @@ def _mode_changes(settings: Settings, job: Job, mode: Mode) -> Changes:
         f"{V1}trainer_mode": name,
         f"{V1}{name}.num_warmup_batches": str(mode.staleness),
     }
-    if versions.program_of(settings) == "one_step_off":
-        found |= {sampler.THRESHOLD: str(mode.staleness + 1), sampler.STRATEGY: "wait"}
+    if keys.program_of(settings) == "one_step_off":
+        found |= {deployment.THRESHOLD: str(mode.staleness + 1), deployment.STRATEGY: "wait"}
     return found | ({} if mode.colocate else {f"{V1}{name}.parameter_sync_step": str(job.mini_batches)})
 
 

@@ -2,17 +2,31 @@
 
 import math
 import re
-from typing import Any
+from dataclasses import replace
+from math import ceil
+from typing import Any, Final
 
-from libra.core.asynchrony import NO_AGE_LIMIT
+from libra.core.asynchrony import NO_AGE_LIMIT, plain_number
 from libra.frameworks import job as jobs
 from libra.frameworks.graphs import with_graphs
-from libra.frameworks.job import Deployment, Engines, Mode, Trainer
+from libra.frameworks.job import MAX_STALENESS, Deployment, Engines, Mode, Trainer
 from libra.frameworks.settings import Settings, holding
 from libra.frameworks.verl import keys
-from libra.frameworks.verl.keys import ACTOR, MEGATRON, MODEL, RECOMPUTE, ROLLOUT, V1
-from libra.frameworks.verl.sampler import as_verl_runs, batches_of, sampled_mode
-from libra.frameworks.verl.versions import NEWEST, has_key, minor_of
+from libra.frameworks.verl.keys import (
+    ACTOR,
+    MEGATRON,
+    MODEL,
+    NEWEST,
+    RECOMPUTE,
+    ROLLOUT,
+    V1,
+    has_key,
+    minor_of,
+)
+
+THRESHOLD: Final = f"{V1}sampler.max_off_policy_threshold"
+STRATEGY: Final = f"{V1}sampler.max_off_policy_strategy"
+_DEFAULT_THRESHOLD: Final = 8
 
 
 def read_deployment(
@@ -27,7 +41,7 @@ def read_deployment(
         each = settings.count(f"{pool}n_gpus_per_node", per_node if program == "main" else 8, jobs.MAX_GPUS)
         rollout_gpus = settings.count(f"{pool}nnodes", 1, jobs.MAX_GPUS) * each
         per_node = per_node + each if per_node + each <= 8 else math.gcd(train_gpus + rollout_gpus, 8)
-    trainer, engines = read_trainer(settings, strategy), read_engines(settings)
+    trainer, engines = _read_trainer(settings, strategy), _read_engines(settings)
     return Deployment(mode, train_gpus, rollout_gpus, trainer, engines), per_node
 
 
@@ -44,15 +58,15 @@ def _mode(settings: Settings, program: str, notes: list[str]) -> Mode:
     if program == "one_step_off":
         return Mode(False, 1)
     if program == "fully_async":
-        if not (ahead := batches_of(settings, "async_training.staleness_threshold", 0.1)):
+        if not (ahead := _batches_of(settings, "async_training.staleness_threshold", 0.1)):
             settings.flag("async_training.partial_rollout", True)  # No response is in flight at an update.
             return Mode(False)
         return Mode(False, ahead, settings.flag("async_training.partial_rollout", True), max_age=NO_AGE_LIMIT)
     name = settings.text(f"{V1}trainer_mode") if minor_of(settings) == NEWEST else ""
     if name not in ("colocate_async", "separate_async") or settings.peek("trainer.use_v1").lower() == "false":
         return Mode(True)
-    ahead = batches_of(settings, f"{V1}{name}.num_warmup_batches", 1)
-    return as_verl_runs(sampled_mode(settings, ahead, colocate=name == "colocate_async"), notes)
+    ahead = _batches_of(settings, f"{V1}{name}.num_warmup_batches", 1)
+    return _as_verl_runs(sampled_mode(settings, ahead, colocate=name == "colocate_async"), notes)
 
 
 def prompts_in_flight(settings: Settings, deployment: Deployment, prompts: int) -> int:
@@ -62,7 +76,7 @@ def prompts_in_flight(settings: Settings, deployment: Deployment, prompts: int) 
     return min(allowed, replicas * settings.count("async_training.concurrent_samples_per_replica", 16))
 
 
-def read_trainer(settings: Settings, strategy: str) -> Trainer:
+def _read_trainer(settings: Settings, strategy: str) -> Trainer:
     is_dynamic = settings.flag(f"{ACTOR}use_dynamic_bsz")
     tokens = settings.count(f"{ACTOR}ppo_max_token_len_per_gpu", 16384, jobs.MAX_TOKENS) if is_dynamic else 0
     if strategy == "megatron":
@@ -90,7 +104,7 @@ def read_trainer(settings: Settings, strategy: str) -> Trainer:
     return Trainer(cp=cp, ep=ep, recompute=recompute, tokens_per_gpu=tokens)
 
 
-def read_engines(settings: Settings) -> Engines:
+def _read_engines(settings: Settings) -> Engines:
     dp, pp = (settings.degree(ROLLOUT + key) for key in ("data_parallel_size", keys.SIZES["pp"]))
     minor = minor_of(settings)
     most = settings.count(keys.ENGINE_KEYS["max_num_seqs"], 1024 if minor < 9 else 256, 65_536)
@@ -152,3 +166,48 @@ def fixed_settings(settings: Settings, strategy: str) -> frozenset[str]:
         "tp": settings.peek(f"{MEGATRON}sequence_parallel").lower() == "false",
     }
     return frozenset((*fixed, *holding(facts)))
+
+
+def _batches_of(settings: Settings, key: str, default: float) -> float:
+    """Read a possibly fractional number of batches, as an int if it is whole."""
+    return plain_number(settings.number(key, default, MAX_STALENESS))
+
+
+def sampled_mode(settings: Settings, ahead: float, *, colocate: bool) -> Mode:
+    """Return the rollout/training schedule under verl's `trainer.v1`, with the job's sample age limit.
+
+    Args:
+        ahead: How many batches rollout may start ahead of training.
+    """
+    drops = settings.text(STRATEGY, "drop") != "wait"
+    if THRESHOLD in settings and not settings.peek(THRESHOLD):
+        settings.text(THRESHOLD)  # Mark the key as read.
+        max_age, drops = NO_AGE_LIMIT, False
+    else:
+        # The threshold includes the current weight version.
+        max_age = settings.count(THRESHOLD, _DEFAULT_THRESHOLD, NO_AGE_LIMIT) - 1
+    if not ahead:
+        return Mode(colocate)
+    if max_age == ahead and not drops:
+        return Mode(colocate, ahead, in_flight=True)
+    return Mode(colocate, ahead, in_flight=True, max_age=max_age, drops=drops)
+
+
+def exceeds_age_limit(mode: Mode) -> bool:
+    """Return whether rollout runs so far ahead of training that samples exceed `mode.max_age` steps."""
+    return mode.max_age is not None and mode.staleness > mode.max_age
+
+
+def _as_verl_runs(mode: Mode, notes: list[str]) -> Mode:
+    """Return the schedule with `max_age` raised to the sample staleness that verl really reaches.
+
+    verl's "wait" sampler never drops a finished group, so samples can be older than the configured limit. Any
+    change is reported in `notes`.
+    """
+    if mode.drops or not exceeds_age_limit(mode):
+        return mode
+    age = ceil(mode.staleness)
+    notes.append(
+        f"more batches start ahead than the sampler's limit allows, so it is modelled at an age of {age}"
+    )
+    return replace(mode, max_age=age)

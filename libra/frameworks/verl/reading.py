@@ -1,14 +1,24 @@
-# pyright: standard
 """Parsing of a verl job's batch sizes, turn limits, forward passes, critic and reward model."""
 
 import re
+from dataclasses import replace
 from typing import Any, Final
 
 from libra.frameworks import job as jobs
-from libra.frameworks.algorithm import is_true
 from libra.frameworks.fitted import verl_costs, verl_host
-from libra.frameworks.job import Deployment, Job, MicroBatch, Scorer, Trainer, Turns
-from libra.frameworks.settings import ENTRY, Routine, Settings, holding
+from libra.frameworks.job import (
+    Algorithm,
+    Deployment,
+    Job,
+    MicroBatch,
+    Scorer,
+    Trainer,
+    Turns,
+    coefficient,
+    is_true,
+    learning_settings,
+)
+from libra.frameworks.settings import ENTRY, Changes, Routine, Settings, holding
 from libra.frameworks.verl import keys
 from libra.frameworks.verl.deployment import (
     fixed_settings,
@@ -22,13 +32,16 @@ from libra.frameworks.verl.keys import (
     MEGATRON,
     MODEL,
     MULTI_TURN,
+    NEWEST,
     OPTIMIZER,
     REFERENCE,
     ROLLOUT,
+    has_engine_workers,
+    has_key,
+    minor_of,
+    program_of,
+    strategy_of,
 )
-from libra.frameworks.verl.learning import read_learning, read_objective
-from libra.frameworks.verl.switches import with_switches
-from libra.frameworks.verl.versions import NEWEST, has_key, minor_of, program_of, strategy_of
 
 _AGENT_FILES: Final = (
     "multi_turn.tool_config_path",
@@ -92,8 +105,8 @@ def read(settings: Settings) -> Job:
         else 0,
         **read_drafts(settings, deployment.engines),
         priced=_cost_settings(settings, program),
-        learning=read_learning(settings),
-        objective=read_objective(settings),
+        learning=_read_learning(settings),
+        objective=_read_objective(settings),
         assumptions=(*notes, *_assumptions(settings, program, strategy, deployment)),
         algorithm=estimator,
         turns=turns,
@@ -113,7 +126,7 @@ def read(settings: Settings) -> Job:
         engines_sleep=minor < 5 or settings.flag(keys.FREE_CACHE, True) or not deployment.colocated,
     )
     return jobs.checked(
-        with_switches(job, settings, strategy), settings, "data.train_batch_size", "trainer.nnodes"
+        _with_switches(job, settings, strategy), settings, "data.train_batch_size", "trainer.nnodes"
     )
 
 
@@ -330,3 +343,120 @@ def _assumptions(settings: Settings, program: str, strategy: str, deployment: De
         jobs.PIPELINE_AS_TP: settings.peek(ROLLOUT + keys.SIZES["pp"]) not in ("", "1"),
     }
     return list(holding(facts))
+
+
+def _read_learning(settings: Settings) -> dict[str, Any]:
+    keys = {"data": "data.train_files", "lr": f"{ACTOR}optim.lr", "temperature": f"{ROLLOUT}temperature"}
+    prefix = next((p for p in ("", "reward.") if settings.peek(f"{p}custom_reward_function.path")), None)
+    function = [settings.peek(f"{prefix}custom_reward_function.{part}") for part in ("path", "name")]
+    reward = None if prefix is None else f"{function[0]}:{function[1] or 'compute_score'}"
+    return learning_settings(settings, keys, lr=1e-6, reward_function=reward)
+
+
+def _read_objective(settings: Settings) -> Algorithm:
+    estimator = settings.text("algorithm.adv_estimator", "gae")
+    loss = settings.setting(f"{ACTOR}policy_loss.loss_mode") or settings.setting(f"{ACTOR}loss_mode")
+    both = coefficient(settings, f"{ACTOR}clip_ratio", 0.2)
+    keys = f"{ACTOR}clip_ratio_low", f"{ACTOR}clip_ratio_high"
+    # From verl 0.4, each bound has its own default, and `clip_ratio` applies only to a null bound.
+    low, high = (
+        coefficient(settings, key, both if minor_of(settings) < 4 or key in settings else 0.2) for key in keys
+    )
+    has_kl, in_reward = settings.flag(f"{ACTOR}use_kl_loss"), "algorithm.use_kl_in_reward"
+    has_penalty = settings.flag(in_reward) if has_key(settings, in_reward) else not has_kl
+    omitted = {
+        "the entropy bonus": coefficient(settings, f"{ACTOR}entropy_coeff", 0.001 * (minor_of(settings) < 4)),
+        "the KL penalty in the reward": has_penalty
+        and coefficient(settings, "algorithm.kl_ctrl.kl_coef", 0.001),
+        "dual clipping": loss in ("", "vanilla") and minor_of(settings) >= 4,
+        "the discount": "reinforce" in estimator and coefficient(settings, "algorithm.gamma", 1) != 1,
+    }
+    return Algorithm(
+        estimator,
+        loss or "vanilla",
+        is_true(settings, "algorithm.norm_adv_by_std_in_grpo", True),
+        (low, high),
+        # The modes that sum over a trajectory's tokens differ from the token mean only in scale.
+        settings.setting(f"{ACTOR}loss_agg_mode") != "seq-mean-token-mean" and loss != "gspo",
+        coefficient(settings, f"{ACTOR}kl_loss_coef", 0.001) if has_kl else 0.0,
+        holding(omitted),
+    )
+
+
+def _with_switches(job: Job, settings: Settings, strategy: str) -> Job:
+    """Return the job with `switches` listing optimizations it could enable, such as dynamic batching.
+
+    Also fill in the job fields needed to predict their effect.
+    """
+    is_flash = settings.setting(f"{MODEL}override_config.attn_implementation") not in ("sdpa", "eager")
+    offloads = settings.peek(f"{REFERENCE}megatron.param_offload").lower() == "true"
+    if minor_of(settings) >= 7 and not settings.peek(f"{REFERENCE}megatron.param_offload"):
+        offloads = "weights" in job.swapped
+    switches: dict[str, Changes] = {}
+    if strategy == "fsdp" or (strategy == "megatron" and minor_of(settings) >= 5):
+        switches = _batching(job, settings, can_pack=is_flash) | _offloading(job, settings)
+    return replace(
+        job,
+        switches=switches,
+        fixed=job.fixed if is_flash else job.fixed | {"tokens_per_gpu"},
+        reweighting=_reweighting(job, settings),
+        reference_stays=strategy == "megatron" and not offloads,
+        bf16_state=job.fsdp and settings.setting(f"{ACTOR}fsdp_config.model_dtype") in ("bf16", "bfloat16"),
+        dense_attention=job.fsdp and not (is_flash or job.padded),
+    )
+
+
+def _reweighting(job: Job, settings: Settings) -> tuple[int, int]:
+    """Return how micro-batching skews token loss weights, for (fixed-size, token-budget) micro-batches.
+
+    A token's weight is its micro-batch's samples per token raised to the returned power, so 0 means no skew.
+
+    Before verl 0.8, the loss is averaged per micro-batch. FSDP weights these averages by sample count, and
+    Megatron weights them equally.
+    """
+    if has_engine_workers(settings):
+        return 0, 0
+    by_token = int(settings.setting(f"{ACTOR}loss_agg_mode") in ("", "token-mean"))
+    return by_token, by_token - (not job.fsdp)
+
+
+def _batching(job: Job, settings: Settings, *, can_pack: bool) -> dict[str, Changes]:
+    found: dict[str, Changes] = {}
+    passes = {ROLLOUT: job.logprob_batch} if job.priced["cost.train.recompute_logprobs"] else {}
+    passes |= {REFERENCE: job.reference_batch} if job.priced["trainer.reference_model"] else {}
+    if not job.deployment.trainer.tokens_per_gpu:
+        size = (
+            {f"{ACTOR}ppo_micro_batch_size": "null"} if settings.peek(f"{ACTOR}ppo_micro_batch_size") else {}
+        )
+        found |= {
+            name: {**size, f"{ACTOR}ppo_micro_batch_size_per_gpu": str(factor * job.micro_batch_size)}
+            for name, factor in jobs.LARGER.items()
+        }
+    unpadding = (f"{ACTOR}use_remove_padding", f"{MEGATRON}use_remove_padding")
+    if not can_pack or any(settings.peek(key).lower() == "false" for key in unpadding):
+        return found
+    sections = [MODEL] * job.padded + ["critic.model."] * bool(job.critic and job.critic.padded)
+    if sections:
+        found[jobs.UNPADDED] = {f"{each}use_remove_padding": "True" for each in sections}
+    if not job.deployment.trainer.tokens_per_gpu:
+        found[jobs.DYNAMIC] = {f"{ACTOR}use_dynamic_bsz": "True"}
+        if not settings.peek(f"{ACTOR}ppo_max_token_len_per_gpu"):
+            found[jobs.DYNAMIC][f"{ACTOR}ppo_max_token_len_per_gpu"] = str(job.max_model_len)
+    if static := [section for section, batch in passes.items() if batch and not batch.tokens]:
+        values = {"use_dynamic_bsz": "True", "max_token_len_per_gpu": str(max(job.max_model_len, 8192))}
+        found[jobs.DYNAMIC_PASSES] = {
+            f"{each}log_prob_{key}": values[key] for each in static for key in values
+        }
+    if minor_of(settings) >= 4 and not settings.is_on(key := f"{MODEL}use_fused_kernels"):
+        found[jobs.FUSED] = {key: "True"}
+    return found
+
+
+def _offloading(job: Job, settings: Settings) -> dict[str, Changes]:
+    section = f"{ACTOR}fsdp_config." if job.fsdp else MEGATRON
+    keys = [f"{section}{part}_offload" for part in ("param", "optimizer", *["grad"] * (not job.fsdp))]
+    if len(job.swapped) == 2:
+        return {jobs.RESIDENT: {key: "False" for key in keys if settings.is_on(key)}}
+    if not job.fsdp and job.priced["trainer.reference_model"]:
+        keys.append(f"{REFERENCE}megatron.param_offload")
+    return {jobs.OFFLOADED: {key: "True" for key in keys if not settings.is_on(key)}}

@@ -9,7 +9,7 @@ from libra.config.unchecked import origin_at
 from libra.core.asynchrony import AGE, AHEAD, NO_LIMIT_IN_FLIGHT, groups_ahead
 from libra.core.errors import UserError
 from libra.job.choices import CHOSEN
-from libra.job.spec.spec import Spec
+from libra.job.spec import Spec
 from libra.policies.registry import PolicyEntry
 
 IN_FLIGHT: Final = "max_concurrent_rollouts"
@@ -17,7 +17,7 @@ _WITHIN_WINDOW: Final = (DEFAULT_KINDS["admission"], "kv_aware", "verl_refill", 
 """The admission policies that never start more groups than the coming train steps need."""
 
 
-def staleness_bound(spec: Spec) -> int:
+def _staleness_bound(spec: Spec) -> int:
     """Return the given staleness bound, or else the lowest that the job's other keys permit."""
     experiment = spec.experiment
     if experiment.max_head_offpolicyness is not None:
@@ -30,14 +30,14 @@ def staleness_bound(spec: Spec) -> int:
 def batches_ahead(spec: Spec) -> float:
     """Return how many batches rollout may run ahead of training."""
     given = spec.experiment.max_batches_ahead
-    return staleness_bound(spec) if given is None else given
+    return _staleness_bound(spec) if given is None else given
 
 
 def derive_limits(spec: Spec) -> None:
     """Set the staleness bound, and a limit on the trajectories in flight that holds none of them back."""
     experiment = spec.experiment
     if experiment.max_head_offpolicyness is None:
-        experiment.max_head_offpolicyness = staleness_bound(spec)
+        experiment.max_head_offpolicyness = _staleness_bound(spec)
         spec.credit(AGE, experiment.max_head_offpolicyness, CHOSEN)
     if experiment.max_concurrent_rollouts is None:
         experiment.max_concurrent_rollouts = _window(spec) if spec.train_gpus != 0 else NO_LIMIT_IN_FLIGHT
@@ -98,3 +98,8 @@ def check_starts_ahead(
     else:
         return
     raise UserError(problem, place=origin_at(document, AHEAD), key=AHEAD)
+
+
+def staleness_window(experiment: ExperimentConfig) -> int:
+    """Return the maximum trajectories in flight, given how far rollout may run ahead of training."""
+    return ceil(min(experiment.batches_ahead + 1, experiment.total_steps) * experiment.batch_size)

@@ -1,23 +1,28 @@
 """Derives a job's context length and its limit on new tokens, from its task, its table and its model."""
 
+import re
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from math import ceil
+from pathlib import Path
 from typing import Final, NamedTuple
 
-from libra.config.executor.sampling import SamplingConfig
+from libra.config.executor.block import SamplingConfig
 from libra.config.schema import HeterogeneousRolloutConfig
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
 from libra.config.tasks.questions import DapoMathConfig, SearchR1Config
+from libra.core.errors import UserError
+from libra.cost.hardware import catalogue_name, find_model
+from libra.cost.model_config import ModelConfig, is_model_path
 from libra.job.choices import CHOSEN, FROM_TABLE
 from libra.job.deriving.episodes import task_limits
-from libra.job.deriving.model_traits import longest_context, stated_context, thinks
-from libra.job.deriving.presets import task_presets
+from libra.job.deriving.hardware import trained_folder
 from libra.job.deriving.table import RecordedSizes
 from libra.job.loading.profiles import VERSIONS
-from libra.job.spec.section import default_of
-from libra.job.spec.spec import Spec
+from libra.job.spec import Spec, default_of
+from libra.job.workload import own_preset, preset_context
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
@@ -44,6 +49,29 @@ _THINKING_ANSWER_TOKENS: Final = 32_768
 """The response limit with which Qwen3's thinking mode was evaluated (arXiv:2505.09388)."""
 _THINKING_TURN_TOKENS: Final = 8192
 """The assumed limit for a thinking model's turn in an episode of several."""
+
+_CONTEXTS: Final = {
+    "Qwen2.5-Math": 4096,
+    "SmolLM2|Llama-3-|Moonlight": 8192,
+    "DeepSeek-V3|DeepSeek-R1(?!-Distill)": 163_840,
+    "R1-Distill|Llama-3|Kimi-K2|GLM-4.5|gpt-oss|gemma-3": 131_072,
+    "Qwen2.5|Qwen3-.*-Base|Mistral-7B|Mixtral-8x7B": 32_768,
+    "Qwen3-Coder|Qwen3-Next|Qwen3-VL|Qwen3.5|Qwen3-.*-2507|gemma-4|Nemotron-3": 262_144,
+    "Qwen3|QwQ": 40_960,
+    "Mixtral-8x22B": 65_536,
+    "MiniMax-M2": 196_608,
+    "GLM-": 202_752,
+}
+"""The `max_position_embeddings` of the catalogue's families, by the first pattern that a model's name matches."""
+_USUAL_CONTEXT: Final = 32_768
+_THINKING: Final = re.compile(r"Qwen3(?!-Coder|-tiny)|QwQ|-R1\b|GLM-|gpt-oss|MiniMax-M|Nemotron-3|Thinking")
+_TEMPLATE_FILES: Final = ("chat_template.jinja", "tokenizer_config.json")
+
+SIMULATED: Final = "workload.simulated"
+_ONE_TURN_PRESET: Final = "dapo_math"
+_AGENT_PRESET: Final = "terminal_agent"
+_SHORT_AGENT_PRESET: Final = "polytrace_search"
+"""The agent workload preset with the shortest prompts and turns."""
 
 
 class Turns(NamedTuple):
@@ -100,7 +128,7 @@ def derive_lengths(spec: Spec, table: RecordedSizes | None, fits: Callable[[int]
     given = spec.experiment.heterogeneous_rollout.max_model_len
     # Another framework's job may override its model's limit in a setting of its own.
     is_foreign = spec.experiment.cost.profile in VERSIONS
-    if given and not is_foreign and given > (stated := stated_context(spec) or given):
+    if given and not is_foreign and given > (stated := _stated_context(spec) or given):
         raise spec.error(
             CONTEXT,
             f"{given:,}, but the model's config.json allows {stated:,} tokens, so an engine would refuse it; "
@@ -111,7 +139,7 @@ def derive_lengths(spec: Spec, table: RecordedSizes | None, fits: Callable[[int]
     elif table:
         # Only a `config.json` can contradict a table, whose job may have extended its model's context.
         context = _table_context(spec, table)
-        spec.choose({CONTEXT: min(context, stated_context(spec) or context)}, FROM_TABLE)
+        spec.choose({CONTEXT: min(context, _stated_context(spec) or context)}, FROM_TABLE)
     elif given is None:
         spec.choose({CONTEXT: min(_preset_context(spec.experiment.workload), longest_context(spec))}, CHOSEN)
 
@@ -174,7 +202,7 @@ def _simulated_turn_tokens(spec: Spec, table: RecordedSizes | None) -> int:
     """Return the longest turn of the lengths that the user gave for the task, rounded up, or 0."""
     simulated = spec.environment and spec.environment.simulated
     longest = table.longest_turn_tokens if table else 0
-    if isinstance(simulated, PresetWorkload) and simulated.preset not in task_presets(
+    if isinstance(simulated, PresetWorkload) and simulated.preset not in _task_presets(
         spec, turns_of(spec).most
     ):
         longest = int(SyntheticSource(simulated, seed=0, n_samples=16).chunk(0).output_tokens.max())
@@ -209,3 +237,93 @@ def short_context_warnings(spec: Spec) -> list[str]:
         f"{turns.result_tokens:,} tokens need {least:,} or more, so episodes will end at a full context; "
         "raise it, or lower the task's max_turns or the size of its results"
     ]
+
+
+def _stated_context(spec: Spec) -> int:
+    """Return the longest context that the model's `config.json` allows, or 0 if that file is not at hand."""
+    simulated = spec.experiment.model_arch_config
+    with suppress(UserError):
+        if folder := trained_folder(spec):
+            return ModelConfig.read(folder, quantized=True).longest_context()
+    with suppress(UserError):
+        if isinstance(simulated, dict):
+            return ModelConfig(simulated, Path()).longest_context()
+        if simulated and is_model_path(simulated):
+            return ModelConfig.read(Path(simulated), quantized=True).longest_context()
+    return 0
+
+
+def longest_context(spec: Spec) -> int:
+    """Return the model's longest context, from its `config.json` or else from its family."""
+    known = (
+        tokens for name in _names(spec) for pattern, tokens in _CONTEXTS.items() if re.search(pattern, name)
+    )
+    return _stated_context(spec) or next(known, _USUAL_CONTEXT)
+
+
+def thinks(spec: Spec) -> bool:
+    """Return whether the model reasons before it answers, judging by its family or its chat template."""
+    if (spec.executor.chat_template_kwargs or {}).get("enable_thinking") is False:
+        return False
+    if folder := trained_folder(spec):
+        templates = (folder / name for name in _TEMPLATE_FILES)
+        if any(each.is_file() and b"enable_thinking" in each.read_bytes() for each in templates):
+            return True
+    return any(map(_THINKING.search, _names(spec)))
+
+
+def _names(spec: Spec) -> list[str]:
+    """Return the trained model's name, and the catalogue's name for its shape."""
+    names = [Path(spec.executor.model_path or "").name]
+    for reference in filter(None, (str(trained_folder(spec) or ""), spec.experiment.model_arch_config)):
+        if isinstance(reference, str) and not is_model_path(reference):
+            return [*names, reference]
+        with suppress(UserError):
+            model = find_model(reference)
+            return [*names, catalogue_name(model) or model.name]
+    return names
+
+
+def _task_presets(spec: Spec, num_turns: int) -> list[str]:
+    """Return the presets that can stand for the job's task, best first."""
+    kind = spec.environment and spec.environment.environment.get("kind")
+    names = [own] if (own := own_preset(kind)) else []
+    if num_turns > 1 and kind != _ONE_TURN_PRESET:
+        # The calculator tool of `arithmetic` returns immediately and needs no container.
+        names += [_SHORT_AGENT_PRESET] if kind == "arithmetic" else [_AGENT_PRESET, _SHORT_AGENT_PRESET]
+    return [*names, _ONE_TURN_PRESET] if spec.executor.model_path else names
+
+
+def derive_preset(spec: Spec, num_turns: int) -> list[str]:
+    """Simulate a task with the first suitable preset whose prompts fit, unless `workload.simulated` is set.
+
+    Returns notes on what the preset assumes. The key stays unset if no preset fits.
+    """
+    workload, context = spec.environment, spec.experiment.heterogeneous_rollout.max_model_len or 0
+    if workload is None or workload.simulated is not None:
+        return []
+    fitting = (
+        each
+        for each in _task_presets(spec, num_turns)
+        if context > load_preset(each).first_prompt_tokens.maximum
+    )
+    if (name := next(fitting, None)) is None:
+        return []
+    preset = PresetWorkload(preset=name, max_context_tokens=preset_context(name, context, has_limits=True))
+    spec.experiment.workload = replace(workload, simulated=preset)
+    spec.credit(SIMULATED, name, CHOSEN)
+    notes = [
+        f"note: plans and simulations assume the lengths of the preset {name}, within the job's limits; "
+        f"for real ones, set {SIMULATED}: {{kind: run, path: FOLDER}}"
+    ]
+    if _has_own_reward(spec) and spec.experiment.cost.train.skip_equal_rewards is None:
+        notes.append(
+            "note: they also assume that your reward is 0 or 1, whose many equal groups most estimators skip; if it "
+            "is seldom equal, set cost.train.skip_equal_rewards: false, or training is simulated too fast"
+        )
+    return notes
+
+
+def _has_own_reward(spec: Spec) -> bool:
+    """Return whether the user's code computes the reward, so that Libra cannot know its values."""
+    return spec.task is None or hasattr(spec.task, "rewards")

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from libra.config.executor.block import ExecutorConfig
-from libra.config.reading.origin import Origin, Rank
+from libra.config.reading.tree import Origin, Rank
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
 from libra.config.tasks.generated import ArithmeticConfig, CipherConfig, CompareConfig, LookupConfig
@@ -19,10 +19,10 @@ from libra.config.tasks.questions import (
     SearchR1Config,
 )
 from libra.config.tasks.registry import TaskConfig
-from libra.job.spec.spec import Spec
-from libra.system.slurm.options import option_values
+from libra.job.spec import Spec
+from libra.system.slurm.config import option_values
 from libra.workloads.job_load import EpisodeSlots, EvaluationLoad
-from libra.workloads.shaping.episodes import EpisodeLimits
+from libra.workloads.shaping.limits import EpisodeLimits
 
 SLOTS: Final = "workload.slots"
 EVALUATION: Final = "workload.evaluation"

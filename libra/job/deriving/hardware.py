@@ -1,16 +1,37 @@
-"""The keys that a job must have, and the hardware of a real run on this machine."""
+"""The keys that a job must have: its model, its hardware, and the counts that scale with the cluster.
 
-from collections.abc import Iterator
+Resolution of replica counts and trainer sizes that scale with the cluster. `max_count` in
+`heterogeneous_rollout.instances` becomes as many replicas as fit beside the trainer. `train_gpus: {at_least: N}`
+becomes the GPUs that the replicas leave free.
+"""
+
+import difflib
+import re
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Final
+from dataclasses import replace
+from math import lcm, prod
+from pathlib import Path
+from typing import Any, Final
 
 from libra.config import this_machine
 from libra.config.launchers import abilities_of
+from libra.config.model_files import locate_model, model_folder
 from libra.config.reading.short_keys import short_key_errors
+from libra.config.schema import ExperimentConfig, InstanceConfig
+from libra.config.unchecked import origin_at
 from libra.core.errors import UserError, all_of
-from libra.cost.hardware import find_gpu
-from libra.job.choices import CHOSEN
-from libra.job.spec.spec import Spec
+from libra.cost.hardware import (
+    Model,
+    catalogue,
+    catalogue_name,
+    catalogue_name_of_hub_id,
+    find_gpu,
+    find_model,
+)
+from libra.cost.model_config import is_hub_id
+from libra.job.choices import CHOSEN, KEPT_DEFAULT
+from libra.job.spec import InstanceSpec, Spec
 
 _EXAMPLES: Final = {
     "workload": "{kind: preset, preset: dapo_math}",
@@ -21,6 +42,9 @@ _EXAMPLES: Final = {
 _CPU_BLOCK_TOKENS: Final = 32
 _RACK_NODE_GPUS: Final = 4
 """The GPUs in a node of a rack that NVLink joins, such as a GB200 NVL72."""
+
+SIMULATED_MODEL: Final = "model_arch_config"
+_TRAINED: Final = "executor.model_path"
 
 
 def require_inputs(spec: Spec) -> None:
@@ -83,3 +107,132 @@ def derive_hardware(spec: Spec) -> None:
         dtype = "bfloat16" if "bfloat16" in given else "float32"
         spec.choose({"trainer.dtype": dtype, "executor.engines.dtype": dtype}, CHOSEN)
         spec.choose({"heterogeneous_rollout.engine.block_size": _CPU_BLOCK_TOKENS}, CHOSEN)
+
+
+def expand_max_counts(spec: Spec) -> None:
+    """Give each entry of the replicas its count, and a trainer sized with `at_least` the remaining GPUs.
+
+    Earlier entries get GPUs first. Each entry keeps at least one replica, so that the job's checks reject a
+    cluster that is too small.
+    """
+    experiment, rollout = spec.experiment, spec.experiment.heterogeneous_rollout
+    entries = [each for each in rollout.instances or () if isinstance(each, InstanceSpec)]
+    free_gpus = spec.cluster.num_gpus - (0 if experiment.colocate else spec.train_gpus or 0)
+    free_gpus -= sum(each.tp * each.dp * each.counted().count for each in entries if not each.max_count)
+    counted: list[InstanceConfig] = []
+    for entry in entries:
+        count = 0
+        if entry.max_count:
+            count = max(1, min(entry.max_count, free_gpus // (entry.tp * entry.dp)))
+            free_gpus -= count * entry.tp * entry.dp
+        counted.append(entry.counted(count))
+    if counted:
+        rollout.instances = tuple(counted)
+    if isinstance(experiment.train_gpus, dict):
+        least = experiment.train_gpus["at_least"]
+        experiment.train_gpus = _grown_trainer(spec, least, free_gpus) if counted else least
+
+
+def _grown_trainer(spec: Spec, least: int, free_gpus: int) -> int:
+    """Return the trainer's size after it has taken as many free GPUs as its layout allows."""
+    trainer, planner = spec.experiment.trainer, spec.experiment.global_resource_planner
+    is_pinned = (
+        planner.force_train_gpus or planner.fixed_train_gpus or planner.runtime_training_pool_target_gpus
+    )
+    if trainer.train_dp_size or is_pinned or spec.experiment.colocate:
+        return least
+    sizes = (trainer.train_tp_size, trainer.train_pp_size, trainer.train_cp_size)
+    unit = lcm(least, prod(max(1, size or 1) for size in sizes))
+    return max(least, (least + free_gpus) // unit * unit)
+
+
+def trained_folder(spec: Spec) -> Path | None:
+    """Return the folder that `executor.model_path` names, or None if it is unset or not at hand."""
+    name, base = spec.executor.model_path, spec.document.folder_of(("executor", "model_path"))
+    return model_folder(name, base) if name else None
+
+
+def derive_model(spec: Spec) -> None:
+    """Simulate the model that the job trains.
+
+    A job for CPUs may name another, because only one tiny model has CPU costs.
+
+    Raises:
+        UserError: If the trained model cannot be read, or the job names a different one to simulate.
+    """
+    given = spec.experiment.model_arch_config
+    if given is None:
+        spec.experiment.model_arch_config = model = _located_trained_model(spec)
+        spec.credit(SIMULATED_MODEL, model, origin_at(spec.document, _TRAINED))
+        return
+    is_kept = origin_at(spec.document, SIMULATED_MODEL) == KEPT_DEFAULT
+    if not (spec.is_on_cpu or is_kept) and (problem := other_model(spec)):
+        raise spec.error(SIMULATED_MODEL, problem)
+
+
+def _located_trained_model(spec: Spec) -> str | dict[str, Any]:
+    """Return the value of `model_arch_config` for the trained model, approximating an unknown family."""
+    name, base = spec.executor.model_path or "", spec.document.folder_of(("executor", "model_path"))
+    reference = name if is_hub_id(name, base) else str(trained_folder(spec))
+    try:
+        located = locate_model(reference, base)
+        return (
+            located
+            if located == catalogue_name_of_hub_id(name)
+            else catalogue_name(find_model(located)) or located
+        )
+    except UserError as error:
+        with suppress(UserError):
+            located = locate_model({"base": reference, "approximate": True}, base)
+            find_model(located)
+            return located
+        if "/" not in name and not (base / name).exists() and (hub_id := _closest_hub_id(name)):
+            problem = f"{name!r} is neither a folder nor a hub id. Did you mean {hub_id!r}?"
+            raise spec.error(_TRAINED, problem) from None
+        remark = f" (as {SIMULATED_MODEL}, which names the model to simulate)"
+        raise UserError((error, remark), place=origin_at(spec.document, _TRAINED), key=_TRAINED) from None
+
+
+def _closest_hub_id(name: str) -> str | None:
+    """Return the hub id of the catalogue model whose name is most similar to `name`, or None if none is close."""
+    hub_ids = {
+        model.lower(): found[0]
+        for model, entry in catalogue("models").items()
+        if (found := re.search(r"[\w.-]+/[\w.-]+", entry["source"]))
+        and catalogue_name_of_hub_id(found[0]) == model
+    }
+    close = difflib.get_close_matches(name.lower(), hub_ids, n=1, cutoff=0.8)
+    return hub_ids[close[0]] if close else None
+
+
+def other_model(spec: Spec) -> str:
+    """Return how the simulated model differs from the trained one, or "".
+
+    A model that is not at hand is taken to be the one named, and a real run checks it once it has the files.
+    """
+    name, simulated = spec.executor.model_path, spec.experiment.model_arch_config
+    path = name and str(trained_folder(spec) or catalogue_name_of_hub_id(name) or "")
+    with suppress(UserError):
+        if path and simulated is not None:
+            return model_mismatch(simulated, find_model(path), path)
+    return ""
+
+
+def model_mismatch(simulated: str | Mapping[str, Any], trained: Model, path: str) -> str:
+    """Return the problem with `model_arch_config` if its shape is not the trained model's, or else ""."""
+    model = find_model(simulated)
+    if model.same_shape(replace(trained, weight_dtype=model.weight_dtype, kv_dtype=model.kv_dtype)):
+        return ""
+    return (
+        f"{simulated if isinstance(simulated, str) else model.name}, but {_TRAINED} is another model; "
+        f"leave it out, or set it to {catalogue_name(trained) or path}"
+    )
+
+
+def model_warnings(experiment: ExperimentConfig) -> list[str]:
+    """Return caveats about the cost model's accuracy for this experiment's model and speculative decoding."""
+    model = experiment.model
+    found = model.caveats(experiment.heterogeneous_rollout.max_model_len)
+    if (speculation := experiment.heterogeneous_rollout.engine.speculation).enabled:
+        found.append(speculation.caveat())
+    return found

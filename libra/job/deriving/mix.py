@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from libra.config.executor.block import ExecutorConfig
-from libra.config.reading.sources import take_back
+from libra.config.reading.short_keys import take_back
 from libra.job.choices import CHOSEN, FROM_TABLE
 from libra.job.deriving.asynchrony import derive_limits
 from libra.job.deriving.context import (
@@ -14,13 +14,13 @@ from libra.job.deriving.context import (
     NEW_TOKENS,
     cut_at_model_limit,
     derive_lengths,
+    derive_preset,
     short_context_warnings,
     turns_of,
 )
 from libra.job.deriving.episodes import derive_episodes
-from libra.job.deriving.presets import derive_preset
 from libra.job.deriving.table import RecordedSizes, derive_sizes, derive_tokenizer, played_table, table_of
-from libra.job.spec.spec import Spec
+from libra.job.spec import Spec
 from libra.workloads.mix import SOURCES, MixWorkload, about_source, in_source
 from libra.workloads.turn_table import TurnTableWorkload
 

@@ -17,28 +17,27 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config.reading.origin import Origin
+from libra.config.reading.tree import Origin
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.job.choices import CHOSEN, FROM_TABLE
 from libra.job.deriving.asynchrony import batches_ahead
-from libra.job.spec.spec import Spec
+from libra.job.spec import Spec
 from libra.system.tables.streams import open_stream
+from libra.workloads.check import overview
 from libra.workloads.environment import EnvironmentWorkload, keys_under_simulated
 from libra.workloads.formats.detect import OWN_FORMAT, read_trace
 from libra.workloads.formats.tokens import ESTIMATED
 from libra.workloads.formats.trace import TOKEN_COLUMNS
 from libra.workloads.opening import trace_of
 from libra.workloads.parquet import RunWorkload
-from libra.workloads.read_options import read_options
 from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
 from libra.workloads.shaping.groups import group_sizes
 from libra.workloads.shaping.limits import chunks_of
-from libra.workloads.shaping.overview import overview
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import Ints, WorkloadSource
-from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
+from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload, read_options
 
 _TRIAL_TURNS: Final = 2_000
 """The turn budget of a short simulation, which keeps a search within about a minute."""

@@ -7,12 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, cast
 
-from libra.config.models.safetensors import read_header
+from libra.config.model_files import read_header
 from libra.config.reading.tree import Document
 from libra.config.unchecked import origin_at, value_at
-from libra.core.error_parts import Key
-from libra.core.errors import UserError
-from libra.cost.lora import MAX_RANK, LoraConfig
+from libra.core.errors import Key, UserError
+from libra.cost.layers import MAX_RANK, LoraConfig
 from libra.cost.model_config import is_hub_id
 from libra.job.choices import fill
 

@@ -6,7 +6,7 @@ from typing import Any, Final, cast
 from libra.config.reading.tree import Document, Tree
 from libra.config.unchecked import has_key, origin_at, value_at
 from libra.core.errors import UserError
-from libra.cost.training.keys import TrainerKeys
+from libra.cost.training.layout import TrainerKeys
 from libra.cost.training.layout_search import TrainerOptimizerConfig
 
 SYNC_MODE: Final = "cost.sync.mode"

@@ -5,9 +5,8 @@ from math import ceil, inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from libra.config.models.hub_config import locate_model
-from libra.config.reading.short_keys import is_record
-from libra.config.reading.sources import workload_keys
+from libra.config.model_files import locate_model
+from libra.config.reading.short_keys import is_record, workload_keys
 from libra.config.reading.tree import Document
 from libra.config.unchecked import has_key
 from libra.core.asynchrony import AGE, AHEAD, stored_batches_ahead

@@ -8,13 +8,13 @@ from functools import cache
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from libra.config.reading.sources import source_places, workload_keys
+from libra.config.reading.short_keys import source_places, workload_keys
 from libra.config.reading.tree import Document
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 from libra.job.policies.sections import kind_key, own_kinds, section_key
 from libra.policies.registry import PolicyEntry, Role, find_policy, saved_entry
-from libra.record.own_files import POLICIES_FILE
+from libra.record.directory import POLICIES_FILE
 from libra.system import atomic
 from libra.usercode.classes import is_as_imported, load_class
 from libra.usercode.digest import code_of

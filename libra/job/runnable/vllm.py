@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 from enum import StrEnum
 
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 from libra.job.resolved import Resolved

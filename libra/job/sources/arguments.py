@@ -1,37 +1,49 @@
-# pyright: standard
-"""Conversion of Python API arguments into a config tree, mirroring the command line."""
+"""Conversion of Python API arguments into a config tree, mirroring the command line.
+
+Named presets of config overrides ("methods"), which a user can specify in place of a router. They are the setups
+that Libra's benchmark compares and the optional features that its config search tries.
+"""
 
 import dataclasses
+import json
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass
 from enum import Enum
+from functools import cache
 from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any, Final, TypeAlias
+from urllib.parse import quote, unquote
 
 import numpy as np
 
 from libra.config.document import apply_overrides, load_document, mapping_document
-from libra.config.reading import origin
-from libra.config.reading.origin import SET
+from libra.config.reading import tree
+from libra.config.reading.locating import EXAMPLES
 from libra.config.reading.short_keys import expand_short_keys
-from libra.config.reading.tree import Document
+from libra.config.reading.tree import SET, Document
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.config.validate import nearest_hint
-from libra.core.error_parts import Option
-from libra.core.errors import UserError
-from libra.job.policies.inheriting import inherit_settings
-from libra.job.policies.roles import check_built_in_role, check_role
-from libra.job.policies.sections import SECTIONS, kind_key, section_key
+from libra.core.errors import Option, UserError
+from libra.job.cells import points_of
+from libra.job.policies.sections import (
+    SECTIONS,
+    check_built_in_role,
+    check_role,
+    inherit_settings,
+    kind_key,
+    section_key,
+)
 from libra.job.sizes import MAX_CELLS
-from libra.job.sources.methods import method_settings
 from libra.policies.base import SHARED_SETTINGS
 from libra.policies.registry import BUILT_IN, Role, find_policy
 from libra.system.bounded_yaml import MAX_DEPTH
-from libra.system.tables.frames import is_frame, stored_frame
+from libra.system.tables.writing import is_frame, stored_frame
 from libra.usercode.loading import config_class, located
 
 Experiment: TypeAlias = str | os.PathLike[str] | Mapping[str, Any]
@@ -53,6 +65,27 @@ _TABLE_KEYS: Final = ("workload", "simulated", "path", "trajectories_path")
 _EXTRA_TOP_LEVEL_KEYS: Final = frozenset({"sim", "sweep", "executor", "slurm", "model", "data", "reward"})
 _STRATEGY: Final = "heterogeneous_rollout.scheduling.load_balance_strategy"
 _ENABLED: Final = "global_resource_planner.enabled"
+
+BackendName: TypeAlias = str | Mapping[str, Any]
+"""Either `local`, `slurm` or `ray`, or a mapping with one of these as `kind` plus its settings."""
+
+METHODS: Final = EXAMPLES / "benchmark" / "methods.yaml"
+LAYOUT_METHODS: Final = EXAMPLES / "benchmark" / "layout_methods.yaml"
+_ENGINE: Final = "heterogeneous_rollout.engine"
+_MECHANISMS: Final[dict[str, dict[str, Any]]] = {
+    "streaming": {"stream_training": True},
+    "start_ahead": {"start_ahead.enabled": True},
+    "share_prompts": {"trainer.share_prompts": True},
+    "speculation": {f"{_ENGINE}.speculation.enabled": True},
+    "group_drafts": {f"{_ENGINE}.speculation.enabled": True, f"{_ENGINE}.speculation.group_drafts": True},
+    "fp8": {f"{_ENGINE}.quantization": "fp8", f"{_ENGINE}.kv_cache_dtype": "fp8"},
+}
+"""The optional features that a search may enable, besides policies and the Elastic Hybrid Pool."""
+
+JOBS: Final = "jobs"
+"""The subfolder of a sweep's directory that contains one config file per simulation."""
+HEADER: Final = "# Written by `python -m sim sweep`"
+_SWEEP_FILE: Final = "sweep.json"
 
 
 def say(notes: Iterable[str]) -> None:
@@ -78,7 +111,7 @@ def given_document(experiment: Experiment, overrides: Mapping[str, Any] | None, 
     expand_short_keys(document)
     apply_overrides(document, plain(overrides or {}, "set="), SET)
     if seed is not None:
-        document.replace("seed", plain(seed, "seed="), origin.argument("seed="))
+        document.replace("seed", plain(seed, "seed="), tree.argument("seed="))
     expand_short_keys(document)
     return document
 
@@ -134,7 +167,7 @@ def put_policies(document: Document, roles: Mapping[Role, Policy | None], config
         _check_misplaced_settings(document, policy)
         own, argument = config if role == "routing" or len(given) == 1 else None, f"{_AXES[role][0]}="
         assigned, before = _assigned_settings(document, role), document.copy()
-        apply_overrides(document, _overrides(role, policy, own, argument), origin.argument(argument))
+        apply_overrides(document, _overrides(role, policy, own, argument), tree.argument(argument))
         inherited = inherit_settings(document, before)
         settings = document.section(SECTIONS[role]).tree
         if role == "routing" and _STRATEGY in inherited:
@@ -423,3 +456,128 @@ def _name_of(policy: type[Any]) -> str:
             "built the class); import it again, or give each class a name of its own"
         )
     return name
+
+
+@dataclass(frozen=True, slots=True)
+class ChosenBackend:
+    """A validated choice of execution backend: local, Slurm or Ray.
+
+    Attributes:
+        overrides: Values for the experiment's `slurm:` section, by dotted key.
+        address: The Ray cluster's address.
+    """
+
+    kind: str
+    overrides: Mapping[str, Any]
+    address: str = ""
+
+
+def chosen_backend(backend: BackendName, kinds: Sequence[str], *, wait: bool = True) -> ChosenBackend:
+    """Parse the `backend=` and `wait=` arguments, raising UserError if they are invalid.
+
+    Args:
+        kinds: The backends that the caller supports.
+    """
+    settings = plain(backend, "backend=") if isinstance(backend, Mapping) else {"kind": backend}
+    kind = str(settings.pop("kind", ""))
+    if kind not in kinds:
+        raise UserError(
+            f"backend={backend!r:.80}: give one of {', '.join(map(repr, kinds))}, or a mapping such as "
+            "{'kind': 'slurm', 'partition': 'gpu'}"
+        )
+    if not wait and kind != "slurm":
+        raise UserError(
+            f"wait=False: the backend {kind} needs this process; use backend='slurm', or leave it out"
+        )
+    if kind == "slurm":
+        return ChosenBackend(kind, {f"slurm.{key}": value for key, value in settings.items()})
+    address = str(settings.pop("address", "auto")) if kind == "ray" else ""
+    if settings:
+        raise UserError(f"backend=: {kind} has no setting {next(iter(settings))}; leave it out")
+    return ChosenBackend(kind, {}, address)
+
+
+def methods_in(path: Path) -> dict[str, dict[str, Any]]:
+    """Return the config overrides of each variant on a sweep file's `method` axis, by name."""
+    document = load_document(path)
+    return points_of("method", document.tree["sweep"]["axes"]["method"], document)
+
+
+def method_settings(name: object) -> dict[str, Any] | None:
+    """Return the config overrides of the preset called `name`, or None if there is no such preset."""
+    return deepcopy(named_methods().get(name)) if isinstance(name, str) else None
+
+
+@cache
+def named_methods() -> dict[str, dict[str, Any]]:
+    """Return the config overrides of every preset (benchmark setup or optional feature), by name.
+
+    Presets that share a name with a built-in router are omitted.
+    """
+    methods = methods_in(METHODS) | methods_in(LAYOUT_METHODS) | _MECHANISMS
+    return {name: settings for name, settings in methods.items() if ("routing", name) not in BUILT_IN}
+
+
+def cell_file(sweep: Path, name: str) -> Path:
+    """Return the path of the config file for one cell (simulation) of a sweep."""
+    return sweep / JOBS / f"{name}.yaml"
+
+
+def find_cell_file(given: Path, cell: str | None) -> Path | None:
+    """Return the config file of one sweep cell (simulation), or None if `given` is not a sweep or cell folder.
+
+    Args:
+        cell: The cell's name, needed if `given` is the sweep's folder.
+
+    Raises:
+        UserError: If the cell is invalid or has no file.
+    """
+    folder = given.parent if given.name in ("manifest.json", _SWEEP_FILE) else given
+    if folder.is_dir() and folder.parent.name == "cells" and "seed=" in folder.name:
+        if cell is not None and Path(cell).name != folder.name:
+            raise UserError(f"--cell {cell}: {given} is already a cell; leave out --cell")
+        sweep, name = folder.parent.parent, folder.name
+    elif (folder / _SWEEP_FILE).is_file():
+        sweep, name = folder, _full_name(folder / _SWEEP_FILE, cell)
+    else:
+        return None
+    return existing_cell_file(sweep, name)
+
+
+def existing_cell_file(sweep: Path, name: str) -> Path:
+    """Return the config file of one sweep cell (simulation), raising UserError if it does not exist."""
+    if not (file := cell_file(sweep, name)).is_file():
+        raise UserError(
+            f"{sweep}: has no file for this cell, which only a sweep of a job with executor.model_path writes; "
+            f"sweep such a job again, or name the sweep's file, with --cell {name}"
+        )
+    return file
+
+
+def cell_name(point: Mapping[str, str], seed: int | str) -> str:
+    """Return the percent-encoded name of one simulation in a sweep: `axis=point,...,seed=n`."""
+    pairs = [*point.items(), ("seed", str(seed))]
+    return ",".join(f"{quote(axis, safe='')}={quote(name, safe='')}" for axis, name in pairs)
+
+
+def _full_name(file: Path, cell: str | None) -> str:
+    """Return a sweep cell's canonical name, with axes in the sweep's order and the first seed by default."""
+    try:
+        described = json.loads(file.read_bytes())
+        axes: dict[str, list[str]] = dict(described["axes"])
+        seeds = [str(seed) for seed in described["seeds"]]
+        example = cell_name({axis: points[0] for axis, points in axes.items()}, seeds[0])
+    except (OSError, ValueError, LookupError, TypeError):
+        raise UserError(
+            f"{file}: does not describe a sweep's cells; name an experiment file (*.yaml)"
+        ) from None
+    pairs = [part.partition("=") for part in Path(cell).name.split(",")] if cell is not None else []
+    chosen = {unquote(axis): unquote(point) for axis, _, point in pairs}
+    if len(chosen) != len(pairs) or chosen.keys() - {"seed"} != axes.keys():
+        raise UserError(f"{file.parent}: is a sweep; name one point of each axis, as in --cell {example}")
+    chosen.setdefault("seed", seeds[0])
+    for axis, points in {**axes, "seed": seeds}.items():
+        if chosen[axis] not in points:
+            hint = nearest_hint(chosen[axis], points)
+            raise UserError(f"--cell {cell}: {chosen[axis]} is not a point of {axis}{hint}")
+    return cell_name({axis: chosen[axis] for axis in axes}, chosen["seed"])

@@ -4,6 +4,9 @@ Only the command-line tools apply them. A run stores the resulting config, so a 
 environment. An empty variable counts as unset. Variables that the current program, workload or router does
 not use are ignored without validation, because shells keep exports from earlier jobs. Notes list variable
 names, never values.
+
+Support for `LIBRA_CPU_SCALE`, which shrinks a GPU experiment to a CPU smoke test. The test keeps the number of
+nodes, but runs a tiny model.
 """
 
 import difflib
@@ -12,15 +15,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias, cast
 
 from libra.config.document import apply_overrides, apply_sets
 from libra.config.install_paths import manual_page
-from libra.config.reading.origin import Rank
 from libra.config.reading.short_keys import expand_short_keys
-from libra.config.reading.tree import Document
+from libra.config.reading.tree import DEFAULT, Document, Rank, Tree
 from libra.config.schema import ClusterConfig
-from libra.config.unchecked import origin_at, router_defaults, value_at
+from libra.config.unchecked import has_key, origin_at, router_defaults, value_at
 from libra.config.validate import validate
 from libra.core.errors import UserError
 from libra.cost.hardware import catalogue_name, catalogue_name_of_hub_id, find_model
@@ -28,6 +30,7 @@ from libra.cost.model_config import is_hub_id
 from libra.job.choices import fill
 from libra.job.loading.adapter import base_model
 from libra.job.loading.steps import is_real_job
+from libra.job.resolved import to_plain
 from libra.job.sources.env_table import (
     CPU_SCALE,
     FORCED_TP_LIST,
@@ -35,6 +38,7 @@ from libra.job.sources.env_table import (
     MODEL_PATH,
     PLANNER,
     REFUSALS,
+    ROLLOUT,
     ROUTER,
     SCHEDULER_TYPE,
     TASKS,
@@ -42,14 +46,56 @@ from libra.job.sources.env_table import (
     Refusal,
     Variable,
 )
-from libra.job.sources.rehearsal import ON_CPU, shrink
 
 Program: TypeAlias = Literal["sim", "executor"]
 
-OUR_PREFIXES: Final = ("GRP_", "CMLFQ_")
+_OUR_PREFIXES: Final = ("GRP_", "CMLFQ_")
 """Prefixes reserved by Libra. An unknown variable with one of them is an error."""
-SHARED_PREFIXES: Final = ("MEGATRON_", "ROLLOUT_", "R2E_")
+_SHARED_PREFIXES: Final = ("MEGATRON_", "ROLLOUT_", "R2E_")
 """Prefixes that other programs may use too. An unknown variable with one of them only causes a warning."""
+
+ON_CPU: Final[dict[str, Any]] = {
+    "hardware_config": "CPU",
+    "model_arch_config": "Qwen3-tiny",  # The only model with a CPU cost calibration.
+    "cost.rollout.calibrations": [],
+    f"{ROLLOUT}.engine.block_size": 32,
+    f"{ROLLOUT}.engine.max_num_seqs": 32,
+    f"{ROLLOUT}.engine.max_num_batched_tokens": 2048,
+    "executor.engines.dtype": "float32",
+    "executor.engines.kv_cache_memory_bytes": 1 << 26,
+    "executor.trainer.dtype": "float32",
+    "executor.trainer.grpo.max_empty_batches": 1_000_000,  # A randomly initialized model earns no reward.
+}
+"""The overrides for a CPU smoke test, applied after other environment variables and before `--set`."""
+
+_NODE: Final = "cluster.gpus_per_node"
+_PLANNER_SIZE_KEYS: Final = (
+    "force_train_gpus",
+    "fixed_train_gpus",
+    "runtime_training_pool_target_gpus",
+    "min_train_gpus",
+    "min_rollout_gpus",
+    "allocation_granularity_gpus",
+    "force_rollout_tp_list",
+    "rollout_node_tp_pattern",
+    "elastic_hybrid_replica_size_gpus",
+    "elastic_hybrid_min_rollout_gpus",
+)
+_SIZES: Final = (
+    _NODE,
+    "train_gpus",
+    "trainer.train_tp_size",
+    "executor.trainer.train_tp_size",
+    "trainer.train_ep_size",
+    "executor.trainer.train_ep_size",
+    f"{ROLLOUT}.instances",
+    *(f"{PLANNER}.{name}" for name in _PLANNER_SIZE_KEYS),
+)
+_CHOICES: Final = (f"{PLANNER}.allowed_rollout_tp", f"{PLANNER}.allowed_train_tp")
+"""The keys that list allowed TP sizes, which must stay free of duplicates."""
+
+
+_BUCKETS: Final = f"{ROUTER}.cmlfq_buckets"
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +174,7 @@ def is_looked_at(name: str) -> bool:
     """Return whether this environment variable may change the config or trigger a warning or error."""
     return (
         name in VARIABLES
-        or name.startswith(OUR_PREFIXES + SHARED_PREFIXES)
+        or name.startswith(_OUR_PREFIXES + _SHARED_PREFIXES)
         or _find_unsupported(name) is not None
     )
 
@@ -161,7 +207,7 @@ def _check_unsupported_variable(name: str, readers: _Readers) -> Iterator[str]:
     if refusal is None:
         nearest = difflib.get_close_matches(name, VARIABLES, n=1, cutoff=0.0)[0]
         line = f"${name}: no such variable; the nearest is {nearest} ({manual_page('reference/environment')} has all)"
-        is_error = name.startswith(OUR_PREFIXES)
+        is_error = name.startswith(_OUR_PREFIXES)
     elif refusal.workload in ("", readers.workload):
         line, is_error = f"${name}: not supported, unset it: {refusal.reason}", not refusal.is_shared
     else:
@@ -278,3 +324,40 @@ def _check_tp_lists(document: Document) -> None:
                 f"{row.origin}: {sum(tp_sizes)} GPUs do not fit on {cluster.num_nodes} nodes of "
                 f"{per_node}{beside}; use fewer, or raise cluster.num_nodes"
             )
+
+
+def shrink(document: Document, scale: int) -> None:
+    """Divide every TP size and GPU count in the config by `scale`, regardless of where it was set.
+
+    Positive values never fall below 1, and 0 stays 0.
+    """
+    buckets = {
+        f"{ROUTER}.{name}": to_plain(default)
+        for name, default in router_defaults(document).items()
+        if name.endswith("_buckets") and isinstance(default, tuple)
+    }
+    if _BUCKETS in buckets and not has_key(document, _BUCKETS):
+        # After scaling, the default buckets would be mistaken for user-specified ones.
+        fill(document, {f"{_BUCKETS}_follow_plan": True}, CPU_SCALE.origin)
+    defaults = {_NODE: ClusterConfig().gpus_per_node, **buckets}
+    for key in (*_SIZES, *_CHOICES, *buckets):
+        value, origin = value_at(document, key), origin_at(document, key)
+        if value is None:
+            value, origin = defaults.get(key), DEFAULT
+        divided = _divided(value, scale, once=key in _CHOICES)
+        if divided != value:
+            rank = max(origin.rank, Rank.FILE)  # A scaled default must rank as an explicit value.
+            document.replace(key, divided, origin.derived(f"{origin} / {CPU_SCALE.origin}", rank))
+
+
+def _divided(value: Any, scale: int, *, once: bool = False) -> Any:
+    if isinstance(value, dict):  # An engine instance, a bucket or the trainer's minimum size.
+        entries = cast(Tree, value).items()
+        return {
+            key: _divided(item, scale, once=True) if key in ("tp", "at_least") else item
+            for key, item in entries
+        }
+    if isinstance(value, list):
+        items = [_divided(item, scale) for item in cast(list[Any], value)]
+        return [item for i, item in enumerate(items) if not (once and item in items[:i])]
+    return max(1, value // scale) if type(value) is int and value > 0 else value

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Any, Final, get_args
 
-from libra.config.reading.origin import Origin, variable
+from libra.config.reading.tree import Origin, variable
 from libra.planner.transition import Strategy
 
 

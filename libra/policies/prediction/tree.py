@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from libra.core.ids import PromptId
-from libra.policies.prediction.history import CompletedTrajectory
-from libra.policies.prediction.signals import CausalState, Signals
+from libra.policies.prediction.history import CausalState, CompletedTrajectory, Signals
 
 MAX_TOKENS: Final = 2**31 - 1
 """The largest length that a node can store, over a thousand times any engine's context length."""

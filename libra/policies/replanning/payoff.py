@@ -15,7 +15,7 @@ from libra.core import events as ev
 from libra.core.actions import DeclinePlan, SolvePlan
 from libra.core.views import ClusterView
 from libra.planner.config import PlannerConfig
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.step_model import StepModel
 from libra.planner.transition import Transition
 from libra.policies.replanning.corrections import Corrections

@@ -24,18 +24,15 @@ from libra.cost.transitions import TransitionCost
 from libra.planner.config import PlannerConfig
 from libra.planner.history import TrajectorySizes
 from libra.planner.placement import Placement, adopt
-from libra.planner.plan import Plan
-from libra.planner.problem import Problem
+from libra.planner.problem import Plan, Problem
 from libra.planner.transition import plan_transition
 from libra.policies.colocation import Spreading
-from libra.policies.replanning.borrowing import Borrower
 from libra.policies.replanning.corrections import Corrections
-from libra.policies.replanning.lending import Drains, Lending, drains
+from libra.policies.replanning.lending import Borrower, Drains, Lending, drains
 from libra.policies.replanning.length_history import History, LengthHistory
-from libra.policies.replanning.measured import Measurements
 from libra.policies.replanning.payoff import Offer, Payoff, stall_s
-from libra.policies.replanning.plan_change import PlanChange, all_serve
-from libra.policies.replanning.routed_shares import RoutedShares
+from libra.policies.replanning.plan_change import Measurements, PlanChange, all_serve
+from libra.policies.replanning.step_times import RoutedShares
 
 _MIN_GROUPS_FOR_DRIFT: Final = 16
 """The minimum number of groups in each of the two samples that are compared to detect length drift.

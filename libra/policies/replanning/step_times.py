@@ -10,25 +10,37 @@ The calibration is three scale factors, on the predicted times of training, weig
   is kept. A difference that step-to-step noise could explain is discounted or ignored.
 
 All times come from events, so a replay finds the same factors.
+
+An estimate of the ratio of measured to predicted training time, from the train steps of a run. The ratio scatters
+from step to step if the trainer skips groups with equal rewards, by a quarter in a batch of eight groups. It then
+takes the mean of many steps to compare two trainers. The median of the last few steps takes over if it differs from
+that mean by more than the scatter explains.
+
+Measurement of how the router divides work among replicas of different TP sizes. The planner's step time model
+otherwise has to assume this division.
 """
 
-from collections import deque
+from collections import Counter, deque
 from dataclasses import replace
 from math import sqrt
 from statistics import median_low
-from typing import Final
+from typing import Final, NamedTuple
+
+import numpy as np
 
 from libra.core import events as ev
-from libra.core.ids import ReplicaStatus
+from libra.core.ids import ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView
 from libra.cost.training.layout import TrainLayout
 from libra.planner.history import TrajectorySizes
-from libra.planner.plan import Plan
-from libra.planner.problem import Problem
-from libra.planner.step_model import StepModel, broadcast_s, modelled_train_s, unscaled_train_s
-from libra.planner.train_length import priced_tokens
-from libra.policies.replanning.settled_steps import Mean, SettledSteps
-from libra.policies.replanning.train_ratios import TrainRatios
+from libra.planner.problem import Plan, Problem
+from libra.planner.step_model import StepModel, broadcast_s, modelled_train_s, priced_tokens, unscaled_train_s
+
+_MAX_STEPS: Final = 32
+_MAX_WORKLOAD_RATIO: Final = 1.1
+"""The largest ratio of rollout time per trained token at which two steps count as having the same workload."""
+_PRIOR_RELATIVE_STD: Final = 0.25
+"""The assumed relative variation of step times, until enough steps have been measured."""
 
 _BROADCASTS: Final = 5
 _WAIT_STEPS: Final = 16
@@ -43,6 +55,86 @@ _MIN_STANDARD_ERRORS: Final = 2.0
 """The number of standard errors by which the trainer's measured wait must differ from the prediction."""
 _MIN_TRIAL_STEPS: Final = 3
 _FEW_STEPS: Final = 8
+
+_FEW_TRAIN_STEPS: Final = 5
+_MANY_STEPS: Final = 64
+_MIN_RATIO_ERRORS: Final = 3.5
+_OUTLIER_FACTOR: Final = 2.5
+"""A step that takes this many times the median is left out. It probably saved a checkpoint too."""
+_DEVIATIONS_PER_JUMP: Final = 1.05
+"""The standard deviation of normal values over the median distance between two of them."""
+
+
+class Mean(NamedTuple):
+    """A mean duration per train step and its standard error, in seconds."""
+
+    value_s: float
+    error_s: float
+
+
+class SettledSteps:
+    """The timings of recent train steps under one plan (a division of GPUs between trainer and rollout).
+
+    The plan's first steps are skipped, because their batches started under the previous plan.
+    """
+
+    def __init__(self, problem: Problem) -> None:
+        self._batch_size = problem.batch_size
+        self._unsettled = self._to_skip = min(problem.cycle.num_steps - 1, _MAX_STEPS // 4)
+        self._rows: deque[tuple[float, float, int]] = deque(maxlen=_MAX_STEPS)
+        # Rollout time per trained token for each step in `_rows`, or 0 until known.
+        self._works: deque[float] = deque(maxlen=_MAX_STEPS)
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def begin_plan(self) -> None:
+        """Discard the previous plan's timings, and start measuring a new plan."""
+        self._rows.clear()
+        self._works.clear()
+        self._to_skip = self._unsettled
+
+    def add(self, step_s: float, wait_s: float, num_tokens: int) -> None:
+        """Record a train step's duration, and the part of it (`wait_s`) spent waiting for the batch."""
+        if self._to_skip:
+            self._to_skip -= 1
+        else:
+            self._rows.append((step_s, wait_s, num_tokens))
+            self._works.append(0.0)
+
+    def forget_unlike(self, work: float) -> None:
+        """Discard the recorded steps up to the last one whose workload differs from the current workload.
+
+        Args:
+            work: The current workload, as predicted rollout time per trained token. Steps added since the
+                last call are taken to have this workload.
+        """
+        self._works = deque((each or work for each in self._works), maxlen=_MAX_STEPS)
+        while any(not 1 / _MAX_WORKLOAD_RATIO <= each / work <= _MAX_WORKLOAD_RATIO for each in self._works):
+            self._works.popleft()
+            self._rows.popleft()
+
+    def step(self, sizes: TrajectorySizes) -> Mean:
+        """Return the mean step time, rescaled to a batch with the mean trajectory length of `sizes`."""
+        return self._mean(0, sizes)
+
+    def wait(self, sizes: TrajectorySizes) -> Mean:
+        """Return the trainer's mean wait for a batch, rescaled to the mean trajectory length of `sizes`."""
+        return self._mean(1, sizes)
+
+    def _mean(self, column: int, sizes: TrajectorySizes) -> Mean:
+        """Return the mean step time (`column` 0) or wait (1), rescaled to the mean trajectory length of `sizes`.
+
+        Times are averaged per trained token, so that neither length drift nor dropping long groups looks like
+        a speedup.
+        """
+        rows = np.array(self._rows, dtype=np.float64)
+        times_s, tokens = rows[:, column], rows[:, 2]
+        token_s = float(times_s.sum() / tokens.sum())
+        squares = float(((times_s - token_s * tokens) ** 2).sum())
+        squares += (_PRIOR_RELATIVE_STD * float(rows[:, 0].mean())) ** 2
+        expected_tokens = self._batch_size * float(sizes.trained_tokens.mean())
+        return Mean(token_s * expected_tokens, sqrt(squares) / float(tokens.sum()) * expected_tokens)
 
 
 class StepTimes:
@@ -216,3 +308,72 @@ def _batch_factor(problem: Problem, layout: TrainLayout, sizes: TrajectorySizes)
         problem, layout
     )
     return unscaled_train_s(problem, layout, sizes, priced_tokens(problem, sizes)) / equal_s
+
+
+class Estimate(NamedTuple):
+    """A ratio, its relative standard error, and whether it is the mean of more than a few steps."""
+
+    ratio: float
+    error: float
+    is_steady: bool
+
+
+class TrainRatios:
+    """The ratios of measured to predicted training time in the latest steps."""
+
+    def __init__(self) -> None:
+        self._ratios: deque[float] = deque(maxlen=_MANY_STEPS)
+
+    def __len__(self) -> int:
+        return len(self._ratios)
+
+    def add(self, ratio: float) -> None:
+        """Record the ratio of one train step."""
+        self._ratios.append(ratio)
+
+    def estimate(self) -> Estimate:
+        """Return the ratio to expect of later steps. At least one must have been recorded."""
+        ratios = np.array(self._ratios)
+        latest = median_low(ratios[-_FEW_TRAIN_STEPS:].tolist())
+        usual = ratios[ratios <= _OUTLIER_FACTOR * median_low(ratios.tolist())]
+        if len(usual) < 2 or not latest:
+            return Estimate(latest, 0.0, False)
+        # Differences between neighbours show the scatter, and hardly notice a change of the level.
+        scatter = _DEVIATIONS_PER_JUMP * float(np.median(np.abs(np.diff(usual))))
+        mean = float(usual.mean())
+        if not mean or abs(latest - mean) > _MIN_RATIO_ERRORS * scatter / sqrt(_FEW_TRAIN_STEPS):
+            return Estimate(latest, scatter / latest / sqrt(_FEW_TRAIN_STEPS), False)
+        return Estimate(mean, scatter / mean / sqrt(len(usual)), len(usual) >= 2 * _FEW_TRAIN_STEPS)
+
+
+class RoutedShares:
+    """Counts the tokens that each replica has generated since the set of replicas last changed."""
+
+    def __init__(self) -> None:
+        self._tokens: Counter[ReplicaId] = Counter()
+
+    def on_event(self, event: ev.Event) -> None:
+        """Count a finished turn's tokens, or reset the counts when a replica starts, stops or is lost."""
+        if isinstance(event, ev.TurnFinished):
+            self._tokens[event.replica_id] += event.output_tokens
+        elif isinstance(event, ev.ReplicaReady | ev.ReplicaStopped | ev.ReplicaLost):
+            self._tokens.clear()
+
+    def slowdown(self, problem: Problem, plan: Plan, sizes: TrajectorySizes, view: ClusterView) -> float:
+        """Return the factor (at least 1) by which the router's actual division of work slows a plan's steps.
+
+        The step time is predicted with the measured share of tokens per TP size, and with the share that the
+        planner assumes.
+
+        Raises:
+            UserError: If the step time cannot be predicted.
+        """
+        if len(set(plan.rollout_tp)) < 2 or not self._tokens.total():
+            return 1.0
+        by_tp: Counter[int] = Counter()
+        for replica in view.replicas.values():
+            by_tp[replica.tp] += self._tokens[replica.replica_id]
+        model = StepModel(replace(problem, routing="evenly"), sizes)
+        counts = model.counts(plan.rollout_tp)
+        model.shares = np.array([by_tp[tp] for tp in model.tp.tolist()]) / np.maximum(counts, 1.0)
+        return max(1.0, model.predict(plan).step_s / StepModel(problem, sizes).predict(plan).step_s)

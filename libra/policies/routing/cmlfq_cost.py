@@ -1,25 +1,31 @@
-"""The `cmlfq_cost` router, a variant of C-MLFQ that decides by predicted finish times."""
+"""The `cmlfq_cost` and `oracle` routers, which minimize finish times from predicted and from true lengths.
 
-from collections.abc import Iterable, Mapping, Sequence
+The routing core that `cmlfq_cost` and `oracle` share, which minimizes the total finish time. `cmlfq_cost` supplies
+estimated lengths and `oracle` true ones, so comparing them isolates the value of knowing the lengths.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
 
 from libra.core import events as ev
-from libra.core.actions import Action
+from libra.core.actions import AbortTurn, Action, MigrateTrajectory
+from libra.core.events import Event, MetricsSampled, ReplicaReady, TurnFinished
+from libra.core.ids import Place, ReplicaId
+from libra.core.ports import Foresight
 from libra.core.views import ClusterView, TrajectoryView
 from libra.cost.kv_transfer import MigrationCost
 from libra.cost.serving.step_time import ReplicaCost
-from libra.policies.prediction.group_progress import GroupProgress
 from libra.policies.prediction.history import CompletedTrajectory, Histories
-from libra.policies.prediction.predictor import PredictorConfig, RestPredictor
+from libra.policies.prediction.predictor import GroupProgress, PredictorConfig, RestPredictor
 from libra.policies.prediction.tool_waits import ToolWaits
 from libra.policies.routing.cache_moves import CacheMoves
-from libra.policies.routing.cmlfq_config import check_shared_load
-from libra.policies.routing.finish_time import FinishTimes
+from libra.policies.routing.cmlfq import check_shared_load
+from libra.policies.routing.finish_time import Chosen, FinishTimes, RestOf
+from libra.policies.routing.placement import Placement
 from libra.policies.routing.replica_loads import Floats
-from libra.policies.routing.soonest_finish import SoonestFinish, TurnMoves
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +100,7 @@ class CmlfqCost:
       This router uses the whole history, shrinking small samples towards larger ones
       (`libra.policies.prediction.predictor`), and the progress of the trajectory and its group.
     - It chooses the replica by modelling queueing, decoding under load and migration cost
-      (`libra.policies.routing.soonest_finish`), not from a table of lengths and TP sizes.
+      (`libra.policies.routing.cmlfq_cost`), not from a table of lengths and TP sizes.
     - A trajectory never migrates for a gain below the migration cost. If engines can copy KV caches, a
       migration can overlap a tool call (`libra.policies.routing.cache_moves`).
 
@@ -195,3 +201,178 @@ class CmlfqCost:
 
     def _outlasting(self, event: ev.TurnFinished, work_s: Floats) -> Floats:
         return self._tool_waits.beyond(event.tool_name, work_s)
+
+
+@dataclass(frozen=True, slots=True)
+class TurnMoves:
+    """The limits on migrating trajectories in the middle of a turn.
+
+    Attributes:
+        limit: The maximum migrations per metrics poll.
+        min_gain: The minimum gain, as a fraction of the cost of staying.
+    """
+
+    limit: int
+    min_gain: float
+
+
+class SoonestFinish:
+    """Routes each turn to the replica that minimizes the total predicted finish time of all trajectories.
+
+    Each metrics poll may also migrate a few running turns. A newly started replica may take its whole share
+    at once, in proportion to its GPUs, because turns piled up on the others while it was down.
+
+    Args:
+        rest_of: Predicts a trajectory's remaining output tokens.
+        moves: Starts KV cache migrations as tool calls begin, or None if engines cannot copy caches.
+        about: Text before the token count in logged reasons, as in "about 500 tokens left".
+    """
+
+    def __init__(
+        self,
+        finish: FinishTimes,
+        rest_of: RestOf,
+        turn_moves: TurnMoves,
+        *,
+        moves: CacheMoves | None,
+        about: str = "",
+    ) -> None:
+        self.finish = finish
+        self.moves = moves
+        self._rest_of = rest_of
+        self._turn_moves = turn_moves
+        self._about = about
+        self._placement = Placement(self._choose)
+        self._now = 0.0
+
+    def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
+        """Place ready turns and start migrations. Call this on every event, after updating the length predictor."""
+        self._now = now
+        self.finish.on_event(event, view)
+        if self.moves is not None:
+            self.moves.on_event(now, event, view)
+            if isinstance(event, TurnFinished):
+                return self._on_turn_finished(self.moves, event, view)
+        if isinstance(event, (MetricsSampled, ReplicaReady)):
+            return self._move_turns(event, view)
+        return self._placement.on_event(event, view)
+
+    def _on_turn_finished(
+        self, moves: CacheMoves, event: TurnFinished, view: ClusterView
+    ) -> Iterator[Action]:
+        yield from moves.as_tool_begins(event, view)
+        yield from self._placement.on_event(event, view)
+
+    def _move_turns(self, event: MetricsSampled | ReplicaReady, view: ClusterView) -> Iterator[Action]:
+        """Place queued turns, then abort running turns that would be better off on another replica.
+
+        An aborted turn keeps its tokens and is placed again.
+        """
+        yield from self._placement.on_event(event, view)
+        limit, min_gain = self._turn_moves.limit, self._turn_moves.min_gain
+        if limit and isinstance(event, ReplicaReady):
+            num_gpus = sum(replica.tp for replica in view.replicas.values() if replica.wanted)
+            limit = view.count(Place.GENERATING) * event.tp // max(event.tp, num_gpus)
+        for trajectory, replica_id, gain in self.finish.moves(
+            self._now, view, self._rest_of, min_gain, limit
+        ):
+            why = f"replica {replica_id} is {gain:.0%} better"
+            yield AbortTurn(trajectory.trajectory_id, trajectory.submit_id, why)
+
+    def _choose(
+        self, trajectory: TrajectoryView, view: ClusterView
+    ) -> tuple[ReplicaId, str] | MigrateTrajectory | None:
+        rest_tokens = self._rest_of(trajectory, 0.0)
+        why = f"{self._about}{rest_tokens:.0f} tokens left"
+        if self.moves is None:
+            chosen = self.finish.choose(self._now, trajectory, rest_tokens, view)
+        else:
+            chosen = self.moves.choose(trajectory, rest_tokens, why, view)
+        if not isinstance(chosen, Chosen):
+            return chosen
+        return chosen.replica_id, f"{why}, moves for {chosen.gain:.0%}" if chosen.gain else why
+
+
+@dataclass(frozen=True, slots=True)
+class OracleConfig:
+    """Settings of the `oracle` router."""
+
+    scheduler_type: Literal["oracle"] = "oracle"
+    backlog_power: float = 1.0
+    """The exponent on finish times in the routing objective while trajectories are waiting to start."""
+    power: float = 1.5
+    """The exponent on finish times once no trajectory is waiting to start. Higher values favour long trajectories."""
+    care: float = 1.0
+    """The weight of the delay that a placement causes to the replica's other trajectories. 0 ignores it."""
+    min_gain: float = 0.05
+    """The minimum gain for a migration between turns, as a fraction of the cost of staying."""
+    turn_moves: int = 4
+    """The maximum mid-turn migrations per metrics poll. Moves to a new replica are exempt, but 0 disables all."""
+    turn_min_gain: float = 0.2
+    """The minimum gain for a mid-turn migration, as a fraction of the cost of staying."""
+
+    def __post_init__(self) -> None:
+        if min(self.power, self.backlog_power) < 1 or self.care < 0 or self.turn_moves < 0:
+            raise ValueError(
+                "power and backlog_power must be 1 or more, care and turn_moves 0 or more, got "
+                f"power={self.power}, backlog_power={self.backlog_power}, care={self.care}, "
+                f"turn_moves={self.turn_moves}"
+            )
+        if not (0 <= self.min_gain < 1 and 0 <= self.turn_min_gain < 1):
+            raise ValueError(
+                f"min_gain and turn_min_gain must lie in [0, 1), got min_gain={self.min_gain}, "
+                f"turn_min_gain={self.turn_min_gain}"
+            )
+
+
+class Oracle:
+    """Routes like `cmlfq_cost`, but with true trajectory lengths, which only the simulator knows.
+
+    It shows what true lengths add to that heuristic, which is sometimes nothing: other routers can beat it.
+    It does not foresee arrivals, tool calls or new replicas, so it is not a bound. For bounds, see
+    docs/how-to/comparing.md.
+
+    It minimizes the sum of finish times, each raised to an exponent. While trajectories wait to start,
+    `backlog_power` applies, to free capacity early. Afterwards the longest trajectories determine the end
+    time, so `power` applies, which favours them. A higher exponent helps here because the lengths are exact,
+    whereas it hurts with estimated ones.
+    """
+
+    def __init__(
+        self,
+        config: OracleConfig,
+        rng: np.random.Generator,
+        *,
+        costs: Mapping[int, ReplicaCost],
+        foresight: Foresight,
+        kv_copies: MigrationCost | None = None,
+    ) -> None:
+        self._foresight = foresight
+        self._config = config
+        self._finish = finish = FinishTimes(
+            costs, power=config.power, care=config.care, min_gain=config.min_gain
+        )
+        moves = None
+        if kv_copies is not None:
+            moves = CacheMoves(
+                finish,
+                kv_copies,
+                lambda trajectory: self._remaining_tokens(trajectory, 0.0),
+                self._outlasting,
+            )
+        turn_moves = TurnMoves(config.turn_moves, config.turn_min_gain)
+        self._router = SoonestFinish(finish, self._remaining_tokens, turn_moves, moves=moves)
+
+    def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
+        """Assign ready turns to replicas, and migrate some running turns on a metrics poll."""
+        config = self._config
+        self._finish.loads.weigh_by(config.backlog_power if view.backlog else config.power)
+        return self._router.on_event(now, event, view)
+
+    def _remaining_tokens(self, trajectory: TrajectoryView, done_tokens: float) -> float:
+        lengths = self._foresight.output_tokens(trajectory.trajectory_id)
+        return sum(lengths) - trajectory.output_tokens - done_tokens
+
+    def _outlasting(self, event: TurnFinished, work_s: Floats) -> Floats:
+        waits_s = self._foresight.tool_latency_s(event.trajectory_id)
+        return np.maximum(work_s - waits_s[event.turn], 0.0) if event.turn < len(waits_s) else work_s

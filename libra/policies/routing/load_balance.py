@@ -1,4 +1,4 @@
-"""The `load_balance` router, which ignores trajectory lengths."""
+"""The `load_balance` and `verl` routers, which ignore trajectory lengths."""
 
 from bisect import bisect_right
 from collections.abc import Iterable
@@ -9,8 +9,8 @@ import numpy as np
 
 from libra.core.actions import Action
 from libra.core.asynchrony import NO_LIMIT_IN_FLIGHT
-from libra.core.events import Event
-from libra.core.ids import ReplicaId, ReplicaStatus
+from libra.core.events import Event, TurnPlaced
+from libra.core.ids import ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.routing.buckets import least_for_weight
 from libra.policies.routing.placement import Placement
@@ -113,3 +113,38 @@ class LoadBalance:
                 self._last = replica_id
                 return replica_id, "next in turn"
         return None
+
+
+@dataclass(frozen=True, slots=True)
+class VerlRouterConfig:
+    """Settings of the `verl` router."""
+
+    scheduler_type: Literal["verl"] = "verl"
+
+
+class VerlRouter:
+    """Routes as verl does: a trajectory stays on the replica that had the fewest requests at its start.
+
+    Unlike `load_balance`, it does not count trajectories that are in a tool call, and never delays a turn. It
+    breaks ties round-robin, whereas verl breaks them at random. When only recording a verl job, it follows
+    verl's own choices.
+    """
+
+    def __init__(self, config: VerlRouterConfig, rng: np.random.Generator) -> None:
+        self._placement = Placement(self._choose)
+        self._placed: dict[TrajectoryId, ReplicaId] = {}
+
+    def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
+        """Assign ready turns to replicas."""
+        if isinstance(event, TurnPlaced):
+            self._placed[event.trajectory_id] = event.replica_id
+        return self._placement.on_event(event, view)
+
+    def _choose(self, trajectory: TrajectoryView, view: ClusterView) -> tuple[ReplicaId, str] | None:
+        if (placed := self._placed.pop(trajectory.trajectory_id, None)) is not None:
+            return placed, "chosen by verl"
+        home = view.replicas.get(trajectory.replica_id)
+        if home is not None and home.status is ReplicaStatus.READY:
+            return trajectory.replica_id, "sticky"
+        least = view.least_turns()
+        return None if least is None else (least[0], "fewest requests")

@@ -11,8 +11,8 @@ import numpy as np
 
 from libra.core.events import Event, TurnFinished
 from libra.core.ids import Place
+from libra.record.derived.cluster import ReplicaLife, ReplicaUsage
 from libra.record.derived.derive import Deriver
-from libra.record.derived.replicas import ReplicaLife, ReplicaUsage
 from libra.record.derived.trajectories import DoneTurns, FailedRow, Life, StepLife
 from libra.record.rows import Numbers
 from libra.record.schema import DERIVED

@@ -12,11 +12,16 @@ from typing import Any, cast
 
 from libra.core import actions as ac
 from libra.core import events as ev
-from libra.core.endings import Ending
-from libra.core.ids import DropReason, FailureKind, Place, Supply
-from libra.core.step import Step
-from libra.record.derived.cluster import ACTIONS, EVENTS, ClusterRows
-from libra.record.derived.replicas import ReplicaLife, ReplicaUsage, count_preempted
+from libra.core.actions import Step
+from libra.core.ids import DropReason, Ending, FailureKind, Place, Supply
+from libra.record.derived.cluster import (
+    ACTIONS,
+    EVENTS,
+    ClusterRows,
+    ReplicaLife,
+    ReplicaUsage,
+    count_preempted,
+)
 from libra.record.derived.trajectories import (
     NO_VERSION,
     DoneTurns,

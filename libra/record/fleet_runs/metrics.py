@@ -1,20 +1,97 @@
-"""Summary metrics of a fleet run, for each pipeline and for the shared GPU pool."""
+"""The result types and summary metrics of a fleet run, shared by the simulator and the executor."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import isnan, nan
-from typing import Final
+from typing import Final, Protocol
 
 import numpy as np
 
 from libra.core.averages import mean
-from libra.record.fleet_runs.outcome import FleetRun, PipelineRun, Standing, StepTimes
-from libra.record.fleet_runs.timeline import Share, Use
+from libra.core.ids import EndReason, Word
+from libra.record.fleet_runs.timeline import Share, Timeline, Use
 
-LEAST_OPEN: Final = 0.5
+_LEAST_OPEN: Final = 0.5
 """The minimum fraction of a time window in which a pipeline must have needed rollout GPUs for the window to
 count toward the fairness metric.
 """
+
+
+class Standing(Word):
+    """The status of a pipeline. `STOPPED` means that a real (not simulated) pipeline was interrupted."""
+
+    BUILDING = "building"
+    RUNNING = "running"
+    FINISHED = "finished"
+    FAILED = "failed"
+    STOPPED = "stopped"
+
+
+@dataclass(slots=True)
+class StepTimes:
+    """The timestamps of one step's rollout and training in seconds, NaN for stages not reached.
+
+    Attributes:
+        demand_s: When the rollout was requested.
+        rolled_out_s: When all trajectories were complete.
+        asked_s: When the trainer's GPUs were requested.
+        granted_s: When the trainer's GPUs were granted.
+        trained_s: When the train step finished.
+        published_s: When the weights reached host memory.
+        ended_s: When the trainer's GPUs were released.
+    """
+
+    step: int
+    num_trajectories: int
+    demand_s: float = nan
+    rolled_out_s: float = nan
+    asked_s: float = nan
+    granted_s: float = nan
+    trained_s: float = nan
+    published_s: float = nan
+    ended_s: float = nan
+
+
+class PipelineRun(Protocol):
+    """The outcome of one pipeline in a run on a shared GPU pool.
+
+    Attributes:
+        reason: Why the pipeline failed, if it did.
+        steps: The timestamps of each step, by step number.
+    """
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def standing(self) -> Standing: ...
+    @property
+    def reason(self) -> str: ...
+    @property
+    def steps(self) -> Mapping[int, StepTimes]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class FleetRun:
+    """The outcome of a run in which several RL pipelines share a GPU pool.
+
+    Attributes:
+        pipelines: Each pipeline's outcome, by name.
+        problem: One line on why the run did not complete, or empty if it did.
+    """
+
+    reason: EndReason
+    end_s: float
+    num_gpus: int
+    pipelines: Mapping[str, PipelineRun]
+    timeline: Timeline
+    shares: tuple[Share, ...]
+    problem: str = ""
+    _warnings: tuple[str, ...] = ()
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The run's warning messages, one line each."""
+        return self._warnings
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,11 +196,11 @@ def _pipeline_metrics(run: FleetRun, pipeline: PipelineRun) -> PipelineFigures:
 def worst_share(shares: Iterable[Share]) -> float:
     """Return a pipeline's lowest ratio of received to fair-share GPU time in any time window.
 
-    A window counts only if the pipeline needed rollout GPUs for at least half of it (`LEAST_OPEN`). Return
+    A window counts only if the pipeline needed rollout GPUs for at least half of it (`_LEAST_OPEN`). Return
     NaN if no window counts.
     """
     ratios = [
-        share.ratio for share in shares if share.due_gpu_s and share.open_s >= LEAST_OPEN * share.window_s
+        share.ratio for share in shares if share.due_gpu_s and share.open_s >= _LEAST_OPEN * share.window_s
     ]
     return min(ratios, default=nan)
 

@@ -9,7 +9,7 @@ The same run always writes the same bytes. The tables are:
   one JSON column. Missing fields get their defaults.
 - `slices` and `shares`: GPU ownership over time, and rollout GPU time compared with the fair share
   (`libra.record.fleet_runs.timeline`).
-- `steps`: The timestamps of each pipeline's steps (`libra.record.fleet_runs.outcome.StepTimes`).
+- `steps`: The timestamps of each pipeline's steps (`libra.record.fleet_runs.metrics.StepTimes`).
 """
 
 import json
@@ -27,11 +27,10 @@ from pydantic import TypeAdapter
 from libra.core.errors import UserError
 from libra.fleet.controller import FleetStep
 from libra.fleet.events import Command, FleetEvent
-from libra.fleet.gpus import GpuSet, gpu_ids, gpu_set
+from libra.fleet.pipeline import GpuSet, gpu_ids, gpu_set
 from libra.migrations.config import config_version
 from libra.record.directory import RecordDraft, read_json
-from libra.record.fleet_runs.metrics import FleetFigures, fleet_figures
-from libra.record.fleet_runs.outcome import FleetRun
+from libra.record.fleet_runs.metrics import FleetFigures, FleetRun, fleet_figures
 from libra.record.fleet_runs.timeline import Slice, Use
 from libra.record.manifest import HostInfo, RunInfo, manifest
 from libra.record.versions import VERSION_KEY, stored_version

@@ -12,9 +12,8 @@ from libra.fleet import events as ev
 from libra.fleet.controller import FleetController, FleetStep
 from libra.fleet.events import Command, GrantGpus, SleepRank, StopPipeline, WakeRank
 from libra.fleet.fair_shares import CLOSED
-from libra.fleet.gpus import GpuSet
 from libra.fleet.names import Role
-from libra.fleet.pipeline import PipelineSpec
+from libra.fleet.pipeline import GpuSet, PipelineSpec
 from libra.fleet.view import FleetView
 
 

@@ -2,6 +2,14 @@
 
 The metrics are the same whether or not the tables are written to disk. Only sums are kept in memory, plus
 seven numbers per turn and eight per trajectory for percentiles. A metric that does not apply is nan.
+
+Measures whether the samples that a run trained on are biased, compared with its workload. The baseline, called the
+offered samples, covers all prompts up to the last one that the run started or skipped. It includes prompts that a
+policy passed over, but not resampled ones a second time. A simulation knows the samples' full lengths. A real run
+knows only how far an unfinished sample got, so its offered lengths are lower bounds.
+
+Samples in flight at the end are mostly long ones, which a longer run would have trained on. They are excluded
+from the length bias, so that it does not depend on the number of steps.
 """
 
 from array import array
@@ -13,11 +21,10 @@ import numpy as np
 import numpy.typing as npt
 
 from libra.core.averages import mean, percentile
-from libra.core.ids import FailureKind
+from libra.core.ids import REQUEUE_ID_STEP, FailureKind
 from libra.cost.hardware import GIB
 from libra.record.derived.columns import FINISHED_PLACES, SUMMARY_FIELDS
-from libra.record.derived.gpu_time import gpu_time, streamed_s
-from libra.record.derived.waits import Attempts
+from libra.record.derived.time_breakdown import Attempts, gpu_time, streamed_s
 from libra.record.summary.changes import NO_CHANGES, change_figures, plan_changes
 from libra.record.summary.definitions import (
     BOUNDS,
@@ -29,12 +36,37 @@ from libra.record.summary.definitions import (
     RANKS,
     TP_DEGREES,
 )
-from libra.record.summary.outside import PARTS, OutsideTimes
 from libra.record.summary.sources import SourceFigures
-from libra.record.summary.training_data import TrainingData
 
 Floats = npt.NDArray[np.float64]
-TAIL_FRACTION: Final = 0.9
+_TAIL_FRACTION: Final = 0.9
+
+PARTS: Final = {
+    "straggler_start_share": "starting_s",
+    "straggler_tool_share": "in_tools_s",
+    "straggler_reward_share": "in_reward_s",
+    "straggler_slot_wait_share": "slot_wait_s",
+    "straggler_reward_wait_share": "reward_wait_s",
+}
+"""The `trajectories` column that each straggler metric divides by the total duration, `life_s`."""
+_COLUMNS: Final = ("life_s", *PARTS.values())
+_UNIT_S: Final = 1e-6
+"""The unit to which times are rounded, so that sums are exact and independent of row order."""
+
+_Times = npt.NDArray[np.float64]
+
+_ROW: Final = np.dtype(
+    [
+        ("id", np.int64),
+        ("group", np.int64),
+        ("tokens", np.int64),
+        ("is_whole", np.bool_),
+        ("is_touched", np.bool_),
+        ("is_trained", np.bool_),
+        ("is_discarded", np.bool_),
+        ("is_in_flight", np.bool_),
+    ]
+)
 
 
 def _share(part: float, whole: float) -> float:
@@ -50,7 +82,7 @@ def tail_share(finished_s: Floats, begin_s: float) -> float:
         return nan
     ordered = np.sort(finished_s)
     last = float(ordered[-1])
-    reached = float(ordered[int(np.ceil(TAIL_FRACTION * len(ordered))) - 1])
+    reached = float(ordered[int(np.ceil(_TAIL_FRACTION * len(ordered))) - 1])
     return _share(last - reached, last - begin_s)
 
 
@@ -342,3 +374,99 @@ class SummaryBuilder:
             out[f"{name}_mean_s"] = mean(values)
             out |= {f"{name}_{RANKS[percent]}_s": percentile(values, percent) for percent in percents}
         return out
+
+
+class OutsideTimes:
+    """An accumulator of the time that stragglers spend outside the inference engines.
+
+    A straggler is the last trajectory of a train step's batch to finish. The time is split into environment
+    startup, tool calls, rewards and waits at their concurrency limits. Only one row per step is kept in
+    memory.
+    """
+
+    def __init__(self) -> None:
+        self._stragglers: dict[int, tuple[tuple[float, int], _Times]] = {}
+        self._all = np.zeros(len(_COLUMNS))
+        self._count = 0
+
+    def add(self, trajectories: Mapping[str, Any]) -> None:
+        """Accumulate rows of the `trajectories` table, ignoring those without timings."""
+        is_known = np.isfinite(trajectories["life_s"])
+        times = np.rint(np.stack([trajectories[name][is_known] for name in _COLUMNS], axis=1) / _UNIT_S)
+        self._all += times.sum(axis=0)
+        self._count += len(times)
+        steps, finished_s, ids = (
+            trajectories[name][is_known] for name in ("train_step", "finished_s", "trajectory_id")
+        )
+        order = np.lexsort((ids, finished_s, steps))
+        is_last = np.diff(steps[order], append=-2) != 0
+        for row in order[is_last & (steps[order] >= 0)].tolist():
+            step, ended = int(steps[row]), (float(finished_s[row]), int(ids[row]))
+            if step not in self._stragglers or ended > self._stragglers[step][0]:
+                self._stragglers[step] = ended, times[row].copy()
+
+    def figures(self) -> dict[str, float]:
+        """Return the fractions of straggler trajectories' time spent on startup, tools, rewards and waiting.
+
+        Without a train step, all trajectories count. The result also has the mean wait at concurrency limits,
+        and is empty if no trajectory has timings.
+        """
+        straggler_times = [times for _, times in self._stragglers.values()]
+        total_time, *parts = (np.sum(straggler_times, axis=0) if straggler_times else self._all).tolist()
+        if not total_time:
+            return {}
+        total = dict(zip(_COLUMNS, self._all.tolist(), strict=True))
+        found = {name: part / total_time for name, part in zip(PARTS, parts, strict=True)}
+        waited_s = (total["slot_wait_s"] + total["reward_wait_s"]) * _UNIT_S
+        return found | {"slot_wait_mean_s": waited_s / self._count}
+
+
+class TrainingData:
+    """An accumulator that compares the trained samples with all of the workload's, to reveal length bias."""
+
+    def __init__(self) -> None:
+        self._parts: list[npt.NDArray[np.void]] = [np.empty(0, _ROW)]
+
+    def add(self, trajectories: Mapping[str, Any]) -> None:
+        """Accumulate `trajectories` rows. Without a `group_id` column, the metrics stay unknown."""
+        if "group_id" not in trajectories:
+            return
+        place = trajectories["place"]
+        offered = trajectories.get("offered_tokens", np.full(len(place), -1))
+        is_finished = np.isin(place, list(FINISHED_PLACES)) | ~np.isnan(trajectories["finished_s"])
+        is_predicted = ~is_finished & (offered >= 0)
+        rows = np.empty(len(place), _ROW)
+        rows["id"], rows["group"] = trajectories["trajectory_id"], trajectories["group_id"]
+        rows["tokens"] = np.where(is_predicted, offered, trajectories["output_tokens"])
+        rows["is_whole"] = is_finished | is_predicted
+        rows["is_touched"], rows["is_trained"] = place != "backlog", place == "trained"
+        is_abandoned = (place == "dropped") | (place == "skipped")
+        rows["is_discarded"] = is_abandoned & (trajectories["drop_reason"] != "requeued")
+        rows["is_in_flight"] = rows["is_touched"] & ~rows["is_trained"] & ~is_abandoned
+        self._parts.append(rows)
+
+    def figures(self) -> dict[str, float]:
+        """Return the sample length, length bias and prompt count metrics, or {} if nothing was trained."""
+        rows = np.concatenate(self._parts)
+        trained = rows[rows["is_trained"]]
+        if not len(trained):
+            return {}
+        drawn = rows[rows["id"] < REQUEUE_ID_STEP]
+        offered = drawn[drawn["id"] <= drawn["id"][drawn["is_touched"]].max(initial=-1)]
+        known = np.sort(offered[offered["is_whole"] | (offered["tokens"] > 0)], order="id")
+        lengths = known["tokens"]
+        trained_mean, offered_mean = mean(trained["tokens"]), mean(lengths)
+        settled_mean = mean(lengths[~known["is_in_flight"]])
+        factor = trained_mean / settled_mean if settled_mean else nan
+        return {
+            "num_trained": len(trained),
+            "trained_length_mean": trained_mean,
+            "trained_length_p95": percentile(trained["tokens"], 95),
+            "offered_length_mean": offered_mean,
+            "offered_length_p95": percentile(lengths, 95),
+            "length_bias": factor - 1,
+            "num_unknown_lengths": int(np.count_nonzero(~offered["is_whole"])),
+            "num_trained_prompts": len(np.unique(trained["group"])),
+            "num_untrained_prompts": len(np.setdiff1d(offered["group"], trained["group"])),
+            "num_discarded_prompts": len(np.setdiff1d(rows["group"][rows["is_discarded"]], trained["group"])),
+        }

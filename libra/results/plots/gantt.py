@@ -25,7 +25,7 @@ from matplotlib.patches import Patch, Rectangle
 
 from libra.record.frames import Frame
 from libra.results.arguments import Colour
-from libra.results.plots.crowding import labels_of
+from libra.results.plots.label_layout import labels_of
 from libra.results.plots.style import (
     IDLE,
     PALETTE,

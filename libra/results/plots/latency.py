@@ -11,11 +11,11 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogFormatter, NullFormatter
 
 from libra.record.frames import Frame
-from libra.results.plots.fonts import legible
 from libra.results.plots.style import (
     MUTED,
     empty,
     legend_below,
+    legible,
     line_styles,
     muted,
     note,

@@ -1,33 +1,46 @@
-# pyright: standard
 """The shared plot style and layout helpers, and figures that display in notebooks without pyplot.
 
 Drawing never changes matplotlib's global state: pyplot is unused, and settings apply only while drawing.
 Figures follow the user's style, and Libra's style replaces only matplotlib's defaults. Reports use Libra's
 style alone and embed no date or version, so equal figures give identical PNG bytes on one machine.
+
+Font fallback for plot labels in scripts that matplotlib's font lacks, such as Chinese. A missing character is taken
+from an installed font, instead of appearing as an empty box. If no font has it, a bitmap shows its code point, as
+in ⟨957F⟩, and an SVG file keeps the character for the viewer to draw.
+
+Displays a Jupyter cell's charts when the cell ends, as pyplot's inline backend does. The charts are not registered
+with pyplot, so `plt.show()` ignores them. Charts that the cell has already displayed or exported are skipped.
 """
 
+import re
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from functools import wraps
+from functools import cache, wraps
+from importlib import import_module
 from io import BytesIO
 from itertools import cycle
 from typing import Any, Final, cast
 
 import matplotlib as mpl
 import numpy as np
+from matplotlib import font_manager
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.colors import to_hex, to_rgb
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
+from matplotlib.ft2font import FT2Font
 from matplotlib.rcsetup import cycler
 from matplotlib.text import Text
 from matplotlib.transforms import ScaledTranslation, blended_transform_factory
 
 from libra.results.arguments import refuse
-from libra.results.plots import inline, room
-from libra.results.plots.crowding import Labels, labels_of
-from libra.results.plots.fonts import DEFAULT_FAMILY, legible, restore_characters, use_fallback_fonts
+from libra.results.plots import label_layout
+from libra.results.plots.label_layout import Labels, labels_of
+
+_DEFAULT_FAMILY: Final = "DejaVu Sans"
+"""The default font, which ships with matplotlib and is therefore available on every machine."""
 
 PALETTE: Final = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#D55E00", "#56B4E9", "#000000", "#8C6D1F")
 """The colour-blind-safe palette of M. Okabe and K. Ito, "Color Universal Design" (2008). Ochre replaces its
@@ -36,13 +49,13 @@ yellow, which is too pale on white.
 LINES: Final = ("-", "--", "-.", ":")
 RUNNING, WAITING, PAUSED, IDLE = "#0072B2", "#E69F00", "#CC79A7", "#D9D9D9"
 MUTED: Final = "#555555"
-DPI: Final = 130
+_DPI: Final = 130
 
 _FONT_PT: Final = 9.0
 _NARROWEST_PANEL_IN: Final = 2.6
 
 _OWN_FIGURE_RC: Final[Any] = {
-    "font.family": [DEFAULT_FAMILY, "sans-serif"],  # The second entry is for SVG viewers.
+    "font.family": [_DEFAULT_FAMILY, "sans-serif"],  # The second entry is for SVG viewers.
     "font.size": _FONT_PT,
     "axes.titleweight": "bold",
     "axes.titlelocation": "left",
@@ -83,12 +96,76 @@ _FORCED_RC: Final[Any] = {
     "svg.hashsalt": "libra",
 }
 
+_pending: list[object] = []
+
+
+def legible(text: str) -> str:
+    """Replace each character that no installed font can draw with its code point, as in ⟨957F⟩."""
+    return "".join(char if char == "\n" or _family_of(char) else f"⟨{ord(char):04X}⟩" for char in text)
+
+
+def _restore_characters(svg: str) -> str:
+    """Turn the code point placeholders from `legible` back into characters, if they are printable."""
+
+    def restored(found: re.Match[str]) -> str:
+        char = chr(int(found[1], 16))
+        return char if char.isprintable() and not char.isascii() else found[0]
+
+    return re.sub(r"⟨([0-9A-F]{4,5})⟩", restored, svg)
+
+
+def _use_fallback_fonts(figure: Figure) -> None:
+    """Add fallback fonts to each text in the figure that has characters the default font lacks."""
+    for text in figure.findobj(Text):
+        families = {_family_of(char) for char in text.get_text()} - {_DEFAULT_FAMILY, ""}
+        if families:
+            own = [each for each in text.get_fontfamily() if each != "sans-serif"]
+            text.set_fontfamily(list(dict.fromkeys([*own, _DEFAULT_FAMILY, *sorted(families), "sans-serif"])))
+
+
+@cache
+def _family_of(char: str) -> str:
+    """Return a font family that can draw the character, or an empty string if there is none."""
+    if not char.isprintable() and not char.isspace():
+        return ""
+    default = font_manager.get_font(font_manager.findfont(_DEFAULT_FAMILY))
+    if char == "\n" or default.get_char_index(ord(char)):
+        return _DEFAULT_FAMILY
+    for path in _installed_fonts():
+        try:
+            font = FT2Font(path)
+            if font.scalable and font.get_char_index(ord(char)) and not _is_placeholder(font):
+                _register(path)
+                return font.family_name
+        except (OSError, RuntimeError):
+            continue  # FreeType cannot read this font.
+    return ""
+
+
+def _is_placeholder(font: FT2Font) -> bool:
+    """Return whether this is a last-resort font, which draws a box for every character."""
+    return "lastresort" in font.family_name.lower().replace(" ", "")
+
+
+@cache
+def _installed_fonts() -> list[str]:
+    """Return the paths of the system's fonts, regular faces first.
+
+    matplotlib's own font list is cached, and so misses recently installed fonts.
+    """
+    return sorted(font_manager.findSystemFonts(), key=lambda path: ("regular" not in path.lower(), path))
+
+
+@cache
+def _register(path: str) -> None:
+    font_manager.fontManager.addfont(path)
+
 
 class Chart(Figure):
     """A figure that a notebook displays once, either as a cell's last value or when the cell ends."""
 
     def _ipython_display_(self) -> None:
-        inline.show(png_bytes(self))
+        show(png_bytes(self))
 
     def _repr_png_(self) -> bytes:
         return png_bytes(self)
@@ -103,9 +180,9 @@ def styled[**P, R](draw: Callable[P, R]) -> Callable[P, R]:
             result = draw(*args, **kwargs)
             if isinstance(result, Figure):
                 _fit(result)
-                use_fallback_fonts(result)
+                _use_fallback_fonts(result)
             if isinstance(result, Chart):
-                inline.show_after_cell(result)
+                _show_after_cell(result)
             return result
 
     return drawn
@@ -151,23 +228,26 @@ def _fit(figure: Figure) -> None:
         if not is_own or (labels := labels_of(ax)).is_fitted:
             continue
         labels.is_fitted = True
-        space = room.fit_labels(ax, labels.beside, labels.has_colour_bar)
+        space = label_layout.fit_labels(ax, labels.beside, labels.has_colour_bar)
         for heading in labels.headings:
-            room.wrap_text(heading, space.inside)
-        added += room.fit_titles(ax, space) * room.share_of(ax)[1] + _extra_row_height(ax, labels)
+            label_layout.wrap_text(heading, space.inside)
+        added += label_layout.fit_titles(ax, space) * label_layout.share_of(ax)[1] + _extra_row_height(
+            ax, labels
+        )
         if labels.legend is not None:
             added += _add_legend(figure, ax, *labels.legend)
     if isinstance(figure, Chart):
-        figure.set_figheight(figure.get_figheight() + added / room.POINTS_PER_INCH)
+        figure.set_figheight(figure.get_figheight() + added / label_layout.POINTS_PER_INCH)
 
 
 def _extra_row_height(ax: Axes, labels: Labels) -> float:
     """Return the extra height in points that the rows need for labels of more than two lines."""
     texts = [*(ax.get_yticklabels() if labels.has_named_rows else ()), *labels.beside]
     tallest = max(
-        (room.height_of(text) - 2 * room.LINE * float(text.get_fontsize()) for text in texts), default=0
+        (label_layout.height_of(text) - 2 * label_layout.LINE * float(text.get_fontsize()) for text in texts),
+        default=0,
     )
-    return max(0.0, tallest) * len(ax.get_yticks()) * room.share_of(ax)[1]
+    return max(0.0, tallest) * len(ax.get_yticks()) * label_layout.share_of(ax)[1]
 
 
 def _add_legend(figure: Figure, ax: Axes, handles: list[Any], labels: list[str]) -> float:
@@ -176,30 +256,38 @@ def _add_legend(figure: Figure, ax: Axes, handles: list[Any], labels: list[str])
     Return the extra figure height in points for legend rows after the first.
     """
     if isinstance(figure, Chart):
-        labels, columns = room.legend_columns(labels, figure.get_figwidth() * room.POINTS_PER_INCH)
+        labels, columns = label_layout.legend_columns(
+            labels, figure.get_figwidth() * label_layout.POINTS_PER_INCH
+        )
         legend = figure.legend(handles, labels, loc="outside lower center", ncols=columns)
-        heights = [room.height_of(text) for text in legend.texts]
+        heights = [label_layout.height_of(text) for text in legend.texts]
         return 1.1 * (sum(heights) / columns - min(heights, default=0.0))
-    labels, columns = room.legend_columns(labels, room.size_of(ax)[0])
+    labels, columns = label_layout.legend_columns(labels, label_layout.size_of(ax)[0])
     tick_pt = FontProperties(size=mpl.rcParams["xtick.labelsize"]).get_size_in_points()
     pads_pt = sum(mpl.rcParams[key] for key in ("xtick.major.size", "xtick.major.pad", "axes.labelpad"))
-    drop_in = (pads_pt + room.LINE * tick_pt + room.height_of(ax.xaxis.label)) / room.POINTS_PER_INCH
+    drop_in = (
+        pads_pt + label_layout.LINE * tick_pt + label_layout.height_of(ax.xaxis.label)
+    ) / label_layout.POINTS_PER_INCH
     # Centre the legend in the axes' grid cell, so that it can also use the space below the row labels.
     under = blended_transform_factory(ax.figure.transSubfigure, ax.transAxes)
     under += ScaledTranslation(0, -drop_in, figure.dpi_scale_trans)
-    anchor = (room.share_of(ax)[0], 0)
+    anchor = (label_layout.share_of(ax)[0], 0)
     ax.legend(handles, labels, loc="upper center", bbox_to_anchor=anchor, bbox_transform=under, ncols=columns)
     return 0.0
 
 
-def figure_width(usual_in: float) -> float:
+def _figure_width(usual_in: float) -> float:
     """Return the width in inches for a new figure: the user's `figure.figsize` if set, or else `usual_in`."""
     return usual_in if _is_default("figure.figsize") else mpl.rcParams["figure.figsize"][0]
 
 
 def num_side_by_side(ax: Any, usual_in: float, most: int) -> int:
     """Return how many panels, from 1 to `most`, fit side by side in `ax` or in a new figure."""
-    room_in = room.size_of(ax)[0] / room.POINTS_PER_INCH if isinstance(ax, Axes) else figure_width(usual_in)
+    room_in = (
+        label_layout.size_of(ax)[0] / label_layout.POINTS_PER_INCH
+        if isinstance(ax, Axes)
+        else _figure_width(usual_in)
+    )
     narrowest_in = _NARROWEST_PANEL_IN * mpl.rcParams["font.size"] / _FONT_PT
     return max(1, min(most, int(room_in / narrowest_in)))
 
@@ -210,7 +298,7 @@ def new_chart(width_in: float, height_in: float) -> Chart:
     Constrained layout shrinks the axes to make space for their labels.
     """
     scale = mpl.rcParams["font.size"] / _FONT_PT
-    figure = Chart(figsize=(figure_width(width_in), height_in * scale), dpi=DPI, layout="constrained")
+    figure = Chart(figsize=(_figure_width(width_in), height_in * scale), dpi=_DPI, layout="constrained")
     FigureCanvasAgg(figure)
     return figure
 
@@ -280,19 +368,19 @@ def fix_layout(figure: Figure) -> None:
 @styled
 def png_bytes(figure: Figure) -> bytes:
     """Render the figure as PNG."""
-    inline.withdraw(figure)
+    withdraw(figure)
     out = BytesIO()
-    figure.savefig(out, format="png", dpi=DPI, metadata={"Software": None})
+    figure.savefig(out, format="png", dpi=_DPI, metadata={"Software": None})
     return out.getvalue()
 
 
 @styled
 def svg_bytes(figure: Figure) -> bytes:
     """Render the figure as SVG, keeping text as text for the viewer to draw with its own fonts."""
-    inline.withdraw(figure)
+    withdraw(figure)
     out = BytesIO()
-    figure.savefig(out, format="svg", dpi=DPI, metadata={"Date": None, "Creator": None})
-    return restore_characters(out.getvalue().decode()).encode()
+    figure.savefig(out, format="svg", dpi=_DPI, metadata={"Date": None, "Creator": None})
+    return _restore_characters(out.getvalue().decode()).encode()
 
 
 def colours_of(names: Iterable[str]) -> dict[str, str]:
@@ -339,7 +427,7 @@ def legend_below(
 
 def label_rows(ax: Axes, positions: Iterable[float], names: Iterable[str]) -> None:
     """Label the rows of a horizontal plot, wrapping long names to leave space for the plot."""
-    ax.set_yticks(list(positions), room.row_names(ax, [legible(name) for name in names]))
+    ax.set_yticks(list(positions), label_layout.row_names(ax, [legible(name) for name in names]))
     ax.tick_params(axis="y", length=0)
     labels_of(ax).has_named_rows = True
 
@@ -372,3 +460,30 @@ def empty(ax: Axes, text: str) -> None:
     labels_of(ax).headings.append(message)
     ax.set_xticks([])
     ax.set_yticks([])
+
+
+def _show_after_cell(chart: object) -> None:
+    """Queue a chart for display when the current Jupyter cell ends. Do nothing outside Jupyter."""
+    shell: Any = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
+    if not hasattr(shell, "kernel") or chart in _pending:
+        return
+    if _show_pending not in shell.events.callbacks["post_execute"]:
+        shell.events.register("post_execute", _show_pending)
+    _pending.append(chart)
+
+
+def withdraw(chart: object) -> None:
+    """Remove a chart from the queue of charts to display when the cell ends."""
+    if chart in _pending:
+        _pending.remove(chart)
+
+
+def show(png: bytes) -> None:
+    """Display a PNG image in the notebook immediately."""
+    display = import_module("IPython.display")
+    display.display(display.Image(png))
+
+
+def _show_pending() -> None:
+    while _pending:
+        import_module("IPython.display").display(_pending.pop(0))

@@ -1,5 +1,4 @@
-# pyright: standard
-"""Plots GPU utilisation and turn counts over time for the replicas of each TP size.
+"""Plots how runs used their GPUs: by activity, by role over time, and for the replicas of each TP size.
 
 Values are exact means over time bins, not samples. A turn is waiting from its submission to its first engine
 step, and then running until its last token. A failed attempt counts as running from its submission, because
@@ -7,7 +6,7 @@ its first step is not recorded. The GPUs of a replica that is down are excluded.
 """
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -20,20 +19,49 @@ from matplotlib.ticker import FuncFormatter
 from libra.record.frames import Frame
 from libra.results.plots.style import (
     IDLE,
+    PALETTE,
     PAUSED,
     RUNNING,
     WAITING,
+    beside,
     empty,
+    ink,
+    label_rows,
     legend_below,
     note,
+    optional,
     panels,
+    place,
     styled,
 )
 
 Floats = npt.NDArray[np.float64]
 NUM_BINS = 400
 NO_LOADS = pd.DataFrame({"replica_id": [], "started_s": [], "finished_s": []}, dtype=np.float64)
-NO_OUTAGES = NO_LOADS
+_NO_OUTAGES = NO_LOADS
+
+_ROLES = (
+    ("train_gpus", "train", PALETTE[2]),
+    ("lent_gpus", "train, on loan", PALETTE[1]),
+    ("rollout_gpus", "roll out", RUNNING),
+    ("transition_gpus", "in transition", PAUSED),
+    ("idle_gpus", "idle", IDLE),
+)
+
+_COLOURS: Final = {
+    "training": (PALETTE[2], "white"),
+    "decode": (RUNNING, "white"),
+    "generation": (RUNNING, "white"),
+    "prefill": (PALETTE[5], "black"),
+    "recompute": (PALETTE[4], "white"),
+    "trainer waiting": ("#9A9A9A", "black"),
+    "replicas waiting": ("#CFCFCF", "black"),
+    "weight sync": (PAUSED, "black"),
+    "transitions": (PALETTE[1], "black"),
+    "unassigned": ("#4D4D4D", "white"),
+}
+"""The fill and text colour of each activity. Training, generation and weight loads match the other plots."""
+_LABELLED_SHARE: Final = 0.05
 
 
 def time_mean(starts: Floats, ends: Floats, edges: Floats, cap: float = np.inf) -> Floats:
@@ -57,7 +85,7 @@ def utilisation(
     turns: Frame,
     replicas: Frame,
     loads: Frame = NO_LOADS,
-    down: Frame = NO_OUTAGES,
+    down: Frame = _NO_OUTAGES,
     num_bins: int = NUM_BINS,
 ) -> Frame:
     """Compute replica utilisation over time for each TP size.
@@ -128,7 +156,7 @@ def plot_utilisation(
     turns: Frame,
     replicas: Frame,
     loads: Frame = NO_LOADS,
-    down: Frame = NO_OUTAGES,
+    down: Frame = _NO_OUTAGES,
     *,
     title: str = "",
     ax: Any = None,
@@ -191,3 +219,74 @@ def _panels(left: Axes, right: Axes, part: Frame) -> Iterator[Artist]:
     right.set_ylabel("turns")
     right.grid(axis="y")
     return iter([running, waiting, paused, idle])
+
+
+@styled
+def plot_pools(
+    pools: Frame, plans: Frame, end_s: float, *, title: str = "", ax: Axes | None = None
+) -> Figure:
+    """Plot how many GPUs are training, in rollout, in transition or idle over time.
+
+    A vertical line marks each new GPU allocation plan. `pools` and `plans` are the run's tables of those
+    names. The counts are exact, not sampled, and extend to `end_s`.
+    """
+    width = 9.5
+    figure, ax = place(ax, width, 3.0)
+    if not len(pools):
+        empty(ax, "nothing is known of the cluster")
+        return figure
+    at = np.append(pools["t_s"].to_numpy(np.float64), end_s)
+    counts = [np.append(pools[name], pools[name].iloc[-1]).astype(np.float64) for name, _, _ in _ROLES]
+    handles = ax.stackplot(at, *counts, colors=[colour for *_, colour in _ROLES], step="post", linewidth=0)
+    applied = plans[(plans["status"] == "applied") & (plans["plan_id"] > 0)]
+    for plan in applied.itertuples(index=False):
+        ax.axvline(plan.applied_s, color=ink(), linewidth=0.8)
+    ax.set_xlim(at[0], end_s)
+    ax.set_ylim(0, sum(count[0] for count in counts))
+    ax.set_xlabel("time [s]")
+    ax.set_ylabel("GPUs")
+    ax.set_title(title or "GPUs by role")
+    note(ax, "a line: a plan is in force" if len(applied) else "the plan of the start stayed in force")
+    legend_below(figure, list(handles), [name for _, name, _ in _ROLES], width, ax)
+    return figure
+
+
+@styled
+def plot_gpu_time(
+    frame: Frame, unit: str = "GPU-s", unit_s: float = 1.0, *, ax: Axes | None = None
+) -> Figure:
+    """Plot GPU time by activity, as one stacked bar for each row of `frame`.
+
+    Args:
+        frame: GPU seconds by variant and activity, as from `SweepResult.gpu_time`.
+        unit_s: The length of the display unit `unit`, in GPU seconds.
+    """
+    width = 9.0
+    figure, ax = place(ax, width, 1.55 + 0.38 * max(1, len(frame)))
+    if frame.empty:
+        empty(ax, "the records do not say who had the GPUs")
+        return figure
+    values = frame / unit_s
+    totals = values.sum(axis=1).to_numpy()
+    left, positions, handles = np.zeros(len(frame)), np.arange(len(frame)), []
+    for part in values.columns:
+        fill, ink = _COLOURS[part]
+        lengths = values[part].to_numpy()
+        handles.append(ax.barh(positions, lengths, left=left, height=0.72, color=fill, linewidth=0))
+        for at in np.flatnonzero(lengths >= _LABELLED_SHARE * totals.max()).tolist():
+            text = f"{100 * lengths[at] / totals[at]:.0f} %"
+            span = (float(left[at]), float(left[at] + lengths[at]))
+            optional(
+                ax.text(sum(span) / 2, at, text, ha="center", va="center", color=ink, fontsize="small"), span
+            )
+        left = left + lengths
+    for at, total in enumerate(totals):
+        beside(ax, at, f"{total:,.1f}")
+    label_rows(ax, positions.tolist(), map(str, frame.index))
+    ax.set_ylim(len(frame) - 0.45, -0.55)
+    ax.set_xlim(0.0, totals.max())
+    ax.set_xlabel(f"GPU time of the whole cluster [{unit}]")
+    ax.set_title("Where the GPU time went")
+    note(ax, "%: share of the bar")
+    legend_below(figure, handles, list(values.columns), width, ax)
+    return figure

@@ -2,24 +2,49 @@
 
 Scripts never contain environment values, which the job inherits through `--export=ALL`. No name or path can
 escape its `#SBATCH` line and run as shell code.
+
+Finds the `SBATCH_*` environment variables that would override a batch script's options. sbatch lets these variables
+take precedence over the script, so Libra unsets them when it calls sbatch.
 """
 
+import os
 import re
 import shlex
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from libra.core.errors import UserError
-from libra.system.slurm.clusters import clusters_asked, store_cluster
-from libra.system.slurm.commands import ask, note, on_cluster
-from libra.system.slurm.config import SlurmConfig
-from libra.system.slurm.jobs import job_on
-from libra.system.slurm.options import quoted
-from libra.system.slurm.pending import PendingReasons
-from libra.system.slurm.variables import overriding_variables
-from libra.system.slurm.waiting import NeverStarts
+from libra.system.slurm.commands import ask, clusters_asked, note, on_cluster, store_cluster
+from libra.system.slurm.config import (
+    GPU_OPTIONS,
+    MEMORY_OPTIONS,
+    SlurmConfig,
+    names_gpu,
+    parse_options,
+    quoted,
+)
+from libra.system.slurm.jobs import NeverStarts, PendingReasons, job_on
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
+
+_IRREGULAR: Final = {
+    "SBATCH_ARRAY_INX": "--array",
+    "SBATCH_BURST_BUFFER": "--bb",
+    "SBATCH_CPU_FREQ_REQ": "--cpu-freq",
+    "SBATCH_MEM_PER_NODE": "--mem",
+    "SBATCH_REQ_SWITCH": "--switches",
+    "SBATCH_TIMELIMIT": "--time",
+    "SBATCH_WAIT4SWITCH": "--switches",
+    "SLURM_CLUSTERS": "--clusters",
+    "SLURM_HINT": "--hint",
+}
+"""Exceptions to the rule that `SBATCH_A_B` sets `--a-b` (see INPUT ENVIRONMENT VARIABLES in `man sbatch`)."""
+_EXCLUSIVE_GROUPS: Final = (MEMORY_OPTIONS, ("--requeue", "--no-requeue"), ("--clusters", "--cluster"))
+"""Groups of sbatch options that control the same setting."""
+_SCRIPT_ONLY_OPTIONS: Final = (*GPU_OPTIONS, "--array", "--error", "--exclusive", "--wait")
+"""Options that a script omits deliberately, so the environment must not add them."""
 
 
 def render(site: SlurmConfig, name: str, log: Path, options: Sequence[str], argv: Sequence[str]) -> str:
@@ -85,3 +110,25 @@ def submit(script: Path) -> str:
     except UserError:  # The job is already queued, so return its id even if Slurm is unreachable.
         pass
     return job_id
+
+
+def overriding_variables(script: str) -> list[str]:
+    """Return the names of the environment variables that would override the script's sbatch options."""
+    given: set[str] = set()
+    for line in re.findall(r"^#SBATCH (.*)", script, re.MULTILINE):
+        with suppress(ValueError):  # sbatch itself reports an unclosed quote.
+            given |= {each.name for each in parse_options([line])}
+    decided = given.union(
+        _SCRIPT_ONLY_OPTIONS, *(group for group in _EXCLUSIVE_GROUPS if given.intersection(group))
+    )
+    return sorted(
+        name
+        for name, value in os.environ.items()  # noqa: TID251
+        if (option := _option_of(name)) and (option in decided or names_gpu(option, value))
+    )
+
+
+def _option_of(variable: str) -> str:
+    if variable in _IRREGULAR or not variable.startswith("SBATCH_"):
+        return _IRREGULAR.get(variable, "")
+    return "--" + variable.removeprefix("SBATCH_").lower().replace("_", "-")

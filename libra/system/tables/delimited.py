@@ -1,6 +1,3 @@
-# pyarrow has no type stubs, so the type checker cannot infer its return types.
-# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
-# pyright: reportMissingTypeStubs=false
 """A reader for CSV-like files that detects the separator and header, and skips titles and blank rows.
 
 `Delimited.rows` is the reference implementation and tracks line numbers. `Delimited.batches` returns the same
@@ -9,7 +6,9 @@ rows many times faster through Arrow, and raises `Irregular` if the results migh
 
 import csv
 import io
+import re
 from collections.abc import Collection, Generator, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, TextIO
@@ -19,14 +18,16 @@ import pyarrow as pa
 import pyarrow.csv
 
 from libra.core.errors import UserError
-from libra.system.tables import limits
+from libra.system.tables import streams
 from libra.system.tables.arrow import compute, to_numbers
 from libra.system.tables.names import folded
-from libra.system.tables.streams import CONTAINERS, SAMPLE_BYTES, Stream, Unreadable, not_utf8
+from libra.system.tables.streams import CONTAINERS, SAMPLE_BYTES, Stream, Unreadable, bounded_json, not_utf8
 
-SEPARATORS: Final = ",\t;|"
+_SEPARATORS: Final = ",\t;|"
 _SAMPLE_ROWS: Final = 40
 _arrow_csv: Final[Any] = pyarrow.csv
+
+_NESTED_JSON: Final = re.compile(r'(\[\s*)?\{\s*"|\[\s*"')
 
 # The default limit of 131,072 characters rejects logs that contain whole prompts. It can only be set
 # globally.
@@ -124,15 +125,15 @@ class _Lines:
         self.exhausted = False
 
     def __iter__(self) -> Iterator[str]:
-        path, bounds = self._layout.stream.path, (limits.MAX_ROW_BYTES, self._layout.separator)
-        lines = enumerate(limits.bounded_lines(self._file, path, *bounds), 1)
-        size = limits.Size(*bounds)
+        path, bounds = self._layout.stream.path, (streams.MAX_ROW_BYTES, self._layout.separator)
+        lines = enumerate(streams.bounded_lines(self._file, path, *bounds), 1)
+        size = streams.Size(*bounds)
         for number, line in islice(lines, self._layout.header_line, None):
             if further := number - self.row_ended_at - 1:  # A quoted cell goes on.
-                size = limits.Size(*bounds) if further == 1 else size
+                size = streams.Size(*bounds) if further == 1 else size
                 size.add(line)
-                if size.excess or further >= limits.MAX_ROW_LINES:
-                    excess = size.excess or f"has more than {limits.MAX_ROW_LINES:,} lines"
+                if size.excess or further >= streams.MAX_ROW_LINES:
+                    excess = size.excess or f"has more than {streams.MAX_ROW_LINES:,} lines"
                     raise UserError(
                         f"{path}, line {self.row_ended_at + 1}: the row {excess}, which is the limit",
                         fix="close its quote, or shorten it",
@@ -159,17 +160,17 @@ def find_layout(stream: Stream, known: Collection[str]) -> Delimited:
     """
     path = stream.path
     wanted = {folded(name) for name in known}
-    found = [each for separator in SEPARATORS if (each := _candidate(stream, separator, wanted))]
+    found = [each for separator in _SEPARATORS if (each := _candidate(stream, separator, wanted))]
     if not found:
         raise UserError(f"{path}, line 1: no header; the first line must name the columns")
     layout = max(found, key=lambda each: each[0])[1]
     place = f"{path}, line {layout.header_line}"
     if not any(layout.header):
         raise UserError(f"{place}: no header; the first line must name the columns")
-    if len(layout.header) > limits.MAX_COLUMNS:
-        raise limits.beyond_limit(place, f"has more than {limits.MAX_COLUMNS:,} columns")
+    if len(layout.header) > streams.MAX_COLUMNS:
+        raise streams.beyond_limit(place, f"has more than {streams.MAX_COLUMNS:,} columns")
     if not stream.is_whole and len(io.StringIO(stream.sample, newline="").readlines()) <= layout.header_line:
-        raise limits.beyond_limit(place, f"the header takes more than {SAMPLE_BYTES // 1024} KiB")
+        raise streams.beyond_limit(place, f"the header takes more than {SAMPLE_BYTES // 1024} KiB")
     if any("\ufffd" in name or "\0" in name for name in layout.header):
         raise UserError(f"{place}: not UTF-8 text; save the file in UTF-8 as {CONTAINERS}")
     seen: set[str] = set()
@@ -200,3 +201,14 @@ def _candidate(stream: Stream, separator: str, known: set[str]) -> tuple[tuple[i
     names = tuple(cell.strip().strip('"') if padded else cell.strip() for cell in header)
     score = (matches[at], regular, -at if regular else 0, len(header) if regular else 0)
     return score, Delimited(stream, separator, names, line, padded)
+
+
+def csv_value(text: str) -> Any:
+    """Decode a CSV cell that contains a JSON object, or a JSON list of objects or strings.
+
+    Any other text is returned unchanged, and an empty cell becomes None.
+    """
+    if _NESTED_JSON.match(text):
+        with suppress(ValueError, RecursionError):
+            return bounded_json(text)
+    return text or None

@@ -1,29 +1,26 @@
-# pyarrow has no type stubs, so the type checker cannot infer its return types.
-# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
-# pyright: reportMissingTypeStubs=false
 """Reads a data file in any supported format, record by record or as a `Table` of selected columns.
 
 Both ways stream the file, so only the data that the caller keeps stays in memory.
 """
 
+import json
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import cache, cached_property
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TextIO
 
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
 from libra.core.errors import UserError
-from libra.system.tables import limits
-from libra.system.tables.cells import csv_value as _cell
+from libra.system.tables import streams
 from libra.system.tables.delimited import Irregular, find_layout
-from libra.system.tables.json_values import document_values, line_values, with_tables_unpacked
-from libra.system.tables.names import find_name, top_name, value_at
-from libra.system.tables.streams import BadRecord, Unreadable, binary, open_stream
+from libra.system.tables.delimited import csv_value as _cell
+from libra.system.tables.names import find_name, items_of, top_name, value_at
+from libra.system.tables.streams import BadRecord, Stream, Unreadable, binary, not_utf8, open_stream
 from libra.system.tables.table import Cells, Ints, Lines, Table, to_array, to_text
 
 RowFilter = Callable[[Cells], npt.NDArray[np.bool_]]
@@ -33,6 +30,11 @@ _Batch = tuple[dict[str, Any], Ints]
 """A batch of rows, as Arrow arrays by column name plus the row numbers."""
 
 _BATCH_ROWS: Final = 4096
+
+_BLOCK_CHARS: Final = 1 << 16
+_GROWTH: Final = 7
+"""How fast the buffer grows. An incomplete value is parsed again each time."""
+_DECODER: Final = json.JSONDecoder()
 
 
 def read_table(path: Path, known: Collection[str] = ()) -> Table:
@@ -101,8 +103,8 @@ class TableFile:
         elif self._stream.container == "parquet":
             yield from enumerate(chain.from_iterable(map(_records_of, self._parquet_batches(None))), 1)
         else:
-            read = line_values if self._stream.container == "jsonl" else document_values
-            yield from with_tables_unpacked(read(self._stream))
+            read = _line_values if self._stream.container == "jsonl" else _document_values
+            yield from _with_tables_unpacked(read(self._stream))
 
     def values(self) -> Generator[tuple[int, Any]]:
         """Yield (line or row number, record), and raise `UserError` at the first malformed record."""
@@ -225,8 +227,8 @@ class TableFile:
         source: Any = self.path
         if self._stream.gzipped:
             with binary(self.path, gzipped=True) as file:
-                source = pa.BufferReader(content := file.read(limits.MAX_RECORD_BYTES + 1))
-            if len(content) > limits.MAX_RECORD_BYTES:
+                source = pa.BufferReader(content := file.read(streams.MAX_RECORD_BYTES + 1))
+            if len(content) > streams.MAX_RECORD_BYTES:
                 raise UserError(f"{self.path}: is a gzipped Parquet file of more than 100 MB; unpack it")
         try:
             return pq.ParquetFile(source)
@@ -248,9 +250,9 @@ class TableFile:
         """Refuse a row group whose mean row exceeds the limit. Parquet does not record the size of single rows."""
         first = 1
         for group in map(metadata.row_group, range(metadata.num_row_groups)):
-            if group.total_byte_size > limits.MAX_ROW_BYTES * max(1, group.num_rows):
+            if group.total_byte_size > streams.MAX_ROW_BYTES * max(1, group.num_rows):
                 place = f"{self.path}, rows {first} to {first + group.num_rows - 1}"
-                raise limits.beyond_limit(place, f"a row has more than {limits.MAX_ROW_BYTES // 10**6} MB")
+                raise streams.beyond_limit(place, f"a row has more than {streams.MAX_ROW_BYTES // 10**6} MB")
             first += group.num_rows
 
     def _not_parquet(self, num_rows: int, error: Exception) -> UserError:
@@ -311,3 +313,139 @@ def _records_of(batch: Any) -> list[Any]:
             return [_records_of(batch.slice(i, 1))[0] for i in range(batch.num_rows)]
         byte = f"byte {error.start + 1} of a text is 0x{error.object[error.start]:02x}"
         return [Unreadable(f"is not UTF-8 ({byte})")]
+
+
+def _line_values(stream: Stream) -> Generator[tuple[int, Any]]:
+    """Yield (line number, value) from a JSON Lines file, with `Unreadable` for an invalid line."""
+    with stream.text() as file:
+        for number, line in enumerate(streams.bounded_lines(file, stream.path), 1):
+            if not line.isspace():
+                try:
+                    value = _parsed(line.removeprefix("\ufeff"))
+                except RecursionError:
+                    raise streams.beyond_limit(f"{stream.path}, line {number}", streams.TOO_DEEP) from None
+                yield number, value
+
+
+def _parsed(line: str) -> Any:
+    if problem := not_utf8(line):
+        return Unreadable(f"is not UTF-8 ({problem})", "save the file as UTF-8")
+    try:
+        return streams.bounded_json(line)
+    except json.JSONDecodeError as error:
+        return Unreadable(f"is not JSON ({error.msg} at character {error.pos + 1})")
+    except ValueError as error:
+        return Unreadable(f"is not JSON ({error})")
+
+
+def _document_values(stream: Stream) -> Generator[tuple[int, Any]]:
+    """Yield the items of a JSON array, or concatenated JSON values, numbered from 1.
+
+    Raises:
+        UserError: If the JSON is invalid.
+    """
+    with stream.text() as file:
+        text = _Buffer(stream, file)
+        number = 0
+        in_array = text.take("[")
+        while text.peek() and not (in_array and text.peek() == "]"):
+            if in_array and number and not text.take(","):
+                raise text.error("Expecting ',' or ']'")
+            number += 1
+            yield number, text.value()
+        if in_array and not text.take("]"):
+            raise text.error("the array is not closed")
+        if text.peek():
+            raise text.error("text after the array")
+
+
+def _with_tables_unpacked(values: Generator[tuple[int, Any]]) -> Generator[tuple[int, Any]]:
+    """Pass JSON values through, but expand a leading `{columns, data}` table into one dict per row.
+
+    W&B and pandas save tables in this format.
+    """
+    with closing(values):
+        for number, value in islice(values, 1):
+            columns, rows = (items_of(value_at(value, key)) for key in ("columns", "data"))
+            if columns and rows and isinstance(rows[0], list):
+                yield from enumerate((_row(columns, each) for each in rows), 1)
+            else:
+                yield number, value
+        yield from values
+
+
+def _row(columns: list[Any], row: Any) -> Any:
+    if len(cells := items_of(row)) != len(columns):
+        return Unreadable(f"has {len(cells)} cells for {len(columns)} columns")
+    return dict(zip(map(str, columns), cells, strict=True))
+
+
+class _Buffer:
+    """A read buffer for a JSON file that grows until it contains a complete value."""
+
+    def __init__(self, stream: Stream, file: TextIO) -> None:
+        self._path = stream.path
+        self._file = file
+        self._text = ""
+        self._at = 0
+        self._lines_before = 0
+
+    def peek(self) -> str:
+        """Skip whitespace and return the next character, or "" at EOF."""
+        while self._at < len(self._text) or self._extend():
+            if not self._text[self._at].isspace():
+                return self._text[self._at]
+            self._at += 1
+        return ""
+
+    def take(self, character: str) -> bool:
+        """Consume `character` if it comes next, and return whether it did."""
+        found = self.peek() == character
+        self._at += found
+        return found
+
+    def value(self) -> Any:
+        """Parse and consume the next JSON value."""
+        self.peek()
+        while True:
+            try:
+                value, end = _DECODER.raw_decode(self._text, self._at)
+                streams.check_depth(value)
+            except json.JSONDecodeError as error:
+                cut_off = error.msg.startswith("Unterminated") or error.pos > len(self._text) - 16
+                if not (cut_off and self._extend()):
+                    self._at = error.pos
+                    raise self.error(error.msg) from None
+            except RecursionError:
+                raise streams.beyond_limit(self._place(), streams.TOO_DEEP) from None
+            except ValueError as error:
+                raise self.error(str(error)) from None
+            else:
+                if end < len(self._text) or not self._extend():
+                    bad = not_utf8(self._text[self._at : end])
+                    self._at = end
+                    return Unreadable("is not UTF-8", "save the file as UTF-8") if bad else value
+
+    def error(self, what: str) -> UserError:
+        """Return an invalid-JSON error that points to the current line."""
+        return UserError(f"{self._place()}: is not JSON ({what}); correct it")
+
+    def _place(self) -> str:
+        line = self._lines_before + self._text.count("\n", 0, self._at) + 1
+        return f"{self._path}, line {line}"
+
+    def _extend(self) -> bool:
+        """Read more of an incomplete value, up to its limits, and return whether the file had more."""
+        pieces, size = [self._text[self._at :]], streams.Size()
+        size.add(pieces[0])
+        if size.excess:
+            raise streams.beyond_limit(self._place(), size.excess)
+        for _ in range(1 + _GROWTH * len(pieces[0]) // _BLOCK_CHARS):
+            if size.excess or not (piece := self._file.read(_BLOCK_CHARS)):
+                break
+            pieces.append(piece)
+            size.add(piece)
+        if pieces[1:]:
+            self._lines_before += self._text.count("\n", 0, self._at)
+            self._text, self._at = "".join(pieces), 0
+        return bool(pieces[1:])

@@ -9,8 +9,7 @@ from itertools import groupby
 from typing import Any, Final, cast
 
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats.calls import decoded
-from libra.workloads.formats.messages import BadMessage, is_message, text_of
+from libra.workloads.formats.messages import BadMessage, decoded, is_message, text_of
 
 _Json = dict[str, Any]
 

@@ -2,29 +2,34 @@
 
 Each assistant message is a turn, whose prompt is everything before that message. The tool results and user
 replies up to the next assistant message are the turn's payload.
+
+Heuristics that detect tool calls and tool failures in logged conversations. Fast search for literal markers in long
+text, to skip to where a regex can match. A regex that begins with an optional part is tried at every character,
+which is a hundred times slower.
 """
 
+import heapq
 import json
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cache
 from itertools import accumulate
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from libra.system.tables.names import items_of, value_at
+from libra.system.tables.streams import bounded_json
 from libra.workloads.arrivals import LATEST_UNIX_S
-from libra.workloads.formats.calls import (
-    called_in,
-    decoded,
-    failure_in,
-    plain_call,
-    return_code_in,
-    stated_failure,
-)
-from libra.workloads.formats.marks import Marks
 from libra.workloads.formats.tokens import TokenCounter
+
+_THOUGHT: Final = re.compile(r"<think>[^<]*+(?:<(?!/think>)[^<]*+)*+</think>")
+_OPENING: Final = re.compile(
+    r"<function=(?P<function>[^>\n]{1,200})>|<invoke name=\"(?P<invoke>[^\"]+)\""
+    r"|<tool_call>\s*(?P<glm>[\w.-]+)\s*<(?:arg|/)"
+    r"|(?P<json><tool_call>|\[TOOL_CALLS\]|<\|python_tag\|>|\A)\s*+\[?\s*+(?=\{)"
+)
 
 USER_REPLY: Final = "user_reply"
 
@@ -58,6 +63,155 @@ _CLOSINGS: Final = {f"<{tag}>": f"</{tag}>" for tag in _RESULT_TAGS} | {
 """The openings of `_RESULTS`, with their closings. In a match, only whitespace and the word `user` can precede the
 opening.
 """
+
+
+class Marks:
+    """A set of literal strings, compiled for fast searching in long text."""
+
+    def __init__(self, *words: str) -> None:
+        # A regex is fast only if all its matches begin with the same character.
+        self._patterns = {
+            initial: re.compile("|".join(re.escape(word) for word in words if word[0] == initial))
+            for initial in {word[0] for word in words}
+        }
+
+    def first_in(self, text: str, start: int = 0) -> int:
+        """Return the index of the first marker at or after `start`, or `len(text)` if there is none."""
+        first = len(text)
+        for initial, pattern in self._patterns.items():
+            candidate = text.find(initial, start, first)
+            if candidate >= 0 and (found := pattern.search(text, candidate)):
+                first = min(first, found.start())
+        return first
+
+    def all_in(self, text: str) -> Iterator[re.Match[str]]:
+        """Return every marker in the text, in order, in one pass for each initial."""
+        found = [pattern.finditer(text) for initial, pattern in self._patterns.items() if initial in text]
+        return heapq.merge(*found, key=re.Match[str].start)
+
+
+_OPENING_MARKS: Final = Marks("<function=", "<invoke name=", "<tool_call>", "[TOOL_CALLS]", "<|python_tag|>")
+_NAME: Final = re.compile(r'"name"\s*:\s*"([^"]+)"')
+_PLAIN: Final = re.compile(r"</(\w+)>\s*\Z")
+_NO_TOOLS: Final = frozenset(("think", "thinking", "thought", "reasoning", "answer", "response", "tool_call"))
+_USUAL_TOOLS: Final = frozenset(
+    ("search", "python", "shell", "bash", "edit", "test", "submit", "calculator", "code", "query", "execute")
+)
+_JSON: Final = json.JSONDecoder(strict=False)
+
+_CODES: Final = ("returncode", "return_code", "exit_code", "exitCode")
+_NESTED: Final = ("extra", "extras", "metadata")
+_FAILED: Final = ("error", "failed", "failure", "timeout")
+_HEADING: Final = re.compile(
+    r"\s*(?:user\s*)?(?:<(?:tool_response|tool_result|result|output|observation|information|interpreter)>"
+    r"|OBSERVATION:|Observation:|(?i:execution (?:result|output)) of \[[^\]\n]*\]:)?\s*"
+)
+_LEADING_CODE: Final = re.compile(r"(?:<exception>.*?</exception>\s*)?<returncode>\s*(-?\d{1,18})", re.S)
+_CODE_LINE: Final = re.compile(
+    r"^\[?(?:(?:The command completed|Command finished) with exit code|Exit code:?|Process exited with code) (-?\d+)",
+    re.M | re.I,
+)
+_ERROR: Final = re.compile(
+    r"(?i:error)|<tool_use_error>|Traceback \(most recent call last\)|My previous action is invalid"
+    r"|An error occurred while |\[no call of a tool:|\[\S+ (?:timed out after|failed:)"
+)
+
+
+def decoded(value: Any) -> Any:
+    """Parse `value` if it is a string that holds a JSON array or object; otherwise return it unchanged."""
+    if isinstance(value, str) and value.lstrip()[:1] in ("[", "{"):
+        with suppress(ValueError, RecursionError):
+            return bounded_json(value)
+    return value
+
+
+def called_in(text: str) -> str:
+    """Return the name of the first tool that a message calls outside `<think>` blocks, or "" if none."""
+    closed, last_end, rest = text.rpartition("</think>")
+    said = _THOUGHT.sub("", closed + last_end) + rest
+    before, end, after = said.partition("</think>")
+    return (_first_call(after) if end and not any(_openings(before)) else "") or _first_call(said)
+
+
+def _openings(said: str) -> Iterator[re.Match[str]]:
+    may_be_json = said.lstrip().startswith(("[", "{"))
+    return _OPENING.finditer(said, 0 if may_be_json else _OPENING_MARKS.first_in(said))
+
+
+def _first_call(said: str) -> str:
+    last_name = cache(lambda: max((each.start() for each in _NAME.finditer(said)), default=-1))
+    for opening in _openings(said):
+        if name := opening["function"] or opening["invoke"] or opening["glm"]:
+            return name.strip()
+        if opening.end() > last_name():
+            continue
+        try:
+            call = _JSON.raw_decode(said, opening.end())[0]
+        except (ValueError, RecursionError):
+            if opening["json"] and (found := _NAME.search(said, opening.end())):
+                return found[1]
+            continue
+        has_arguments = opening["json"] or "arguments" in call or "parameters" in call
+        if has_arguments and isinstance(call.get("name"), str):
+            return call["name"]
+    return ""
+
+
+def _plain_call(text: str, reply: str) -> str:
+    """Return the tool name if a message ends with a bare tag such as `<search>query</search>`, or else "".
+
+    The tag counts as a call only if it is a common tool name or `reply` also starts with a tag.
+    """
+    found = _PLAIN.search(text[-80:])
+    if found is None or found[1] in _NO_TOOLS or f"<{found[1]}>" not in text:
+        return ""
+    return found[1] if found[1] in _USUAL_TOOLS or reply.lstrip().startswith("<") else ""
+
+
+def _stated_failure(fields: Any) -> bool | None:
+    """Return whether a JSON tool result reports a failure, or None if it has no field that tells."""
+    if not isinstance(fields, dict):
+        return None
+    values = cast(dict[str, Any], fields)
+    said: list[bool] = []
+    for key, value in values.items():
+        if value is None:
+            continue
+        if key in _CODES and re.fullmatch(r"-?\d+(\.0)?", str(value)):
+            said.append(float(value) != 0)
+        elif key in ("is_error", "isError", "success"):
+            said.append((str(value).lower() in ("true", "1")) != (key == "success"))
+        elif (key == "status" and value in _FAILED) or (key in ("error", "exception_info") and value):
+            said.append(True)
+        elif key in _NESTED and (inner := _stated_failure(decoded(value))) is not None:
+            said.append(inner)
+    return any(said) if said else None
+
+
+def _return_code_in(text: str) -> bool:
+    """Return whether a tool result starts with a shell return code, as in mini-swe-agent's logs."""
+    body = text.lstrip()
+    return bool(_LEADING_CODE.match(body) or re.match(r'\{\s*"returncode"', body))
+
+
+def failure_in(text: str) -> bool:
+    """Return whether the text of a tool result reports a failure.
+
+    JSON status fields and return codes take precedence over error messages.
+    """
+    heading = _HEADING.match(text)
+    body = text[heading.end() if heading else 0 :]
+    if body.startswith("{"):
+        with suppress(ValueError, RecursionError):
+            if (stated := _stated_failure(_JSON.raw_decode(body)[0])) is not None:
+                return stated
+    ends = f"{body[:200]}\n{body[-300:]}"
+    # The pattern is tried at every character, so look for its last word first.
+    if code := _LEADING_CODE.match(body) or ("code" in ends.lower() and _CODE_LINE.search(ends)):
+        return int(code[1]) != 0
+    return bool(_ERROR.match(body))
+
+
 _RESULT_MARKS: Final = Marks(*_CLOSINGS)
 
 
@@ -126,7 +280,7 @@ def parse_rollout(prompt: str, response: str) -> list[Message]:
         text = response[max(done, searched) : result.start()]
         tool = (
             called_in(text)
-            or plain_call(text, result[0] if result.end() < len(response) else "")
+            or _plain_call(text, result[0] if result.end() < len(response) else "")
             or ("python" if "```output" in result[0] else "")
         )
         if result[1] and not tool and (text or not done):
@@ -197,7 +351,7 @@ def _message(value: dict[str, Any]) -> Message:
     time_s = _time_s(value.get("timestamp", value_at(value, "extra.timestamp")))
     if role not in _ASSISTANT:
         results = [part for part in parts if value_at(part, "type") == "tool_result"]
-        stated = [flag for each in (value, *results) if (flag := stated_failure(each)) is not None]
+        stated = [flag for each in (value, *results) if (flag := _stated_failure(each)) is not None]
         failed = any(stated) if stated else any(failure_in(_part_text(each)) for each in results or [text])
         if role in _USER and not results:
             return Message("user", text, failed=failed, time_s=time_s)
@@ -299,7 +453,7 @@ def _infer_tool_name(message: Message, replies: Sequence[Message]) -> str:
     first = replies[0]
     if first.role == "tool" and first.tool:
         return first.tool
-    if return_code_in(first.text):
+    if _return_code_in(first.text):
         return "bash"
     is_user = first.role == "user" and not first.text.lstrip().startswith(("<tool_response>", "OBSERVATION:"))
-    return plain_call(message.text, first.text) or (USER_REPLY if is_user else "tool")
+    return _plain_call(message.text, first.text) or (USER_REPLY if is_user else "tool")

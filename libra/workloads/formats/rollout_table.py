@@ -3,6 +3,7 @@
 If a name is ambiguous, the error identifies the column and suggests a mapping that resolves it.
 """
 
+import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Final
@@ -22,6 +23,14 @@ from libra.workloads.formats.trace import (
 )
 
 ROLLOUT_TABLE: Final = "table of rollouts"
+
+_NUM_ROWS: Final = 4096
+"""The number of leading rows inspected to infer a table's structure."""
+_TURN: Final = re.compile(r"(turn|round)(id|idx|index|no|num|number)?")
+_EPISODE: Final = re.compile(
+    r"(episode|traj|trajectory|rollout|session|conversation|dialog|dialogue)(id|idx|index)?"
+)
+_MIN_PAIRS: Final = 4
 
 
 def _length_names(*subjects: str) -> tuple[str, ...]:
@@ -113,10 +122,12 @@ def _guesses(table: Table, spare: Table) -> dict[str, str]:
 
     if task is None and table.has("prompt_tokens"):
         lengths = table.codes("prompt_tokens")[1]
-        guess("prompt_id", names, lambda ids: 1 < ids.max() + 1 < len(ids) and is_same_within(ids, lengths))
+        guess("prompt_id", names, lambda ids: 1 < ids.max() + 1 < len(ids) and _is_same_within(ids, lengths))
     prompts = table.codes(task)[1] if task else np.arange(table.num_rows)
     largest_first = sorted(counts, key=lambda name: -int(spare.ints(name).max()))
-    guess("prompt_tokens", largest_first, lambda values: task is not None and is_same_within(prompts, values))
+    guess(
+        "prompt_tokens", largest_first, lambda values: task is not None and _is_same_within(prompts, values)
+    )
     guess("output_tokens", largest_first, lambda values: True)
     guess("prompt_tokens", largest_first, lambda values: True)
     return guesses
@@ -128,7 +139,7 @@ def _is_count(table: Table, name: str) -> bool:
     return False
 
 
-def is_same_within(keys: Ints, values: Ints) -> bool:
+def _is_same_within(keys: Ints, values: Ints) -> bool:
     """Return whether all rows with the same key have the same value. Keys must be numbered from 0."""
     last = np.zeros(keys.max() + 1, dtype=values.dtype)
     last[keys] = values
@@ -190,7 +201,7 @@ def _reject_if_turns(file: TableFile, table: Table, ids: Ints, mapping: Mapping[
     """
     if task := table.first_of(*TASK_COLUMNS):
         ids = _pairs(ids, _prompts(table, task))
-    if task and is_same_within(ids, table.ints("prompt_tokens")):
+    if task and _is_same_within(ids, table.ints("prompt_tokens")):
         return
     what = f"column {table.labels['trajectory_id']} repeats an id, so the rows may be turns"
     spare = file.read(limit=table.num_rows)
@@ -214,4 +225,77 @@ def _ids_by_step(table: Table) -> Ints | None:
         return None
     prompts, lengths = _prompts(table, task), table.ints("prompt_tokens")
     groups = _pairs(prompts, table.codes("step")[1])
-    return groups if is_same_within(groups, lengths) and not is_same_within(prompts, lengths) else None
+    return groups if _is_same_within(groups, lengths) and not _is_same_within(prompts, lengths) else None
+
+
+def refuse_turn_rows(file: TableFile, table: Table, mapping: Mapping[str, str]) -> None:
+    """Raise `UserError` if a table's rows may be agent turns rather than whole rollouts.
+
+    The signs are a column that numbers turns, or growing prompts among rows with the same id. The error
+    explains how to select either interpretation.
+    """
+    task = table.first_of(*TASK_COLUMNS)
+    names = [*table.unused, *(table.labels[name] for name in (task, "step") if name and name in table.labels)]
+    if not table.unused and not (task and table.has("step")):
+        return
+    head = file.read({name: name for name in names}, limit=min(_NUM_ROWS, table.num_rows))
+    table = table.take(np.arange(head.num_rows))
+    try:
+        prompts = table.ints("prompt_tokens")
+    except UserError:
+        return  # The invalid cell is reported when the turns are read.
+    tasks = table.codes(task)[1] if task else np.zeros_like(prompts)
+    counters = {name: values for name in head.columns if (values := _counter(head, name)) is not None}
+    named = next((name for name in counters if _TURN.fullmatch(folded(name))), None)
+    episodes = [name for name in head.columns if _EPISODE.fullmatch(folded(name))]
+    for name in dict.fromkeys([*episodes, *table.unused, *head.columns]):
+        ids = tasks * head.num_rows + head.codes(name)[1] if head.has(name) else tasks
+        for counter, turns in counters.items():
+            # Growth by prompt id and step alone just means that the job's prompts get longer.
+            is_read = not (find_name(name, table.unused) or find_name(counter, table.unused))
+            if counter != name and not is_read and _prompts_grow(ids, turns, prompts):
+                raise _ambiguous_rows_error(file, mapping, name, counter)
+        if name in episodes and not named and _prompts_grow(ids, np.arange(len(ids)), prompts):
+            raise _ambiguous_rows_error(file, mapping, name, None)
+    if named:
+        raise _ambiguous_rows_error(file, mapping, episodes[0] if episodes else "COLUMN", named)
+
+
+def _counter(table: Table, name: str) -> Ints | None:
+    """Return a column's values if they count from 0 or 1 without gaps, or else None."""
+    with suppress(UserError):
+        values = table.ints(name)
+        if values.min() <= 1 and 1 < len(np.unique(values)) == np.ptp(values) + 1:
+            return values
+    return None
+
+
+def _prompts_grow(ids: Ints, turns: Ints, prompts: Ints) -> bool:
+    """Return whether rows with the same id have distinct turn numbers and nearly always growing prompts."""
+    order = np.lexsort((turns, ids))
+    is_same = np.diff(ids[order]) == 0
+    if is_same.sum() < max(_MIN_PAIRS, len(ids) / 10) or (np.diff(turns[order])[is_same] == 0).any():
+        return False
+    # With only one id, the table is merely sorted by length.
+    return not is_same.all() and bool(np.mean(np.diff(prompts[order])[is_same] > 0) > 0.95)
+
+
+def _ambiguous_rows_error(
+    file: TableFile, mapping: Mapping[str, str], ids: str, counter: str | None
+) -> UserError:
+    what = f"each row may be a whole rollout, or a turn of the one that {ids} names"
+    if counter is None:
+        return UserError(
+            f"{file.path}, {file.unit} {file.header_line}: {what}",
+            fix=(
+                f"for rollouts remove {ids}; for turns add a column turn, and set ",
+                MAPPING_HINT,
+                f" to {{trajectory_id: {ids}}}",
+            ),
+        )
+    wanted = {**mapping, "trajectory_id": ids, "turn": counter}
+    pairs = ", ".join(f"{ours}: {listed([theirs])}" for ours, theirs in wanted.items())
+    return UserError(
+        f"{file.path}, {file.unit} {file.header_line}: {what}, numbered by {counter}",
+        fix=(f"for rollouts remove {counter}; for turns set ", MAPPING_HINT, f" to {{{pairs}}}"),
+    )

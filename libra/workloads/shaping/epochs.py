@@ -6,9 +6,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from libra.core.streams import stream
-from libra.workloads.shaping.episodes import EpisodeLimits
 from libra.workloads.shaping.groups import SampledSource
-from libra.workloads.shaping.limits import Limits, chunks_of, truncated
+from libra.workloads.shaping.limits import EpisodeLimits, Limits, chunks_of, truncated
 from libra.workloads.table import Chunk, WorkloadSource
 
 

@@ -2,18 +2,20 @@
 
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import fields, replace
-from typing import Any
+from itertools import chain, cycle, islice
+from math import isnan
+from typing import Any, Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from libra.core.errors import UserError
 from libra.core.streams import stream
 from libra.system.tables.table import Table
-from libra.workloads.shaping.filling import Filler, filling_notes, with_first_prompts
 from libra.workloads.shaping.limits import chunks_of
-from libra.workloads.shaping.steps import num_played, sampled_turns
+from libra.workloads.shaping.sequences import with_forks_of
 from libra.workloads.table import Chunk, Ints, WorkloadSource, agent_columns
 
 _GROUPS_PER_CHUNK = 64
@@ -22,6 +24,10 @@ _FIRST_EXTERNAL_CHAIN_ID = 1 << 40
 """The first id for shared prefixes whose original trajectory is not replayed. It exceeds the trajectory ids
 of every epoch.
 """
+
+_TRIES_PER_SAMPLE: Final = 16
+
+_EQUAL_WITHIN: Final = 1e-8
 
 
 def step_ranks(table: Table, rows: Ints, first_turn: Ints, notes: list[str]) -> Ints | None:
@@ -103,8 +109,8 @@ def sampled_groups(
     keys: list[float] = rng.random(len(prompt_id)).tolist()
     groups = [group for members in recorded for group in played(sorted(members, key=keys.__getitem__))]
     own_steps = None if steps is None else steps[[group[0] for group in groups]]
-    if own_steps is not None and (count := num_played(own_steps, trained_groups)):
-        order = np.lexsort((rng.random(len(groups)), sampled_turns(own_steps, count, rng)))
+    if own_steps is not None and (count := _num_played(own_steps, trained_groups)):
+        order = np.lexsort((rng.random(len(groups)), _sampled_turns(own_steps, count, rng)))
         return [groups[i] for i in order.tolist()]
     seen = Counter[int]()
     epochs: list[int] = []
@@ -309,3 +315,154 @@ def select_trajectories(chunk: Chunk, rows: Ints) -> Chunk:
 def group_of(chunk: Chunk, group_id: int) -> Chunk:
     """Extract one group from a batch of trajectories, as a separate batch."""
     return select_trajectories(chunk, np.flatnonzero(chunk.group_id == group_id))
+
+
+class Filler:
+    """Splits groups to one size, and draws the samples that they lack.
+
+    Copies of a group's own samples would have equal rewards, so a trainer that skips such groups would idle.
+    A drawn trajectory gets the group's prompt, so it is passed over if it would then outgrow the longest context.
+
+    Args:
+        pools: Each row's pool, such as its data source and train step. A group draws from its own pool.
+        first_turn, prompt_tokens, output_tokens: The rows' turns, as in `Chunk`.
+    """
+
+    def __init__(
+        self,
+        pools: Sequence[Hashable],
+        size: int,
+        rng: np.random.Generator,
+        first_turn: Ints,
+        prompt_tokens: Ints,
+        output_tokens: Ints,
+    ) -> None:
+        contexts = np.maximum.reduceat(prompt_tokens + output_tokens, first_turn[:-1])
+        self._growth = contexts - prompt_tokens[first_turn[:-1]]
+        self._room = contexts.max() - prompt_tokens[first_turn[:-1]]
+        self._pools, self._size, self._rng = pools, size, rng
+        self._rows: dict[Hashable, list[int]] = {}
+        self._draws: dict[Hashable, Iterator[int]] = {}
+        for row, pool in enumerate(pools):
+            self._rows.setdefault(pool, []).append(row)
+
+    def groups(self, members: list[int]) -> list[list[int]]:
+        """Return a prompt's samples in full groups, each of which begins with one of them."""
+        groups = [members[start : start + self._size] for start in range(0, len(members), self._size)]
+        if missing := self._size - len(groups[-1]):
+            pool = self._pools[groups[-1][0]]
+            # Cycling uses every row equally often, which keeps their distribution.
+            if pool not in self._draws:
+                self._draws[pool] = cycle(self._rng.permutation(self._rows[pool]).tolist())
+            own, room = list(groups[-1]), self._room[groups[-1][0]]
+            tries = islice(self._draws[pool], _TRIES_PER_SAMPLE * missing + len(own))
+            drawn = (row for row in tries if row not in own and self._growth[row] <= room)
+            groups[-1] += islice(chain(drawn, cycle(own)), missing)
+        return groups
+
+
+def with_first_prompts(chunk: Chunk, first_tokens: Ints, shared_tokens: Ints) -> Chunk:
+    """Return the trajectories as they would be with first prompts of these lengths and shared prefixes."""
+    starts = chunk.first_turn[:-1]
+    shift = np.repeat(first_tokens - chunk.prompt_tokens[starts], np.diff(chunk.first_turn))
+    prompts = np.maximum(1, chunk.prompt_tokens + shift)
+    prefixes = np.where(shift == 0, chunk.prefix_tokens, np.clip(chunk.prefix_tokens + shift, 0, prompts))
+    prefixes[starts] = shared_tokens
+    return with_forks_of(chunk, replace(chunk, prompt_tokens=prompts, prefix_tokens=prefixes))
+
+
+def filling_notes(num_drawn: int, num_recorded: int, size: int) -> list[str]:
+    """Return a note on the drawn trajectories, if there are any."""
+    note = (
+        f"{num_drawn} trajectories are drawn from the {num_recorded} recorded ones to fill groups of {size}"
+    )
+    return [note] if num_drawn else []
+
+
+def chosen_order(order: str, seed: int, num_groups: int, trained_groups: int | None) -> str:
+    """Resolve `workload.order: auto`, under which only seed 0 plays a trace in order, and only if it plays it all."""
+    if order != "auto":
+        return order
+    return "sample" if seed or 0 < (trained_groups or 0) < num_groups else "file"
+
+
+def _num_played(steps: Ints, trained_groups: int | None) -> int | None:
+    """Return how many recorded train steps supply `trained_groups` groups, or None if all are needed.
+
+    Args:
+        steps: Each group's train step.
+    """
+    sizes = np.unique(steps, return_counts=True)[1]
+    needed = -(-(trained_groups or 0) * len(sizes) // len(steps))
+    return needed if 0 < needed < len(sizes) else None
+
+
+def _sampled_turns(steps: Ints, count: int, rng: np.random.Generator) -> Ints:
+    """Sample a replay order for the recorded train steps, and return the position of each group's step.
+
+    One step is sampled from each of `count` equal segments of the job, so that a short run sees both early
+    and late lengths. These steps come first, in chronological order, so that policies learn only from earlier
+    steps. The rest follow, in case more are needed.
+    """
+    ranks = np.unique(steps, return_inverse=True)[1]
+    num_steps = int(ranks.max()) + 1
+    drawn = [rng.choice(stretch) for stretch in np.array_split(np.arange(num_steps), count)]
+    position = count + rng.permutation(num_steps)
+    position[drawn] = np.arange(count)
+    return position[ranks]
+
+
+def share_notes(steps: Ints, trained_groups: int | None, order: str) -> list[str]:
+    """Return a note if the run replays only some of the recorded train steps.
+
+    Args:
+        steps: Each group's train step.
+    """
+    if trained_groups is None or (count := _num_played(steps, trained_groups)) is None:
+        return []
+    share = f"the run plays {trained_groups / len(steps):.0%} of the recorded rollouts"
+    of_all = f"{count:,} of {len(np.unique(steps)):,} steps"
+    how = {"file": f", the first {of_all}", "shuffle": ", shuffled"}
+    return [share + how.get(order, f": {of_all}, drawn from the whole job")]
+
+
+def are_equal(rewards: Sequence[float]) -> bool:
+    """Return whether a group's rewards are all known and equal."""
+    return not any(map(isnan, rewards)) and max(rewards) - min(rewards) <= _EQUAL_WITHIN
+
+
+def in_equal_groups(chunk: Chunk) -> NDArray[np.bool_]:
+    """Return a mask of the trajectories whose group's rewards are all equal."""
+    rewards: dict[int, list[float]] = {}
+    for group_id, reward in zip(chunk.group_id.tolist(), chunk.reward.tolist(), strict=True):
+        rewards.setdefault(group_id, []).append(reward)
+    return np.isin(chunk.group_id, [group_id for group_id, own in rewards.items() if are_equal(own)])
+
+
+def computed_share(source: WorkloadSource, most: int) -> float:
+    """Return the fraction of training tokens left after skipping groups whose rewards are all equal.
+
+    Args:
+        most: The approximate number of trajectories to read from the start of `source`.
+    """
+    count = computed = total = 0
+    while count < most and (chunk := source.next_chunk()) is not None:
+        last = chunk.first_turn[1:] - 1
+        tokens = chunk.prompt_tokens[last] + chunk.output_tokens[last]
+        computed += int(tokens[~in_equal_groups(chunk)].sum())
+        total += int(tokens.sum())
+        count += chunk.num_trajectories
+    return computed / total if total else 1.0
+
+
+def unequal_share(source: WorkloadSource, most: int) -> float:
+    """Return the fraction of trajectories in groups whose rewards are not all equal.
+
+    Args:
+        most: The approximate number of trajectories to read from the start of `source`.
+    """
+    count = unequal = 0
+    while count < most and (chunk := source.next_chunk()) is not None:
+        unequal += int((~in_equal_groups(chunk)).sum())
+        count += chunk.num_trajectories
+    return unequal / count if count else 1.0

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias, cast
 import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
-from libra.system.tables.cells import csv_value
+from libra.system.tables.delimited import csv_value
 from libra.system.tables.names import find_name, listed
 from libra.system.tables.reader import read_table
 from libra.system.tables.streams import open_stream

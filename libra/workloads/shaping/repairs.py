@@ -1,4 +1,4 @@
-"""Detection of duplicate and validation rollouts in a trainer's rollout dump.
+"""Cleans up a trace: duplicate and validation rollouts, its train steps, and prompt ids that sources share.
 
 Both occur in ordinary runs. TRL logs its last table twice, logs a batch again for each step that reuses it,
 and logs validation like training. A resumed job rewrites the steps after its checkpoint. Each rule matches
@@ -6,13 +6,14 @@ only one such pattern, so other irregular steps are left unchanged.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from libra.system.tables.names import listed
+from libra.workloads.formats.trace import AS_WRITTEN, Trace
 from libra.workloads.table import Ints
 
 _COMMON_SHARE: Final = 0.25
@@ -22,6 +23,8 @@ _MAX_CANDIDATES: Final = 3
 
 _Steps = dict[int, Ints]
 """The rollout indices of each train step, in file order."""
+
+_MAX_LISTED_SOURCES = 6
 
 
 @dataclass(frozen=True)
@@ -198,3 +201,102 @@ def _without_validation(steps: _Steps, rollouts: Rollouts) -> _Steps:
         if is_last and (is_beside or (is_instead and is_validation.sum() > 1)):
             return kept
     return {}
+
+
+def contents_of(first_turn: Ints, prompt_tokens: Ints, output_tokens: Ints, prompts: Ints | None) -> Ints:
+    """Hash each rollout's prompt id and lengths, for finding duplicates. Collisions are very rare."""
+    starts = first_turn[:-1]
+    parts = [prompt_tokens[starts], np.add.reduceat(output_tokens, starts), np.diff(first_turn)]
+    contents = np.zeros(len(starts), dtype=np.int64) if prompts is None else prompts
+    for part in parts:
+        contents = contents * 1_000_003 + part  # Overflow is harmless in a hash.
+    return contents
+
+
+def without_surplus(trace: Trace, rollouts: Rollouts, rows: Ints, first_turn: Ints) -> Trace | None:
+    """Return the trace without duplicate and validation rollouts, or None if it has none.
+
+    Args:
+        rows: Each turn's row in the table.
+    """
+    is_surplus, reasons, num_passes = surplus(rollouts)
+    if not reasons:
+        return None
+    kept_rows = np.sort(rows[np.repeat(~is_surplus, np.diff(first_turn))])
+    return replace(
+        trace,
+        table=trace.table.take(kept_rows),
+        groups=None if trace.groups is None else trace.groups[~is_surplus],
+        num_passes=num_passes,
+        warnings=(*trace.warnings, *(f"{reason}; {AS_WRITTEN}" for reason in reasons)),
+    )
+
+
+def filled_step_sizes(steps: Ints, groups: Ints) -> Ints:
+    """Return each train step's rollout count, as if undersized groups were padded to the most common size."""
+    _, first, sizes = np.unique(groups, return_index=True, return_counts=True)
+    filled = np.maximum(sizes, np.bincount(sizes).argmax())
+    totals = np.bincount(steps[first], weights=filled).astype(np.int64)
+    return totals[totals > 0]
+
+
+def odd_steps(sizes: Ints) -> list[str]:
+    """Return a note if any train step's rollout count differs from the most common count."""
+    usual = usual_size(sizes)
+    odd = sizes[sizes != usual]
+    if not len(odd):
+        return []
+    low, high = int(odd.min()), int(odd.max())
+    span = f"{low:,}" if low == high else f"{low:,} to {high:,}"
+    return [
+        f"{len(odd):,} of the {len(sizes):,} recorded steps have {span} rollouts, and the usual one {usual:,}, so "
+        "batches of one size are formed from them in their order"
+    ]
+
+
+def numbered(keys: Sequence[object]) -> Ints:
+    """Encode keys as integers, numbered from 0 in order of first appearance."""
+    index: dict[object, int] = {}
+    return np.array([index.setdefault(key, len(index)) for key in keys], dtype=np.int64)
+
+
+def prompts_by_source(prompt_id: Ints, sources: Sequence[str], notes: list[str]) -> Ints:
+    """Return new prompt ids that are unique across data sources.
+
+    Args:
+        notes: Extended with a note if any id occurs in several sources.
+    """
+    own = numbered(list(zip(prompt_id.tolist(), sources, strict=True)))
+    first_rows = np.unique(own, return_index=True)[1]
+    if num_shared := int(np.count_nonzero(np.bincount(prompt_id[first_rows]) > 1)):
+        notes.append(f"{num_shared} prompt ids occur in several sources, and are a prompt of its own in each")
+    return own
+
+
+def group_size_warnings(group_ids: Ints, sources: Sequence[str], n_samples: int) -> list[str]:
+    """Return a warning if the data sources differ in their typical group size.
+
+    The warning shows how regrouping to `n_samples` changes each source's fraction of the rollouts.
+
+    Args:
+        group_ids, sources: Each recorded trajectory's group and data source.
+    """
+    _, first_rows, sizes = np.unique(group_ids, return_index=True, return_counts=True)
+    of_group = np.array(sources, dtype=object)[first_rows]
+    names: list[str] = list(dict.fromkeys(of_group.tolist()))
+    own = {name: sizes[of_group == name] for name in names}
+    usual = {name: usual_size(np.sort(each)) for name, each in own.items()}
+    if len(set(usual.values())) < 2:
+        return []
+    played = {name: int((each + -each % n_samples).sum()) for name, each in own.items()}
+    before = {name: int(each.sum()) / len(group_ids) for name, each in own.items()}
+    after = {name: count / sum(played.values()) for name, count in played.items()}
+    names.sort(key=lambda name: -abs(after[name] - before[name]))
+    shares = ", ".join(
+        f"{name or 'unnamed'} (groups of {usual[name]}) from {before[name]:.0%} to {after[name]:.0%}"
+        for name in names[:_MAX_LISTED_SOURCES]
+    )
+    return [
+        f"the sources differ in their group sizes, and all are played in groups of n_samples={n_samples}, which "
+        f"takes their shares of the rollouts: {shares}; to keep the shares, let n_samples divide every size"
+    ]

@@ -8,11 +8,10 @@ from collections.abc import Container
 from dataclasses import replace
 
 from libra.core.ids import REQUEUE_ID_STEP
-from libra.workloads.mixing.parts import MixedSource, MixPart
+from libra.workloads.mixing import MixedSource, MixPart
 from libra.workloads.opening import NamingSource
 from libra.workloads.shaping.groups import group_of
-from libra.workloads.shaping.representative import RepresentativeSource
-from libra.workloads.shaping.thinning import ThinnedSource
+from libra.workloads.shaping.subsampling import RepresentativeSource, ThinnedSource
 from libra.workloads.synthetic import SyntheticSource
 from libra.workloads.table import Chunk, WorkloadSource
 

@@ -14,8 +14,8 @@ from libra.frameworks.files import read_text
 from libra.frameworks.job import Job
 from libra.frameworks.settings import Settings
 from sim.advice.readers.logs import Log
+from sim.advice.readers.shell import ORIGIN_MARK
 from sim.advice.readers.source import Source, priced_job
-from sim.advice.readers.syntax.shell import ORIGIN_MARK
 
 _FACTS: Final = ("zero_stage", "vllm_server_gpus", "logging_steps")
 """`--set` keys that supply facts from outside the job's file, rather than changing the job."""

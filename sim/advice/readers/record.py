@@ -6,14 +6,12 @@ import numpy as np
 
 from libra.core.errors import UserError
 from libra.frameworks import verl
-from libra.frameworks.hosted import HostedJob, stored_job
-from libra.frameworks.hosted_steps import steps_of
+from libra.frameworks.hosted import HostedJob, steps_of, stored_job
 from libra.frameworks.settings import flat_entries
 from libra.planner.history import sizes_of
 from libra.results.attempts import attempts_of
 from libra.workloads.recorded import RecordedSource, record_folder
-from sim.advice.readers.dumps import Dump
-from sim.advice.readers.logs import Log
+from sim.advice.readers.logs import Dump, Log
 
 
 def read_record(path: Path) -> Log:

@@ -14,9 +14,7 @@ from typing import Final
 import yaml
 
 from libra.config.reading.tree import Document
-from libra.core.error_parts import Option
-from libra.core.errors import UserError
-from libra.frameworks.algorithm import Algorithm
+from libra.core.errors import Option, UserError
 from libra.frameworks.dialect import Dialect
 from libra.frameworks.files import (
     config_file,
@@ -27,7 +25,7 @@ from libra.frameworks.files import (
     program_file,
     read_text,
 )
-from libra.frameworks.job import Framework, Job
+from libra.frameworks.job import Algorithm, Framework, Job
 from libra.frameworks.settings import (
     ENTRY,
     Changes,
@@ -39,15 +37,14 @@ from libra.frameworks.settings import (
     read_yaml,
 )
 from libra.frameworks.shell_expansion import Span, Word, edited
-from libra.system.secrets.removing import holds_secret
+from libra.system.secrets import holds_secret
 from sim.advice.readers.accounting import is_foreign, misspellings, require_sizes
 from sim.advice.readers.dialects import trl
 from sim.advice.readers.dialects.trl_program import TRAINER_KEY, UNDECIDED, Program, literal
-from sim.advice.readers.dumps import Dump
-from sim.advice.readers.forks import Fork, fork_of
+from sim.advice.readers.forks import Fork, fork_of, parse_python
 from sim.advice.readers.frameworks import TITLES, framework_of_command, framework_of_keys, imports_trl
-from sim.advice.readers.syntax.shell import ORIGIN_MARK, Launch, Reading, folders_of, follow
-from sim.advice.readers.trainers import parse_python
+from sim.advice.readers.logs import Dump
+from sim.advice.readers.shell import ORIGIN_MARK, Launch, Reading, folders_of, follow
 
 _SWITCHES: Final = {"true": "", "false": None}
 _OUTSIDE_CONFIG: Final = ("--zero_stage", "--use_peft", "--lora_", "--vllm_server_gpus")

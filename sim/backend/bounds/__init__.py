@@ -4,8 +4,7 @@ The bounds are pure functions of the workload's columns and the replicas' cost t
 proofs.
 """
 
-from sim.backend.bounds.makespan import Done, makespan_bounds, most_at_once
-from sim.backend.bounds.schedule import Samples
+from sim.backend.bounds.makespan import Done, Samples, makespan_bounds, most_at_once
 from sim.backend.bounds.work import WorkColumns
 
 __all__ = ["Done", "Samples", "WorkColumns", "makespan_bounds", "most_at_once"]

@@ -12,11 +12,10 @@ from numpy.typing import NDArray
 
 from libra.config.schema import ExperimentConfig
 from libra.cost.training.step_time import TrainCost
-from libra.workloads.shaping.equal_rewards import in_equal_groups
+from libra.workloads.shaping.groups import in_equal_groups
 from libra.workloads.table import Floats, WorkloadSource
 from sim.backend.bounds import makespan
-from sim.backend.bounds.unit_times import best_prices
-from sim.backend.bounds.work import Work, WorkColumns
+from sim.backend.bounds.work import Work, WorkColumns, best_prices
 from sim.backend.episodes import ChunkLists
 from sim.backend.plan import ReplicaPlan
 from sim.engine.clock import TICKS_PER_S

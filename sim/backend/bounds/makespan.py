@@ -21,23 +21,83 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from libra.workloads.table import Floats
-from sim.backend.bounds.schedule import Needs, Samples, earliest_end_s
-from sim.backend.bounds.unit_times import Amount, Prices, best_prices, prefill_bases
-from sim.backend.bounds.work import Work
+from libra.workloads.table import Floats, Ints
+from sim.backend.bounds.work import Amount, Prices, Work, best_prices, prefill_bases
 from sim.backend.plan import ReplicaPlan
 from sim.engine.clock import TICKS_PER_S
 from sim.engine.cost import CostTable
 from sim.engine.spec import EngineSpec
 
-ROUNDING: Final = 1.0 - 1e-8
+_ROUNDING: Final = 1.0 - 1e-8
 """A safety factor on the bounds. Its margin far exceeds the error from rounding times and cost tables to
 ticks and from summing thousands of floats.
 """
-MAX_CUTS: Final = 24
+_MAX_CUTS: Final = 24
 """The maximum number of cutoff times to try. The work that begins after each cutoff gives another bound."""
 FACTORS: Final = (0.7, 0.9, 0.97, 1.03, 1.1, 1.4)
 """The multipliers tried on each replica pool's weight, in two rounds. Any weights give a valid bound."""
+
+
+@dataclass(frozen=True, slots=True)
+class Samples:
+    """The trajectories that a run trained on or, without a trainer, finished.
+
+    Attributes:
+        batch: The index of the train step that consumed each trajectory, or 0 without a trainer.
+        num_resumed: An upper bound on how often each trajectory's generation was interrupted and resumed.
+        max_staleness: The run's staleness bound.
+    """
+
+    trajectory_id: Ints
+    batch: Ints
+    num_resumed: Ints
+    max_staleness: int
+
+
+@dataclass(frozen=True, slots=True)
+class Needs:
+    """Lower bounds on the rollout time of each trajectory.
+
+    Attributes:
+        alone_s: The trajectory's latency if nothing else is served.
+        work_s: The trajectory's compute divided by the combined throughput of all replicas.
+    """
+
+    alone_s: Floats
+    work_s: Floats
+
+    def by_batch(self, batch: Ints, num_batches: int) -> tuple[list[float], list[float]]:
+        """Return each batch's longest trajectory latency and its total work, both in seconds.
+
+        Args:
+            batch: Each trajectory's batch index.
+        """
+        longest_s = np.zeros(num_batches)
+        np.maximum.at(longest_s, batch, self.alone_s)
+        return longest_s.tolist(), np.bincount(batch, self.work_s, num_batches).tolist()
+
+
+def earliest_end_s(
+    samples: Samples, whole: Needs, after_first_token: Needs, steps: list[tuple[float, float]]
+) -> float:
+    """Return a lower bound on the time at which the last train step ends.
+
+    Args:
+        whole: The minimum time to generate each trajectory from start to end.
+        after_first_token: The same, counting only the part after its first output token.
+        steps: For each train step, its duration and that of the streamed gradient accumulation before it.
+    """
+    longest_s, work_s = whole.by_batch(samples.batch, len(steps))
+    window_longest_s, window_work_s = after_first_token.by_batch(samples.batch, len(steps))
+    version_s = [0.0]  # The earliest time at which each weight version can exist.
+    all_work_s = window_end_s = 0.0
+    for batch, (train_s, streamed_s) in enumerate(steps):
+        opens_s = version_s[max(0, batch - samples.max_staleness)]
+        all_work_s += work_s[batch]
+        window_end_s = max(window_end_s, opens_s) + window_work_s[batch]
+        generated_s = max(longest_s[batch], all_work_s, opens_s + window_longest_s[batch], window_end_s)
+        version_s.append(max(generated_s, version_s[-1] + streamed_s) + train_s)
+    return version_s[-1]
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +180,7 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
     lost_alone_s = done.num_resumed * _max_token_s(served, pools)
     longest_s = max(0.0, float(alone_s[count - 1]) - lost_alone_s)
     weights, values, lost_s = _search_pool_weights(pieces, pools, count)
-    own_s = _schedule_bound_s(served, pieces, pools, weights, lost_s, done) * ROUNDING
+    own_s = _schedule_bound_s(served, pieces, pools, weights, lost_s, done) * _ROUNDING
     lost_s *= done.num_resumed
     # Include trajectories that can only be dropped, because they may prefill their group's prompt.
     first_s = float(work.begin_s.min())
@@ -133,7 +193,7 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
         streamed_s = np.array(done.streamed_s or [0.0] * len(seconds))
         from_here_s = np.cumsum((seconds + streamed_s)[::-1])[::-1] - streamed_s
         train_s = max(0.0, float((by_count_s[np.cumsum(sizes) - 1] + from_here_s).max()))
-    parts = [bound_s * ROUNDING for bound_s in (longest_s, work_s, train_s)]
+    parts = [bound_s * _ROUNDING for bound_s in (longest_s, work_s, train_s)]
     cheapest_s = float(np.fmax.reduce(parts))
     return dict(zip(names, [float(np.maximum(own_s, cheapest_s)), cheapest_s, *parts], strict=True))
 
@@ -321,7 +381,7 @@ def _work_bound_s(work: Work, values: Floats, count: int, first_s: float) -> flo
     bounds = [first_s + _sum_of_smallest(values.sum(axis=0), count) + tail_s]
     if not work.is_source.any():
         order = np.argsort(work.begin_s, kind="stable")
-        for cut in np.unique(np.linspace(0, count - 1, MAX_CUTS).astype(np.int64)).tolist():
+        for cut in np.unique(np.linspace(0, count - 1, _MAX_CUTS).astype(np.int64)).tolist():
             later_s = _sum_of_smallest(values[0][order[cut:]], count - cut)
             bounds.append(float(work.begin_s[order[cut]]) + later_s + tail_s)
     return max(bounds)

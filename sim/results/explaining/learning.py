@@ -5,19 +5,27 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from libra.core.endings import Ending
-from libra.record.derived.agent_calls import describe_agent_calls
-from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
-from libra.record.derived.endings import CUT_OFF_REMEDY, describe_endings, endings_of, limits_warning
-from libra.record.derived.evaluations import OTHER_CURVES, describe_sources, failures_of, last_curve
-from libra.record.derived.excluded_episodes import describe_left_out
-from libra.record.derived.learning import (
+from libra.core.ids import Ending
+from libra.record.learning import (
+    CUT_OFF_REMEDY,
+    EVAL_FILE,
+    OTHER_CURVES,
     REWARD,
+    STEPS_FILE,
     Row,
+    describe_agent_calls,
+    describe_endings,
+    describe_left_out,
+    describe_sources,
     duration,
+    endings_of,
+    failures_of,
     has_fixed_lengths,
     is_cut_off,
+    last_curve,
+    limits_warning,
     metrics_of,
+    read_curve,
 )
 from libra.record.reader import Run
 from sim.results.data.conditions import setting, setup_line

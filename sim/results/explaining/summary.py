@@ -1,19 +1,19 @@
 """The summary lines printed under a result's metrics. This module does not load matplotlib."""
 
 import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from libra.record.reader import Run
-from libra.record.summary.data_text import describe_data
+from libra.record.summary.changes import counted, describe_changes, saved_or_cost
 from libra.record.summary.definitions import METRICS
-from libra.record.summary.duration_text import describe_duration, is_estimate
+from libra.record.summary.text import describe_data, describe_duration, is_estimate
 from sim.results.data.conditions import costs_line, job_statement, setting, setup_line
-from sim.results.data.unused import unused_settings
-from sim.results.explaining.changes import change_lines
+from sim.results.data.job_differences import unused_settings
 from sim.results.explaining.explanation import mean_bottleneck
+from sim.results.judging import Work, work_warnings
 from sim.results.labels import number
 from sim.results.text import MAX_WIDTH
-from sim.results.work import Work, work_warnings
 from sim.runner.extent import SCALE_NOTE, WHOLE_NOTE
 
 _TRAINING_METRICS = (
@@ -133,3 +133,44 @@ def wrapped(paragraphs: Iterable[str]) -> list[str]:
     """Wrap non-empty paragraphs to `MAX_WIDTH`, never at hyphens, so that keys and paths stay whole."""
     wrapper = textwrap.TextWrapper(MAX_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
     return [line for paragraph in paragraphs for line in wrapper.wrap(paragraph)]
+
+
+def change_lines(run: Run) -> list[str]:
+    """Return text lines on the net time gained by a run's GPU reallocations, or [] if it had none.
+
+    Individual reallocations are listed too if their gains were measured by re-simulating without them.
+    """
+    if twins := run.manifest.get("twins"):
+        return _twin_run_lines(twins, run.summary["makespan_s"])
+    figures = dict(run.summary)
+    if figures.get("num_plan_changes", 0) > 0:
+        # Take the gain from the tables, where it always includes the pause.
+        if run.manifest.get("level") != "full":
+            return ["changes: a record without tables or twins cannot tell what its changes gained"]
+        from libra.record.frames import changes_of_plan  # Loads pandas, which summaries do not need.
+
+        figures["plan_gain_realised"] = float(changes_of_plan(run)["saved_share"].to_numpy().sum())
+    return [f"changes: {text}"] if (text := describe_changes(figures)) else []
+
+
+def _twin_run_lines(twins: Mapping[str, Any], with_s: float) -> list[str]:
+    rows: Sequence[Mapping[str, Any]] = twins["changes"]
+    subject = counted(*(sum(row[name] for row in rows) for name in ("num_changes", "num_loans")))
+    without_s = twins["without_s"]
+    if without_s is None:
+        return [f"changes: a twin run without {subject} does not finish, so the gain is unknown"]
+    saved_s = without_s - with_s
+    amount = f"{number(abs(saved_s))} s ({100 * abs(saved_s) / without_s:.1f} %)"
+    twin = f"a twin run without takes {number(without_s)} s"
+    lines = [f"changes: {subject} {saved_or_cost(saved_s)} {amount}, pauses included; {twin}"]
+    return lines if len(rows) == 1 else [*lines, *map(_row_line, rows)]
+
+
+def _row_line(row: Mapping[str, Any]) -> str:
+    subject, saved_s = counted(row["num_changes"], row["num_loans"]), row["saved_s"]
+    outcome = (
+        "had no twin that finished"
+        if saved_s is None
+        else f"{saved_or_cost(saved_s)} {number(abs(saved_s))} s"
+    )
+    return f"  from {number(row['began_s'])} s: {subject} {outcome}"

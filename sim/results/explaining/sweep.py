@@ -1,29 +1,61 @@
 """Explains why a sweep's variants differ, and warns about misleading results."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, cast
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, Final, cast
 
+from libra.core.errors import UserError
+from libra.core.names import listed
+from libra.job.findings.statement import PLACEMENT, placement_of
+from libra.job.planning import configured_plan, plan_settings, problem_of, workload_sizes
+from libra.job.policies.sections import section_key
+from libra.job.resolved import Resolved
+from libra.planner.search import solve
+from libra.planner.sharing import SharedModel, best_shared
+from libra.planner.step_model import predict
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from libra.record.summary.data_text import describe_data
+from libra.record.summary.text import describe_data
 from libra.results.arguments import refuse
 from libra.results.gpu_time import gpu_time_frame
+from libra.results.run import RecordedRun
 from sim.results.compared_sweep import JudgedSweep
 from sim.results.data.conditions import (
     chosen_setup_warnings,
     mixed_cost_warnings,
     setting,
 )
+from sim.results.data.job_differences import (
+    NEVER_ACTED,
+    JobDifference,
+    job_difference,
+    own_roles,
+    same_outcome,
+    stored_warnings,
+    unused_settings,
+)
 from sim.results.data.sweep import RunT
 from sim.results.data.sweep_files import points_in_order
-from sim.results.data.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
 from sim.results.explaining import explanation
 from sim.results.explaining.bottleneck import Bottleneck
-from sim.results.explaining.cause import cause
-from sim.results.naming import Arm
-from sim.results.verdicts import copies_warning
-from sim.results.work import work_warnings
+from sim.results.explaining.explanation import cause
+from sim.results.explaining.reruns import baseline, remembered, rerun, variant
+from sim.results.judging import copies_warning, judge, work_warnings
+from sim.results.labels import Arm, named
+from sim.results.stats import PairedDifference
+
+_MAX_LINES: Final = 8
+_MAX_NAMES: Final = 3
+
+_MIN_GAIN: Final = 0.1
+"""The minimum relative gain, both predicted and simulated, for a GPU layout to count as better."""
+_QUEUE: Final = "max_queue_length"
+_UNCONSTRAINED_SIZES: Final = {
+    **dict.fromkeys(("train_tp_size", "train_pp_size", "train_dp_size", "train_ep_size"), 0),
+    "train_cp_size": 1,
+}
 
 
 class ExplainedSweep(JudgedSweep[RunT]):
@@ -115,3 +147,139 @@ def _mixed_file_warnings(runs: Sequence[Run]) -> list[str]:
 
 def _abbreviate_names(names: Sequence[str]) -> str:
     return names[0] + (f" and {len(names) - 1} more" if len(names) > 1 else "")
+
+
+def _difference_of(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> JobDifference | None:
+    """Return how the configs of two compared variants differ, or None if either has no record."""
+    base, arm = (sweep.runs(point) for point in row.points)
+    return job_difference(base[0].record.config, arm[0].record.config) if base and arm else None
+
+
+def arms_by_difference(
+    sweep: JudgedSweep[RecordedRun], name: Callable[[str, str], str] = named
+) -> dict[tuple[str, JobDifference], list[str]]:
+    """Group a sweep's variants by their baseline and by how their config differs from it.
+
+    `name` formats an axis and its value as a label.
+    """
+    arms: dict[tuple[str, JobDifference], dict[str, None]] = {}
+    for row in sweep.differences():
+        if found := _difference_of(sweep, row):
+            baseline = name(row.axis, row.baseline_point)
+            arms.setdefault((baseline, found), {})[name(row.axis, row.point)] = None
+    return {key: list(names) for key, names in arms.items()}
+
+
+def difference_lines(sweep: JudgedSweep[RecordedRun]) -> list[str]:
+    """Return a line for each way in which the variants' configs differ from their baseline.
+
+    Differences that involve both policies and other settings come first.
+    """
+    arms = arms_by_difference(sweep)
+    lines: list[str] = []
+    stated: set[tuple[str, str]] = set()
+    for base, found in sorted(arms, key=lambda each: not each[1].is_mixed):
+        is_repeated = found.base_placement and (base, found.base_placement) in stated
+        shown = found.without_base_placement() if is_repeated else found
+        lines.append(f"{_subject(arms[base, found])} from {base} {shown}")
+        stated.add((base, found.base_placement))
+    if num_more := len(lines[_MAX_LINES:]):
+        return [
+            *lines[:_MAX_LINES],
+            f"{num_more} more arms differ in other ways; sweep.frame has their settings",
+        ]
+    return lines
+
+
+def _subject(names: list[str]) -> str:
+    if len(names) > _MAX_NAMES:
+        return f"{names[0]} and {len(names) - 1} more differ"
+    return f"{listed(names)} differ{'s' * (len(names) == 1)}"
+
+
+def reservations(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> Iterator[str]:
+    """Yield caveats for a comparison of policies.
+
+    One applies if other settings differ too. Another applies if the variant won, but the baseline is much
+    faster on a different GPU layout.
+    """
+    found = _difference_of(sweep, row)
+    if not (found and found.policies):
+        return
+    if found.is_mixed:
+        keys = listed(each.partition(" (")[0] for each in found.settings[:_MAX_NAMES])
+        yield f"The arms also differ in {keys}, so this is no comparison of policies alone."
+    if row.verdict.startswith("better") and (better := better_layout(sweep.runs(row.points[0])[0].record)):
+        yield (
+            f"The gain may not last on a better layout: {better.placement} gives the baseline "
+            f"{100 * better.gain:.0f} % more throughput on one seed. To compare there, sweep the result of a search."
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class BetterLayout:
+    """A faster GPU layout: its description, and its relative throughput gain on the run's seed."""
+
+    placement: str
+    gain: float
+
+
+def better_layout(run: Run) -> BetterLayout | None:
+    """Return a GPU layout that is much faster than the run's, or None.
+
+    Only fixed, user-chosen layouts with a trainer are checked. The check is skipped if the cost model was
+    fitted to a recorded run, or the workload's files are missing.
+    """
+    is_chosen = PLACEMENT in (run.manifest.get("job") or {}).get("chosen", ())
+    is_fixed = setting(run, "train_gpus") and not setting(run, "global_resource_planner.enabled")
+    if is_chosen or not is_fixed or not run.manifest.get("cost_methods"):
+        return None
+    try:
+        found = remembered(run, "layout", lambda: _try_plan(run))
+    except (UserError, OSError):
+        return None
+    return BetterLayout(*found) if found else None
+
+
+def _try_plan(run: Run) -> list[Any]:
+    """Return the placement and the gain of the planner's layout, or [] if it is not much faster."""
+    # Reading a result must not run user code, so substitute the default policies.
+    common: dict[str, Any] = {section_key(role): {} for role in own_roles(run.config)}
+    given = variant(run, common)
+    if not (plan := _much_better_plan(given)):
+        return []
+    if plan["train_gpus"] == given.experiment.train_gpus and plan["colocate"] == given.experiment.colocate:
+        # Only the placement is reported, so the gain must hold with the user's own trainer settings.
+        plan = {key: value for key, value in plan.items() if not key.startswith("trainer.")}
+    # A queue limit sized for many replicas would throttle a layout with fewer.
+    if hasattr(given.policies["routing"].config, _QUEUE):
+        plan[f"{section_key('routing')}.{_QUEUE}"] = given.experiment.max_concurrent_rollouts
+    found = judge([(baseline(run, common), rerun(run, common | plan))])
+    if not (found.is_gain and found.percent >= 100 * _MIN_GAIN):
+        return []
+    return [placement_of(variant(run, common | plan).tree()), found.percent / 100]
+
+
+def _much_better_plan(resolved: Resolved) -> dict[str, Any]:
+    """Return the settings of the planner's best disaggregated or colocated GPU layout.
+
+    Returns {} unless the planner predicts a large gain over the current layout.
+    """
+    current, sizes, problem = (
+        configured_plan(resolved.experiment),
+        workload_sizes(resolved),
+        problem_of(resolved),
+    )
+    assert current is not None
+    if resolved.experiment.colocate:
+        current_s = SharedModel(problem, sizes).predict(current).step_s
+    else:
+        current_s = predict(problem, current, sizes).step_s
+    problem = replace(problem, trainer=replace(problem.trainer, **_UNCONSTRAINED_SIZES))
+    options: list[tuple[float, dict[str, Any]]] = [(current_s / (1 + _MIN_GAIN), {})]
+    with suppress(UserError):  # No disaggregated layout fits.
+        split = solve(problem, sizes)
+        options.append((split.prediction.step_s, {"colocate": False, **plan_settings(split.plan)}))
+    if shared := best_shared(problem, sizes):
+        options.append((shared[1].step_s, {"colocate": True, **plan_settings(shared[0])}))
+    return min(options, key=lambda each: each[0])[1]

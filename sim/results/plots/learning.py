@@ -8,8 +8,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator, PercentFormatter
 
-from libra.record.derived.evaluations import curve_of
-from libra.record.derived.learning import REWARD, TRUNCATED, Metric, metrics_of
+from libra.record.learning import REWARD, TRUNCATED, Metric, curve_of, metrics_of
 from libra.results.plots.style import (
     PALETTE,
     house_style,

@@ -14,9 +14,9 @@ from typing import Any, Final, cast
 
 from libra.core.errors import UserError
 from libra.migrations.record import unindexed_report
+from libra.record.directory import REPORT_INDEX as INDEX
+from libra.record.directory import report_hashes
 from libra.record.manifest import file_sha256
-from libra.record.own_files import REPORT_INDEX as INDEX
-from libra.record.own_files import report_hashes
 from libra.system import atomic
 from libra.system.outputs import keep_numbered, write_own_file
 

@@ -11,7 +11,7 @@ from html import escape
 from itertools import chain, repeat
 from typing import Any, Final
 
-from libra.system.secrets.removing import without_secrets
+from libra.system.secrets import without_secrets
 
 STYLE: Final = """
 :root { color-scheme: light dark; --fg: #1b1f24; --bg: #fff; --muted: #59636e; --line: #d8dee4; --soft: #f6f8fa;

@@ -5,12 +5,12 @@ import sys
 from libra.config.document import apply_overrides
 from libra.config.reading.tree import Document
 from libra.config.validate import validate
-from libra.job.sources.backends import ChosenBackend
+from libra.job.sources.arguments import ChosenBackend
 from libra.record.host import cpu_count
 from libra.system.progress_bar import Bar
 from libra.system.slurm.config import SlurmConfig
 from sim.sweeps.execute import Backend, LocalProcesses
-from sim.sweeps.inputs import Inputs
+from sim.sweeps.identity import Inputs
 from sim.sweeps.workers.ray_tasks import RayTasks
 from sim.sweeps.workers.slurm_array import SlurmArray
 

@@ -15,7 +15,7 @@ from libra.core.errors import UserError
 from libra.system import atomic
 from sim.sweeps.execute import CellResult, LocalProcesses, Output, run_cells
 from sim.sweeps.grid import Cell
-from sim.sweeps.inputs import Inputs
+from sim.sweeps.identity import Inputs
 
 
 def write_share(folder: Path, index: int, output: Output, inputs: Inputs, cells: Sequence[Cell]) -> None:

@@ -15,24 +15,29 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from libra.core.error_parts import SLURM, option
-from libra.core.errors import UserError
+from libra.core.errors import SLURM, UserError, option
 from libra.system import atomic
 from libra.system.slurm import script
-from libra.system.slurm.clusters import clusters_asked, stored_cluster
-from libra.system.slurm.commands import ask, is_here, on_cluster
-from libra.system.slurm.config import SlurmConfig
-from libra.system.slurm.options import MEMORY_OPTIONS, option_values
-from libra.system.slurm.pending import PendingReasons
-from libra.system.slurm.waiting import ENDED_STATES, poll
+from libra.system.slurm.commands import ask, clusters_asked, is_here, on_cluster, stored_cluster
+from libra.system.slurm.config import (
+    CORE_OPTIONS,
+    GPU_OPTIONS,
+    MEMORY_OPTIONS,
+    SHAPE_OPTIONS,
+    SbatchOption,
+    SlurmConfig,
+    names_gpu,
+    option_values,
+    parse_options,
+)
+from libra.system.slurm.jobs import ENDED_STATES, PendingReasons, poll
 from libra.usercode.shadowing import module_command
 from sim.sweeps.config import DEFAULT_ELEMENTS
 from sim.sweeps.execute import CellResult, Output, forget_failure, stored_results
 from sim.sweeps.grid import Cell
-from sim.sweeps.inputs import Inputs
-from sim.sweeps.policy_snapshots import with_policies
+from sim.sweeps.identity import Inputs
+from sim.sweeps.isolation import with_policies
 from sim.sweeps.workers import element as program
-from sim.sweeps.workers.one_core import for_one_core
 
 ARRAYS: Final = "slurm"
 _FILE_DELAY_S: Final = 60.0
@@ -307,3 +312,37 @@ def _loss(element: Element, state: str) -> str:
         last = log.read_text(encoding="utf-8", errors="replace").strip().rpartition("\n")[2]
         detail = f"{log}: {last or 'empty'}"
     return f"array element {element.index} ended without it ({state}); {detail}"
+
+
+def for_one_core(options: Sequence[str]) -> tuple[str, ...]:
+    """Reduce `sbatch` options to suit a one-core job.
+
+    Requests for GPUs, whole nodes, all memory or multiple tasks are removed. If any is present, the options
+    were sized for training, so CPU core requests are removed too. Other entries are kept verbatim.
+    """
+    has_real_size = any(map(_is_for_training_job, parse_options(options)))
+    kept: list[str] = []
+    for entry in options:
+        parsed = [part for each in parse_options([entry]) for part in _split_off_gpus(each)]
+        unwanted = [
+            each
+            for each in parsed
+            if _is_for_training_job(each) or (has_real_size and each.name in CORE_OPTIONS)
+        ]
+        kept += [str(each) for each in parsed if each not in unwanted] if unwanted else [entry]
+    return tuple(kept)
+
+
+def _is_for_training_job(option: SbatchOption) -> bool:
+    is_all_memory = option.name == "--mem" and bool(re.fullmatch(r"0+[A-Za-z]*", option.value))
+    return option.name in (*GPU_OPTIONS, *SHAPE_OPTIONS) or names_gpu(*option) or is_all_memory
+
+
+def _split_off_gpus(option: SbatchOption) -> list[SbatchOption]:
+    """Split an option like `--gres=gpu:8,scratch:10` in two, so that the non-GPU resources can be kept."""
+    entries = option.value.split(",")
+    gpus = [each for each in entries if names_gpu(option.name, each)]
+    others = [each for each in entries if each not in gpus]
+    if not (gpus and others):
+        return [option]
+    return [option._replace(value=",".join(part)) for part in (gpus, others)]

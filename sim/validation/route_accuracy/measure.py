@@ -1,23 +1,98 @@
-"""Compares remaining-length predictors with each other on a trace, and with the Bayes optimum."""
+"""Compares remaining-length predictors with each other on a trace, and with the Bayes optimum.
+
+Leave-one-trajectory-out evaluation of `RestPredictor`, the learned remaining-length predictor. For each tested
+trajectory, a predictor first trains on all other prompts, in file order. It then learns the same prompt's other
+samples one by one, as in a run. Nothing is unlearned or approximated. To save time, the samples of a prompt share
+the first stage, and each continues from its own copy of the resulting state. The cost is therefore one pass over
+the data per prompt.
+"""
 
 import math
+import pickle
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final, Protocol
 
 import numpy as np
 
-from libra.policies.prediction.predictor import PredictorConfig
-from libra.policies.prediction.signals import SignalConfig
+from libra.policies.prediction.history import SignalConfig
+from libra.policies.prediction.predictor import PredictorConfig, RestPredictor
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload
-from sim.validation.route_accuracy.asked import Asked, rows_of
-from sim.validation.route_accuracy.keyed import KEYS, keyed, majority
-from sim.validation.route_accuracy.learned import learned
-from sim.validation.route_accuracy.optimal import optimal
-from sim.validation.route_accuracy.scores import Score, bucket_of, clustered_error, score, terciles
+from libra.workloads.table import Floats, Ints
+from sim.validation.route_accuracy.bayes import optimal
+from sim.validation.route_accuracy.cases import (
+    Answers,
+    Asked,
+    Rows,
+    Score,
+    bucket_of,
+    clustered_error,
+    rows_of,
+    score,
+    terciles,
+)
+
+KEYS: Final[dict[str, tuple[str, ...]]] = {
+    "outcome + payload": ("ok", "payload"),
+    "tool + outcome + payload": ("tool", "ok", "payload"),
+    "turn + outcome + payload": ("turn", "ok", "payload"),
+    "prompt id": ("prompt",),
+    "id_turn (prompt id + turn)": ("prompt", "turn"),
+    "prompt id + outcome + payload": ("prompt", "ok", "payload"),
+    "prompt id + turn + outcome + payload": ("prompt", "turn", "ok", "payload"),
+}
+"""The `Rows` columns that each baseline predictor uses as its lookup key, by predictor name."""
+_UPPER: Final = 90.0
+"""The upper percentile that C-MLFQ compares with the mean remaining length."""
 
 SWITCHES: Final = ("prompt_id", "turn", "progress", "tool", "outcome", "payload")
 """The `PredictorConfig` feature flags that the ablation turns off, one at a time."""
+
+_UPPER_QUANTILE = 0.9
+
+
+def majority(rows: Rows, edges: tuple[float, ...]) -> Answers:
+    """Predict the most frequent remaining-length bucket of the other trajectories; the lowest on a tie."""
+    truth = bucket_of(rows.rest, edges)
+    size = len(edges) + 1
+    num = int(rows.who.max()) + 1
+    own = np.bincount(rows.who * size + truth, minlength=num * size).reshape(num, size)
+    guess = np.argmax(own.sum(axis=0) - own, axis=1)
+    return Answers(guess[rows.who], None, None)
+
+
+def keyed(rows: Rows, edges: tuple[float, ...], columns: Sequence[str]) -> Answers:
+    """Predict the remaining-length bucket at each tool return with a lookup table keyed by `columns`.
+
+    The prediction is the bucket of the mean remaining length over other trajectories' rows with the same key.
+    If no other trajectory has the key, all their rows are used.
+    """
+    key = np.column_stack([getattr(rows, column) for column in columns])
+    _, group = np.unique(key, axis=0, return_inverse=True)
+    mean, upper = np.empty(len(group)), np.empty(len(group))
+    alone: list[Ints] = []
+    for members in _by_value(group.reshape(-1)):
+        for mine in _by_value(rows.who[members]):
+            others = np.delete(rows.rest[members], mine)
+            if len(others):
+                mean[members[mine]], upper[members[mine]] = _mean_and_upper(others)
+            else:
+                alone.append(members[mine])
+    for mine in alone:
+        others = rows.rest[rows.who != rows.who[mine[0]]]
+        mean[mine], upper[mine] = _mean_and_upper(others) if len(others) else (0.0, 0.0)
+    buckets = bucket_of(mean, edges)
+    return Answers(buckets, buckets, bucket_of(upper, edges))
+
+
+def _mean_and_upper(rest: Floats) -> tuple[float, float]:
+    return float(rest.mean()), float(np.percentile(rest, _UPPER))
+
+
+def _by_value(values: Ints) -> list[Ints]:
+    order = np.argsort(values, kind="stable")
+    return np.split(order, np.flatnonzero(np.diff(values[order])) + 1)
 
 
 class Bar(Protocol):
@@ -152,3 +227,41 @@ def _json_safe(figures: dict[str, Any]) -> dict[str, Any]:
         name: None if isinstance(value, float) and not math.isfinite(value) else value
         for name, value in figures.items()
     }
+
+
+def learned(
+    asked: Asked,
+    edges: tuple[float, ...],
+    config: PredictorConfig,
+    signals: SignalConfig,
+    on_prompt: Callable[[], object] = lambda: None,
+) -> Answers:
+    """Predict the remaining-length bucket at each tool return with `RestPredictor`, leave-one-out.
+
+    Returns the most probable bucket, and the buckets of the mean and the P90. `on_prompt` is a progress
+    callback.
+    """
+    num = sum(len(each.returns) for each in asked.trajectories)
+    starts = np.cumsum([0, *(len(each.returns) for each in asked.trajectories)]).tolist()
+    guess = np.empty(num, dtype=np.int64)
+    mean, upper = np.empty(num), np.empty(num)
+    for members in asked.by_prompt().values():
+        base = RestPredictor(config, signals)
+        of_prompt = set(members)
+        base.learn_all(each for i, each in enumerate(asked.trajectories) if i not in of_prompt)
+        state = pickle.dumps(base)
+        for position in members:
+            predictor: RestPredictor = pickle.loads(state)
+            for other in members:
+                if other != position:
+                    predictor.learn(asked.trajectories[other])
+            one = asked.trajectories[position]
+            for k, returned in enumerate(one.returns, start=1):
+                rest = predictor.rest(
+                    one.prompt_id, one.prompt_tokens, returned.output_tokens, one.returns[:k]
+                )
+                row = starts[position] + k - 1
+                guess[row] = int(np.argmax(rest.bucket_probabilities(edges)))
+                mean[row], upper[row] = rest.mean_tokens, rest.quantile(_UPPER_QUANTILE)
+        on_prompt()
+    return Answers(guess, bucket_of(mean, edges), bucket_of(upper, edges))

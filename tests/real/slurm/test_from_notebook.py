@@ -9,7 +9,7 @@ import nbformat
 import pytest
 import yaml
 
-from libra.policies.state import STATE_FILE, load_states
+from libra.policies.base import STATE_FILE, load_states
 from sim.validation.replay import replay
 from tests.real.slurm.hosts import LOGIN
 from tests.support.slurm import ROOT, until

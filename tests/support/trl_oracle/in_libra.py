@@ -21,9 +21,8 @@ from executor.tasks.episodes import Episode, Turn, TurnTokens
 from executor.tasks.outcomes import Report
 from executor.tasks.prompts.chat import ChatTokens
 from executor.tasks.rewards.groups import Schedule
-from executor.trainer.batch import Softmax, TrainBatch
+from executor.trainer.batch import Softmax, TrainBatch, plan_of
 from executor.trainer.fsdp.loading import local
-from executor.trainer.plans import plan_of
 from executor.trainer.spec import TrainerSpec
 from libra.config.document import load_document
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import sim
 from libra.core.errors import UserError
-from libra.record.derived.curves import read_curve
+from libra.record.learning import read_curve
 from libra.record.reader import Run
 from libra.results.attempts import last_attempt
 from sim.results.run import RunResult

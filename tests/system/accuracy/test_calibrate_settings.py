@@ -11,7 +11,8 @@ import sim
 from libra.config.document import load_document
 from libra.config.schema import ExperimentConfig
 from sim.cli.main import main
-from sim.results.explaining import hints, reruns
+from sim.results.explaining import reruns
+from sim.results.explaining import reruns as hints
 from sim.searches.setups import MECHANISMS
 from sim.validation import calibrate_run as module
 from sim.validation.validate import validate

@@ -10,8 +10,8 @@ from benchmarks.studies.random_jobs.grid import placeholder
 from benchmarks.studies.random_jobs.jobs import draw_job
 from benchmarks.studies.random_jobs.simulating import resolved_of
 from libra.cost.hardware import find_gpu, find_model
+from libra.cost.training.groups import priced_length
 from libra.cost.training.layout import TrainLayout
-from libra.cost.training.lengths import priced_length
 from libra.cost.training.step_time import ComputeConfig, TrainCostConfig, forward_time
 
 EXPLAINED = {

@@ -10,7 +10,7 @@ from benchmarks.accuracy.chunks import job, rollout_seconds, slowdowns
 from libra.cost.serving.calibration import load_calibration
 from sim.engine.base import Request
 from sim.validation.calibrate_run import calibrate_run
-from sim.validation.traces import client, fitting, records, scores
+from sim.validation.traces import fitting, records
 from tests.support.examples import soak_except
 from tests.system.accuracy.test_calibrate_run import defaults_recorded as defaults_recorded
 
@@ -66,12 +66,12 @@ def test_the_default_for_gpus_fits_the_h200_traces(monkeypatch):
             request.is_resubmission = turn not in first
             return request
 
-        monkeypatch.setattr(client, "Request", marked)
+        monkeypatch.setattr(fitting, "Request", marked)
         for each in losses:
             played = fitting.replay(
                 trace, replace(known.cost, resubmission_s=each), known.settings, concurrency
             )
-            error = scores.score(trace, played).error
+            error = fitting.score(trace, played).error
             losses[each] += sum(
                 (weight * error(figure)) ** 2 for figure, weight in fitting.TRACE_FIGURES.items()
             )

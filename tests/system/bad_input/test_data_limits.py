@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.speed.readers import BEYOND_LIMITS, CHECK, MAX_REFUSAL_MB, REPEATED_TAGS, write_beyond_limit
 from libra.config.document import load_document
-from libra.system.tables import limits
+from libra.system.tables import streams
 from libra.workloads.check import check_trace
 from tests.system.tiny import write_experiment
 
@@ -25,8 +25,8 @@ def test_a_record_beyond_a_limit_is_refused_in_little_memory(tmp_path, name):
 
 
 def test_a_long_and_deep_record_within_the_limits_is_read(tmp_path):
-    content = "word " * (limits.PIECE_CHARACTERS // 2)
-    for _ in range((limits.MAX_DEPTH - 3) // 2):
+    content = "word " * (streams.PIECE_CHARACTERS // 2)
+    for _ in range((streams.MAX_DEPTH - 3) // 2):
         content = [{"content": content}]
     messages = [{"role": "user", "content": content}, {"role": "assistant", "content": "Yes."}]
     (tmp_path / "log.jsonl").write_text(2 * (json.dumps({"messages": messages}) + "\r\n"))

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from libra.config.reading.examples import EXAMPLES
+from libra.config.reading.locating import EXAMPLES
 
 ASCII = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": ""}
 

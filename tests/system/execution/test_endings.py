@@ -7,7 +7,7 @@ import pytest
 
 from executor.runtime import supervisor
 from executor.storage.run_state import Exit
-from libra.record.derived.curves import read_curve
+from libra.record.learning import read_curve
 from tests.support.whole_system import executor_run, speeds, trainer
 from tests.support.whole_system.job import Script, Turn, plain_job
 from tests.support.whole_system.play import captured_output

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from libra.record.derived.curves import read_curve
+from libra.record.learning import read_curve
 from tests.support.examples import soak_except
 from tests.support.whole_system.job import Script, Turn, plain_job
 from tests.support.whole_system.play import play_cleanly

@@ -13,8 +13,7 @@ import pytest
 
 from libra.config.document import apply_overrides, load_document
 from libra.job.fleet import resolve_fleet
-from libra.record.fleet_runs.metrics import fleet_figures
-from libra.record.fleet_runs.outcome import FleetRun
+from libra.record.fleet_runs.metrics import FleetRun, fleet_figures
 from sim.backend.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet

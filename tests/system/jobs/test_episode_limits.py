@@ -14,7 +14,7 @@ from libra.core.errors import UserError
 from libra.job.deriving.episodes import task_limits
 from libra.job.resolve import resolve
 from libra.record.reader import Run
-from libra.workloads.shaping.episodes import EpisodeLimits
+from libra.workloads.shaping.limits import EpisodeLimits
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from sim.cli.main import main
 from tests.support.examples import soak_except

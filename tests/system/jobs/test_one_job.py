@@ -13,7 +13,7 @@ import yaml
 import sim
 from executor.cli.main import main as executor_main
 from libra.core.errors import ResultWarning, UserError
-from libra.job.placing import placement
+from libra.job import placing
 from sim.cli.main import main
 from tests.support.examples import soak_except
 
@@ -270,7 +270,7 @@ def test_a_sweep_plans_its_setup_again_only_when_libra_has_changed(monkeypatch):
     job = CLUSTER | {"workload": "rollouts.csv", "total_steps": 1}
     first = sim.sweep(job, ["least_connections"], seeds=1, out="sweep", record="summary")
     other = {"train_gpus": 1, "heterogeneous_rollout.instances": [{"tp": 1, "count": 1}]}
-    monkeypatch.setattr(placement, "_best_placement", lambda spec: other)
+    monkeypatch.setattr(placing, "_best_placement", lambda spec: other)
     assert sim.check(job).job_summary != first.job_summary
     assert (
         sim.sweep(job, ["least_connections"], seeds=1, out="sweep", record="summary").job_summary

@@ -11,7 +11,7 @@ from libra.core.errors import UserError
 from libra.workloads.check import check_trace, drain
 from libra.workloads.opening import open_workload
 from libra.workloads.parquet import RunWorkload, write_chunks
-from libra.workloads.shaping.equal_rewards import unequal_share
+from libra.workloads.shaping.groups import unequal_share
 from libra.workloads.turn_table import TurnTableWorkload
 from tests.system.tiny import EXPERIMENT
 

@@ -80,7 +80,7 @@ def test_a_fit_of_the_engines_that_swings_ends_at_its_nearest_round(tmp_path, mo
         return np.full(4, level * (10 if next(rounds) % 2 == 0 else 1))
 
     rounds = itertools.count()
-    monkeypatch.setattr("sim.validation.engine_factors._correction", swinging)
+    monkeypatch.setattr("sim.validation.calibrate_run._correction", swinging)
     row = calibrate_run(short(tmp_path)).rows[0]
     assert row.after_s == pytest.approx(row.measured_s, rel=0.2)
 

@@ -5,7 +5,7 @@ import pytest
 import sim
 from libra.core.errors import UserError
 from sim.api.job_check import given_job
-from sim.runner.shortening import first_steps
+from sim.runner.extent import first_steps
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 

@@ -15,11 +15,11 @@ from benchmarks.studies.random_jobs.jobs import Job, draw_job
 from benchmarks.studies.random_jobs.pairs import oracle_throughput
 from benchmarks.studies.random_jobs.planned import planned_settings
 from benchmarks.studies.random_jobs.simulating import Steps, pace_of, resolved_of
-from libra.job.findings.planner_limits import _has_finer_costs
+from libra.job.findings.warnings import _has_finer_costs
 from libra.job.planning import configured_plan, problem_of, with_initial_plan, workload_sizes
 from libra.planner.step_model import predict
 from sim.cli.main import main
-from sim.runner.evaluation.steps import FIXED_PLAN
+from sim.runner.plan_steps import FIXED_PLAN
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 

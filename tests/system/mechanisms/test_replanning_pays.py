@@ -4,7 +4,7 @@ import pytest
 
 import sim
 from libra.core.errors import PolicyError
-from sim.runner.evaluation.steps import StepSimulator
+from sim.runner.plan_steps import StepSimulator
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import sim
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from libra.api import (
     Action,
     Admission,
@@ -23,8 +23,7 @@ from libra.api import (
     TrajectoryStarted,
 )
 from libra.core.errors import UserError
-from libra.core.invariants import InvariantViolation
-from libra.core.remedies import BY_ACTION
+from libra.core.invariants import BY_ACTION, InvariantViolation
 from libra.record.reader import Run
 from libra.workloads.shaping.prompt_columns import workload_columns
 from libra.workloads.shaping.requeued import sample_again

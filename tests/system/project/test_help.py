@@ -6,14 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from executor.cli import commands as executor_commands
+from executor.cli import main as executor_commands
 from executor.cli.main import main as executor_main
-from libra.config.reading.examples import shipped_experiments
-from libra.system.command_line import _OTHER_COMMANDS
-from libra.system.experimental import EXPERIMENTAL
+from libra.config.reading.locating import shipped_experiments
+from libra.system.command_line import _OTHER_COMMANDS, EXPERIMENTAL
 from sim.cli.commands import COMMANDS, FIRST_JOB, ONLY_IN_LIBRA
+from sim.cli.examples import MAIN_EXAMPLES
 from sim.cli.main import main
-from sim.cli.main_examples import MAIN_EXAMPLES
 from tests.support.parsers import commands_of, parser_of
 
 ROOT = Path(__file__).parents[3]

@@ -13,7 +13,7 @@ import libra
 from executor.cli.main import main as executor_main
 from libra.config import install_paths
 from libra.config.document import load_document
-from libra.config.reading import examples
+from libra.config.reading import locating
 from libra.job.fleet import load_fleet
 from libra.record.host import code_hash
 from sim.cli.main import main
@@ -121,7 +121,7 @@ def test_every_verb_takes_a_name(tmp_path, monkeypatch, capsys, program, words):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "quickstart").mkdir()  # such as an earlier --out
     assert program([*words.split(), "--show-config"]) == 0
-    assert str(examples.EXAMPLES) in capsys.readouterr().out
+    assert str(locating.EXAMPLES) in capsys.readouterr().out
 
 
 def test_an_unknown_name_and_a_checkouts_path_name_the_examples(refused):
@@ -133,7 +133,7 @@ def test_an_unknown_name_and_a_checkouts_path_name_the_examples(refused):
 
 
 def test_every_example_can_be_copied_with_what_it_needs(tmp_path):
-    for name, path in examples.experiments_in(examples.EXAMPLES).items():
+    for name, path in locating.experiments_in(locating.EXAMPLES).items():
         folder = tmp_path / name
         assert main(["copy", name, "--out", str(folder)]) == 0
         copy = folder / f"{name}.yaml"

@@ -10,7 +10,7 @@ import pytest
 from executor.cli.loading import load
 from executor.cli.resuming import open_folder
 from executor.startup.plan import make_plan
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from tests.support.fake_run import run_fake
 from tests.support.stored import unpack
 

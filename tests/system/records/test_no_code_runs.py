@@ -11,7 +11,7 @@ from executor.cli.main import main as executor_main
 from libra.record.manifest import config_sha256
 from libra.record.reader import Run
 from sim.cli.main import main
-from sim.results.explaining.layout import better_layout
+from sim.results.explaining.sweep import better_layout
 from tests.support.examples import soak_except
 from tests.support.fake_run import run_fake, write_model
 from tests.system.tiny import write_experiment

@@ -7,8 +7,8 @@ import pytest
 
 import sim
 from libra.core.errors import ResultWarning
+from sim.results.judging import copies_warning, seeds_are_copies
 from sim.results.regret import regrets
-from sim.results.verdicts import copies_warning, seeds_are_copies
 from sim.results.wins import duels
 
 ARMS = ["round_robin", "least_connections"]

@@ -114,7 +114,7 @@ def test_no_estimate_reaches_beyond_the_job_s_last_epoch(tmp_path):
 
 
 def test_a_job_that_never_settles_gets_no_estimate(tmp_path, monkeypatch):
-    monkeypatch.setattr("sim.runner.estimating.estimator._MOST_STEPS", 40)
+    monkeypatch.setattr("sim.runner.estimating._MOST_STEPS", 40)
     lengths = np.append(np.full(1999, 5), 30_000)  # One sample outlasts the steps.
     limits = {"max_head_offpolicyness": 1000, "max_batches_ahead": 2, "total_steps": 5000, "batch_size": 512}
     job = JOB | limits | {"workload": table(tmp_path, lengths)}
@@ -235,7 +235,7 @@ def test_a_short_job_has_an_interval_if_it_has_the_steps_for_one():
 
 
 def test_a_job_that_ends_before_its_estimate_has_an_interval_for_other_seeds(monkeypatch):
-    monkeypatch.setattr("sim.runner.estimating.estimator._NARROW", 0.0)
+    monkeypatch.setattr("sim.runner.estimating._NARROW", 0.0)
     found, *others = (summary(JOB | {"total_steps": 60}, seed=seed, estimate=True) for seed in range(4))
     assert (found["is_estimate"], found["num_train_steps"]) == (0, 60)
     assert found["job_hours_high"] < 1.2 * found["job_hours"]

@@ -15,14 +15,14 @@ from matplotlib.figure import Figure
 import sim
 from libra.api import Placement
 from libra.core.errors import UserError
-from libra.fleet.gpus import gpu_set
-from libra.job.sources.methods import named_methods
+from libra.fleet.pipeline import gpu_set
+from libra.job.sources.arguments import named_methods
 from libra.record.fleet_runs.timeline import Slice, Use
 from libra.record.timeline import FIRST_REPLICA_PID
-from libra.results.plots.rows import replica_rows, waiting_rows
+from libra.results.plots.steps import replica_rows, waiting_rows
 from libra.results.plots.style import png_bytes
 from sim.cli.main import main
-from sim.fleet.plot import plot_gpus
+from sim.fleet.report import plot_gpus
 from sim.searches.setups import KEEPABLE, MECHANISMS, Setup, keepable_name
 from tests.support.shorthands import timeline_entries
 from tests.system.tiny import EXPERIMENT, write_experiment

@@ -15,7 +15,7 @@ import pytest
 from matplotlib.colors import to_hex
 
 import sim
-from libra.results.plots import fonts
+from libra.results.plots import style
 from libra.results.plots.style import png_bytes, svg_bytes
 from sim.cli.main import main
 from tests.support import fake_run
@@ -93,7 +93,7 @@ def test_figures_show_labels_as_typed(report):
 
 
 def test_an_installed_font_draws_chinese(sweep):
-    require(fonts.legible("长尾") == "长尾", "a Chinese font, such as fonts-wqy-microhei")
+    require(style.legible("长尾") == "长尾", "a Chinese font, such as fonts-wqy-microhei")
     figure = sweep.plot_gpu_time()
     (label,) = [text for text in figure.axes[0].get_yticklabels() if text.get_text() == "长尾"]
     assert len(label.get_fontfamily()) == 3
@@ -101,8 +101,8 @@ def test_an_installed_font_draws_chinese(sweep):
 
 
 def test_without_a_font_a_bitmap_shows_code_points_and_svg_the_text(sweep, monkeypatch):
-    monkeypatch.setattr(fonts, "_installed_fonts", list)
-    monkeypatch.setattr(fonts, "_family_of", fonts._family_of.__wrapped__)
+    monkeypatch.setattr(style, "_installed_fonts", list)
+    monkeypatch.setattr(style, "_family_of", style._family_of.__wrapped__)
     figure = sweep.plot_gpu_time()
     assert "⟨957F⟩⟨5C3E⟩" in [text.get_text() for text in figure.axes[0].get_yticklabels()]
     assert png_bytes(figure)

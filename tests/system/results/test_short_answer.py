@@ -10,7 +10,7 @@ import pytest
 import sim
 from sim.cli.main import main
 from sim.results import progress
-from sim.results.explaining.cause import cause
+from sim.results.explaining.explanation import cause
 from tests.system.tiny import write_experiment
 from tools.examples import missing_output, section
 

@@ -10,8 +10,8 @@ import sim
 from libra.api import Admission, AdmissionConfig, SkipGroup
 from libra.core.errors import UserError
 from libra.record.frames import frame_columns
-from libra.record.summary.data_text import describe_data
 from libra.record.summary.metrics import SummaryBuilder
+from libra.record.summary.text import describe_data
 from libra.record.timeline import FIRST_REPLICA_PID
 
 LENGTHS = [[3000] * 4 if prompt % 7 == 3 else [150, 140, 160, 150] for prompt in range(200)]

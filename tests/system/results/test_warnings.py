@@ -9,8 +9,8 @@ import sim
 from libra.core.errors import ResultWarning, UserError
 from sim.cli.main import main
 from sim.results import SweepResult
+from sim.results.judging import Work, unequal_work, work_warnings
 from sim.results.wins import duels
-from sim.results.work import Work, unequal_work, work_warnings
 from tests.support.checkpoints import checkpoint
 from tests.system.tiny import write_experiment
 

@@ -13,7 +13,7 @@ from libra.api import UserError
 from sim.cli.main import main
 from sim.results.data.job_differences import job_difference
 from sim.results.explaining.explanation import featured
-from sim.results.explaining.layout import better_layout
+from sim.results.explaining.sweep import better_layout
 from tests.support.study import JOB, SMALL, TailAwareRouter
 
 VALUES = (1536, 3072, 12288)

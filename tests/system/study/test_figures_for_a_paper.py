@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 
 import sim
 from libra.record.fleet_runs.timeline import Slice, Use
-from sim.fleet.plot import plot_gpus
+from sim.fleet.report import plot_gpus
 from sim.results.plots.fidelity import plot_measured_simulated
 from sim.results.plots.learning import plot_learning
 from tests.support.drawn_texts import drawn_texts, faults

@@ -9,7 +9,7 @@ import pytest
 
 import sim
 from sim.sweeps.execute import LocalProcesses
-from sim.sweeps.workers import processes, when_worthwhile
+from sim.sweeps.workers import parallelism, processes
 from tests.system.tiny import write_experiment
 
 ROOT = Path(__file__).parents[3]
@@ -52,21 +52,21 @@ def handed_over(monkeypatch):
             return LocalProcesses(1).map(output, cells)
 
     monkeypatch.setattr(processes, "cpu_count", lambda: 8)
-    monkeypatch.setattr(when_worthwhile, "LocalProcesses", Counting)
-    monkeypatch.setattr(when_worthwhile, "has_fork_server", lambda: False)
+    monkeypatch.setattr(parallelism, "LocalProcesses", Counting)
+    monkeypatch.setattr(parallelism, "has_fork_server", lambda: False)
     return counts
 
 
 def with_cells_of(monkeypatch, seconds):
     """Make each simulation in this process seem to take so long."""
-    run_cell, now_s = when_worthwhile.run_cell, [0.0]
+    run_cell, now_s = parallelism.run_cell, [0.0]
 
     def timed(output, cell):
         now_s[0] += seconds
         return run_cell(output, cell)
 
-    monkeypatch.setattr(when_worthwhile, "run_cell", timed)
-    monkeypatch.setattr(when_worthwhile, "process_time", lambda: now_s[0])
+    monkeypatch.setattr(parallelism, "run_cell", timed)
+    monkeypatch.setattr(parallelism, "process_time", lambda: now_s[0])
 
 
 @pytest.mark.parametrize(("seconds", "wanted"), [(0.2, []), (5.0, [3])])
@@ -80,7 +80,7 @@ def test_workers_take_over_once_the_simulations_prove_long(
 
 
 def test_a_large_job_goes_to_workers_at_once(tmp_path, monkeypatch, handed_over):
-    monkeypatch.setattr(when_worthwhile, "_LEAST_TRAJECTORY_S", 1.0)
+    monkeypatch.setattr(parallelism, "_LEAST_TRAJECTORY_S", 1.0)
     sim.sweep(write_experiment(tmp_path), seeds=2)
     assert handed_over == [2]
 

@@ -14,7 +14,7 @@ from executor.storage.run_folder import RunFolder, stored_config
 from libra.core import events
 from libra.job.resolve import REAL_RUN, resolve
 from libra.migrations import config
-from libra.migrations.step import OldDefault, Step
+from libra.migrations.tree import OldDefault, Step
 from libra.usercode.digest import code_of
 from tests.support.fake_run import document, write_model
 from tests.support.stored import FIXTURES
@@ -111,7 +111,7 @@ def test_a_hash_does_not_change_when_libras_modules_move(monkeypatch):
 
 MAY_KNOW = (
     "libra/migrations/",
-    "executor/trainer/checkpoint_facts.py",
+    "executor/trainer/checkpoint_metadata.py",
     "executor/trainer/mcore/checkpoint.py",
 )
 NOTE = re.compile(

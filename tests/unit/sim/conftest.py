@@ -8,8 +8,8 @@ import pytest
 
 from libra.core import actions as ac
 from libra.core import events as ev
+from libra.core.actions import Step
 from libra.core.ids import NO_ACTION, EndReason, NextStep, Supply, ToolStatus
-from libra.core.step import Step
 from libra.record.manifest import RunInfo
 from libra.record.writer import RunWriter
 

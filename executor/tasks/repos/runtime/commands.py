@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from libra.config.tasks.containers import FOLDERS, ContainerCommands, folders_of
+from libra.config.tasks.coding import FOLDERS, ContainerCommands, folders_of
 
 CGROUP_LIMITS: Final = ("--memory={memory_bytes}", "--pids-limit={max_processes}")
 NETWORK: Final = "{network}"

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
 from executor.tasks.tools.sandbox import ALLOW_UNCONFINED, NotConfined
 from executor.tasks.tools.threads import ONE_THREAD
-from libra.config.tasks.containers import Folder
+from libra.config.tasks.coding import Folder
 
 _KERNEL_MOUNTS: Final = ("/proc", "/sys", "/dev")
 _RUNTIME_FILES: Final = ("/etc/", "/run/", "/usr/", "/sbin/", "/bin/", "/lib", "/.singularity.d/")

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from fnmatch import translate
 from typing import Final
 
-from libra.config.tasks.containers import ContainerCommands
+from libra.config.tasks.coding import ContainerCommands
 
 _PROXIES: Final = tuple(
     spelling

@@ -10,8 +10,7 @@ from torch import Tensor
 
 from executor.trainer.mcore.attention import CUDNN_FROM_TOKENS, Sequences
 from executor.trainer.mcore.kernels import long_runs
-from executor.trainer.mcore.kernels.key_tiles import key_tiles_kernel
-from executor.trainer.mcore.kernels.query_tiles import query_tiles_kernel
+from executor.trainer.mcore.kernels.attention_tiles import key_tiles_kernel, query_tiles_kernel
 from executor.trainer.mcore.kernels.schedule import KEY_TILE, OUTPUT_TILE, QUERY_TILE, Schedule, Tile
 
 _HOPPER_LONG_TOKENS: Final = 6144

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from executor.trainer.mcore.attention import cudnn_padding
-from executor.trainer.token_spans import Run
+from executor.trainer.packing import Run
 
 _ATEN: Any = torch.ops.aten
 

@@ -8,7 +8,7 @@ import numpy as np
 from torch import Tensor
 
 from executor.trainer.common.loss import on_device
-from executor.trainer.token_spans import Run
+from executor.trainer.packing import Run
 
 
 class Tile(NamedTuple):

@@ -16,7 +16,7 @@ from executor.trainer.mcore.kernels import PLAIN, Kernels, weight_gradients
 from executor.trainer.mcore.kernels.head_exchange import heads_of_a_rank
 from executor.trainer.mcore.kernels.schedule import Schedule
 from executor.trainer.models.shape import ModelShape
-from executor.trainer.token_spans import Run
+from executor.trainer.packing import Run
 from libra.config.executor.trainer import TrainerConfig
 
 MAX_ERROR: Final = 0.02

@@ -4,10 +4,8 @@ from collections import Counter
 from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats.calls import decoded
-from libra.workloads.formats.messages import BadMessage, text_of
-from libra.workloads.formats.rollouts.record import Rollout, identity_of
-from libra.workloads.formats.rollouts.spans import Span, count_of, turns_of_spans
+from libra.workloads.formats.messages import BadMessage, decoded, text_of
+from libra.workloads.formats.rollouts.record import Rollout, Span, count_of, identity_of, turns_of_spans
 from libra.workloads.formats.rollouts.text import Texts
 
 NAME: Final = "dump of AReaL"

@@ -1,9 +1,15 @@
-"""Collection of a log's rollouts into a trace, with notes on what was assumed or omitted."""
+"""Collection of a log's rollouts into a trace, with notes on what was assumed or omitted.
+
+Reassembly of episodes from logs with one row per LLM call, such as AReaL's default export. A call continues an
+earlier call if its prompt repeats the earlier prompt followed by the earlier completion.
+"""
 
 import math
-from collections import Counter
+import re
+from collections import Counter, deque
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from math import isfinite
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,10 +18,8 @@ from libra.system.tables.names import find_name, listed, top_name, value_at
 from libra.workloads.formats.bad_records import MISSING_WORDS, Faults
 from libra.workloads.formats.messages import USER_REPLY, BadMessage, is_message, text_of
 from libra.workloads.formats.rollouts import areal, prime_rl
-from libra.workloads.formats.rollouts.dumps import DUMPS
-from libra.workloads.formats.rollouts.episodes import Episodes
+from libra.workloads.formats.rollouts.dumps import DUMPS, FROM_NAMES
 from libra.workloads.formats.rollouts.fields import COMPLETION_FIELDS, FIELDS, FieldReader, keys_of, names_of
-from libra.workloads.formats.rollouts.folders import FROM_NAMES
 from libra.workloads.formats.rollouts.record import (
     Rollout,
     date_groups_by_their_end,
@@ -23,11 +27,21 @@ from libra.workloads.formats.rollouts.record import (
     turn_table,
 )
 from libra.workloads.formats.rollouts.text import Speakers, Texts
-from libra.workloads.formats.rollouts.times import BadTimes
 from libra.workloads.formats.tokens import TokenCounter
 from libra.workloads.formats.trace import AS_WRITTEN, MAPPING_HINT, ReadOptions, Trace, counted
 
 SPEAKERS: Final[tuple[Speakers, ...]] = ("output", "generated", "dialogue")
+
+_OPEN_EPISODES: Final = 256
+_HEADER_CHARS: Final = 32
+"""The number of trailing prompt characters ignored in comparisons, because a chat template may render the
+assistant header differently in later prompts.
+"""
+_ENDING_CHARS: Final = 48
+_MIN_ENDING_CHARS: Final = 12
+_MIN_GROWTH_TOKENS: Final = 4
+"""The minimum growth in prompt tokens between an episode's calls, which chat template markers alone provide."""
+_END_MARKS: Final = re.compile(r"(?:\s*<[|\uff5c][^<>]{1,30}[|\uff5c]>)*\s*\Z")
 
 
 @dataclass(frozen=True)
@@ -243,3 +257,140 @@ class Collector:
                 f"no failure was recognised in {len(calls)} tool calls; if some failed, add is_error to their replies"
             )
         return notes
+
+
+class BadTimes:
+    """A filter that zeroes and counts the negative or non-finite durations in a rollout log."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._first = ""
+
+    def take_out(self, rollout: Rollout, place: str) -> None:
+        """Replace a rollout's negative or non-finite durations with 0.
+
+        Args:
+            place: The record's location, for the warning.
+        """
+        if rollout.start_s is not None:
+            rollout.start_s = self._valid_or_zero(rollout.start_s, place, "the start of its sandbox")
+        for index, turn in enumerate(rollout.turns):
+            if turn.tool_latency_s is not None and not _is_valid_duration(turn.tool_latency_s):
+                is_last = index + 1 == len(rollout.turns)
+                what = "its scoring" if is_last else f"the call after turn {index}"
+                rollout.turns[index] = turn._replace(
+                    tool_latency_s=self._valid_or_zero(turn.tool_latency_s, place, what)
+                )
+
+    def warnings(self) -> list[str]:
+        """Return a warning with the number of invalid durations and the first example, if there were any."""
+        if not self._count:
+            return []
+        return [
+            f"{self._count} times are negative or lack an end, and count as 0 s; the first is {self._first}"
+        ]
+
+    def _valid_or_zero(self, seconds: float, place: str, what: str) -> float:
+        if _is_valid_duration(seconds):
+            return seconds
+        self._count += 1
+        value = f"takes {seconds:g} s" if isfinite(seconds) else "has no usable start or end"
+        self._first = self._first or f"in {place}, where {what} {value}"
+        return 0.0
+
+
+def _is_valid_duration(seconds: float) -> bool:
+    return isfinite(seconds) and seconds >= 0
+
+
+@dataclass(slots=True, eq=False)
+class _Episode:
+    """A recent episode that a later LLM call may continue.
+
+    Attributes:
+        stem: The last call's prompt, minus the end that a chat template may later rewrite.
+        ending: The end of that call's completion.
+    """
+
+    rollout: Rollout
+    stem: str
+    prompt_chars: int
+    ending: str
+
+
+class Episodes:
+    """Tracks recent episodes in order to append the logged LLM calls that continue them.
+
+    Args:
+        are_in_a_row: Whether the log stores an episode's calls consecutively.
+    """
+
+    def __init__(self, *, are_in_a_row: bool) -> None:
+        self._are_in_a_row = are_in_a_row
+        self._open: deque[_Episode] = deque(maxlen=1 if are_in_a_row else _OPEN_EPISODES)
+        self._first_prompt = ""
+        self.num_joined = 0
+
+    def join(self, call: Rollout, prompt: str, completion: str) -> bool:
+        """Append an LLM call to the earlier episode that it continues, and return whether one was found."""
+        earlier = None if prompt == self._first_prompt else self._find_continued_episode(call, prompt)
+        if earlier is None:
+            self._first_prompt = prompt
+        else:
+            self._open.remove(earlier)
+            _extend(earlier.rollout, call)
+            self.num_joined += 1
+        rollout = call if earlier is None else earlier.rollout
+        stem = prompt[: max(len(prompt) - _HEADER_CHARS, len(prompt) // 2)]
+        self._open.append(_Episode(rollout, stem, len(prompt), _completion_tail(completion)))
+        return earlier is not None
+
+    def _find_continued_episode(self, call: Rollout, prompt: str) -> _Episode | None:
+        for each in reversed(self._open):
+            if len(prompt) <= each.prompt_chars or not prompt.startswith(each.stem):
+                continue
+            is_same_task = each.rollout.group == call.group
+            # A chat template may rewrite a tool call, so the completion need not reappear verbatim.
+            if self._are_in_a_row:
+                if (
+                    is_same_task
+                    and call.turns[0].prompt_tokens
+                    > each.rollout.turns[-1].prompt_tokens + _MIN_GROWTH_TOKENS
+                ):
+                    return each
+            elif is_same_task and each.rollout.step == call.step and _repeats_completion(prompt, each):
+                return each
+        return None
+
+
+def _completion_tail(completion: str) -> str:
+    """Return the end of a completion, without trailing special tokens."""
+    ending = completion[-2 * _ENDING_CHARS :].rstrip()
+    if ending.endswith(">"):
+        ending = _END_MARKS.sub("", ending, count=1)
+    return ending[-_ENDING_CHARS:]
+
+
+def _repeats_completion(prompt: str, episode: _Episode) -> bool:
+    """Return whether the newly appended part of `prompt` quotes the end of the episode's last completion.
+
+    A very short ending does not count, because it could match by chance.
+    """
+    return len(episode.ending) >= _MIN_ENDING_CHARS and episode.ending in prompt[len(episode.stem) :]
+
+
+def _extend(episode: Rollout, call: Rollout) -> None:
+    """Append an LLM call's turns to an episode.
+
+    The trainer trains on each call as a separate sequence, so the previous call's tokens are added to the
+    episode's extra training tokens (`forked_tokens`).
+    """
+    last = episode.turns[-1]
+    context = last.prompt_tokens + last.output_tokens
+    payload = max(0, call.turns[0].prompt_tokens - context)
+    episode.turns[-1] = last._replace(tool_name=last.tool_name or "tool", payload_tokens=payload)
+    episode.turns += call.turns
+    episode.forked_tokens += context
+    episode.step = call.step
+    if call.reward is not None:
+        episode.reward = call.reward

@@ -13,6 +13,7 @@ from libra.workloads.formats.messages import (
     BadMessage,
     Message,
     Turn,
+    decoded,
     has_usage,
     parse_messages,
     text_of,
@@ -22,7 +23,6 @@ from libra.workloads.formats.messages import (
 from libra.workloads.formats.rollouts import slime
 from libra.workloads.formats.rollouts.record import Rollout, identity_of
 from libra.workloads.formats.rollouts.text import TOOL_KEYS, Texts, stored_messages, tools_text
-from libra.workloads.formats.rollouts.usage import follow_summed_usage
 from libra.workloads.formats.trace import ReadOptions
 
 MESSAGES: Final = "message log"
@@ -52,6 +52,11 @@ _GROUPS: Final = ("group_index", "uid", "group_id")
 _VERL_KEY: Final = re.compile(r"(.+)_\d+_(\d+)")
 """Matches a `uid` of verl's V1 trainer, which consists of the group, sample index and part index."""
 _ALSO_READ: Final = ("trial", "system", "tools", *agent_logs.READ_KEYS)
+
+_MIN_RECORDED_RATIO: Final = 0.75
+"""The lowest plausible ratio of recorded to estimated tokens. A lower ratio exceeds the estimation error, so
+the recorded count may cover only the last call.
+"""
 
 
 def message_list(record: Any, options: ReadOptions) -> list[Any] | None:
@@ -115,7 +120,7 @@ class FieldReader:
         # usage.
         is_response = self._form == agent_logs.RESPONSES
         if not rollout.is_counted and len(turns) > (0 if is_response else 1):
-            follow_summed_usage(rollout, record, is_exact=self._texts.counter.is_exact)
+            _follow_summed_usage(rollout, record, is_exact=self._texts.counter.is_exact)
         rollout.prompt = text_of(self.field(record, "prompt_id"))
         rollout.name = self._name(record, rollout.prompt, is_session=joined is not None)
         # In a per-request log, `step` counts agent steps rather than train steps.
@@ -242,3 +247,41 @@ def _with_execution_times(turns: list[Turn], record: Any) -> list[Turn]:
         turn._replace(tool_latency_s=float(time_s)) if isinstance(time_s, int | float) else turn
         for turn, time_s in zip(turns, times, strict=True)
     ]
+
+
+def _follow_summed_usage(rollout: Rollout, record: Any, *, is_exact: bool) -> None:
+    """Scale the turns' output token counts so that they sum to the total logged in the record's `usage`.
+
+    That total includes hidden reasoning tokens. A total that is too low for the logged text is ignored.
+
+    Args:
+        is_exact: Whether a tokenizer counted the text, in which case a true total cannot be lower.
+            Otherwise the total may be somewhat below the estimate.
+    """
+    recorded, counted = _recorded_tokens(record), sum(turn.output_tokens for turn in rollout.turns)
+    if not recorded:
+        return
+    if recorded < (counted if is_exact else _MIN_RECORDED_RATIO * counted):
+        rollout.remarks += (
+            "have more text than their recorded usage, which may be one call's, and keep the text's",
+        )
+        return
+    before = given = 0  # Cumulative output tokens, before and after scaling.
+    for index, turn in enumerate(rollout.turns):
+        prompt_tokens = max(1, turn.prompt_tokens + given - before)
+        before += turn.output_tokens
+        output_tokens = max(1, round(recorded * before / counted) - given)
+        given += output_tokens
+        rollout.turns[index] = turn._replace(prompt_tokens=prompt_tokens, output_tokens=output_tokens)
+    rollout.remarks += (
+        "have the output tokens of their recorded usage, divided among their turns by the text",
+    )
+
+
+def _recorded_tokens(record: Any) -> int:
+    for owner in (decoded(value_at(record, "response")), record):
+        usage = decoded(value_at(owner, "usage"))
+        count = value_at(usage, "output_tokens") or value_at(usage, "completion_tokens")
+        if type(count) is int and count > 0:
+            return count
+    return 0

@@ -6,10 +6,14 @@ NeMo RL's `log_batched_dict_as_jsonl` wraps each value in a one-element list.
 from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats.calls import called_in, decoded, failure_in
-from libra.workloads.formats.messages import BadMessage, Turn, text_of
-from libra.workloads.formats.rollouts.record import Rollout, identity_of
-from libra.workloads.formats.rollouts.spans import count_of, spans_of_mask, turns_of_spans
+from libra.workloads.formats.messages import BadMessage, Turn, called_in, decoded, failure_in, text_of
+from libra.workloads.formats.rollouts.record import (
+    Rollout,
+    count_of,
+    identity_of,
+    spans_of_mask,
+    turns_of_spans,
+)
 from libra.workloads.formats.rollouts.text import Texts
 
 NAME: Final = "dump of NeMo RL"

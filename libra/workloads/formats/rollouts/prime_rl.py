@@ -9,8 +9,7 @@ from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
 from libra.workloads.formats.messages import BadMessage, Message, Turn, parse_messages, text_of, turns_of
-from libra.workloads.formats.rollouts.record import Rollout, identity_of
-from libra.workloads.formats.rollouts.spans import count_of, spans_of_mask
+from libra.workloads.formats.rollouts.record import Rollout, count_of, identity_of, spans_of_mask
 from libra.workloads.formats.rollouts.text import Texts
 from libra.workloads.formats.tokens import TokenCounter
 

@@ -6,9 +6,8 @@
 from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats.calls import decoded
-from libra.workloads.formats.rollouts.record import Rollout, identity_of
-from libra.workloads.formats.rollouts.spans import divided, turns_of_spans
+from libra.workloads.formats.messages import decoded
+from libra.workloads.formats.rollouts.record import Rollout, divided, identity_of, turns_of_spans
 from libra.workloads.formats.rollouts.text import Texts
 
 NAME: Final = "dump of SkyRL"

@@ -7,11 +7,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import UserError
-from libra.system.tables.limits import MAX_RECORD_BYTES, beyond_limit
 from libra.system.tables.names import items_of, value_at
-from libra.workloads.formats.calls import decoded
-from libra.workloads.formats.messages import BadMessage, Turn
-from libra.workloads.formats.rollouts.spans import Span, count_of, divided, spans_of_mask, turns_of_spans
+from libra.system.tables.streams import MAX_RECORD_BYTES, beyond_limit
+from libra.workloads.formats.messages import BadMessage, Turn, decoded
+from libra.workloads.formats.rollouts.record import Span, count_of, divided, spans_of_mask, turns_of_spans
 
 KEYS: Final = ("tokens", "response_length", "loss_mask")
 _NUMBERS: Final = {"f8": "<d", "f4": "<f", "f2": "<e", "i8": "<q", "i4": "<i", "b1": "<?"}

@@ -9,9 +9,19 @@ from typing import Any, Final
 
 from libra.frameworks import dialect
 from libra.frameworks import job as jobs
-from libra.frameworks.algorithm import Algorithm, coefficient
 from libra.frameworks.fitted import verl_costs, verl_host
-from libra.frameworks.job import Deployment, Engines, Job, MicroBatch, Mode, Scorer, Trainer, Turns
+from libra.frameworks.job import (
+    Algorithm,
+    Deployment,
+    Engines,
+    Job,
+    MicroBatch,
+    Mode,
+    Scorer,
+    Trainer,
+    Turns,
+    coefficient,
+)
 from libra.frameworks.settings import Changes, Release, Settings, holding
 
 NAME: str = "easyr1"

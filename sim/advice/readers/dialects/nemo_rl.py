@@ -11,9 +11,18 @@ from typing import Any, Final
 from libra.core.errors import UserError
 from libra.frameworks import dialect
 from libra.frameworks import job as jobs
-from libra.frameworks.algorithm import Algorithm, coefficient, is_true
 from libra.frameworks.graphs import graph_changes, with_graphs
-from libra.frameworks.job import Deployment, Engines, Job, Mode, Trainer, Turns
+from libra.frameworks.job import (
+    Algorithm,
+    Deployment,
+    Engines,
+    Job,
+    Mode,
+    Trainer,
+    Turns,
+    coefficient,
+    is_true,
+)
 from libra.frameworks.settings import Changes, Release, Settings, holding
 
 NAME: str = "nemo_rl"

@@ -10,9 +10,19 @@ from typing import Any, Final
 
 from libra.frameworks import dialect
 from libra.frameworks import job as jobs
-from libra.frameworks.algorithm import Algorithm, coefficient
 from libra.frameworks.graphs import graph_changes, with_graphs
-from libra.frameworks.job import Deployment, Engines, Job, MicroBatch, Mode, Scorer, Trainer, Turns
+from libra.frameworks.job import (
+    Algorithm,
+    Deployment,
+    Engines,
+    Job,
+    MicroBatch,
+    Mode,
+    Scorer,
+    Trainer,
+    Turns,
+    coefficient,
+)
 from libra.frameworks.settings import ENTRY, Changes, Release, Settings, holding
 
 NAME: str = "slime"

@@ -13,19 +13,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config.trl.table import ADAM, GRPO, ONLY, SETTINGS
-from libra.core.error_parts import option
-from libra.core.errors import UserError
+from libra.config.trl import ADAM, GRPO, ONLY, SETTINGS
+from libra.core.errors import UserError, option
 from libra.frameworks import dialect
 from libra.frameworks import job as jobs
-from libra.frameworks.algorithm import Algorithm
 from libra.frameworks.files import is_file, locate, program_file, read_text, roots_of
-from libra.frameworks.job import Deployment, Engines, Job, Mode, Trainer, Turns
+from libra.frameworks.job import Algorithm, Deployment, Engines, Job, Mode, Trainer, Turns
 from libra.frameworks.options import SET, VERSION, setting
 from libra.frameworks.settings import ENTRY, Changes, Entry, Release, Settings, holding, read_yaml
 from libra.frameworks.shell_expansion import Word
 from sim.advice.readers.dialects.trl_program import SIZES, TRAINER_KEY, TRAINERS
-from sim.advice.readers.trainers import trainer_files
+from sim.advice.readers.forks import trainer_files
 
 NAME: str = "trl"
 MODEL_KEY: str = "--model_name_or_path"

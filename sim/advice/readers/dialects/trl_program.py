@@ -10,12 +10,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config.trl.table import SETTINGS
+from libra.config.trl import SETTINGS
 from libra.frameworks.files import read_text
 from libra.frameworks.settings import Changes, Entry, Settings
 from libra.frameworks.shell_expansion import Span, Word, edited
-from sim.advice.readers.syntax.values import REST, Fields, Open, Values, left_open
-from sim.advice.readers.trainers import parse_python, trainer_files
+from sim.advice.readers.forks import parse_python, trainer_files
+from sim.advice.readers.python_values import REST, Fields, Open, Values, left_open
 
 TRAINER_KEY: Final = "--trainer_class"
 """A Libra-only `--set` key that says which TRL trainer an unknown trainer class behaves like."""

@@ -4,7 +4,7 @@ import re
 from collections import Counter
 from statistics import fmean
 
-from libra.record.derived.curves import read_curve
+from libra.record.learning import read_curve
 from tests.support.whole_system import speeds
 from tests.support.whole_system.environment import held_out_reward
 

@@ -6,7 +6,7 @@ from collections import Counter
 from statistics import fmean
 
 from executor.storage.plan_file import PlanFile
-from libra.record.derived.curves import read_curve
+from libra.record.learning import read_curve
 from tests.support.whole_system import speeds, tokens
 from tests.support.whole_system.trainer import WEIGHTS_FILE
 

@@ -9,8 +9,7 @@ import pytest
 import executor
 from executor.cli.error_file import handed_over, report
 from executor.testing.tiny_model import make_tiny_model
-from libra.core.error_parts import FRESH, Function
-from libra.core.errors import RunFinished, UserError
+from libra.core.errors import FRESH, Function, RunFinished, UserError
 
 ROWS = [{"prompt": "a"}] * 8
 OWN = "seed: must be odd | also executor.model_path: run grader.py --out results --jobs 4 --fresh"

@@ -14,16 +14,15 @@ import executor
 from executor.api import train as _train
 from executor.cli.resuming import check_folder
 from executor.config import resolve_for_executor
-from executor.engines.generating import request_for
 from executor.engines.http.wire import _sampling
+from executor.engines.serving import request_for
 from executor.startup.checks.algorithm import check_loss, try_plugins
 from executor.tasks.episodes import Episode, EpisodeStore, TokenSequence
 from executor.trainer.algorithms.advantages import load_estimator
-from executor.trainer.batch import Sample, TrainBatch, divisor_of
-from executor.trainer.plans import parts_of, plan_of
+from executor.trainer.batch import Sample, TrainBatch, divisor_of, parts_of, plan_of
 from libra.config.document import apply_sets, load_document
 from libra.config.executor.trainer import GrpoConfig, OptimizerConfig, TrainerConfig
-from libra.config.trl.table import LORA, MODIFIERS, ONLY, SETTINGS
+from libra.config.trl import LORA, MODIFIERS, ONLY, SETTINGS
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 from libra.job.resolve import resolve

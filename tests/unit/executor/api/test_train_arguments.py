@@ -16,7 +16,7 @@ import pytest
 from tqdm import tqdm
 
 import executor
-from executor.api import job_data as _job_data
+from executor.api import job_writer as _job_data
 from executor.api import train as _train
 from executor.backend.source import task_columns
 from executor.cli import running
@@ -28,11 +28,11 @@ from executor.tasks.environments.registry import find_environment
 from executor.testing.tiny_model import make_tiny_model
 from libra.config.document import load_document
 from libra.config.executor.block import EvaluationConfig
-from libra.config.trl.table import LORA, LORA_ONLY, MODIFIERS, NEUTRAL, ONLY, SETTINGS
+from libra.config.trl import LORA, LORA_ONLY, MODIFIERS, NEUTRAL, ONLY, SETTINGS
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
-from libra.job.runnable.fp8 import check_fp8
-from libra.job.runnable.sampling import check_sampling
+from libra.job.runnable.fast_rollouts import check_fp8
+from libra.job.runnable.trainer import check_sampling
 from libra.job.runnable.vllm import Installed
 from tests.support import light_reward
 from tests.unit.executor.api.light_rewards import failing, score, wrapped

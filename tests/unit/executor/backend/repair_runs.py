@@ -8,7 +8,7 @@ import json
 import signal
 from pathlib import Path
 
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from libra.core.ids import EndReason
 from tests.support.agents import call, speak
 from tests.support.fake_run import STOP, FakeTrainer, plan_with, run_fake

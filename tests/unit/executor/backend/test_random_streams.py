@@ -13,11 +13,11 @@ from executor.storage.checkpoints import Progress
 from executor.storage.run_folder import stored_config
 from executor.tasks.episodes import EpisodeStore
 from libra.config.document import apply_sets, load_document
-from libra.config.executor.sampling import SamplingConfig
+from libra.config.executor.block import SamplingConfig
 from libra.core.actions import FetchPrompts, RequeueGroup
 from libra.core.errors import UserError
 from libra.job.resolve import REAL_RUN, resolve
-from libra.record.derived.curves import read_curve
+from libra.record.learning import read_curve
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake, tokens_of
 from tests.support.levels import evaluated_prompts, trained_prompts
 from tests.support.stored import unpack, versions_with

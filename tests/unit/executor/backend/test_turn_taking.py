@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from executor.backend.turn_taking import TrainerTurns
+from executor.backend.rounds import TrainerTurns
 from executor.storage.checkpoints import Checkpoints, Progress
 from libra.core.errors import UserError
 

@@ -14,9 +14,9 @@ from executor.engines.http.client import new_session
 from executor.engines.launch import ReplicaPlan
 from executor.engines.replica import RealReplica, VersionBringer
 from executor.engines.weights import UNPACKED, DiskUpdate, Packing
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from executor.trainer.client import TrainerLost
-from libra.config.executor.engines import EnginesConfig
+from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 from libra.job.runnable.vllm import Device, Installed

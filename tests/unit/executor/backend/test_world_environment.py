@@ -12,7 +12,7 @@ from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.environments.base import End, ParsedCall, TurnRules
 from executor.tasks.episodes import Episode, EpisodeStore
 from executor.tasks.prompts.chat import ChatTokens
-from libra.config.executor.sampling import SamplingConfig
+from libra.config.executor.block import SamplingConfig
 from libra.config.tasks.generated import ArithmeticConfig
 from libra.config.tasks.questions import SearchR1Config
 from libra.core import actions as act

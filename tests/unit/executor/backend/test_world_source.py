@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from executor.backend.source import TaskOrder, TaskSource
 from executor.storage.checkpoints import Progress
 from executor.tasks.episodes import EpisodeStore
-from libra.config.executor.sampling import SamplingConfig
+from libra.config.executor.block import SamplingConfig
 from libra.core import events as ev
 from libra.core.actions import FetchPrompts
 

@@ -17,7 +17,7 @@ from executor.storage.checkpoints import Progress
 from executor.tasks.episodes import Episode, EpisodeStore, TurnTokens
 from executor.tasks.outcomes import Report
 from executor.trainer.client import weights_folder
-from libra.config.executor.sampling import SamplingConfig
+from libra.config.executor.block import SamplingConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.errors import UserError

@@ -13,10 +13,10 @@ from executor.runtime.attempt import Outcome
 from executor.runtime.status import Status
 from executor.runtime.supervisor import ending_of
 from libra.core import events as ev
+from libra.core.actions import Step
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason, Place
 from libra.core.invariants import InvariantViolation
-from libra.core.step import Step
 from tests.support import fake_run
 
 

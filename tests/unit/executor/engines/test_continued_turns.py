@@ -8,7 +8,7 @@ import pytest
 
 from executor.engines.http import wire
 from executor.engines.http.wire import GenerateRequest, GenerateResult, VersionSpan, inexact_settings_of
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind

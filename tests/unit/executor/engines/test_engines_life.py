@@ -8,8 +8,8 @@ import pytest
 
 from executor.engines.errors import EngineStartError
 from executor.engines.launch import LaunchedEngine
-from executor.engines.load_times import LoadTimes
-from executor.testing.fake_engine import FakeConfig
+from executor.engines.rollout import LoadTimes
+from executor.testing.fake_server import FakeConfig
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.errors import UserError

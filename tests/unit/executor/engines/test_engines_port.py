@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from executor.testing.fake_engine import FakeConfig, next_token
+from executor.testing.fake_server import FakeConfig, next_token
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import FailureKind, NextStep

@@ -11,7 +11,7 @@ from executor.fleet import pipeline as pipeline_module
 from executor.fleet import runner as runner_module
 from executor.storage.checkpoints import version_reached
 from executor.storage.run_state import Exit, RunState, request_stop
-from executor.testing.fake_engine import Faults
+from executor.testing.fake_server import Faults
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.fleet.allocators.fair_share import FairShare

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from executor.monitoring.copied_samples import CopiedSamples
+from executor.monitoring.batch_checks import CopiedSamples
 from executor.tasks.episodes import Episode, TokenSequence, Turn
 from executor.testing import fake_server
 from tests.support.scripted import in_turns, search_task, train

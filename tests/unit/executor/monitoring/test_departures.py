@@ -4,10 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.monitoring.prediction import watch
-from executor.monitoring.prediction.departures import Departures
-from executor.monitoring.prediction.predicted_times import CLOSE, ROUGH, Prices
-from executor.monitoring.prediction.stages import GENERATION, TOOLS, Stage, TrainStep
+from executor.monitoring import stage_watch
+from executor.monitoring.stage_times import CLOSE, GENERATION, ROUGH, TOOLS, Prices, Stage, TrainStep
+from executor.monitoring.stage_watch import Departures
 from libra.config.executor.block import ExecutorConfig
 from libra.config.reading.tree import Document
 from libra.job.resolve import resolve
@@ -64,9 +63,9 @@ def test_a_replica_is_compared_with_those_of_its_size_for_the_same_work():
 
 def test_late_in_a_run_a_delay_is_still_weighed_against_one_step(monkeypatch):
     timer = SimpleNamespace(stages_of=lambda steps, trained: {"the tool shell": calls(4, 3.0)})
-    monkeypatch.setattr(watch, "Prices", lambda resolved: None)
-    monkeypatch.setattr(watch, "StageTimer", lambda prices: timer)
-    comparison = watch.Comparison(None)
+    monkeypatch.setattr(stage_watch, "Prices", lambda resolved: None)
+    monkeypatch.setattr(stage_watch, "StageTimer", lambda prices: timer)
+    comparison = stage_watch.Comparison(None)
     for version in range(1, 101):
         lines, _ = comparison.after([], TrainStep(version, 10.0 * version, 1.0, (), {}))
     assert lines == [

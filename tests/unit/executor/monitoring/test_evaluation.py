@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from executor.tasks.builtin.compare import Compare, compare_reward
-from executor.testing import fake_engine
+from executor.testing import fake_server
 from libra.config.tasks.generated import CompareConfig
 from libra.core.ids import EndReason
-from libra.record.derived.curves import read_curve
+from libra.record.learning import read_curve
 from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 from tests.unit.executor.monitoring.probe import Probe
@@ -22,14 +22,14 @@ EVERY_STEP = "executor.evaluation.interval_steps=1"
 @pytest.fixture
 def probe(tmp_path, monkeypatch):
     """Runs `Probe`. during=(version, act) calls act(run) once, in the middle of that version's evaluation."""
-    generate = fake_engine.FakeEngine._generate
+    generate = fake_server.FakeEngine._generate
 
     def generate_version(engine, *args):
         engine.weights = int(engine.version)
         return generate(engine, *args)
 
-    monkeypatch.setattr(fake_engine.FakeEngine, "_generate", generate_version)
-    monkeypatch.setattr(fake_engine, "next_token", lambda context, weights, size: weights)
+    monkeypatch.setattr(fake_server.FakeEngine, "_generate", generate_version)
+    monkeypatch.setattr(fake_server, "next_token", lambda context, weights, size: weights)
 
     def run(*sets, during=None, **more):
         runs = []

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from executor.trainer.batch import plan_step
-from libra.record.derived.curves import read_curve
+from libra.record.learning import read_curve
 from sim.validation.replay import replay
 from tests.support.scripted import read_rows, train, write_rows
 

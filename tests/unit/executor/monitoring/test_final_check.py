@@ -7,8 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from executor.monitoring.final_check import FinalCheck, keep_samples, kept_samples
-from executor.monitoring.final_model import write_final_model
+from executor.monitoring.models import FinalCheck, keep_samples, kept_samples, write_final_model
 from executor.trainer.client import weights_folder
 from libra.core.errors import UserError
 from tests.support.fake_run import FakeTrainer, run_fake

@@ -9,11 +9,10 @@ import yaml
 
 import sim
 from executor.cli.main import main
-from executor.monitoring.prediction import watch
-from executor.monitoring.prediction.predicted_times import Prices, TrainedGroup
-from executor.monitoring.prediction.stages import GENERATION, StageTimer, TrainStep
+from executor.monitoring import stage_watch
+from executor.monitoring.stage_times import GENERATION, Prices, StageTimer, TrainedGroup, TrainStep
 from executor.storage.run_state import RunState
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from libra.config.reading.tree import Document
 from libra.core import events as ev
 from libra.core.errors import UserError
@@ -125,7 +124,7 @@ def test_no_step_waits_for_the_prediction_and_its_failure_ends_no_run(tmp_path, 
                 is_last_step.set()
             return await super().step(batch, version)
 
-    monkeypatch.setattr(watch, "Prices", held)
+    monkeypatch.setattr(stage_watch, "Prices", held)
     assert run_fake(tmp_path, trainer=Trainer()).outcome.error is None
     assert capsys.readouterr().err.count("no prediction: was held until the last step: True") == 1
 

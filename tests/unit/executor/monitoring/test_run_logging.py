@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
-from executor.testing import fake_engine
-from executor.testing.fake_engine import FakeConfig
+from executor.testing import fake_server
+from executor.testing.fake_server import FakeConfig
 from libra.core.errors import UserError
-from libra.record.derived.curves import read_curve
+from libra.record.learning import read_curve
 from sim.results.plots.learning import plot_learning
 from tests.support.fake_run import STOP, ByteTokenizer, FakeTrainer, plan_with, run_fake, tokens_of
 
@@ -91,7 +91,7 @@ def scripted(tmp_path, monkeypatch):
         def next_token(context, *_):
             return script[max(n for n in range(len(script)) if context[len(context) - n :] == script[:n])]
 
-        monkeypatch.setattr(fake_engine, "next_token", next_token)
+        monkeypatch.setattr(fake_server, "next_token", next_token)
         plan = plan_with(
             tmp_path,
             environment,

@@ -13,7 +13,7 @@ from executor.startup.plan import make_plan
 from libra.core import events as ev
 from libra.core.errors import UserError
 from libra.core.ids import EndReason, ReplicaId
-from libra.policies.routing.cmlfq_config import CmlfqConfig
+from libra.policies.routing.cmlfq import CmlfqConfig
 from libra.policies.routing.cmlfq_cost import CmlfqCostConfig
 from libra.record.reader import Run
 from libra.system.locks import take_lock

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from executor.testing import fake_server
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from libra.core.ids import EndReason
-from libra.record.derived.curves import read_curve
+from libra.record.learning import read_curve
 from libra.record.reader import Run
 from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake

@@ -2,9 +2,8 @@
 
 from executor.runtime.stall_detection import GivingUp
 from libra.core import events as ev
-from libra.core.actions import DropTrajectory
+from libra.core.actions import DropTrajectory, Step
 from libra.core.ids import DropReason
-from libra.core.step import Step
 
 
 def dropped(number: int, why: str = "turn 0: prompt_too_long") -> Step:

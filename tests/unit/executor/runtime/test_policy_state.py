@@ -11,7 +11,7 @@ import executor
 from libra.api import Admission, AdmissionConfig, SetTimer, TrainStepFinished
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
-from libra.policies.state import STATE_FILE, load_states, save_states
+from libra.policies.base import STATE_FILE, load_states, save_states
 from libra.record.reader import Run
 from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, run_fake

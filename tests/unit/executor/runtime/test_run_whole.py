@@ -9,7 +9,7 @@ import pytest
 
 from executor.backend.trainer import RealTrainer
 from executor.runtime.assembly import RealBackend
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.errors import PolicyError, UserError

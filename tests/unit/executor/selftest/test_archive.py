@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from executor.selftest import report
-from executor.selftest.redacting import JOB_BEGINS
+from executor.selftest.report import JOB_BEGINS
 from executor.selftest.site import read_site
 from libra.system.slurm import script
 from libra.system.slurm.config import SlurmConfig

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.selftest import links
+from executor.selftest import hosts
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
 
@@ -53,7 +53,7 @@ class Network:
 
 @pytest.mark.parametrize("num_nodes", [2, 3])
 def test_a_card_that_four_gpus_share_is_named(monkeypatch, num_nodes):
-    from executor.trainer import link_speeds
+    from executor.trainer import round_trip
 
     net = Network(num_nodes)
     dist = SimpleNamespace(get_rank=lambda: net.me.rank, get_world_size=lambda: net.size, new_group=tuple)
@@ -63,24 +63,24 @@ def test_a_card_that_four_gpus_share_is_named(monkeypatch, num_nodes):
         net.transfer,
         net.transfer,
     )
-    monkeypatch.setattr(link_speeds, "dist", dist)
-    monkeypatch.setattr(link_speeds, "time", SimpleNamespace(perf_counter=lambda: net.me.now_s))
-    monkeypatch.setitem(link_speeds._MAX_BYTES, "meta", 2**28)
+    monkeypatch.setattr(round_trip, "dist", dist)
+    monkeypatch.setattr(round_trip, "time", SimpleNamespace(perf_counter=lambda: net.me.now_s))
+    monkeypatch.setitem(round_trip._MAX_BYTES, "meta", 2**28)
     nodes = [range(first, first + GPUS) for first in range(0, net.size, GPUS)]
 
     def rank(number):
         net.me.rank, net.me.now_s, net.me.in_step = number, 0.0, False
-        return link_speeds.time_links(net, nodes, "meta")
+        return round_trip.time_links(net, nodes, "meta")
 
     with ThreadPoolExecutor(net.size) as pool:
         rows, *_ = pool.map(rank, range(net.size))
     found = [
-        links.Link(f"n{row['source']}", f"n{row['target']}", row["bytes_per_s"], row.get("gpu"))
+        hosts.Link(f"n{row['source']}", f"n{row['target']}", row["bytes_per_s"], row.get("gpu"))
         for row in rows
     ]
     between = [each.bytes_per_s for each in found if not each.is_inside]
     assert between == pytest.approx([CARD_BYTES_PER_S / GPUS] * (GPUS * num_nodes * (num_nodes - 1)))
-    verdict = links.judge(found, find_gpu("H100"), "")
+    verdict = hosts.judge(found, find_gpu("H100"), "")
     assert verdict.word == "warning"
     assert "has 100 Gbit/s, where H100 should reach" in verdict.found
 

@@ -8,9 +8,9 @@ import sys
 import pytest
 import yaml
 
-from executor.selftest import links
-from executor.selftest.links import Link
-from executor.trainer.link_speeds import _rounds
+from executor.selftest import hosts
+from executor.selftest.hosts import Link
+from executor.trainer.round_trip import _rounds
 from libra.config.document import load_document
 from libra.cost.hardware import find_gpu
 from libra.job.resolve import resolve
@@ -23,7 +23,7 @@ HEALTHY = [Link("a", "a", 360e9), Link("b", "b", 355e9), Link("a", "b", 45e9, 0)
 
 
 def test_healthy_links_pass_with_their_speeds_and_transports():
-    verdict = links.judge(HEALTHY, H100, f"{NVLINK}\n{GPUDIRECT}")
+    verdict = hosts.judge(HEALTHY, H100, f"{NVLINK}\n{GPUDIRECT}")
     assert verdict.word == "ok"
     assert "2,860 Gbit/s inside a node" in verdict.found
     assert verdict.found.endswith("transport: NET/IB, P2P/CUMEM, with GPUDirect RDMA")
@@ -31,7 +31,7 @@ def test_healthy_links_pass_with_their_speeds_and_transports():
 
 @pytest.mark.parametrize(("bytes_per_s", "word"), [(12.5e9, "warning"), (1.25e8, "failed")])
 def test_one_slow_link_is_named_first(bytes_per_s, word):
-    verdict = links.judge([*HEALTHY, Link("a", "b", bytes_per_s, 3)], H100, GPUDIRECT)
+    verdict = hosts.judge([*HEALTHY, Link("a", "b", bytes_per_s, 3)], H100, GPUDIRECT)
     assert verdict.word == word
     assert verdict.found.startswith(f"a to b (GPU 3) has {bytes_per_s * 8 / 1e9:.0f} Gbit/s, where ")
 
@@ -45,7 +45,7 @@ def test_one_slow_link_is_named_first(bytes_per_s, word):
     ],
 )
 def test_a_slow_transport_gets_a_warning(log, remark):
-    verdict = links.judge(HEALTHY, H100, log)
+    verdict = hosts.judge(HEALTHY, H100, log)
     assert (verdict.word, remark in verdict.found) == ("warning", True)
 
 
@@ -53,11 +53,11 @@ def test_a_plugin_of_the_network_is_named_and_other_lines_are_not():
     log = (
         GPUDIRECT.replace("NET/IB", "NET/AWS Libfabric") + "\na:1:2 [0] NCCL INFO NET/Socket : Using [0]eth0"
     )
-    assert links.judge(HEALTHY, H100, log).found.endswith("transport: NET/AWS Libfabric, with GPUDirect RDMA")
+    assert hosts.judge(HEALTHY, H100, log).found.endswith("transport: NET/AWS Libfabric, with GPUDirect RDMA")
 
 
 def test_unknown_hardware_gets_its_speeds_and_no_judgement():
-    verdict = links.judge([Link("a", "b", 1.25e8), Link("b", "a", 1e8)], links.known_gpu("CPU"), None)
+    verdict = hosts.judge([Link("a", "b", 1.25e8), Link("b", "a", 1e8)], hosts.known_gpu("CPU"), None)
     assert verdict.word == "ok"
     assert verdict.found.startswith("0.9 Gbit/s between nodes; ")
     assert "has not judged these speeds" in verdict.found
@@ -72,7 +72,7 @@ def test_every_pair_of_a_small_cluster_is_timed_once_and_alone(num_nodes):
 
 
 def test_measured_links_go_into_a_simulation(tmp_path):
-    costs = links.measured_costs([Link("a", "a", 200e9), Link("a", "b", 10e9), Link("b", "a", 5e9)], H100)
+    costs = hosts.measured_costs([Link("a", "a", 200e9), Link("a", "b", 10e9), Link("b", "a", 5e9)], H100)
     (tmp_path / "costs.yaml").write_text(yaml.safe_dump(costs))
     job = {
         "base_config": "costs.yaml",

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from executor.startup.checks.ask_vllm import ask_vllm
+from executor.startup.checks.submitting import ask_vllm
 from libra.core.errors import UserError
 from tests.unit.executor.startup.test_fast_rollouts import WEIGHTS, on_gpu
 from tests.unit.executor.startup.test_speculation import extra

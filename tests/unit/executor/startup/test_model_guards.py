@@ -16,7 +16,7 @@ from executor.backend.weights import PublishedWeights
 from executor.engines.errors import EngineUnreachable
 from executor.engines.http.client import ModelInfo
 from executor.engines.vllm_plugins.adapter import AdapterLoader
-from executor.monitoring.logprob_gap import GapWatch
+from executor.monitoring.batch_checks import GapWatch
 from executor.trainer.models.any_family import probe_tokens
 from libra.core.errors import UserError
 from tests.support.fake_run import FakeTrainer, run_fake

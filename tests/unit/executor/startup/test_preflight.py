@@ -7,8 +7,7 @@ import pytest
 
 from executor.runtime.attempt import probe_tolerance
 from executor.startup.checks.preflight import check_inputs, check_prompts, knock, look_at_environment
-from executor.testing.fake_engine import FakeConfig
-from executor.testing.fake_server import FakeServer
+from executor.testing.fake_server import FakeConfig, FakeServer
 from libra.core.errors import UserError
 from tests.support.fake_run import plan_of, plan_with, run_fake, tokens_of
 from tests.support.scripted import search_task

@@ -4,8 +4,7 @@ import json
 
 import pytest
 
-from executor.storage.identity import identity
-from executor.storage.run_folder import RunFolder
+from executor.storage.run_folder import RunFolder, identity
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from sim.validation.replay import replay

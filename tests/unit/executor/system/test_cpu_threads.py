@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from executor.startup import threads
+from executor.startup import launching
 from executor.system.launchers.base import thread_variables
 from tests.support.fake_run import plan_of
 
@@ -20,11 +20,11 @@ from tests.support.fake_run import plan_of
     ],
 )
 def test_two_ranks_share_eight_cores(tmp_path, monkeypatch, layout, variable, expected):
-    monkeypatch.setattr(threads, "_num_cores", lambda: 8)
+    monkeypatch.setattr(launching, "_num_cores", lambda: 8)
     monkeypatch.setenv("OMP_NUM_THREADS", variable) if variable else monkeypatch.delenv("OMP_NUM_THREADS")
     plan = plan_of(tmp_path)
     plan = replace(plan, layout=replace(plan.layout, **layout), installed=object())
-    assert threads.cpu_threads(plan) == expected
+    assert launching.cpu_threads(plan) == expected
 
 
 def test_several_threads_do_not_spin(monkeypatch):

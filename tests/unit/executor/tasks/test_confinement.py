@@ -17,7 +17,7 @@ from executor.config import resolve_for_executor
 from executor.startup.checks import submitting
 from executor.startup.checks.preflight import look_at_environment
 from executor.startup.tasks import find_tasks
-from executor.storage.identity import identity
+from executor.storage.run_folder import identity
 from executor.tasks.environments.registry import find_environment
 from executor.tasks.tools.sandbox import Sandbox
 from libra.config.document import load_document

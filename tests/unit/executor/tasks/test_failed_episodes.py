@@ -8,7 +8,7 @@ from libra.core import events as ev
 from libra.core.actions import DropTrajectory, StopRun
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.policies.failure_rate import FailureRate
+from libra.policies.recovery import FailureRate
 from libra.record.reader import Run
 from sim.validation.replay import replay
 from tests.support.fake_run import run_fake

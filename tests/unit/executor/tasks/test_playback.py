@@ -3,7 +3,7 @@
 import pytest
 
 import sim
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from libra.core.errors import UserError
 from libra.record.reader import Run
 from sim.validation.replay import replay

@@ -7,8 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from executor.testing.fake_engine import FakeConfig
-from executor.testing.fake_server import FakeServer
+from executor.testing.fake_server import FakeConfig, FakeServer
 
 
 @pytest.mark.parametrize("loop_turns", range(7))

@@ -9,10 +9,9 @@ import pytest
 
 import sim
 from benchmarks.frameworks import verl_calls
+from executor.verl.driver import Poll, poll
 from executor.verl.link import Called, GroupArrived, Link
-from executor.verl.record_only import WATCHED, WatchedSample, watching
-from executor.verl.servers import Poll, poll
-from executor.verl.turns import Turn
+from executor.verl.turns import WATCHED, Turn, WatchedSample, watching
 from tests.support.verl_stand_in import ENGINES, FAULTY, Job, answer, prompt_of, tokens_of, whole_answers
 
 

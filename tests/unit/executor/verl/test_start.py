@@ -14,8 +14,7 @@ import pytest
 
 from benchmarks.frameworks.verl_calls import VERL_SETTINGS
 from executor.verl import Libra
-from executor.verl.compatibility import HOOKS, MANAGER_KEY, TESTED_VERSIONS
-from executor.verl.job import plan_job
+from executor.verl.job import HOOKS, MANAGER_KEY, TESTED_VERSIONS, plan_job
 from executor.verl.record import job_file
 from libra.frameworks.hosted import stored_job
 from tests.support.verl_stand_in import FAULTY

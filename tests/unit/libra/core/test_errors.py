@@ -4,8 +4,7 @@ import pickle
 
 import pytest
 
-from libra.core.error_parts import ANOTHER_OUT, FRESH, option
-from libra.core.errors import UserError, all_of, without_place, worded_for_python
+from libra.core.errors import ANOTHER_OUT, FRESH, UserError, all_of, option, without_place, worded_for_python
 
 OWN = "run grader.py --out results --fresh | also seed: is odd"
 

@@ -1,7 +1,7 @@
 import hypothesis.strategies as st
 from hypothesis import given
 
-from libra.core.bookkeeping.load_index import LoadIndex
+from libra.core.bookkeeping.indexes import LoadIndex
 
 OPERATIONS = st.lists(st.tuples(st.integers(0, 6), st.one_of(st.none(), st.integers(0, 9))), max_size=60)
 

@@ -4,8 +4,7 @@ import numpy as np
 import pytest
 
 from libra.core.errors import UserError
-from libra.cost.regression import overhead_and_factor
-from libra.cost.run_costs import MIN_TURNS, fit_run_costs, fit_steps, fit_train
+from libra.cost.run_costs import MIN_TURNS, fit_run_costs, fit_steps, fit_train, overhead_and_factor
 from libra.cost.serving.sources import rollout_costs
 
 BASE_S, PER_SEQ_S, PER_TOKEN_S = 4e-3, 2e-4, 3e-5

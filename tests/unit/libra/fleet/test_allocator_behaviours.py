@@ -5,9 +5,8 @@ import pytest
 from libra.fleet import events as ev
 from libra.fleet.allocators.registry import ALLOCATORS, make_allocator
 from libra.fleet.events import SleepRank, WakeRank
-from libra.fleet.gpus import gpu_ids
 from libra.fleet.names import Priority, Role
-from libra.fleet.pipeline import MoveCosts, PipelineSpec
+from libra.fleet.pipeline import MoveCosts, PipelineSpec, gpu_ids
 from tests.support.fleet_world import FleetWorld, moved
 from tests.unit.libra.fleet.pools import spec
 

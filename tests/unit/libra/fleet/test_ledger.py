@@ -4,7 +4,7 @@ import pytest
 
 from libra.fleet.controller import FleetController
 from libra.fleet.events import GrantGpus, SleepRank, StopPipeline, WakeRank
-from libra.fleet.gpus import gpu_ids, gpu_set
+from libra.fleet.pipeline import gpu_ids, gpu_set
 from libra.fleet.view import FleetPlan, Grant, Move, PlanRefused
 from tests.unit.libra.fleet.pools import Priority, Role, Scripted, ev, pool, spec
 

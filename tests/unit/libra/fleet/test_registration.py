@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from libra.fleet.gpus import gpu_ids
 from libra.fleet.names import Role, pipeline_namespace
+from libra.fleet.pipeline import gpu_ids
 from libra.fleet.registration import Pool, RegistrationRefused, allocate_pipeline_id, register
 from tests.unit.libra.fleet.pools import ev, pool
 

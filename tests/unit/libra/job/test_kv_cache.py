@@ -4,8 +4,7 @@ import copy
 
 import pytest
 
-from executor.storage.identity import identity
-from executor.storage.run_folder import with_new_defaults
+from executor.storage.run_folder import identity, with_new_defaults
 from libra.config.reading.tree import Document
 from libra.core.errors import UserError
 from libra.job.problem import planning_problem

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import JoinTime
 from libra.planner.last_steps import LastSteps
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.step_model import StepModel
 from tests.support.small_plans import history, problem, replica_cost
 

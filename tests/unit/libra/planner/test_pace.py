@@ -5,7 +5,7 @@ import pytest
 from scipy.optimize import brentq
 
 from libra.core.asynchrony import NO_AGE_LIMIT
-from libra.planner.staleness_model import Pace, independent_draws
+from libra.planner.rates import Pace, independent_draws
 from tests.support.small_plans import history, problem
 
 BATCH = 32

@@ -5,10 +5,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from libra.planner.concurrent_load import ConcurrentLoad
-from libra.planner.contexts import Tokens
+from libra.planner.history import Tokens
 from libra.planner.milp import set_within
-from libra.planner.replica_model import ReplicaModel
+from libra.planner.replica_model import ConcurrentLoad, ReplicaModel
 from libra.planner.replica_sets import ReplicaSets
 from libra.planner.step_model import StepModel
 from tests.support.small_plans import history, problem, replica_cost

@@ -3,8 +3,8 @@
 import pytest
 
 from libra.cost.training.layout import TrainLayout
-from libra.planner.pipeline_depth import shallowest
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
+from libra.planner.train_options import shallowest
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from libra.core.errors import UserError
 from libra.cost.sync import SyncCostConfig
 from libra.cost.training.layout import TrainLayout
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.step_model import CYCLE, FULL, UNDER_WAY, StepModel, predict
 from tests.support.small_plans import histories, history, problem, problems, replica_cost
 

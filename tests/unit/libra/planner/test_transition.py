@@ -7,7 +7,7 @@ import pytest
 from libra.config.schema import ClusterConfig
 from libra.core.errors import UserError
 from libra.planner.placement import place
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.transition import Transition, TransitionConfig, plan_transition
 from libra.planner.transition_steps import Resize
 from tests.support.gpu_world import plan, round_costs

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from libra.migrations.config import migrated
 from libra.policies.routing.buckets import DEFAULT_BUCKETS, Bucket
-from libra.policies.routing.cmlfq_config import CmlfqConfig
+from libra.policies.routing.cmlfq import CmlfqConfig
 
 OWN = (Bucket("a", (2,), 10), Bucket("b", (4,), 20), Bucket("c", (8,), 30))
 

@@ -7,8 +7,7 @@ from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind, ReplicaId, ToolStatus
 from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
 from libra.policies.routing.buckets import Bucket
-from libra.policies.routing.cmlfq import Cmlfq
-from libra.policies.routing.cmlfq_config import CmlfqConfig
+from libra.policies.routing.cmlfq import Cmlfq, CmlfqConfig
 from tests.support.cmlfq_options import LIBRAS_OPTIONS
 from tests.support.fake_world import ready, rng
 from tests.unit.libra.policies.board import Board

@@ -8,8 +8,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, GroupId, PromptId, TrajectoryId
 from libra.policies.prediction.history import CompletedTrajectory
-from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
-from libra.policies.routing.oracle import Oracle, OracleConfig
+from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig, Oracle, OracleConfig
 from tests.support.costs import ROUND
 from tests.support.fake_world import ready, rng
 from tests.unit.libra.policies.board import NOTHING, Board

@@ -2,7 +2,7 @@
 
 import pytest
 
-from libra.policies.routing.id_turn import IdTurn, IdTurnConfig, TurnVotes
+from libra.policies.routing.length_baselines import IdTurn, IdTurnConfig, TurnVotes
 from tests.support.fake_world import rng
 from tests.unit.libra.policies.board import Board
 from tests.unit.libra.policies.rivals import BUCKETS, completed, end, start, turn

@@ -6,7 +6,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind
 from libra.policies.prediction.history import CompletedTrajectory
-from libra.policies.routing.length_aware import (
+from libra.policies.routing.length_baselines import (
     LengthAware,
     LengthAwareConfig,
     LengthThresholds,

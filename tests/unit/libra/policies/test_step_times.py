@@ -9,7 +9,7 @@ from libra.core.actions import SolvePlan
 from libra.cost.training.layout import TrainLayout
 from libra.planner.answer import answer
 from libra.planner.evaluation import Evaluation
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from libra.planner.step_model import broadcast_s, predict
 from libra.policies.replanning.step_times import StepTimes
 from tests.support.small_plans import history, problem

@@ -4,8 +4,8 @@ import pytest
 
 from libra.core import actions as ac
 from libra.core import events as ev
+from libra.core.actions import Step
 from libra.core.ids import NO_ACTION, FailureKind, NextStep
-from libra.core.step import Step
 from libra.record import writer
 from libra.record.frames import summary
 from libra.record.reader import Run

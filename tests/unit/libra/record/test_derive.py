@@ -7,11 +7,11 @@ import pytest
 
 from libra.core import actions as ac
 from libra.core import events as ev
+from libra.core.actions import Step
 from libra.core.ids import NO_ACTION, DropReason, FailureKind, NextStep, ToolStatus
-from libra.core.step import Step
+from libra.record.derived.cluster import ReplicaUsage
 from libra.record.derived.columns import replica_columns
 from libra.record.derived.derive import Deriver
-from libra.record.derived.replicas import ReplicaUsage
 from libra.record.reader import Run
 from libra.record.writer import RunWriter
 

@@ -8,8 +8,7 @@ import pytest
 from libra.record.frames import step_times, summary
 from libra.record.reader import Run
 from libra.record.summary.definitions import headline
-from libra.record.summary.metrics import METRICS, SummaryBuilder, publication_s, tail_share
-from libra.record.summary.outside import PARTS
+from libra.record.summary.metrics import METRICS, PARTS, SummaryBuilder, publication_s, tail_share
 from libra.record.writer import RunWriter
 
 

@@ -84,7 +84,7 @@ def test_tracks(entries, run):
 
 def test_its_columns_and_small_blocks_give_the_trace_of_the_whole_tables(run, monkeypatch):
     whole = trace_json(run, run.events, run.actions)
-    monkeypatch.setattr("libra.record.trace_events._BLOCK_EVENTS", 7)
+    monkeypatch.setattr("libra.record.timeline._BLOCK_EVENTS", 7)
     assert (
         trace_json(run, run.columns("events", EVENT_COLUMNS), run.columns("actions", ACTION_COLUMNS)) == whole
     )

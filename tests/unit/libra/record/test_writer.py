@@ -8,9 +8,9 @@ import pyarrow as pa
 import pytest
 
 from libra.core import events as ev
+from libra.core.actions import Step
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.core.step import Step
 from libra.record import writer as writer_module
 from libra.record.frames import summary
 from libra.record.manifest import HostInfo

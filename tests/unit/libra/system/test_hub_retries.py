@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from executor.api.hub_push import push
+from executor.api.train import push
 from libra.system.hub_retries import retried
 
 

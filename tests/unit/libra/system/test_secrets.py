@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from libra.system import atomic
-from libra.system.secrets.removing import REMOVED, remember_secrets, without_secrets
+from libra.system.secrets import REMOVED, remember_secrets, without_secrets
 
 SECRETS = [
     *(

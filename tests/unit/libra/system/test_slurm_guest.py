@@ -12,9 +12,9 @@ from executor.storage.run_folder import RunFolder
 from libra.core.errors import UserError
 from libra.system.slurm import script
 from libra.system.slurm.config import SlurmConfig
-from libra.system.slurm.pending import PendingReasons
-from libra.system.slurm.variables import overriding_variables
-from sim.sweeps.workers.one_core import for_one_core
+from libra.system.slurm.jobs import PendingReasons
+from libra.system.slurm.script import overriding_variables
+from sim.sweeps.workers.slurm_array import for_one_core
 from tests.system.tiny import write_experiment
 
 _CLIENTS = {

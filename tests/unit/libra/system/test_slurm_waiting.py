@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from libra.core.errors import UserError
-from libra.system.slurm import waiting
+from libra.system.slurm import jobs
 
 
 class Controller:
@@ -27,13 +27,13 @@ class Controller:
         return self.now_s < 2000
 
     def wait(self, timeout_s=None):
-        waiting.wait_while(self.is_active, timeout_s, "runs/a", "reopen('runs/a')")
+        jobs.wait_while(self.is_active, timeout_s, "runs/a", "reopen('runs/a')")
 
 
 @pytest.fixture
 def controller(monkeypatch):
     made = Controller()
-    monkeypatch.setattr(waiting, "time", made)
+    monkeypatch.setattr(jobs, "time", made)
     return made
 
 

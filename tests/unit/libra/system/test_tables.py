@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from libra.core.errors import UserError
 from libra.cost.serving.fit import read_points
-from libra.system.tables import json_values
+from libra.system.tables import reader
 from libra.system.tables.reader import TableFile, read_table
 from libra.system.tables.table import Table
 from tests.support.examples import examples
@@ -145,7 +145,7 @@ def test_json_keys_and_types_may_change_late_in_a_file(tmp_path):
 
 @pytest.mark.parametrize("block", [1, 2, 3, 7])
 def test_json_values_may_straddle_blocks(tmp_path, monkeypatch, block):
-    monkeypatch.setattr(json_values, "_BLOCK_CHARS", block)
+    monkeypatch.setattr(reader, "_BLOCK_CHARS", block)
     values = [{"a": [True, None, -1.5e-3], "text": 'é"\\\U0001f600' * 9}, [], {"b": {}}]
     path = write(tmp_path, json.dumps(values, indent=1))
     assert [value for _, value in TableFile(path).values()] == values

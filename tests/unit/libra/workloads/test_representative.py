@@ -6,9 +6,8 @@ import numpy as np
 import pytest
 
 from libra.workloads.opening import open_workload
-from libra.workloads.shaping.representative import RepresentativeSource, durations_s, first_groups
 from libra.workloads.shaping.requeued import sample_again
-from libra.workloads.shaping.thinning import ThinnedSource
+from libra.workloads.shaping.subsampling import RepresentativeSource, ThinnedSource, durations_s, first_groups
 from libra.workloads.synthetic import PresetWorkload
 
 

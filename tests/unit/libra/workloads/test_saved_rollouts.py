@@ -12,7 +12,7 @@ import pytest
 import sim
 from libra.core.errors import UserError
 from libra.workloads.check import check_trace, drain
-from libra.workloads.formats.estimate import estimated_tokens
+from libra.workloads.formats.tokens import estimated_tokens
 from libra.workloads.opening import open_workload, workload_notes
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 from tests.support import saved_rollouts as forms

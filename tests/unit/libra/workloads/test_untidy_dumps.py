@@ -8,8 +8,7 @@ import pytest
 
 import sim
 from libra.core.errors import UserError
-from libra.workloads.formats.estimate import estimated_tokens
-from libra.workloads.formats.tokens import ESTIMATED
+from libra.workloads.formats.tokens import ESTIMATED, estimated_tokens
 from tests.support.saved_rollouts import write_lines
 
 JOB = {

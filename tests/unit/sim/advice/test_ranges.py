@@ -5,8 +5,8 @@ import re
 import pytest
 
 import sim
-from sim.advice.intervals import RATIO, STEP, Evidence
 from sim.advice.readers.frameworks import FRAMEWORKS
+from sim.advice.wording import RATIO, STEP, Evidence
 from tests.unit.sim.advice.jobs import log, prepared, script, step_s
 from tests.unit.sim.advice.test_engines import SLIME, VLLM, written
 

@@ -9,7 +9,7 @@ import pytest
 from libra.core.asynchrony import NO_AGE_LIMIT
 from libra.core.errors import UserError
 from libra.frameworks.job import Mode
-from sim.advice.costs.models import model_of
+from sim.advice.models import model_of
 from sim.advice.preparing import prepare
 from sim.advice.readers.logs import read_log
 from sim.advice.readers.source import open_source, rewritten, shown

@@ -12,8 +12,8 @@ from benchmarks.frameworks.advice_fit import CONSTANTS, Predictor, Surrogate, re
 from benchmarks.frameworks.advice_runs import kinds_of, ranges_of, scores_of, starred
 from benchmarks.frameworks.advice_sources import DATA, runs_of
 from libra.frameworks.fitted import COSTS
-from sim.advice.intervals import PAIRS, RATIO, STEP
 from sim.advice.request import read_inputs
+from sim.advice.wording import PAIRS, RATIO, STEP
 from tests.unit.sim.advice.jobs import script
 
 

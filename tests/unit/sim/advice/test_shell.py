@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from libra.core.errors import UserError
+from sim.advice.readers.shell import follow
 from sim.advice.readers.source import open_source
-from sim.advice.readers.syntax.shell import follow
 from tests.support.examples import examples
 
 SCRIPTS = {

@@ -11,8 +11,7 @@ from hypothesis import given, settings
 from libra.config.reading.tree import Document
 from libra.job.resolve import resolve
 from sim.backend.bounds.makespan import Done, makespan_bounds
-from sim.backend.bounds.unit_times import Amount, best_prices
-from sim.backend.bounds.work import MAX_TURNS, WorkColumns
+from sim.backend.bounds.work import MAX_TURNS, Amount, WorkColumns, best_prices
 from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
 from sim.backend.episodes import ChunkLists

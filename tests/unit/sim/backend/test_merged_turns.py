@@ -7,7 +7,7 @@ import sim
 from libra.core.errors import UserError
 from libra.workloads.preset import preset_names
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
-from sim.backend.merged_turns import merged
+from sim.backend.driver import merged
 
 SMALL = {"total_steps": 2, "batch_size": 16, "max_concurrent_rollouts": 16}
 

@@ -16,7 +16,7 @@ from libra.record.summary.definitions import OF_JOBS
 from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
 from sim.results import RunResult, open_result
-from sim.results.explaining.changes import change_lines
+from sim.results.explaining.summary import change_lines
 from sim.runner.simulation import simulate
 from sim.validation.replay import replay
 from sim.validation.validate import validate

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import sim
-from sim.backend.bounds.schedule import Needs, Samples, earliest_end_s
+from sim.backend.bounds.makespan import Needs, Samples, earliest_end_s
 from sim.results.regret import regret_notes, regrets
 from tests.support.acting import Chunks, ChunksConfig
 from tests.unit.sim.backend.test_bounds import TREE, figures_of

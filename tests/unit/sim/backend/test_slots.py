@@ -14,8 +14,7 @@ from libra.core.errors import UserError
 from libra.core.events import TrajectoryFinished
 from libra.core.ids import DropReason
 from libra.workloads.job_load import EpisodeSlots
-from sim.backend.group_reward import GroupReward
-from sim.backend.slots import SlotQueues
+from sim.backend.slots import GroupReward, SlotQueues
 from sim.engine.clock import Clock, to_seconds, to_ticks
 from tests.support.examples import examples
 from tests.support.slotted import job, run, table

@@ -10,9 +10,8 @@ import sim
 from libra.config.document import apply_overrides, load_document
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model, model_names
-from libra.cost.serving.speculation import KEY, SpeculationConfig, schedule_of
-from libra.cost.serving.trained_draft import draft_of, pass_cost
-from libra.job.findings.fast_rollouts import rollout_warnings
+from libra.cost.serving.speculation import KEY, SpeculationConfig, draft_of, pass_cost, schedule_of
+from libra.job.findings.warnings import rollout_warnings
 from libra.job.planning import problem_of, workload_sizes
 from libra.job.resolve import resolve
 from libra.planner.rates import trajectory_loads

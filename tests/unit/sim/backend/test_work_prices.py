@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 
 from sim.backend.bounds.makespan import Pieces
-from sim.backend.bounds.unit_times import Prices
-from sim.backend.bounds.work import Work
+from sim.backend.bounds.work import Prices, Work
 
 
 @pytest.mark.parametrize("shared", [0, 32])

@@ -134,7 +134,7 @@ def test_a_setting_that_does_not_count_is_said_so(plan):
 def test_a_plan_is_simulated_unasked_unless_the_job_is_too_large(plan, monkeypatch):
     assert "simulated s" in plan()[1]
     assert "simulated s" not in plan("--simulate", 0)[1]
-    monkeypatch.setattr("sim.cli.plans.candidates._TURN_BUDGET", 10)
+    monkeypatch.setattr("sim.cli.simulated_plans._TURN_BUDGET", 10)
     _, out, err = plan()
     assert "simulated s" not in out
     assert "too large to simulate its plans unasked" in err

@@ -9,9 +9,8 @@ import yaml
 from libra.core.errors import UserError
 from libra.cost.serving.speculation import SpeculationConfig, schedule_of
 from sim.cli.main import main
-from sim.engine import group_acceptance
-from sim.engine.acceptance import Rollout, replay
-from sim.engine.group_acceptance import replay_groups
+from sim.engine import acceptance as group_acceptance
+from sim.engine.acceptance import Rollout, replay, replay_groups
 from tests.unit.sim.backend.test_speculation import MEASURED, Letters, cost_of, resolved
 
 CONFIG = SpeculationConfig()

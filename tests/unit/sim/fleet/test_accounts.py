@@ -4,11 +4,11 @@ from itertools import groupby, pairwise
 
 import pytest
 
-from libra.fleet.gpus import gpu_ids
+from libra.fleet.pipeline import gpu_ids
 from libra.fleet.view import FleetPlan, Grant
 from libra.record.fleet_runs.metrics import fleet_figures
 from libra.record.fleet_runs.timeline import Shares, Use
-from sim.fleet.faults import Breakage, Fault
+from sim.fleet.pipeline_model import Breakage, Fault
 from tests.support.fleets import Played, cross_overlap, guest
 from tests.unit.libra.fleet.pools import Priority, Role, Scripted, ev, pool, spec
 

@@ -4,7 +4,7 @@ from math import exp, hypot, log
 
 import pytest
 
-from libra.job.findings.uncertain_costs import UncertainCost
+from libra.job.findings.margins import UncertainCost
 from sim.results.cost_range import CostRange, Effect, asynchronous_end, effect_of
 
 

@@ -8,13 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from matplotlib.figure import Figure
 
-from libra.results.downtime import outages
 from libra.results.plots.gantt import MAX_BARS, MAX_LANES, MAX_REPLICAS, plot_gantt, sample_turns
 from libra.results.plots.latency import plot_latency_cdf
 from libra.results.plots.style import png_bytes
 from libra.results.plots.utilisation import time_mean, utilisation
+from libra.results.steps import outages
 from sim.results import RunResult, SweepResult
-from sim.results.plots.throughput import plot_bars
+from sim.results.plots.sweep import plot_bars
 
 SPANS = st.lists(st.tuples(st.floats(0, 90), st.floats(0, 10)), max_size=20)
 

@@ -3,8 +3,8 @@
 import pytest
 
 from libra.record import frames
-from libra.record.summary.data_text import describe_data
-from sim.results.verdicts import DataDifference
+from libra.record.summary.text import describe_data
+from sim.results.judging import DataDifference
 from tests.support.slotted import job, run
 
 

@@ -8,8 +8,7 @@ import pytest
 from libra.job.findings.margins import least_certain
 from sim.benchmarking.result import BenchmarkResult, Outcome
 from sim.benchmarking.suite import Scenario
-from sim.results.judging import judge
-from sim.results.verdicts import distorts_more, outcome_of
+from sim.results.judging import distorts_more, judge, outcome_of
 from sim.runner.measuring import Measurement
 from sim.searches.halving import Standings
 from sim.searches.report import _tie

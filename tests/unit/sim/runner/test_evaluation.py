@@ -14,11 +14,10 @@ from libra.config.document import load_document
 from libra.job.planning import configured_plan, request_of, workload_sizes
 from libra.job.resolve import resolve
 from libra.planner.history import TrajectorySizes
-from libra.planner.plan import Plan
+from libra.planner.problem import Plan
 from sim.backend.config import SimConfig
 from sim.cli.main import main
-from sim.runner.evaluation.drawn import DrawnSource
-from sim.runner.evaluation.steps import StepSimulator
+from sim.runner.plan_steps import DrawnSource, StepSimulator
 from tests.system.tiny import write_experiment
 
 NUM_STEPS = 6

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from sim.runner.estimating.fit import fit_steps
+from sim.runner.estimating import fit_steps
 
 
 def test_the_step_time_is_the_least_squares_slope_after_the_first_cycle():

@@ -6,9 +6,8 @@ import numpy as np
 import pytest
 
 from sim.engine.base import EngineCounters
-from sim.validation.traces.client import Played
+from sim.validation.traces.fitting import ERROR_KEYS, UNITS, Played, Score, score
 from sim.validation.traces.records import Trace
-from sim.validation.traces.scores import ERROR_KEYS, UNITS, Score, score
 
 NAN = float("nan")
 

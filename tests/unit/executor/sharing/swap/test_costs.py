@@ -9,14 +9,14 @@ from executor.sharing.swap.history import PlanHistory
 from executor.storage.plan_file import PlanFile, StoredPlan
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.actions import Step
 from libra.core.ids import FailureKind
 from libra.core.ports import Solution
-from libra.core.step import Step
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.sync import SyncCost, SyncCostConfig
 from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import TransitionCost
-from libra.policies.replanning.measured import Measurements
+from libra.policies.replanning.plan_change import Measurements
 from sim.validation.replay import replay
 from tests.support.swapping import Swaps, events_of
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from libra.core import events as ev
 from libra.core.ids import EndReason
 from libra.planner.history import sizes_of

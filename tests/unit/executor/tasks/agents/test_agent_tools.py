@@ -8,7 +8,7 @@ import pytest
 from executor.tasks.agents import session
 from executor.tasks.agents.protocols.protocol import ApiError
 from executor.tasks.agents.protocols.responses import Responses
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from tests.support import fake_run, scripted
 from tests.support.agents import call
 

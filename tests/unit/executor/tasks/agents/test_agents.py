@@ -15,11 +15,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from executor.startup.checks.prompts import check_prompts
+from executor.startup.checks.preview import check_prompts
 from executor.tasks.agents.protocols.protocol import read_chat
 from executor.tasks.agents.protocols.replies import reply_of
 from executor.tasks.environments.base import ParsedCall
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from executor.trainer.batch import Sample, TrainBatch, divisor_of, plan_step
 from libra.config.document import apply_sets
 from libra.core import events as ev

@@ -4,7 +4,7 @@ import socket
 
 import pandas as pd
 
-from executor.testing.fake_engine import FakeConfig
+from executor.testing.fake_server import FakeConfig
 from libra.core.ids import EndReason
 from libra.workloads.opening import open_workload
 from libra.workloads.parquet import RunWorkload

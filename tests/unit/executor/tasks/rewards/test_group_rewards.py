@@ -14,9 +14,9 @@ import pytest
 
 import sim
 from executor.startup.checks.preflight import look_at_environment
-from executor.startup.checks.prompts import check_prompts
+from executor.startup.checks.preview import check_prompts
 from executor.tasks.rewards.pool import RewardPool
-from executor.testing import fake_engine
+from executor.testing import fake_server
 from libra.core.errors import UserError
 from libra.usercode.snapshot import identity
 from sim.validation.replay import replay
@@ -70,7 +70,7 @@ def odd_ones(completions, number, how):
 def varied_answers(monkeypatch):
     """Let the stand-in engines say other letters in each completion."""
     rng = np.random.default_rng(0)
-    monkeypatch.setattr(fake_engine, "next_token", lambda *_: int(rng.integers(97, 123)))
+    monkeypatch.setattr(fake_server, "next_token", lambda *_: int(rng.integers(97, 123)))
 
 
 def planned(folder, functions, *sets, source=SOURCE, **settings):

@@ -144,7 +144,7 @@ def test_the_report_shows_samples_as_text(tmp_path):
     (tmp_path / "samples").mkdir()
     for step in (1, 2, 3):
         (tmp_path / f"samples/train-00000{step}.jsonl").write_text(json.dumps(row) + '\n{"task": 1, "rew')
-    from sim.results.report.samples import sample_rollouts  # Each reward's worker would import it.
+    from sim.results.report.build import sample_rollouts  # Each reward's worker would import it.
 
     html = sample_rollouts(tmp_path)
     assert "&lt;script&gt;alert(1)&lt;/script&gt;<b>&lt;img src=x&gt;</b>" in html

@@ -10,8 +10,13 @@ from hypothesis import strategies as st
 from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
 from libra.planner.elastic.config import ElasticHybridConfig
-from libra.planner.elastic.signal import PoolSituation, borrow_signal, paying_signal, published_signal
-from libra.planner.elastic.units import lending_units
+from libra.planner.elastic.pool import (
+    PoolSituation,
+    borrow_signal,
+    lending_units,
+    paying_signal,
+    published_signal,
+)
 from libra.planner.placement import PlacedReplica
 
 

@@ -10,9 +10,8 @@ from hypothesis import given
 
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ToolStatus
-from libra.policies.prediction.group_progress import GroupProgress
 from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
-from libra.policies.prediction.predictor import RestPredictor
+from libra.policies.prediction.predictor import GroupProgress, RestPredictor
 from libra.policies.prediction.remaining_length import Rest, Shape, normal_mass
 
 PROMPT_TOKENS = 500

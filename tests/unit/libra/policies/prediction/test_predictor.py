@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libra.core.ids import PromptId, ToolStatus
+from libra.policies.prediction.features import MAX_TURNS
 from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
 from libra.policies.prediction.predictor import MAX_TOOLS, PredictorConfig, RestPredictor, ReturnSums
-from libra.policies.prediction.prompt_statistics import MAX_TURNS
 
 SWITCHES = ("prompt_id", "turn", "progress", "tool", "outcome", "payload")
 EDGES = (500.0, 2000.0)

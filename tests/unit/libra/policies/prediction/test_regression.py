@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from libra.policies.prediction.regression import banded_ridge
+from libra.policies.prediction.features import banded_ridge
 
 
 def fitted(band, x, y):

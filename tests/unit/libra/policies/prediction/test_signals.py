@@ -3,7 +3,7 @@
 import pytest
 
 from libra.core.ids import ToolStatus
-from libra.policies.prediction.signals import ANY, SignalConfig, Signals
+from libra.policies.prediction.history import ANY, SignalConfig, Signals
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 
 from libra.policies.prediction.features import BAND_STARTS
 from libra.policies.prediction.remaining_length import NUM_BINS, SIBLING_SIGMA
-from libra.policies.prediction.spread import NUM_CLASSES, fit_spread, known_class, no_spread, sibling_density
+from libra.policies.prediction.window import NUM_CLASSES, fit_spread, known_class, no_spread, sibling_density
 
 SIGMA = 1.2
 NUM = 4000

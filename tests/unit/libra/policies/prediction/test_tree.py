@@ -11,8 +11,7 @@ import pytest
 from hypothesis import given
 
 from libra.core.ids import ToolStatus
-from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
-from libra.policies.prediction.signals import SignalConfig, Signals
+from libra.policies.prediction.history import CompletedTrajectory, SignalConfig, Signals, ToolReturn
 from libra.policies.prediction.tree import MAX_TOKENS, PrefixTrees, TreeConfig
 
 SIGNALS = Signals(SignalConfig())

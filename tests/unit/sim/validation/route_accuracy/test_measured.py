@@ -5,12 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from libra.policies.prediction.history import SignalConfig
 from libra.policies.prediction.predictor import PredictorConfig
-from libra.policies.prediction.signals import SignalConfig
-from sim.validation.route_accuracy.asked import read_trace, rows_of
-from sim.validation.route_accuracy.keyed import KEYS, keyed, majority
-from sim.validation.route_accuracy.learned import learned
-from sim.validation.route_accuracy.scores import bucket_of, terciles
+from sim.validation.route_accuracy.cases import bucket_of, read_trace, rows_of, terciles
+from sim.validation.route_accuracy.measure import KEYS, keyed, learned, majority
 from tests.support.examples import soak_except
 
 DATA = Path(__file__).parents[6] / "shared" / "data"

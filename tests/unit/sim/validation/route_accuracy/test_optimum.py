@@ -10,10 +10,8 @@ from libra.core.streams import stream
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload
 from sim.cli.main import main
-from sim.validation.route_accuracy.asked import make_preset
-from sim.validation.route_accuracy.bayes import Posterior, Sums, particles
-from sim.validation.route_accuracy.optimal import _generators, optimal
-from sim.validation.route_accuracy.scores import bucket_of
+from sim.validation.route_accuracy.bayes import Posterior, Sums, _generators, optimal, particles
+from sim.validation.route_accuracy.cases import bucket_of, make_preset
 
 PRESET = "search_r1"  # few turns, so few questions: a point takes about a second
 SAMPLES = 16

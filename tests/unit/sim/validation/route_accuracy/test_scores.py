@@ -3,9 +3,8 @@
 import numpy as np
 import pytest
 
-from sim.validation.route_accuracy.asked import Rows
-from sim.validation.route_accuracy.keyed import keyed, majority
-from sim.validation.route_accuracy.scores import Answers, bucket_of, clustered_error, score, terciles
+from sim.validation.route_accuracy.cases import Answers, Rows, bucket_of, clustered_error, score, terciles
+from sim.validation.route_accuracy.measure import keyed, majority
 
 EDGES = (100.0, 1000.0)
 

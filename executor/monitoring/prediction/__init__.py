@@ -1,1 +1,0 @@
-"""Compares a run's measured times with the cost model's predictions."""

@@ -1,1 +1,0 @@
-"""The TRL and verl equivalents of Libra's settings, and the translation of a TRL `GRPOConfig`."""

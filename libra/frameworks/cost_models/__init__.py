@@ -1,1 +1,0 @@
-"""Time and memory estimates for other RL frameworks' jobs. Start at `experiment.py`."""

@@ -1,1 +1,0 @@
-"""Chooses the GPUs of the trainer and the replicas for a job that leaves them open."""

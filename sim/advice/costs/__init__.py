@@ -1,1 +1,0 @@
-"""Identifies a job's model, searches its trainer configs, and calibrates their costs to its log."""

@@ -1,1 +1,0 @@
-"""Framework-independent static analysis of shell scripts and Python programs."""

@@ -1,1 +1,0 @@
-"""The `plan` command, which allocates GPUs between training and rollout."""

@@ -1,1 +1,0 @@
-"""Handling of the inputs that Python callers pass to the simulator: arguments and policy classes."""
