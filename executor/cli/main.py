@@ -23,7 +23,7 @@ from libra.job.sizes import check_command
 from libra.system.command_line import Command, HelpAll, Parser, command_list
 from libra.system.secrets import without_secrets
 from libra.system.version import __version__
-from libra.usercode import sources as _submitted
+from libra.usercode import submitted as _submitted
 
 _EXTRA = frozenset(
     {"aiohttp", "prometheus_client", "torch", "megatron", "transformers", "tokenizers", "huggingface_hub"}

@@ -7,8 +7,7 @@ also at fault.
 A short test request follows every failure. Before a turn is abandoned, its request is replayed on this engine
 and then on the others.
 
-A watchdog for engines and individual requests that stop producing tokens. An engine is watched only while it has
-requests in flight.
+A watchdog checks an engine only while it has requests in flight.
 """
 
 import asyncio

@@ -1,9 +1,9 @@
 """Sharing of generated tokens between engines, which use them as drafts for speculative decoding.
 
-A turn's output is sent in chunks while the turn is still running.
+`libra/cost/serving/group_drafts.py` describes the method. A turn's output is sent in chunks while it is running.
 
-Storage of each GRPO group's generated tokens, which engines use as speculative decoding drafts. Each engine has a
-queue of tokens to receive. Memory is bounded by dropping the oldest tokens, which only loses drafts.
+The driver stores each GRPO group's tokens. Each engine has a queue of tokens to receive. Memory is bounded by
+dropping the oldest tokens, which only loses drafts.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """The driver's state for each replica across restarts: its current engine, work in flight and GPUs.
 
-Sticky assignment of trajectories to the attention ranks of a data-parallel engine. vLLM would pick a rank for each
-request, but a trajectory's context is cached only on the rank that served its previous turn.
+A trajectory stays on one attention rank of a data-parallel engine. vLLM would pick a rank for each request, but a
+trajectory's context is cached only on the rank that served its previous turn.
 """
 
 import asyncio

@@ -1,10 +1,10 @@
 """Watches rollouts for drops, constant rewards, copied samples and a log-prob gap to the trainer.
 
-Two causes are harmless, and are measured in a run's first steps. Rounding adds a constant gap, and stale
-weights add a gap that scales with staleness and learning rate. If the engines compute a different model, the
-gap is large from the start or grows with training.
+Two causes of a log-prob gap are harmless, and are measured in a run's first steps. Rounding adds a constant gap,
+and stale weights add a gap that scales with staleness and learning rate. If the engines compute a different model,
+the gap is large from the start or grows with training.
 
-Detects groups whose samples are identical more often than their probabilities explain. The chance that an
+Samples count as copied if they are identical more often than their probabilities explain. The chance that an
 independent sample repeats an earlier sample of its group is the sum of those samples' engine-reported
 probabilities. A Chernoff bound compares the observed and expected numbers of repeats.
 """

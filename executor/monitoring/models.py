@@ -1,12 +1,12 @@
 """Exports a run's Hugging Face folders: the best weights so far, and the final ones, which it verifies.
 
-Verifies that the exported model retains what training changed. The *gain* is the change in the sampled tokens'
-log-probs from the initial model to the trained policy. Regressing the exported model's change on the gain gives the
-fraction retained.
+The final model must retain what training changed. The *gain* is the change in the sampled tokens' log-probs from
+the initial model to the trained policy. Regressing the exported model's change on the gain gives the fraction
+retained.
 
-Keeps the weights with the highest evaluation reward, as the Hugging Face folder `checkpoints/best-STEP/`. The
-trainer has newer weights by the time an evaluation ends. Each version that may be evaluated is therefore exported
-when it is published, and kept or deleted once its result is known.
+The weights with the highest evaluation reward are kept as `checkpoints/best-STEP/`. The trainer has newer weights
+by the time an evaluation ends. Each version that may be evaluated is therefore exported when it is published, and
+kept or deleted once its result is known.
 """
 
 import asyncio

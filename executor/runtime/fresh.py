@@ -7,7 +7,7 @@ from executor.startup.plan import RunPlan
 from executor.startup.submission_copies import user_code_files
 from executor.storage.run_folder import RUN_FILE, deleted_by_fresh
 from libra.config.inputs import named_files, refuse_to_delete
-from libra.usercode.sources import settings_read
+from libra.usercode.submitted import settings_read
 
 
 def check_fresh(plans: Sequence[RunPlan], roots: Iterable[Path]) -> None:

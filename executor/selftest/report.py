@@ -1,6 +1,6 @@
 """The self-test's results table and the diagnostic archive that users send to the maintainers.
 
-Redacts user-supplied values from the self-test archive, unless they are known to be harmless. Secrets cannot be
+User-supplied values are redacted from the archive, unless they are known to be harmless. Secrets cannot be
 recognized by their appearance. So every word of the free-form cluster settings, and every environment variable's
 value, is removed wherever it appears, unless a rule here allows it. The Slurm prologue and its output are omitted
 entirely.

@@ -1,6 +1,6 @@
 """Copies a job's config files and user code at submission, so that later edits do not affect the job.
 
-The job reads the copies through `libra.usercode.sources`.
+The job reads the copies through `libra.usercode.submitted`.
 """
 
 import shutil
@@ -14,7 +14,8 @@ from libra.config.reading.tree import KeyPath
 from libra.system import atomic
 from libra.usercode.loading import is_file
 from libra.usercode.snapshot import SUFFIX, texts_in
-from libra.usercode.sources import copy_of, files_behind, settings_read
+from libra.usercode.sources import files_behind
+from libra.usercode.submitted import copy_of, settings_read
 
 
 def submitted_folder(root: Path) -> Path:

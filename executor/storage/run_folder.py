@@ -14,12 +14,9 @@ run.json            the config and its hash, auto-chosen keys, source hashes, wa
 
 Only one driver uses a folder at a time, and files that Libra did not write are never touched.
 
-A resume must keep most config keys that affect learning (see `identity`), but may change placement and speed.
-`executor.runtime.changes` compares file contents, and warns of permitted changes that alter a metric's
-meaning.
-
-Defines which config keys may change on resume: mainly those that affect only placement or speed. The other keys
-form the run's identity, as does any new key until it is listed here.
+A resume may change only the config keys listed here, mainly those of placement and speed. The others form the run's
+identity, as does any new key. `executor.runtime.changes` compares file contents, and warns of permitted changes
+that alter a metric's meaning.
 """
 
 import copy

@@ -3,9 +3,9 @@
 Run it as `python -m executor.testing.fake_server --port 18150 --tokens-per-s 100`, or on a test's event loop with
 `async with FakeServer(FakeConfig()) as server`. It drops its connections at once when it stops, like a dying engine.
 
-The mock engine behind the fake vLLM server: generation, timing, prefix cache and KV transfer. Tokens are a
-deterministic function of context and weights, so a resumed turn continues identically and new weights take effect
-immediately. Token rates apply to each request separately.
+The engine behind it has timing, a prefix cache and KV transfer. Tokens are a deterministic function of context and
+weights, so a resumed turn continues identically and new weights take effect immediately. Token rates apply to each
+request separately.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Reads a PyTorch distributed checkpoint without running any code that the checkpoint contains.
 
-Loading of a Megatron checkpoint's weights under Hugging Face names, in one CPU process. The optimizer state is not
+A Megatron checkpoint's weights are loaded under Hugging Face names, in one CPU process. The optimizer state is not
 read. Whatever the parallel layout, each weight is stored as one global tensor, with layers and then experts as
 leading dimensions, so PyTorch's own reader suffices.
 """

@@ -1,9 +1,7 @@
 """Translation of TRL `GRPOConfig` and peft `LoraConfig` values into Libra's config, without either library.
 
-Tables that map the settings of TRL's `GRPOConfig` and peft's `LoraConfig` to Libra's config.
-
-They are used by `executor.train`, the `advise` command, error hints and the manual. Defaults are those of TRL
-1.20.
+The tables of equivalent settings serve `executor.train`, the `advise` command, error hints and the manual. Defaults
+are those of TRL 1.20.
 """
 
 import difflib

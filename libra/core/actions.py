@@ -9,9 +9,9 @@
    its own failure event.
 4. An action's `reason` is a short note for readers of the run record. No decision depends on it.
 
-One iteration of the controller's loop: an event and the actions that it triggered. Drivers dispatch steps, the run
-record stores them, and replays compare them. Action i of a step has the id `first_action_id + i`, so ids are
-consecutive over a run and need not be stored per action in memory.
+A `Step` is one iteration of the controller's loop: an event and the actions that it triggered. Drivers dispatch
+steps, the run record stores them, and replays compare them. Action i of a step has the id `first_action_id + i`, so
+ids are consecutive over a run and need not be stored per action in memory.
 """
 
 from collections.abc import Sequence

@@ -4,12 +4,9 @@
 and exit with status 2. `PolicyError` is a bug in a policy, and exits with status 1. Any other exception is a
 bug in Libra and shows its traceback.
 
-A `UserError` keeps the location, config key and options in its message as structured data
-(`libra.core.errors`). The same error can thus mention `--out` on the command line and `out=` in Python.
-All other text in the message stays as it is.
-
-Structured pieces of an error message, which the CLI and the Python API render differently. `str(part)` gives the
-CLI's wording.
+A `UserError` keeps the location, config key and options in its message as structured parts, whose `str` is the
+command line's wording. The same error can thus mention `--out` on the command line and `out=` in Python. All other
+text in the message stays as it is.
 """
 
 import sys

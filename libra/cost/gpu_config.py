@@ -14,7 +14,7 @@ import yaml
 from libra.core.errors import UserError
 from libra.core.names import nearest_names
 from libra.system import bounded_yaml
-from libra.usercode.sources import settings_file
+from libra.usercode.submitted import settings_file
 
 _RATE: Final = (1e7, 1e15, "bytes per second, such as 450e9 for 450 GB/s")
 _FLOPS: Final = (1e9, 1e19, "FLOP per second, such as 989e12 for 989 TFLOP/s")

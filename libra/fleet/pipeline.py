@@ -2,9 +2,8 @@
 
 `libra.fleet.registration` validates user input and builds these specs before anything starts.
 
-Sets of GPUs as integer bit masks, in which bit i is GPU i of the pool. Intersection, union and size are each one
-operation, as fast for 1,024 GPUs as for 4. So an allocator can afford them for every replica of a hundred pipelines
-in every decision.
+Bit i of a mask is GPU i of the pool. Intersection, union and size are each one operation, as fast for 1,024 GPUs as
+for 4. So an allocator can afford them for every replica of a hundred pipelines in every decision.
 """
 
 from collections.abc import Iterable, Mapping

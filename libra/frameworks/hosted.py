@@ -1,7 +1,6 @@
 """Reading of a recorded verl job: its config from `job.json`, and its train steps from the run record.
 
-Reconstruction of a verl job's training steps from its run record. The record contains no train steps, only the
-weight versions that each sample used.
+The record contains no train steps, only the weight versions that each sample used.
 """
 
 import json

@@ -1,6 +1,6 @@
 """Time and memory estimates for each stage of a train step, including critic and reward model.
 
-Framework-specific corrections to the generic estimate of a trainer's GPU memory. The terms are derived from the
+The generic estimate of a trainer's GPU memory is corrected for each framework. The terms are derived from the
 frameworks' code, and `benchmarks.frameworks.advice_runs` checks them against logged peaks.
 """
 

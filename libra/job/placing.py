@@ -3,8 +3,7 @@
 The planner chooses only the replicas. The trainer's GPUs then follow from them, and its layout from its GPUs, by
 the same rules as if the user had written those down.
 
-Finds the first GPU placement that fits. If none fits, the error is phrased in terms of the user's config, since the
-user never saw the candidates.
+If no placement fits, the error is phrased in terms of the user's config, since the user never saw the candidates.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Converts a stored `search.json`, and version 1 of a verl job's `job.json`.
 
-Earlier releases stored no alternatives, changes or launch command, and these cannot be recomputed. Readers
-leave out what a result lacks.
+Earlier releases stored no alternatives, changes or launch command with a search, and these cannot be recomputed.
+Readers leave out what a result lacks.
 """
 
 from collections.abc import Mapping

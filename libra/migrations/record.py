@@ -1,9 +1,8 @@
 """Converts an earlier release's run record: its tables, summary, manifest and journal. No file is rewritten.
 
-Converts the tables of an older run record to the current schema, without rewriting its files. Adding event or
-action types, fields with a default, enum members, or derived columns or tables needs no code here and no new
-version. Renaming or removing one, or changing its type or meaning, needs a new `SCHEMA_VERSION` and an entry in
-`UPGRADES` (CONTRIBUTING.md).
+Adding event or action types, fields with a default, enum members, or derived columns or tables needs no code here
+and no new version. Renaming or removing one, or changing its type or meaning, needs a new `SCHEMA_VERSION` and an
+entry in `UPGRADES` (CONTRIBUTING.md).
 """
 
 import contextlib

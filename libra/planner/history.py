@@ -4,9 +4,9 @@ Trajectories without a length are rejected, because the planner would treat a ze
 plan for the wrong workload. Only raw columns are stored, and the step time model's statistics are derived
 from them.
 
-Estimates of the in-flight context tokens, which fill KV caches and are recomputed after weight loads. The model
-assumes that a batch starts after each weight load, and that a context grows linearly from the first prompt to the
-end of the trajectory.
+The lengths also give the context tokens in flight, which fill KV caches and are recomputed after weight loads. The
+model assumes that a batch starts after each weight load, and that a context grows linearly from the first prompt to
+the end of the trajectory.
 """
 
 from dataclasses import dataclass, field, replace

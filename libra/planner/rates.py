@@ -1,7 +1,7 @@
 """Plan-independent rollout costs for each TP size, which `libra.planner.step_model` combines.
 
-The shortest step time that the staleness limits allow, given the trajectories' durations. The docstrings and
-comments use these symbols:
+The costs include the shortest step time that the staleness limits allow, given the trajectories' durations. The
+docstrings and comments use these symbols:
 
     S   the step time                      A   the batches that may start ahead of the next step's
     T   its training time, T = t * S       K   the age limit, in steps

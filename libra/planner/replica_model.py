@@ -6,10 +6,10 @@ n tokens, which also waits for its environment, therefore has two costs:
     work      = n * each + its prefills     the time that it adds to the replica, delaying all others on it
     duration  = n * (base + each) + waits   the time that it would take alone on the replica
 
-Models how much of a train step overlaps with rollout under streaming training. Suppose that group j of a batch
-completes at fraction `done[j]` of the rollout cycle, and groups j and later make up fraction `later[j]` of the
-training work. The step then ends at the maximum of `done[j] * cycle + later[j] * train`. Without streaming, this is
-`cycle + train`.
+Under streaming training, part of a train step overlaps with rollout. Suppose that group j of a batch completes at
+fraction `done[j]` of the rollout cycle, and groups j and later make up fraction `later[j]` of the training work.
+The step then ends at the maximum of `done[j] * cycle + later[j] * train`. Without streaming, this is `cycle +
+train`.
 """
 
 from dataclasses import dataclass, field

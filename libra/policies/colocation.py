@@ -4,8 +4,7 @@ In each cycle, the replicas on the trainer's GPUs sleep, the trainer steps and p
 replicas wake with the new weights. Turns interrupted by the sleep keep their tokens. They resume after the
 wake-up, or on a dedicated replica, which has its own GPUs and never sleeps.
 
-The choice of how much a colocated trainer trains on at a time while rollout finishes a batch. With
-`stream_training`, a train step is split into gradient accumulation passes ("parts"). Each pass has a fixed
+With `stream_training`, a train step is split into gradient accumulation passes ("parts"). Each pass has a fixed
 overhead, which favors long passes. But data-parallel ranks that become free during a pass cannot join it, which
 favors short ones. The least time is lost if a pass's duration is proportional to sqrt(busy ranks / other ranks).
 """

@@ -1,15 +1,15 @@
 """Admission policies that start more groups than a batch needs: `over_provision`, `tail_batching` and `verl_refill`.
 
-The `verl_refill` admission policy, which imitates verl's synchronous trainer under `filter_groups`. verl starts a
-batch, and then two more groups for each group that it filters out, until it has kept a full batch. It then waits
-for the groups still running.
+`verl_refill` imitates verl's synchronous trainer under `filter_groups`. verl starts a batch, and then two more
+groups for each group that it filters out, until it has kept a full batch. It then waits for the groups still
+running.
 
 This policy reproduces that timing without reading rewards. `batch_size` covers everything that verl generated
 for a step. `kept_groups` groups start immediately, and each group that finishes lets an equal fraction of the
 others start. A group counts against the concurrency limit until its last sample finishes.
 
-The `tail_batching` admission policy, after RollPacker (arXiv 2509.21009). RollPacker also aborts stragglers and
-reruns their prompts later. That part is in `libra.methods.rollpacker`.
+`tail_batching` follows RollPacker (arXiv 2509.21009). RollPacker also aborts stragglers and reruns their prompts
+later. That part is in `libra.methods.rollpacker`.
 """
 
 import math

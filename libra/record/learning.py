@@ -1,7 +1,6 @@
 """Reads and describes a real run's learning curves in `steps.jsonl` and `eval.jsonl`.
 
-Describes and compares the evaluation results in `eval.jsonl`. Resuming with different evaluation tasks or settings
-starts a new curve, which is not comparable with earlier ones.
+Resuming with different evaluation tasks or settings starts a new curve, which is not comparable with earlier ones.
 """
 
 import contextlib

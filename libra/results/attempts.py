@@ -1,10 +1,7 @@
 """Finds the records of a training job's attempts (its first start and each resume).
 
-Killed and running attempts are included.
-
-Builds a temporary record of a running or killed training job from its event journal. The record goes into a
-temporary folder, so reading never writes to the run's directory, and resuming the run cannot delete files that a
-reader is using.
+A running or killed attempt's record is built from its event journal. The record goes into a temporary folder, so
+reading never writes to the run's directory, and resuming the run cannot delete files that a reader is using.
 """
 
 import atexit

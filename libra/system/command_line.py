@@ -1,6 +1,6 @@
 """The help pages and usage errors that the simulator's and the executor's command lines share.
 
-The experimental features, as the help, the manual's navigation and the status page mark them. The mark says that a
+The help, the manual's navigation and the status page mark the same features as experimental. The mark says that a
 feature lacks evidence. What the manual shows of it stays compatible all the same.
 """
 

@@ -3,11 +3,10 @@
 Of `count` sources, the one at `index` has the group ids `index`, `index + count` and so on. Every policy therefore
 sees the same groups under the same ids, and a resumed run knows each source's place.
 
-Chooses the source of each prompt that a policy fetches from a mix, in the simulator and the executor alike. Under
-`kept`, the rule steers how many groups of each source are *live*: fetched, and not yet trained on or dropped. By
-Little's law, a source needs its share times the live time that one trained group costs it, which is long if it is
-slow or often dropped. It needs more while its trained groups are behind its share. The next prompt comes from the
-source that is furthest below that number.
+The simulator and the executor choose sources by the same rule. Under `kept`, the rule steers how many groups of
+each source are *live*: fetched, and not yet trained on or dropped. By Little's law, a source needs its share times
+the live time that one trained group costs it, which is long if it is slow or often dropped. It needs more while its
+trained groups are behind its share. The next prompt comes from the source that is furthest below that number.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,7 @@
 """Calibrates a job's cost model to its training log, and reports the stages that are slow.
 
-Calibrates the cost model by comparing a training log's stage times with simulated ones. If logged timers are
-nested, each cost is fitted to the innermost one. Time that no cost explains is assumed to be equal in every setup.
+The log's stage times are compared with simulated ones. If logged timers are nested, each cost is fitted to the
+innermost one. Time that no cost explains is assumed to be equal in every setup.
 """
 
 from collections.abc import Callable

@@ -2,7 +2,7 @@
 
 Events pass through `sim.backend.event_loop`.
 
-Merges a trajectory's consecutive turns, which makes a simulation several times faster but less exact. Merging
+The driver can merge a trajectory's consecutive turns, which is several times faster but less exact. Merging
 preserves a trajectory's output tokens, final context length, tool time, and mean context per decoded token. It
 loses each removed turn's fixed overhead and chance of a prefix-cache miss. The last turn stays separate, because
 its tool call computes the reward.

@@ -1,7 +1,7 @@
 """`sim.benchmark`, which compares the user's scheduling method with the reference methods.
 
-Runs the user's policies and the default policies with the same speedup settings. The settings (switches) are
-features such as streaming training. Matching them ensures that only the policies are compared.
+The user's policies and the default ones run with the same speedup settings. The settings (switches) are features
+such as streaming training. Matching them ensures that only the policies are compared.
 """
 
 from collections import Counter

@@ -1,7 +1,6 @@
 """Estimates the job under the analytical model's best plans, for `plan --simulate`, and prints the results.
 
-Selection of the GPU allocation plans that the `plan` command simulates. Unless `--simulate` sets the number of
-plans, it is limited by a budget on the total simulated agent turns.
+Unless `--simulate` sets the number of plans, it is limited by a budget on the total simulated agent turns.
 """
 
 import sys

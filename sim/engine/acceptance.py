@@ -4,10 +4,9 @@ These drafts are deterministic, so rejection sampling accepts a draft token as o
 token. The replay is therefore unbiased at the rollouts' temperature, whether or not they were generated with
 speculation.
 
-Estimates the acceptance of speculative drafts copied from other rollouts, by replaying sampled tokens. The replay
-models one replica that serves the GRPO groups in train step order, a few at a time. Concurrent sequences advance at
-the same rate. Their output is shared in chunks after a delay, and only then can others draft from it.
-`libra/cost/serving/group_drafts.py` describes the mechanism.
+For drafts copied from other rollouts, the replay models one replica that serves the GRPO groups in train step
+order, a few at a time. Concurrent sequences advance at the same rate. Their output is shared in chunks after a
+delay, and only then can others draft from it. `libra/cost/serving/group_drafts.py` describes the mechanism.
 """
 
 from collections import defaultdict

@@ -1,7 +1,6 @@
 """The `sim:` block of a fleet config, and checks of the settings that a simulated GPU pool cannot honour.
 
-Checks and warnings for pipeline settings that a simulated GPU pool cannot honour. The module also builds a
-pipeline's simulated cluster.
+This module also builds a pipeline's simulated cluster.
 """
 
 from collections.abc import Iterator

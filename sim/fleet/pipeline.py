@@ -3,7 +3,7 @@
 This is the simulator's counterpart of `executor.fleet.backend`. Both use `libra.fleet.pool_client` to decide what
 to send to the pool. The pool's commands run as clock callbacks, never in the middle of a controller step.
 
-Simulates how a shared GPU pool wakes a pipeline's rollout replicas and puts them to sleep.
+When the pool wakes replicas or puts them to sleep, these rules hold:
 
 - A replica that goes to sleep aborts its turns, which keep their tokens.
 - A replica wakes with the latest weights, even if they were published while it was waking.

@@ -13,9 +13,6 @@ is that cost's *effect*. Errors of different costs are treated as independent:
 - A change of scheduling policy adds an error term that sets a minimum spread, because the simulator also has
   errors that no cost describes.
 - Against an on-policy variant, the range is wider at the end that favours asynchrony.
-
-Estimates how far cost model error could change a comparison of two sweep variants. The input is reruns in which one
-time estimate was raised by its error bar.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -7,11 +7,9 @@ The statistical verdict of `sim.results.stats` is refined:
 - A difference that the error of the costs could explain is too close to call.
 - A gain or loss that comes with different training data is marked as such.
 
-Measures how a variant's training data differs from its baseline's, and names the outcome of a comparison. Detects
-work that a run skipped, which can make a speed comparison unfair. A sweep variant can look faster because it
-rejects long prompts, drops trajectories or runs out of prompts. No winner is declared in that case. The exception
-is variants that drop trajectories but still train on equally many. They are ranked, with a note on how their data
-differ (`sim.results.judging`).
+A sweep variant can look faster because it rejects long prompts, drops trajectories or runs out of prompts. No
+winner is declared in that case. The exception is variants that drop trajectories but still train on equally many.
+They are ranked, with a note on how their data differ.
 """
 
 from collections.abc import Mapping, Sequence

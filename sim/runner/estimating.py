@@ -1,6 +1,6 @@
-"""Watches a simulation's train steps, and estimates the whole job as soon as they allow it.
+"""Estimates a whole job's duration from a simulation of its first steps, if those can stand for the rest.
 
-Fits the steady step time of a job to the end times of its first steps. Asynchronous steps come in bursts, so the
+The steady step time is fitted to the end times of the first steps. Asynchronous steps come in bursts, so the
 difference between two end times depends on where the bursts fall. The slope of a line through all of them does not.
 For steps x_1 .. x_n, the least-squares slope is
 

@@ -2,8 +2,7 @@
 
 Every result of the job carries these warnings.
 
-Notes and warnings for simulating a recorded verl job. The verl config reader is imported lazily, so other runs do
-not load it.
+The verl config reader is imported lazily, so other runs do not load it.
 """
 
 from dataclasses import dataclass

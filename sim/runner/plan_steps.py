@@ -1,9 +1,9 @@
 """Estimates a plan's train step time by simulating a few steps, for the planner.
 
-Generates a workload of any length by resampling a trajectory history. A history stores only each trajectory's
-totals, without turns or prompt groups. Output tokens, tool results and waits are therefore spread evenly over the
-turns. Groups are rebuilt from trajectories with equal prompt lengths, because routers exploit the similarity of a
-prompt's samples, and those all start from the same prompt.
+The workload is resampled from a trajectory history. A history stores only each trajectory's totals, without turns
+or prompt groups. Output tokens, tool results and waits are therefore spread evenly over the turns. Groups are
+rebuilt from trajectories with equal prompt lengths, because routers exploit the similarity of a prompt's samples,
+and those all start from the same prompt.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -3,7 +3,7 @@
 `simulate` is the only entry point for sweep workers, the command line and notebooks. `sim.backend.cluster`
 builds the simulated backend.
 
-Measures the gain from each plan transition or GPU loan with counterfactual runs (twins). A twin repeats the run
+The gain from each plan transition or GPU loan is measured with counterfactual runs (twins). A twin repeats the run
 with the planning policy disabled just before one change, so it has only the earlier changes. A change's gain is the
 time difference between two consecutive twins. The gains therefore sum to the net gain and include every pause.
 """

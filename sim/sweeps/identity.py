@@ -4,9 +4,9 @@
 config, and the code. Each simulation's `host.json` records files first read at run time, such as a policy's
 own data file.
 
-Verifies that Libra's code and a sweep's input files have not changed since the sweep started. A simulation that
-runs hours later, or on another machine, may see different versions. Its record would then pair the sweep's hashes
-with results from other code, so remote workers check first. The config and the policies are snapshotted separately.
+A simulation that runs hours later, or on another machine, may see different versions. Its record would then pair
+the sweep's hashes with results from other code, so remote workers check first. The config and the policies are
+snapshotted separately.
 """
 
 import os

@@ -4,7 +4,7 @@ The cost models still determine how each duration scales with layout and size. E
 get one factor per term that the record can identify, and every other duration is fitted through a single
 setting. The fits are robust to outliers, such as a first step that compiles kernels.
 
-Fits `cost.rollout.step_time_factors` by resimulating a recorded run until the turn latencies match. The factors'
+`cost.rollout.step_time_factors` are fitted by simulating the run again until the turn latencies match. The factors'
 proportions come from a regression that splits the engine step time into cost terms. The regression runs on both the
 record and the simulation, so effects that it omits (context length, speculative decoding, MoE experts) are omitted
 from both.

@@ -1,6 +1,6 @@
 """Helpers that convert a run record's tables into inputs for cost fitting.
 
-Extracts the workload sizes that a calibration run covered. `sim.runner.fitted_sizes` compares later predictions
+They include the workload sizes that a calibration run covered. `sim.runner.fitted_sizes` compares later predictions
 with them.
 """
 

@@ -3,9 +3,8 @@
 Before 0.32, vLLM seeds all ranks identically, so unseeded requests would draw the same numbers on each. A
 group's samples are assigned to the ranks round-robin, and would be duplicates.
 
-A patch that makes a data-parallel vLLM server return the command results of all ranks. vLLM sends a command to
-every rank, but returns only the first rank's result. Workers report failed weight transfers in their results, so
-another rank's failure would go unnoticed, and it would serve partially updated weights.
+vLLM sends a command to every rank, but returns only the first rank's result. Workers report failed weight transfers
+in their results, so another rank's failure would go unnoticed, and it would serve partially updated weights.
 """
 
 import asyncio

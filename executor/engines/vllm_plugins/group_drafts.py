@@ -2,10 +2,9 @@
 
 Only the choice of drafts changes. vLLM verifies them as usual, so the sampling distribution is unchanged.
 
-A fixed-size, on-device store of other sequences' tokens for n-gram speculative decoding. No method synchronizes
-with the device, which preserves asynchronous scheduling. Results are deterministic, because all ranks of an engine
-must draft the same tokens. Lookups compare the actual tokens, so a hash collision or an overwritten entry only
-loses a draft.
+The tokens lie in a fixed-size store on the device. It never synchronizes with the device, which preserves
+asynchronous scheduling. Results are deterministic, because all ranks of an engine must draft the same tokens.
+Lookups compare the actual tokens, so a hash collision or an overwritten entry only loses a draft.
 """
 
 # pyright: reportMissingImports=false

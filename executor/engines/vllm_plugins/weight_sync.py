@@ -7,9 +7,8 @@ Methods are called through /collective_rpc, and return `{"error": why}` or `{}` 
 aborted broadcast. After an exception, vLLM would leave the other workers' results unread and mistake them for
 those of later calls.
 
-A vLLM plugin that preserves a trained draft model while the engine sleeps. Sleep discards all weights, and weight
-sync restores only the policy's. vLLM 0.32 and later can preserve parameters natively, but this works in every
-supported version.
+A trained draft model is preserved while the engine sleeps. Sleep discards all weights, and weight sync restores
+only the policy's. vLLM 0.32 and later can preserve parameters natively, but this works in every supported version.
 """
 
 # pyright: reportMissingImports=false

@@ -1,7 +1,7 @@
 """Checks on the submitting host before a Slurm job is queued, such as whether vLLM accepts its engine commands.
 
-A check that the installed vLLM accepts a run's GPU engine commands, before the job is queued. It takes as long as
-importing vLLM, so only `check` and `submit` use it. `run` finds out when the engines start.
+Asking vLLM takes as long as importing it, so only `check` and `submit` do so. `run` finds out when the engines
+start.
 """
 
 import json

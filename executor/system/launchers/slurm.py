@@ -4,9 +4,8 @@ Every node also runs a small agent process. A node counts as lost when its agent
 long before Slurm notices (SlurmdTimeout defaults to 300 s). The node's programs are then killed, and a spare
 node replaces it. As in the simulator, policies see replicas die and return on the same logical node.
 
-Slurm job steps: srun's command line and environment, and a `Process` handle for a running step. Each step gets all
-of the job's resources on its node (`--overlap`), so no step waits for another. Libra, not Slurm, assigns GPUs to
-programs. The handling of signals and exit statuses follows Slurm 22.05.
+Each step gets all of the job's resources on its node (`--overlap`), so no step waits for another. Libra, not Slurm,
+assigns GPUs to programs. The handling of signals and exit statuses follows Slurm 22.05.
 """
 
 import asyncio

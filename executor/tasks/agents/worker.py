@@ -66,7 +66,7 @@ def _describe_error(error: BaseException) -> str:
 
 def _load(source: str, attribute: str) -> Callable[..., Any] | str:
     """Import and return the agent function, or return an error message."""
-    runpy.run_path(str(Path(__file__).parents[3] / "libra/usercode/sources.py"))["redirect_imports"]()
+    runpy.run_path(str(Path(__file__).parents[3] / "libra/usercode/submitted.py"))["redirect_imports"]()
     loader = runpy.run_path(str(Path(__file__).parents[3] / "libra/usercode/loading.py"))
     try:
         module = loader["load_module"](source, shadows=True)

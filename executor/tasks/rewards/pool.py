@@ -28,7 +28,7 @@ from executor.tasks.rewards.worker import HEADER_BYTES, framed
 from executor.tasks.tools.queueing import waiting_for_slot
 from executor.tasks.tools.result import EnvironmentFailed
 from libra.usercode.loading import is_file, module_name
-from libra.usercode.sources import as_submitted
+from libra.usercode.submitted import as_submitted
 
 _IMPORT_TIMEOUT_S: Final = 900.0
 """The import timeout, which is long because the user's file may load a reward model."""

@@ -1,7 +1,7 @@
 """The interface between the training loop and a training backend. Does not import Megatron.
 
-The input of a training pass over a batch, and its division among data-parallel ranks. Token weights sum to 1 over a
-mini-batch, so the gradients from any number of partitions simply add up.
+A training pass divides its batch among the data-parallel ranks. Token weights sum to 1 over a mini-batch, so the
+gradients from any number of partitions simply add up.
 """
 
 from abc import ABC, abstractmethod

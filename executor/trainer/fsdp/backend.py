@@ -2,9 +2,9 @@
 
 Every backward pass reduce-scatters its gradients, so all ranks must run the same number of micro-batches.
 
-A startup check that picks the fastest way to run a model without changing its log-probs. The baseline is the
-unmodified transformers forward pass on the same shards. All ranks score the same tokens, so they fail together. The
-check changes no weights and uses no global RNG.
+A startup check picks the fastest way to run a model without changing its log-probs. The baseline is the unmodified
+transformers forward pass on the same shards. All ranks score the same tokens, so they fail together. The check
+changes no weights and uses no global RNG.
 """
 
 import contextlib

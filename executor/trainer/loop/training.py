@@ -1,8 +1,8 @@
 """The per-rank trainer, which executes training, export and checkpoint commands.
 
-Direct weight sync: all ranks gather the weights on device, and rank 0 sends them to the engines. It runs between
-steps on the training thread, so NCCL operations have a single order. The two latest published versions are also
-kept in host memory, one copy per shard, for engines that request them late.
+In a direct weight sync, all ranks gather the weights on device, and rank 0 sends them to the engines. It runs
+between steps on the training thread, so NCCL operations have a single order. The two latest published versions are
+also kept in host memory, one copy per shard, for engines that request them late.
 """
 
 import math

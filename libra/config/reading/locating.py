@@ -1,11 +1,10 @@
 """Finds experiment files: the examples by name, and the inputs of a generated file that has been moved.
 
-They come from a source checkout, or from the copy that setup.py puts in an installed package.
+The examples come from a source checkout, or from the copy that setup.py puts in an installed package.
 
-Lets an experiment file that Libra generated find its inputs after the file is moved. Such a file uses absolute
-paths, which keep working if it moves alone. A header comment records its original folder, so that the paths can be
-updated if the inputs move too. The comment also lists saved copies of custom policies, to load if their source
-files are missing.
+A generated file uses absolute paths, which keep working if it moves alone. A header comment records its original
+folder, so that the paths can be updated if the inputs move too. The comment also lists saved copies of custom
+policies, to load if their source files are missing.
 """
 
 import difflib

@@ -26,7 +26,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
 from libra.system import bounded_yaml
-from libra.usercode.sources import settings_file
+from libra.usercode.submitted import settings_file
 
 _NON_NEGATIVE: Final[Any] = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 

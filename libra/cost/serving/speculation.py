@@ -7,8 +7,7 @@ attention time only once attention is compute-bound.
 The fitted constants use the `fit` rows of benchmarks/data/rollout_ratios.csv. To measure speculative steps,
 run `python -m benchmarks.gpu --phases speculation`.
 
-The architecture, memory and step cost of a speculative decoding draft model (EAGLE-3 or MTP). The draft model is
-one decoder layer that reads the policy model's hidden states.
+A draft model (EAGLE-3 or MTP) is one decoder layer that reads the policy model's hidden states.
 """
 
 from dataclasses import dataclass, field, replace

@@ -1,13 +1,12 @@
 """The predicted time to train on given GRPO groups, for both simulations and training jobs.
 
-The effective sequence length for modeling the attention cost of a batch with mixed lengths. A sequence of n tokens
-has n^2 / 2 causal pairs, so a batch has sum(n^2) / 2. The same tokens in sequences of equal length L have sum(n) *
-L / 2. The two agree for L = sum(n^2) / sum(n), the token-weighted mean.
+The attention of a batch with mixed lengths is modelled by one effective length. A sequence of n tokens has n^2 / 2
+causal pairs, so a batch has sum(n^2) / 2. The same tokens in sequences of equal length L have sum(n) * L / 2. The
+two agree for L = sum(n^2) / sum(n), the token-weighted mean.
 
-The time model for streaming training, which computes a step's gradients in parts as rollouts finish. A part lasts
-as long as its busiest data-parallel rank. Trajectories are never split, so a small part leaves ranks idle. Every
-part pays the fixed overhead and its own pipeline bubble. Only the last part reduces the gradients across ranks and
-steps the optimizer.
+Streaming training computes a step's gradients in parts, as rollouts finish. A part lasts as long as its busiest
+data-parallel rank. Trajectories are never split, so a small part leaves ranks idle. Every part pays the fixed
+overhead and its own pipeline bubble. Only the last part reduces the gradients across ranks and steps the optimizer.
 """
 
 from collections.abc import Sequence

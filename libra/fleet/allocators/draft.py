@@ -3,7 +3,7 @@
 The builder tracks the available GPUs, so that a plan never assigns a GPU twice. Only replicas that were
 asleep beforehand are picked for waking.
 
-Scheduling of gangs (all-or-nothing requests for specific GPUs), with reservations and backfilling.
+Gangs, which ask for specific GPUs, are scheduled with reservations and backfilling:
 
 1. Earlier requests go first. Higher priority gives only a fixed head start, so no gang starves.
 2. If a gang's GPUs are free or used for rollout, one plan puts the replicas there to sleep and grants it.

@@ -1,8 +1,7 @@
 """The keys that a job must have: its model, its hardware, and the counts that scale with the cluster.
 
-Resolution of replica counts and trainer sizes that scale with the cluster. `max_count` in
-`heterogeneous_rollout.instances` becomes as many replicas as fit beside the trainer. `train_gpus: {at_least: N}`
-becomes the GPUs that the replicas leave free.
+`max_count` in `heterogeneous_rollout.instances` becomes as many replicas as fit beside the trainer. `train_gpus:
+{at_least: N}` becomes the GPUs that the replicas leave free.
 """
 
 import difflib

@@ -1,8 +1,8 @@
 """The defaults of the trainer and the weight sync, which are those of the executor unless a profile is named.
 
-The defaults and constraints implied by a job's advantage estimator and loss, for simulator and executor. A custom
-estimator declares its properties in lines such as `my_estimator.skips_equal_rewards = True`. Its source is parsed
-but never run here, because it may import torch, which the simulator does not need.
+A job's advantage estimator and loss imply further defaults and constraints. A custom estimator declares its
+properties in lines such as `my_estimator.skips_equal_rewards = True`. Its source is parsed but never run here,
+because it may import torch, which the simulator does not need.
 """
 
 import ast

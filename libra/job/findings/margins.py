@@ -1,7 +1,7 @@
 """The cost model's expected error, its uncertain costs, and the margin needed to call one setup faster.
 
-The cost estimates to perturb in a sensitivity analysis of simulated times. Each estimate comes with the factor by
-which it may be off, and with config overrides that apply that factor.
+A sensitivity analysis perturbs the uncertain cost estimates. Each comes with the factor by which it may be off, and
+with config overrides that apply that factor.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

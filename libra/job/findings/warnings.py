@@ -1,9 +1,10 @@
 """Warnings about a job's idle GPUs, its speculative decoding and FP8 settings, and plans that the planner may miss.
 
-It can do so if the job uses features that the planner does not model, or if the router restricts TP sizes.
+The planner may miss the best plan if the job uses features that it does not model, or if the router restricts TP
+sizes.
 
-Warnings about speculative decoding and FP8 settings that the executor would reject or ignore. The simulator accepts
-such settings, so a search for the fastest setup reports these warnings.
+The executor rejects or ignores some speculative decoding and FP8 settings. The simulator accepts such settings, so
+a search for the fastest setup reports these warnings.
 """
 
 from collections.abc import Iterator

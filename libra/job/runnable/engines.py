@@ -1,8 +1,7 @@
 """Checks that vLLM can start a job's replicas, and that external engines support its settings.
 
-Early checks of vLLM's KV cache and shared memory requirements. vLLM would report these problems only after loading
-and compiling the model. A requirement that no engine could meet is an error. One that fails only by the cost
-model's estimate is a warning.
+vLLM would report too small a KV cache or shared memory only after loading and compiling the model. A requirement
+that no engine could meet is an error. One that fails only by the cost model's estimate is a warning.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Conversion of Python API arguments into a config tree, mirroring the command line.
 
-Named presets of config overrides ("methods"), which a user can specify in place of a router. They are the setups
-that Libra's benchmark compares and the optional features that its config search tries.
+A *method* is a named preset of config overrides, which a user can specify in place of a router. Methods are the
+setups that Libra's benchmark compares and the optional features that its config search tries.
 """
 
 import dataclasses

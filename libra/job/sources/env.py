@@ -5,8 +5,8 @@ environment. An empty variable counts as unset. Variables that the current progr
 not use are ignored without validation, because shells keep exports from earlier jobs. Notes list variable
 names, never values.
 
-Support for `LIBRA_CPU_SCALE`, which shrinks a GPU experiment to a CPU smoke test. The test keeps the number of
-nodes, but runs a tiny model.
+`LIBRA_CPU_SCALE` shrinks a GPU experiment to a CPU smoke test. The test keeps the number of nodes, but runs a tiny
+model.
 """
 
 import difflib

@@ -1,17 +1,17 @@
 """The features of a trajectory and its prompt, and the ridge regression that predicts its log remaining length.
 
-`libra.policies.prediction.window` computes them for all turns of the fitting window at once, and
+`libra.policies.prediction.window` computes the features for all turns of the fitting window at once, and
 `libra.policies.prediction.predictor` for one trajectory in flight. Both use the definitions in this module.
 
-Hierarchical ridge regression, with separate coefficients for each band (subset) of rows. Each band is shrunk
+The regression is hierarchical, with separate coefficients for each band (subset) of rows. Each band is shrunk
 towards the pooled fit, which is shrunk towards a prior. A band with few rows therefore gets the pooled
 coefficients, or the prior's if there are few rows overall.
 
-Per-prompt length statistics of finished samples, for the remaining-length predictor. At most `max_prompts` prompts
-are stored, and the least recently finished is evicted first. Each prompt has a fixed-size row: `MAX_TURNS + 1`
-summed deviations from the mean over all prompts, and `MAX_TOTALS` total lengths. The recent samples to which the
-predictor is fitted have full weight, and each refit may adjust their statistics. Older ("settled") samples are
-fixed, and their weight decays.
+A prompt's features are length statistics of its finished samples. At most `max_prompts` prompts are stored, and the
+least recently finished is evicted first. Each prompt has a fixed-size row: `MAX_TURNS + 1` summed deviations from
+the mean over all prompts, and `MAX_TOTALS` total lengths. The recent samples to which the predictor is fitted have
+full weight, and each refit may adjust their statistics. Older ("settled") samples are fixed, and their weight
+decays.
 """
 
 import math

@@ -4,9 +4,9 @@ The history is computed from the controller's events. Learning policies and the 
 each keep an instance, so they see the same data. Memory is bounded by the trajectories in flight, since
 dropped ones are purged periodically.
 
-Classification of a tool result by tool name, output size and status (its "causal state"). Exit codes decide the
-status (`ToolStatus`), so the word "error" in a successful result is not a failure. For ablations, a disabled
-component is `ANY` in every state.
+A tool result's class, or "causal state", is its tool name, output size and status. Exit codes decide the status
+(`ToolStatus`), so the word "error" in a successful result is not a failure. For ablations, a disabled component is
+`ANY` in every state.
 """
 
 from dataclasses import dataclass

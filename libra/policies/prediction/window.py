@@ -2,9 +2,8 @@
 
 The fit is leave-one-out: each trajectory is excluded from the statistics of its own prompt.
 
-Fitting of the error distribution of remaining-length predictions. The regression errors are not a single bell
-curve. Some prompts' samples are near copies, because the agent solves the task the same way each time. Others have
-little in common, and two samples cannot show which case applies.
+The regression errors are not a single bell curve. Some prompts' samples are near copies, because the agent solves
+the task the same way each time. Others have little in common, and two samples cannot show which case applies.
 
 The remaining length is therefore a mixture: with some weight it matches another sample of the prompt, within
 `SIBLING_SIGMA`, and otherwise it is spread around the estimate. Expectation maximization fits the weight and

@@ -1,6 +1,6 @@
 """Calibration of the planner's cost model from measurements of the current run.
 
-Measured step times of each GPU plan, so that a harmful plan change is undone and not repeated. Each plan keeps its
+Each GPU plan's step times are measured, so that a harmful change is undone and not repeated. Each plan keeps its
 ratio of measured to predicted step time. The ratio carries over to other trajectory lengths, so a slower plan
 becomes a candidate again once the workload shifts in its favour.
 """

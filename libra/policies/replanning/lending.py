@@ -17,10 +17,10 @@ Draining ends when waiting costs more than recomputing the remaining contexts (`
 half of `elastic_hybrid_join_timeout_s`. After the full timeout the loan is recalled, unless a resize is
 pending, since that may be waiting for a long train step.
 
-Decides how many rollout replicas the trainer borrows, and which are lent first. For each candidate number,
-`libra.planner.step_model` predicts the step time from recently finished trajectories and the replicas that would
-still serve. The Libra paper's rule compares training time with rollout time, and its code measures both. This
-module predicts them, because rollout's own duration cannot be measured while it waits for the trainer.
+For each number of replicas that the trainer might borrow, `libra.planner.step_model` predicts the step time from
+recently finished trajectories and the replicas that would still serve. The Libra paper's rule compares training
+time with rollout time, and its code measures both. This module predicts them, because rollout's own duration cannot
+be measured while it waits for the trainer.
 
 The default rule, `paying`, treats a run's first and last steps specially. At first only short trajectories
 have finished and rollout looks too fast, so it lends only for a large gain. Once no more trajectories will

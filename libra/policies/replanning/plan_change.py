@@ -7,10 +7,10 @@ steps are rolled back, which restores the old plan unless the rollback fails too
 An affected replica that dies during the change stays down, and is restarted afterwards. The usual recovery,
 `give_up_or_restart`, does not handle it.
 
-Measured times of engine starts, engine stops and trainer resizes, which replace the estimates. The times come from
-events, so a replay finds the same ones. Only the latest of each kind is kept, because a first start warms caches
-for later ones. Loans to the trainer are measured separately from plan transitions, because their engines only sleep
-and their ranks stay warm.
+Measured times of engine starts, engine stops and trainer resizes replace the estimates. The times come from events,
+so a replay finds the same ones. Only the latest of each kind is kept, because a first start warms caches for later
+ones. Loans to the trainer are measured separately from plan transitions, because their engines only sleep and their
+ranks stay warm.
 """
 
 from collections import Counter

@@ -3,7 +3,7 @@
 The calibration is three scale factors, on the predicted times of training, weight broadcasts and rollout.
 
 - Training is measured directly. Its factor is the ratio of measured to predicted time over recent steps,
-  each modelled with its own tokens and layout (`train_ratios`).
+  each modelled with its own tokens and layout.
 - A broadcast blocks the trainer while the engines load the weights, so their loads give its factor.
 - Rollout is visible only in how long the trainer waits. Its factor is the value that makes the model predict
   the measured step time. If the trainer never waits, that is only an upper bound, so a lower earlier factor
@@ -11,12 +11,11 @@ The calibration is three scale factors, on the predicted times of training, weig
 
 All times come from events, so a replay finds the same factors.
 
-An estimate of the ratio of measured to predicted training time, from the train steps of a run. The ratio scatters
-from step to step if the trainer skips groups with equal rewards, by a quarter in a batch of eight groups. It then
-takes the mean of many steps to compare two trainers. The median of the last few steps takes over if it differs from
-that mean by more than the scatter explains.
+The factor of training scatters from step to step if the trainer skips groups with equal rewards, by a quarter in a
+batch of eight groups. It then takes the mean of many steps to compare two trainers. The median of the last few
+steps takes over if it differs from that mean by more than the scatter explains.
 
-Measurement of how the router divides work among replicas of different TP sizes. The planner's step time model
+The router's division of work among replicas of different TP sizes is measured too. The planner's step time model
 otherwise has to assume this division.
 """
 

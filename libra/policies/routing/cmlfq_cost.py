@@ -1,7 +1,7 @@
 """The `cmlfq_cost` and `oracle` routers, which minimize finish times from predicted and from true lengths.
 
-The routing core that `cmlfq_cost` and `oracle` share, which minimizes the total finish time. `cmlfq_cost` supplies
-estimated lengths and `oracle` true ones, so comparing them isolates the value of knowing the lengths.
+`cmlfq_cost` supplies estimated lengths and `oracle` true ones, so comparing them isolates the value of knowing the
+lengths.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

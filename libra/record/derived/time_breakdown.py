@@ -1,8 +1,7 @@
 """Breaks down the waits of turns, and the cluster's GPU time by activity, from a run's derived tables.
 
-Breaks down the cluster's total GPU time by activity, from a run's derived tables. The fractions for training,
-generation, trainer wait, rollout wait, weight sync, transition and idle sum to 1. Generation splits into decode,
-prefill and recompute, which only a simulated engine can distinguish.
+The fractions of GPU time for training, generation, trainer wait, rollout wait, weight sync, transition and idle sum
+to 1. Generation splits into decode, prefill and recompute, which only a simulated engine can distinguish.
 """
 
 from collections.abc import Mapping

@@ -3,7 +3,7 @@
 The metrics are the same whether or not the tables are written to disk. Only sums are kept in memory, plus
 seven numbers per turn and eight per trajectory for percentiles. A metric that does not apply is nan.
 
-Measures whether the samples that a run trained on are biased, compared with its workload. The baseline, called the
+Some metrics show whether the trained samples are biased, compared with the workload. The baseline, called the
 offered samples, covers all prompts up to the last one that the run started or skipped. It includes prompts that a
 policy passed over, but not resampled ones a second time. A simulation knows the samples' full lengths. A real run
 knows only how far an unfinished sample got, so its offered lengths are lower bounds.

@@ -4,12 +4,13 @@ Drawing never changes matplotlib's global state: pyplot is unused, and settings 
 Figures follow the user's style, and Libra's style replaces only matplotlib's defaults. Reports use Libra's
 style alone and embed no date or version, so equal figures give identical PNG bytes on one machine.
 
-Font fallback for plot labels in scripts that matplotlib's font lacks, such as Chinese. A missing character is taken
-from an installed font, instead of appearing as an empty box. If no font has it, a bitmap shows its code point, as
-in ⟨957F⟩, and an SVG file keeps the character for the viewer to draw.
+A character that matplotlib's font lacks, as in Chinese, is taken from an installed font, instead of appearing as an
+empty box. If no font has it, a bitmap shows its code point, as in ⟨957F⟩, and an SVG file keeps the character for
+the viewer to draw.
 
-Displays a Jupyter cell's charts when the cell ends, as pyplot's inline backend does. The charts are not registered
-with pyplot, so `plt.show()` ignores them. Charts that the cell has already displayed or exported are skipped.
+A Jupyter cell's charts are displayed when the cell ends, as by pyplot's inline backend. The charts are not
+registered with pyplot, so `plt.show()` ignores them. Charts that the cell has already displayed or exported are
+skipped.
 """
 
 import re

@@ -3,8 +3,8 @@
 Scripts never contain environment values, which the job inherits through `--export=ALL`. No name or path can
 escape its `#SBATCH` line and run as shell code.
 
-Finds the `SBATCH_*` environment variables that would override a batch script's options. sbatch lets these variables
-take precedence over the script, so Libra unsets them when it calls sbatch.
+sbatch lets `SBATCH_*` environment variables take precedence over the script, so Libra unsets them when it calls
+sbatch.
 """
 
 import os

@@ -3,9 +3,8 @@
 Each assistant message is a turn, whose prompt is everything before that message. The tool results and user
 replies up to the next assistant message are the turn's payload.
 
-Heuristics that detect tool calls and tool failures in logged conversations. Fast search for literal markers in long
-text, to skip to where a regex can match. A regex that begins with an optional part is tried at every character,
-which is a hundred times slower.
+Tool calls and tool failures are detected by heuristics. These search for a literal marker before they try a regex.
+A regex that begins with an optional part is tried at every character, which is a hundred times slower.
 """
 
 import heapq

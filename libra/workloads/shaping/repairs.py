@@ -1,8 +1,8 @@
 """Cleans up a trace: duplicate and validation rollouts, its train steps, and prompt ids that sources share.
 
-Both occur in ordinary runs. TRL logs its last table twice, logs a batch again for each step that reuses it,
-and logs validation like training. A resumed job rewrites the steps after its checkpoint. Each rule matches
-only one such pattern, so other irregular steps are left unchanged.
+Duplicate and validation rollouts occur in ordinary runs. TRL logs its last table twice, logs a batch again for each
+step that reuses it, and logs validation like training. A resumed job rewrites the steps after its checkpoint. Each
+rule matches only one such pattern, so other irregular steps are left unchanged.
 """
 
 from collections.abc import Callable, Iterator, Sequence

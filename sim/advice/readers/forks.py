@@ -1,7 +1,7 @@
 """Heuristics for how a framework fork's extra config keys and code affect sample and turn counts.
 
-Static analysis of the training loop in a fork of an RL framework. The loop is the trainer's `fit` method and the
-methods it calls. Nothing is executed and no condition is evaluated, so no values are extracted.
+A fork's training loop is the trainer's `fit` method and the methods it calls. Nothing is executed and no condition
+is evaluated, so no values are extracted.
 """
 
 import ast

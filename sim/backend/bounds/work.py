@@ -4,9 +4,9 @@ The arrays are collected as the simulator loads the workload. They include injec
 apply to what the run could encounter. To limit memory, a workload of more than `MAX_TURNS` turns is not
 stored and gets no bounds.
 
-Per-token times for one kind of replica, whose sum is a lower bound on its busy time under any batching. Take a step
-with B decoding sequences and P prompt tokens. The decoding contexts total C tokens, of which U are not shared
-between sequences. The step lasts as follows, where the other symbols are coefficients of the step-time model
+The sum of the per-token times is a lower bound on a replica's busy time under any batching. Take a step with B
+decoding sequences and P prompt tokens. The decoding contexts total C tokens, of which U are not shared between
+sequences. The step lasts as follows, where the other symbols are coefficients of the step-time model
 (`sim.engine.cost`):
 
     P = 0    A(B) + c C

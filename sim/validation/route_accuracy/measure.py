@@ -1,10 +1,9 @@
 """Compares remaining-length predictors with each other on a trace, and with the Bayes optimum.
 
-Leave-one-trajectory-out evaluation of `RestPredictor`, the learned remaining-length predictor. For each tested
-trajectory, a predictor first trains on all other prompts, in file order. It then learns the same prompt's other
-samples one by one, as in a run. Nothing is unlearned or approximated. To save time, the samples of a prompt share
-the first stage, and each continues from its own copy of the resulting state. The cost is therefore one pass over
-the data per prompt.
+The learned predictor is evaluated by leaving out one trajectory at a time. For each tested trajectory, a predictor
+first trains on all other prompts, in file order. It then learns the same prompt's other samples one by one, as in a
+run. Nothing is unlearned or approximated. To save time, the samples of a prompt share the first stage, and each
+continues from its own copy of the resulting state. The cost is therefore one pass over the data per prompt.
 """
 
 import math

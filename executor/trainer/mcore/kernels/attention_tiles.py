@@ -6,9 +6,8 @@ KV head are adjacent.
 Several sequences may share a prompt, whose keys are read without being copied. Key positions count from the
 start of that prompt. Exponents and log-sum-exps use base 2.
 
-A Triton kernel for attention's key and value gradients, with one program per tile of keys. The kernel in
-`query_tiles` must run first, because it writes the inputs `log_sums` and `deltas`. That module also documents the
-row layout.
+The kernel for key and value gradients has one program per tile of keys. The query kernel must run first, because it
+writes the inputs `log_sums` and `deltas`.
 """
 
 import triton

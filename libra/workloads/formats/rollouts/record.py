@@ -1,6 +1,6 @@
 """The common `Rollout` type for all log formats, and its conversion to a table of turns.
 
-Construction of turns from the token counts recorded in a log. The logged text is used only to identify tools and to
+Turns are built from the token counts that a log records. The logged text is used only to identify tools and to
 split counts that cover several turns.
 """
 
