@@ -5,8 +5,7 @@ from typing import Final
 
 from libra.config.reading.short_keys import is_record
 from libra.frameworks import verl
-from libra.frameworks.hosted import HostedJob, stored_job
-from libra.frameworks.hosted_steps import steps_of
+from libra.frameworks.hosted import HostedJob, steps_of, stored_job
 from libra.job.resolved import Resolved
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import record_folder

@@ -5,8 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from libra.core.errors import UserError
-from libra.frameworks.hosted import POLL_S, HostedJob, by_key_path
-from libra.frameworks.hosted_steps import Steps, steps_of
+from libra.frameworks.hosted import POLL_S, HostedJob, Steps, by_key_path, steps_of
 from libra.frameworks.job import Job
 
 
