@@ -1,1 +1,1 @@
-"""A fake vLLM server for tests and benchmarks. Real runs never import it."""
+"""A tiny random model, for trying a job without a download."""

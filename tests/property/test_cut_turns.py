@@ -7,14 +7,14 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from executor.testing import fake_server
-from executor.testing.fake_server import FakeConfig
 from libra.core.continuation import ENDED, Continuation
 from libra.core.ids import EndReason
 from libra.record.reader import Run
+from tests.support import fake_server
 from tests.support.cutting import interrupt, scripted_token
 from tests.support.examples import IS_SOAK, examples, soak_except
 from tests.support.fake_run import plan_with, run_fake
+from tests.support.fake_server import FakeConfig
 from tests.unit.executor.sharing.test_colocation import SharingTrainer
 
 PIECES = (b"a", b"b", b"ab", b" a", b" ", b"", b"\xe9", b"\xbe\x98", b"\xe9\xbe", b"\x98", b"a\xe9", b"<end>")

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from executor.testing.fake_server import FakeConfig
 from tests.support import fake_run, scripted
 from tests.support.agents import call
+from tests.support.fake_server import FakeConfig
 
 ROOT = Path(__file__).resolve().parents[2]
 CONTEXT = 65_536

@@ -9,7 +9,7 @@ import numpy as np
 from executor.tasks.environments.base import End, Environment, Task, call_tool
 from executor.tasks.repos.planted import BUGS
 from executor.tasks.tools.result import ToolResult
-from executor.testing.fake_server import FakeServer, Stream
+from tests.support.fake_server import FakeServer, Stream
 
 FORKS = "import os, time\nfor _ in range(100):\n    if not os.fork(): break\ntime.sleep(5)"
 """A hundred processes for five seconds, which harms no machine if the sandbox fails to stop it."""

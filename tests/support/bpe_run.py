@@ -11,8 +11,8 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
 from executor.tasks.prompts.chat import ChatTokens
-from executor.testing.fake_server import FakeConfig
 from tests.support import fake_run
+from tests.support.fake_server import FakeConfig
 
 CONTEXT = 2048
 CORPUS = """The user asks a question, and the assistant thinks about it before it answers. It may call a shell tool,

@@ -9,9 +9,9 @@ from executor.engines.launch import ReplicaPlan
 from executor.engines.turns import TurnOutcome
 from executor.engines.weights import BroadcastUpdate, DiskUpdate, WeightUpdate
 from executor.tasks.episodes import TurnPrompt
-from executor.testing.fake_server import FakeConfig, FakeServer
 from libra.core.errors import UserError
 from libra.core.ids import NextStep, ReplicaId, TrajectoryId, WeightVersion
+from tests.support.fake_server import FakeConfig, FakeServer
 
 
 class FakeRunning:

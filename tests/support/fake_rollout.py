@@ -9,13 +9,13 @@ from executor.engines.http.client import new_session
 from executor.engines.launch import ReplicaPlan
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
-from executor.testing.fake_server import FakeConfig
 from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import NO_ACTION, ActionId, ReplicaId, TrajectoryId, WeightVersion
 from tests.support.fake_parts import FakeLauncher, FakeStore, FakeWeights
+from tests.support.fake_server import FakeConfig
 
 TIMEOUT_S = 20.0
 REAL_TIMEOUT_S = 600.0

@@ -2,8 +2,8 @@
 
 import json
 
-from executor.testing.fake_server import FakeConfig
 from tests.support import fake_run
+from tests.support.fake_server import FakeConfig
 
 UNITTEST = "python3 -m unittest discover -v -s . -p 'test_*.py'"
 RARE_POLLS = ("executor.metrics_period_s=1", "executor.engines.health_period_s=1")

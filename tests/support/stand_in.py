@@ -15,7 +15,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from executor.testing.fake_server import FakeConfig, FakeServer
+from tests.support.fake_server import FakeConfig, FakeServer
 
 
 def write_programs(folder: Path) -> Path:

@@ -7,13 +7,13 @@ from aiohttp import web
 
 import sim
 from executor.engines.http.cache_report import CacheReport
-from executor.testing.fake_server import FakeServer
 from libra.core import events as ev
 from libra.cost.hardware import find_model
 from libra.cost.serving.kv_cache import CacheGroups, KvCache
 from libra.record.reader import Run
 from sim.validation.replay import replay
 from tests.support.fake_run import run_fake
+from tests.support.fake_server import FakeServer
 
 SMALL_GEMMA = CacheReport(num_blocks=2048, block_size=32, size_tokens=10_828, max_concurrency=3.52)
 """What vLLM 0.32 reported for a small Gemma 3, which held 10,661 tokens in contexts of 1,000."""

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 import sim
-from executor.testing.fake_server import FakeConfig
 from libra.api import (
     Action,
     Admission,
@@ -31,6 +30,7 @@ from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from libra.workloads.turn_table import TurnTableWorkload
 from tests.support.acting import Acts, Chunks, check_actions, check_chunks
 from tests.support.fake_run import plan_of, plan_with, run_fake
+from tests.support.fake_server import FakeConfig
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

@@ -10,8 +10,8 @@ import pytest
 from executor.cli.loading import load
 from executor.cli.resuming import open_folder
 from executor.startup.plan import make_plan
-from executor.testing.fake_server import FakeConfig
 from tests.support.fake_run import run_fake
+from tests.support.fake_server import FakeConfig
 from tests.support.stored import unpack
 
 BOUND, IN_FLIGHT = "max_head_offpolicyness", "max_concurrent_rollouts"

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.execution import driver as bench
 from benchmarks.execution.driver import Load, Measured, run_bare, run_driver
-from executor.testing.fake_server import FakeConfig, FakeServer
+from tests.support.fake_server import FakeConfig, FakeServer
 
 LOAD = Load(num_trajectories=16, in_flight=4, prompt_tokens=20, payload_tokens=5, tokens_per_s=math.inf)
 

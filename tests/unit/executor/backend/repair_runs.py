@@ -8,10 +8,10 @@ import json
 import signal
 from pathlib import Path
 
-from executor.testing.fake_server import FakeConfig
 from libra.core.ids import EndReason
 from tests.support.agents import call, speak
 from tests.support.fake_run import STOP, FakeTrainer, plan_with, run_fake
+from tests.support.fake_server import FakeConfig
 
 ON = "start_ahead.enabled=true"
 

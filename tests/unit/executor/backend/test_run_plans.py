@@ -15,7 +15,6 @@ from executor.startup.checks.preflight import check_nodes
 from executor.startup.plan import make_plan
 from executor.startup.planning import SimulatorProcess, planning_note
 from executor.system.launchers.local import LocalLauncher
-from executor.testing.fake_server import FakeConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.errors import UserError
@@ -27,6 +26,7 @@ from libra.record.reader import Run
 from sim.validation.replay import replay
 from tests.support.fake_parts import FakeLauncher
 from tests.support.fake_run import OWN_COSTS, FakeTrainer, document, plan_of, run_fake, write_model
+from tests.support.fake_server import FakeConfig
 from tests.support.small_plans import history
 
 LOCAL = ("executor.launcher=local", "executor.engines.endpoints=[]")

@@ -14,7 +14,6 @@ from executor.engines.http.client import new_session
 from executor.engines.launch import ReplicaPlan
 from executor.engines.replica import RealReplica, VersionBringer
 from executor.engines.weights import UNPACKED, DiskUpdate, Packing
-from executor.testing.fake_server import FakeConfig
 from executor.trainer.client import TrainerLost
 from libra.config.executor.block import EnginesConfig
 from libra.config.schema import EngineConfig
@@ -22,6 +21,7 @@ from libra.core.errors import UserError
 from libra.job.runnable.vllm import Device, Installed
 from tests.support.fake_parts import FakeLauncher, FakeRunning
 from tests.support.fake_run import FakeTrainer, this_machine
+from tests.support.fake_server import FakeConfig
 from tests.support.virtual_time import VirtualLoop
 
 DEADLINE_S = 100.0

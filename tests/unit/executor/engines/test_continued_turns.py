@@ -8,11 +8,11 @@ import pytest
 
 from executor.engines.http import wire
 from executor.engines.http.wire import GenerateRequest, GenerateResult, VersionSpan, inexact_settings_of
-from executor.testing.fake_server import FakeConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind
 from tests.support.fake_run import plan_with, run_fake
+from tests.support.fake_server import FakeConfig
 from tests.unit.executor.engines.test_engines_port import expected, generating, with_rollout
 
 

@@ -17,8 +17,8 @@ from executor.engines.errors import (
 )
 from executor.engines.http.client import EngineClient, EngineHttp, is_up, new_session
 from executor.engines.http.wire import GenerateRequest, VersionSpan
-from executor.testing.fake_server import FakeConfig, FakeServer, logprob_of, next_token
 from tests.support.fake_rollout import run, spin
+from tests.support.fake_server import FakeConfig, FakeServer, logprob_of, next_token
 
 PROMPT = tuple(range(40, 80))
 OLDER = FakeConfig(generate=False, versions=False)

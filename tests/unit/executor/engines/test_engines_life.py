@@ -9,12 +9,12 @@ import pytest
 from executor.engines.errors import EngineStartError
 from executor.engines.launch import LaunchedEngine
 from executor.engines.rollout import LoadTimes
-from executor.testing.fake_server import FakeConfig
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.errors import UserError
 from libra.core.ids import FailureKind
 from tests.support.fake_rollout import FakeRollout, spin
+from tests.support.fake_server import FakeConfig
 from tests.unit.executor.engines.test_engines_port import expected, generating, with_rollout
 
 NO_VERSIONS = FakeConfig(max_model_len=1000, stream_interval_tokens=10, versions=False)

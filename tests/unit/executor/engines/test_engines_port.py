@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from executor.testing.fake_server import FakeConfig, next_token
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import FailureKind, NextStep
 from tests.support.fake_rollout import FakeRollout, fake_rollout, run, spin
+from tests.support.fake_server import FakeConfig, next_token
 from tests.support.virtual_time import use_virtual_time
 
 

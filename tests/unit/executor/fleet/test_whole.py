@@ -11,7 +11,6 @@ from executor.fleet import pipeline as pipeline_module
 from executor.fleet import runner as runner_module
 from executor.storage.checkpoints import version_reached
 from executor.storage.run_state import Exit, RunState, request_stop
-from executor.testing.fake_server import Faults
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.fleet.allocators.fair_share import FairShare
@@ -23,6 +22,7 @@ from sim.cli.main import main as sim_main
 from sim.validation.replay import replay, runs_below
 from tests.support.fake_fleet import LAYOUTS, for_both, run_fake_fleet
 from tests.support.fake_run import FakeTrainer
+from tests.support.fake_server import Faults
 
 ON_POLICY = for_both("max_head_offpolicyness=0")
 

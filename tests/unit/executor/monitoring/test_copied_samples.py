@@ -5,7 +5,7 @@ import pytest
 
 from executor.monitoring.batch_checks import CopiedSamples
 from executor.tasks.episodes import Episode, TokenSequence, Turn
-from executor.testing import fake_server
+from tests.support import fake_server
 from tests.support.scripted import in_turns, search_task, train
 
 

@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from executor.tasks.builtin.compare import Compare, compare_reward
-from executor.testing import fake_server
 from libra.config.tasks.generated import CompareConfig
 from libra.core.ids import EndReason
 from libra.record.learning import read_curve
+from tests.support import fake_server
 from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 from tests.unit.executor.monitoring.probe import Probe

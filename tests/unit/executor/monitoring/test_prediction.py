@@ -12,7 +12,6 @@ from executor.cli.main import main
 from executor.monitoring import stage_watch
 from executor.monitoring.stage_times import GENERATION, Prices, StageTimer, TrainedGroup, TrainStep
 from executor.storage.run_state import RunState
-from executor.testing.fake_server import FakeConfig
 from libra.config.reading.tree import Document
 from libra.core import events as ev
 from libra.core.errors import UserError
@@ -21,6 +20,7 @@ from sim.backend.config import SimConfig
 from sim.validation.calibrate_run import calibrate_run
 from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
+from tests.support.fake_server import FakeConfig
 from tests.support.virtual_time import use_virtual_time
 from tests.unit.executor.runtime.errands import Errands
 

@@ -7,12 +7,12 @@ import sys
 
 import pytest
 
-from executor.testing import fake_server
-from executor.testing.fake_server import FakeConfig
 from libra.core.errors import UserError
 from libra.record.learning import read_curve
 from sim.results.plots.learning import plot_learning
+from tests.support import fake_server
 from tests.support.fake_run import STOP, ByteTokenizer, FakeTrainer, plan_with, run_fake, tokens_of
+from tests.support.fake_server import FakeConfig
 
 
 def samples(run, name="train-000001"):

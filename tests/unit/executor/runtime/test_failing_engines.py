@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from executor.testing import fake_server
-from executor.testing.fake_server import FakeConfig
 from libra.core.ids import EndReason
 from libra.record.learning import read_curve
 from libra.record.reader import Run
+from tests.support import fake_server
 from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
+from tests.support.fake_server import FakeConfig
 from tests.support.virtual_time import use_virtual_time
 
 GENERATE = "/inference/v1/generate"

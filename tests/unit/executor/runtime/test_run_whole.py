@@ -9,7 +9,6 @@ import pytest
 
 from executor.backend.trainer import RealTrainer
 from executor.runtime.assembly import RealBackend
-from executor.testing.fake_server import FakeConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.errors import PolicyError, UserError
@@ -17,6 +16,7 @@ from libra.core.ids import EndReason, FailureKind, ToolStatus
 from libra.record.reader import Run
 from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, run_fake
+from tests.support.fake_server import FakeConfig
 
 TALK = "workload.environment={kind: 'tests.support.talk:Talk', num_turns: 3, tools: [ok, bad]}"
 ENOUGH = "workload.max_prompts=6"

@@ -7,9 +7,9 @@ import pytest
 
 from executor.runtime.attempt import probe_tolerance
 from executor.startup.checks.preflight import check_inputs, check_prompts, knock, look_at_environment
-from executor.testing.fake_server import FakeConfig, FakeServer
 from libra.core.errors import UserError
 from tests.support.fake_run import plan_of, plan_with, run_fake, tokens_of
+from tests.support.fake_server import FakeConfig, FakeServer
 from tests.support.scripted import search_task
 from tests.support.talk import Talk, TalkConfig
 from tests.unit.executor.tasks.flaky_environment import flaky

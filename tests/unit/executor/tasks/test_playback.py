@@ -3,11 +3,11 @@
 import pytest
 
 import sim
-from executor.testing.fake_server import FakeConfig
 from libra.core.errors import UserError
 from libra.record.reader import Run
 from sim.validation.replay import replay
 from tests.support.fake_run import document, plan_of, run_fake
+from tests.support.fake_server import FakeConfig
 from tests.support.virtual_time import use_virtual_time
 
 TURNS = "trajectory_id,turn,prompt_tokens,output_tokens,tool_name,tool_latency_s\n" + "".join(

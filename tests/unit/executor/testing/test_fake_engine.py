@@ -2,7 +2,7 @@
 
 import asyncio
 
-from executor.testing.fake_server import FakeConfig, FakeEngine, Stream
+from tests.support.fake_server import FakeConfig, FakeEngine, Stream
 
 
 def test_a_request_cancelled_in_its_prefill_leaves_the_others_counted():

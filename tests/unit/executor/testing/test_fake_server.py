@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from executor.testing.fake_server import FakeConfig, FakeServer
+from tests.support.fake_server import FakeConfig, FakeServer
 
 
 @pytest.mark.parametrize("loop_turns", range(7))

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from executor.testing.fake_server import FakeConfig
 from libra.core import events as ev
 from libra.core.ids import EndReason
 from libra.planner.history import sizes_of
 from libra.workloads.recorded import RecordedSource
 from sim.validation.replay import replay
 from tests.support import fake_run, swapping
+from tests.support.fake_server import FakeConfig
 from tests.support.swapping import Swaps, events_of, forced
 from tests.unit.executor.runtime.test_streaming import check_finished, streamed_run
 from tests.unit.executor.sharing.lending.test_runs import ALWAYS, launcher, run, settings, trained_with  # noqa: F401 - fixtures

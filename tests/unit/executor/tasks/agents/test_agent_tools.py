@@ -8,9 +8,9 @@ import pytest
 from executor.tasks.agents import session
 from executor.tasks.agents.protocols.protocol import ApiError
 from executor.tasks.agents.protocols.responses import Responses
-from executor.testing.fake_server import FakeConfig
 from tests.support import fake_run, scripted
 from tests.support.agents import call
+from tests.support.fake_server import FakeConfig
 
 AGENT = """
 import json, urllib.request

@@ -19,7 +19,6 @@ from executor.startup.checks.preview import check_prompts
 from executor.tasks.agents.protocols.protocol import read_chat
 from executor.tasks.agents.protocols.replies import reply_of
 from executor.tasks.environments.base import ParsedCall
-from executor.testing.fake_server import FakeConfig
 from executor.trainer.batch import Sample, TrainBatch, divisor_of, plan_step
 from libra.config.document import apply_sets
 from libra.core import events as ev
@@ -37,6 +36,7 @@ from sim.validation.replay import replay
 from tests.support import outside_agents
 from tests.support.agents import speak
 from tests.support.fake_run import STOP, document, plan_with, run_fake, tokens_of
+from tests.support.fake_server import FakeConfig
 from tests.unit.executor.tasks.agents.twin import Twin
 
 ROOT = Path(__file__).resolve().parents[5]

@@ -4,11 +4,11 @@ import socket
 
 import pandas as pd
 
-from executor.testing.fake_server import FakeConfig
 from libra.core.ids import EndReason
 from libra.workloads.opening import open_workload
 from libra.workloads.parquet import RunWorkload
 from tests.support.fake_run import run_fake
+from tests.support.fake_server import FakeConfig
 
 DIALOGUE = (
     "dialogue: {max_turns: 3, chat: false, instructions: false, loose_calls: true, turn_start: '<answer>'}"

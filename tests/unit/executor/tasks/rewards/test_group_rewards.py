@@ -16,11 +16,10 @@ import sim
 from executor.startup.checks.preflight import look_at_environment
 from executor.startup.checks.preview import check_prompts
 from executor.tasks.rewards.pool import RewardPool
-from executor.testing import fake_server
 from libra.core.errors import UserError
 from libra.usercode.snapshot import identity
 from sim.validation.replay import replay
-from tests.support import fake_run
+from tests.support import fake_run, fake_server
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 
 EXAMPLE = Path(__file__).parents[5] / "examples/judge/judge.py"

@@ -1,6 +1,6 @@
 """A fake vLLM server without a model, for tests and for measuring the driver.
 
-Run it as `python -m executor.testing.fake_server --port 18150 --tokens-per-s 100`, or on a test's event loop with
+Run it as `python -m tests.support.fake_server --port 18150 --tokens-per-s 100`, or on a test's event loop with
 `async with FakeServer(FakeConfig()) as server`. It drops its connections at once when it stops, like a dying engine.
 
 The engine behind it has timing, a prefix cache and KV transfer. Tokens are a deterministic function of context and
