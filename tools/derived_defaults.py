@@ -4,7 +4,7 @@ from functools import cache
 from typing import Any, Final
 
 from libra.config.document import mapping_document
-from libra.config.key_tree import dotted, leaves
+from libra.config.reading.tree import dotted, leaves
 from libra.job.resolve import resolve
 
 FOLLOW_THE_JOB: Final = frozenset(

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import sim
 from libra.job.planning import configured_plan, problem_of, with_mean_skipping, workload_sizes
-from libra.planner.sharing import SharedModel
+from libra.planner.search import SharedModel
 from libra.planner.step_model import StepModel
 from sim.api.job_check import given_job
 from sim.benchmarking.suite import read_scenarios

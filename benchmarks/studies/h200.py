@@ -8,14 +8,13 @@ from benchmarks.publishing.store import ROOT, SIMULATOR, Result, Table, hashes
 from benchmarks.publishing.wording import percent, signed
 from benchmarks.studies.h200_costs import all_rows, step_times, table_of
 from libra.cost.serving.sources import committed_calibrations
-from sim.validation.traces.fitting import Played, replay, score
-from sim.validation.traces.records import Trace, read_turn_trace
+from sim.validation.engine_traces import Trace, read_turn_trace
+from sim.validation.trace_fitting import Played, replay, score
 
 _DATA: Final = "benchmarks/data/h200"
 _CODE: Final = (
     "benchmarks/studies/h200.py",
     "benchmarks/studies/h200_costs.py",
-    "sim/validation/traces",
     "sim/fleet",
 )
 _HELD_OUT: Final = ROOT / _DATA / "trace_q4b_tp1_taubench_c96.csv"

@@ -10,7 +10,7 @@ from executor.runtime.changes import changed_since_finished, check_resume
 from executor.runtime.fresh import check_fresh
 from executor.startup.plan import RunPlan
 from executor.storage.run_folder import RunFolder, run_finished, stored_config, with_new_defaults
-from libra.config.key_tree import dotted, leaves
+from libra.config.reading.tree import dotted, leaves
 from libra.core.errors import RunFinished
 from libra.job.choices import is_chosen, recorded_choices
 from libra.job.resolved import Resolved

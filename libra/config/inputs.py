@@ -8,8 +8,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from libra.config.key_tree import leaves
-from libra.config.reading.tree import Document
+from libra.config.reading.tree import Document, leaves
 from libra.core.errors import ANOTHER_OUT, FRESH, UserError
 
 _SEPARATORS: Final = re.compile(r"""[\s=,:;"']+""")

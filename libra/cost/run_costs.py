@@ -1,3 +1,6 @@
+# scipy has no type stubs, so the type checker cannot see its return types.
+# pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false, reportUnknownVariableType=false
+# pyright: reportUnknownArgumentType=false
 """Pure functions that fit cost coefficients, with their errors, to the tables of a recorded run.
 
 For each TP size, an engine step takes `A + b * B + p * P` seconds, where B is the number of decoding turns

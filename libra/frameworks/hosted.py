@@ -1,3 +1,6 @@
+# pandas and pyarrow ship no type stubs, so their return types are unknown in this file.
+# pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false, reportUnknownVariableType=false
+# pyright: reportUnknownArgumentType=false
 """Reading of a recorded verl job: its config from `job.json`, and its train steps from the run record.
 
 The record contains no train steps, only the weight versions that each sample used.

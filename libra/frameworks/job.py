@@ -1,3 +1,4 @@
+# pyright: standard
 """A framework-independent description of an RL training job and its deployment on GPUs."""
 
 import math

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config import key_tree
+from libra.config.reading.tree import leaves
 from libra.config.reading.tree import Document
 from libra.core.errors import Text, UserError
 from libra.frameworks.files import is_file, parse_yaml, read_text
@@ -398,7 +398,7 @@ def flat_entries(tree: dict[str, Any], place: str) -> dict[str, Entry]:
 
 def leaves(tree: Mapping[Any, Any], path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Yield the key path and value of each leaf of a nested dict."""
-    for keys, value in key_tree.leaves(tree, place=path):
+    for keys, value in leaves(tree, place=path):
         yield tuple(map(str, keys)), value
 
 

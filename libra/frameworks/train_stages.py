@@ -1,3 +1,4 @@
+# pyright: standard
 """Time and memory estimates for each stage of a train step, including critic and reward model.
 
 The generic estimate of a trainer's GPU memory is corrected for each framework. The terms are derived from the

@@ -12,8 +12,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal, TypeAlias
 
-from libra.config.key_tree import dotted, leaves
-from libra.config.reading.tree import Document, KeyPath, Origin, Rank, typed
+from libra.config.reading.tree import Document, KeyPath, Origin, Rank, dotted, leaves, typed
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import Place, Text, UserError, changed
 

@@ -39,8 +39,7 @@ from libra.job.runnable.trainer import check_trainable
 from libra.job.spec import INSTANCES, SEQUENCES, Spec
 from libra.job.workload import with_mean_skipping
 from libra.planner.problem import Plan
-from libra.planner.search import solve
-from libra.planner.sharing import best_shared
+from libra.planner.search import best_shared, solve
 
 PLACEMENT_KEYS: Final = ("colocate", "train_gpus", INSTANCES)
 

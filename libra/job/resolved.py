@@ -13,9 +13,8 @@ import numpy as np
 
 from libra.config.document import apply_overrides
 from libra.config.executor.block import ExecutorConfig
-from libra.config.key_tree import dotted, leaves
 from libra.config.reading.short_keys import source_document
-from libra.config.reading.tree import DEFAULT, SET, Document, KeyPath, Rank, Tree
+from libra.config.reading.tree import DEFAULT, SET, Document, KeyPath, Rank, Tree, dotted, leaves
 from libra.config.schema import ExperimentConfig, InstanceConfig
 from libra.config.unchecked import origin_at
 from libra.controller import Controller

@@ -1,3 +1,6 @@
+# pyarrow has no type stubs, so the checks for unknown types are disabled in this file.
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+# pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
 """Converts an earlier release's run record: its tables, summary, manifest and journal. No file is rewritten.
 
 Adding event or action types, fields with a default, enum members, or derived columns or tables needs no code here

@@ -1,3 +1,4 @@
+# pyright: standard
 """Finds the straggler of each train step, the replicas' downtime and the counts of a run's decisions."""
 
 import numpy as np

@@ -24,9 +24,18 @@ import cloudpickle
 
 from libra.core.errors import UserError
 from libra.usercode.classes import is_importable
-from libra.usercode.digest import MAIN, Code, code_of, copied_modules, nested_code
+from libra.usercode.digest import (
+    MAIN,
+    Code,
+    can_copy,
+    code_of,
+    copied_modules,
+    is_model,
+    loaded_class,
+    nested_code,
+    process_name,
+)
 from libra.usercode.loading import load_module, source_of
-from libra.usercode.values import can_copy, is_model, loaded_class, process_name
 
 _CACHED_FUNCTION: Final[Any] = type(functools.cache(len))
 _NOT_COPIED: Final = ("__builtins__", "__loader__", "__spec__")

@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
-from libra.config.key_tree import dotted, leaves
-from libra.config.reading.tree import Document
+from libra.config.reading.tree import Document, dotted, leaves
 from libra.config.unchecked import has_key, origin_at, value_at
 from libra.core.errors import UserError, option
 from libra.core.names import explains_keywords, nearest_names

@@ -26,8 +26,7 @@ from libra.job.resolved import Resolved, to_plain
 from libra.job.workload import kept_share, with_mean_skipping
 from libra.planner.history import TrajectorySizes, sizes_of
 from libra.planner.problem import Plan, Problem
-from libra.planner.search import Solution, solve
-from libra.planner.sharing import SharedModel, best_shared
+from libra.planner.search import SharedModel, Solution, best_shared, solve
 from libra.planner.step_model import Prediction, StepModel, predict
 from libra.planner.train_options import HostMemory, host_memory
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY

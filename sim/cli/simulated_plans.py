@@ -16,8 +16,7 @@ from libra.job.planning import plan_settings
 from libra.job.resolved import Resolved, to_plain
 from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Plan, Problem
-from libra.planner.search import Solution, solve
-from libra.planner.sharing import SharedModel, best_shared
+from libra.planner.search import SharedModel, Solution, best_shared, solve
 from libra.planner.step_model import Prediction, StepModel
 from libra.record.summary.definitions import OF_JOBS
 from libra.record.summary.text import describe_duration

@@ -187,7 +187,7 @@ def is_negligible(verdict: Verdict, change_percent: float) -> bool:
 
 
 def outcome_of(verdict: Verdict, change_percent: float, half_width_percent: float) -> Outcome:
-    """Classify a comparison of two policies as won, tied, lost or undecided (see `sim.results.wins`)."""
+    """Classify a comparison of two policies as won, tied, lost or undecided (see `sim.results.sweep_text`)."""
     if verdict == "equal" or (abs(change_percent) < MARGIN_PERCENT and half_width_percent <= MARGIN_PERCENT):
         return "tied"
     if abs(change_percent) >= MARGIN_PERCENT and verdict in ("better", "worse"):

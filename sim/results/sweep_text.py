@@ -1,7 +1,20 @@
-"""Formats a sweep's results as a short summary (text or HTML) or as detailed text."""
+"""Formats a sweep's results as a short summary (text or HTML) or as detailed text.
 
+The text counts the wins, ties and losses of each pair of policies. Each pair is compared once per combination of
+the sweep's non-policy axes, seed by seed on the sweep's metric (`sim.results.judging.judge`):
+
+- won, lost: The mean difference is at least 1 %, and its 95 % interval excludes 0.
+- tied: The mean difference is below 1 %, and the interval extends at most 1 % to either side.
+- undecided: More seeds are needed, or the difference is within the cost model's error.
+
+A comparison is skipped if the policies did unequal work (`sim.results.judging`) or trained on different data.
+"""
+
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from itertools import islice
+from dataclasses import dataclass
+from itertools import combinations, islice
+from math import isfinite
 from typing import Final, Protocol
 
 import numpy as np
@@ -13,11 +26,18 @@ from sim.results.data.sweep_files import CellKey, FailedCell, SweepFile, points_
 from sim.results.explaining import explanation
 from sim.results.explaining.summary import duration_line, wrapped
 from sim.results.explaining.sweep import ExplainedSweep, difference_lines, reservations
+from sim.results.judging import MARGIN_PERCENT, Outcome, outcome_of
 from sim.results.labels import HEADLINE, difference, interval, label, number, sentence
-from sim.results.regret import REGRET_TITLE, regret_notes, regret_rows
-from sim.results.stats import DECIDED, MIN_BOOTSTRAP_PAIRS, PairedDifference, mean_interval
-from sim.results.text import fit_columns, markup, paragraphs
-from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
+from sim.results.regret import MAKESPAN, REGRET_TITLE, Sweep, policy_axis, regret_notes, regret_rows
+from sim.results.stats import (
+    DECIDED,
+    MIN_BOOTSTRAP_PAIRS,
+    PairedDifference,
+    direction,
+    mean_interval,
+    paired_difference,
+)
+from sim.results.text import MAX_WIDTH, columns_of_text, fit_columns, markup, paragraphs
 
 _MAIN_COLUMNS = 5
 """The number of summary columns after the axes: metric, difference, interval, verdict and seed count."""
@@ -147,7 +167,7 @@ def _regret_and_win_lines(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
     return lines
 
 
-class Sweep(Protocol):
+class _Summarized(Protocol):
     """The subset of `sim.results.sweep.SweepResult` that the comparison table needs."""
 
     @property
@@ -169,12 +189,12 @@ class Sweep(Protocol):
     def at(self, point: Mapping[str, str]) -> Frame: ...
 
 
-def _has_estimates(sweep: Sweep) -> bool:
+def _has_estimates(sweep: _Summarized) -> bool:
     """Return whether any of a sweep's simulations stopped early for an estimate."""
     return "is_estimate" in sweep.frame and bool(sweep.frame["is_estimate"].eq(1).any())
 
 
-def sweep_rows(sweep: Sweep) -> list[list[str]]:
+def sweep_rows(sweep: _Summarized) -> list[list[str]]:
     """Return the rows of a sweep's comparison table, header first, or [] if no run has finished.
 
     Column `n` counts the seeds in each mean.
@@ -214,7 +234,7 @@ def sweep_rows(sweep: Sweep) -> list[list[str]]:
     return rows if sweep.frame["status"].eq("finished").any() else []
 
 
-def sweep_footnotes(sweep: Sweep) -> list[str]:
+def sweep_footnotes(sweep: _Summarized) -> list[str]:
     """Return the footnotes for a sweep's comparison table."""
     notes: list[str] = []
     rows = sweep.differences()
@@ -237,7 +257,7 @@ def sweep_footnotes(sweep: Sweep) -> list[str]:
     return notes + _verdict_notes(sweep)
 
 
-def _verdict_notes(sweep: Sweep) -> list[str]:
+def _verdict_notes(sweep: _Summarized) -> list[str]:
     """Return the footnotes about inconclusive comparisons and failed, missing or cut-off runs."""
     notes: list[str] = []
     rows = sweep.differences()
@@ -260,13 +280,144 @@ def _verdict_notes(sweep: Sweep) -> list[str]:
     return notes
 
 
-def _key(sweep: Sweep, row: PairedDifference) -> tuple[str, ...]:
+def _key(sweep: _Summarized, row: PairedDifference) -> tuple[str, ...]:
     return tuple(row.point if axis == row.axis else row.others[axis] for axis in sweep.axes)
 
 
-def _ordered_points(sweep: Sweep) -> list[dict[str, str]]:
+def _ordered_points(sweep: _Summarized) -> list[dict[str, str]]:
     """Return the sweep's grid points in table order.
 
     Points that differ only on the comparison axis are adjacent, with the baseline first.
     """
     return points_in_order(sweep.file, sweep.axis)
+
+
+@dataclass(frozen=True, slots=True)
+class Duel:
+    """A head-to-head comparison of two policies at fixed values of the other sweep axes.
+
+    Attributes:
+        difference_percent: How much higher the metric is for policy `first` than for `second`.
+        half_width_percent: The confidence interval's half-width, or NaN for one seed or identical runs.
+    """
+
+    first: str
+    second: str
+    others: Mapping[str, str]
+    outcome: Outcome
+    difference_percent: float
+    half_width_percent: float
+
+
+def _compared_metric(sweep: Sweep) -> str:
+    """Return the sweep's metric, or the makespan if neither higher nor lower values are better."""
+    return sweep.file.metric if direction(sweep.file.metric) != "neutral" else MAKESPAN
+
+
+def duels(sweep: Sweep) -> list[Duel]:
+    """Compare every ordered pair of policies head to head, at each combination of the other sweep axes.
+
+    A pair is skipped if it shares no seed, did unequal work or trained on different data.
+    """
+    axis, metric = policy_axis(sweep), _compared_metric(sweep)
+    if not axis or metric not in sweep.frame:
+        return []
+    others = [name for name in sweep.axes if name != axis]
+    frame, seeds = sweep.frame, sweep.file.seeds
+    by_pair = [
+        paired_difference(frame[frame[axis].isin(pair)], metric, axis, pair[1], others, seeds)
+        for pair in combinations(sweep.file.axes[axis], 2)
+    ]
+    return [
+        duel for case in zip(*by_pair, strict=True) for row in case for duel in _compare_both_ways(sweep, row)
+    ]
+
+
+_REVERSED_OUTCOME: Final[dict[Outcome, Outcome]] = {"won": "lost", "lost": "won"}
+
+
+def _compare_both_ways(sweep: Sweep, row: PairedDifference) -> list[Duel]:
+    """Return A-versus-B and B-versus-A results, or [] if the two policies cannot be compared.
+
+    Both results come from a single comparison, so they mirror each other.
+    """
+    arms = row.points[1], row.points[0]
+    if not row.num_pairs or sweep.unequal_work(*arms, row.metric) or sweep.trains_on_other_data(*arms):
+        return []
+    found = sweep.judgement(*row.points, row.metric)
+    percent, width = found.percent, (found.statistics["high_percent"] - found.statistics["low_percent"]) / 2
+    outcome = outcome_of(found.verdict, percent, width)
+    return [
+        Duel(row.point, row.baseline_point, row.others, outcome, percent, width),
+        Duel(
+            row.baseline_point,
+            row.point,
+            row.others,
+            _REVERSED_OUTCOME.get(outcome, outcome),
+            -percent,
+            width,
+        ),
+    ]
+
+
+def win_rows(sweep: Sweep, found: list[Duel]) -> list[list[str]]:
+    """Return the rows of the policy-versus-policy win matrix, header first.
+
+    Entries read won-tied-lost for row against column, with `?n` for n undecided cases.
+    """
+    points = [p for p in sweep.file.axes.get(policy_axis(sweep), []) if any(d.first == p for d in found)]
+    if len(points) < 2:
+        return []
+    counts: dict[tuple[str, str], Counter[Outcome]] = {}
+    for duel in found:
+        counts.setdefault((duel.first, duel.second), Counter())[duel.outcome] += 1
+    rows = [["", *points]]
+    for first in points:
+        rows.append([first, *(_cell(counts.get((first, second)), first == second) for second in points)])
+    return rows
+
+
+def _cell(count: Counter[Outcome] | None, is_self: bool) -> str:
+    if is_self or count is None:
+        return "." if is_self else "-"
+    text = f"{count['won']}-{count['tied']}-{count['lost']}"
+    return f"{text} ?{count['undecided']}" if count["undecided"] else text
+
+
+def win_title(sweep: Sweep) -> str:
+    """Return the title of the win matrix."""
+    return (
+        f"won-tied-lost at {MARGIN_PERCENT:g} % of {label(_compared_metric(sweep)).name}, row against column"
+    )
+
+
+def win_notes(found: list[Duel]) -> list[str]:
+    """Return footnotes on the confidence intervals' widths, since wide ones leave wins undecided."""
+    widths = [duel.half_width_percent for duel in found[::2] if isfinite(duel.half_width_percent)]
+    if not widths:
+        return [
+            "one pair of seeds gives no interval, nor do seeds that repeat one run, so nothing but equal runs is "
+            "decided: run more seeds, on a workload that they change"
+        ]
+    wide = sum(width >= MARGIN_PERCENT for width in widths)
+    return [
+        f"half the width of the paired 95 % intervals: median {np.median(widths):.2f} %, largest "
+        f"{max(widths):.2f} %; {wide} of {len(widths)} are {MARGIN_PERCENT:g} % or more",
+        "?n: n cases undecided (a difference below the interval's width or the error of the costs)",
+    ]
+
+
+def win_lines(rows: list[list[str]]) -> list[str]:
+    """Format the win matrix as text, split into blocks of columns if wider than `MAX_WIDTH`."""
+    lines: list[str] = []
+    start = 1
+    while start < len(rows[0]):
+        end = len(rows[0])
+        while True:
+            block = columns_of_text([[row[0], *row[start:end]] for row in rows], left=1, max_cell=24)
+            if end == start + 1 or max(map(len, block)) <= MAX_WIDTH:
+                break
+            end -= 1
+        lines += block if not lines else ["", *block]
+        start = end
+    return lines

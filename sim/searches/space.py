@@ -27,7 +27,7 @@ from libra.job.runnable.rules import faults
 from libra.job.workload import opened_workload, start_latencies, trained_share
 from libra.planner.infeasible import why_not
 from libra.planner.problem import Plan
-from libra.planner.sharing import has_margin
+from libra.planner.search import has_margin
 from libra.planner.step_model import StepModel
 from sim.backend.config import SimConfig
 from sim.runner.assembly import check_host

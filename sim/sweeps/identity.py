@@ -15,8 +15,7 @@ from dataclasses import asdict, dataclass, field
 from functools import cache
 from typing import Any, Final
 
-from libra.config.key_tree import dotted, leaves
-from libra.config.reading.tree import Document
+from libra.config.reading.tree import Document, dotted, leaves
 from libra.core.errors import UserError
 from libra.job.loading.steps import name_of
 from libra.job.resolved import Resolved, hash_tree, policy_hash

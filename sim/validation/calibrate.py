@@ -5,7 +5,7 @@ Each stage fits coefficients that the earlier ones left undetermined:
 0. Requests with a cached prefix give the API front end's time per token (`libra.cost.serving.fit`).
 1. Prefill and decode benchmarks give a fresh engine's step times (same module).
 2. Steps that mix prefill and decode give the CPU time per sequence
-   (`sim.validation.traces.fitting.fit_host`).
+   (`sim.validation.trace_fitting.fit_host`).
 3. A multi-turn trace gives the slowdown from KV cache fragmentation and front-end load (`fit_trace`).
 
 Alternatively, the step times are fitted to the latencies in a request log (`fit_requests`).
@@ -37,8 +37,8 @@ from libra.cost.serving.fit import (
 from libra.cost.serving.step_time import ReplicaCost, captured_tokens
 from libra.record.manifest import file_sha256
 from libra.system.tables.reader import read_table
-from sim.validation.traces.fitting import REQUEST_COEFFICIENTS, fit_host, fit_requests, fit_trace
-from sim.validation.traces.records import REQUEST_COLUMNS, read_request_log, read_turn_trace
+from sim.validation.engine_traces import REQUEST_COLUMNS, read_request_log, read_turn_trace
+from sim.validation.trace_fitting import REQUEST_COEFFICIENTS, fit_host, fit_requests, fit_trace
 
 ENGINE_WIDE: Final = (
     "host_per_seq_s",

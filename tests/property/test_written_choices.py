@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 import sim.cli.planning as plan_command
 from executor.cli.loading import load_with_notes
 from libra.config.document import load_document, mapping_document
-from libra.config.key_tree import dotted, leaves
+from libra.config.reading.tree import dotted, leaves
 from libra.core.errors import UserError
 from libra.job.choices import recorded_choices
 from libra.job.loading.aliases import ALIASES

@@ -14,8 +14,8 @@ from libra.cost.serving.calibration import EngineSettings
 from libra.cost.serving.fit import TRACE_COLUMNS
 from libra.cost.serving.step_time import ReplicaCost
 from sim.engine.base import CostTable
-from sim.validation.traces.fitting import Played, engine_spec, mixed_step_s, replay
-from sim.validation.traces.records import REQUEST_COLUMNS, Trace
+from sim.validation.engine_traces import REQUEST_COLUMNS, Trace
+from sim.validation.trace_fitting import Played, engine_spec, mixed_step_s, replay
 
 SETTINGS = EngineSettings(
     max_num_seqs=128, max_num_batched_tokens=2048, block_size=16, kv_capacity_tokens=500_000

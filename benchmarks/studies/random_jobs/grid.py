@@ -18,7 +18,7 @@ from libra.core.errors import UserError
 from libra.job.planning import plan_settings, problem_of, workload_sizes
 from libra.planner.problem import Plan
 from libra.planner.replica_sets import ReplicaSets
-from libra.planner.sharing import SharedModel
+from libra.planner.search import SharedModel
 from libra.planner.step_model import StepModel
 from libra.planner.train_options import train_options
 from sim.backend.cluster import build_backend

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from libra.config.install_paths import ROOT
-from libra.config.key_tree import leaves
+from libra.config.reading.tree import leaves
 from libra.core.errors import UserError
 from libra.core.names import alternatives
 

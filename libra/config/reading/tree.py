@@ -3,7 +3,7 @@
 import os
 import re
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from pathlib import Path
@@ -20,6 +20,8 @@ _FILE_AND_LINE: Final = re.compile(r"(.*?):\d+(?=:|$)")
 
 KeyPath: TypeAlias = tuple[str | int, ...]
 Tree: TypeAlias = dict[str, Any]
+
+_Path: TypeAlias = tuple[Any, ...]
 
 
 class Rank(IntEnum):
@@ -322,3 +324,27 @@ def split_key(dotted: str, origin: str) -> list[str]:
     if len(keys) > MAX_DEPTH:
         raise UserError(f"the key path has {len(keys)} parts; the limit is {MAX_DEPTH}", place=origin[:80])
     return keys
+
+
+def leaves(
+    tree: Mapping[Any, Any] | Sequence[Any],
+    is_branch: Callable[[_Path, Any], bool] = lambda path, value: isinstance(value, dict),
+    place: _Path = (),
+) -> Iterator[tuple[_Path, Any]]:
+    """Yield the key path and value of each leaf of a nested config, in order.
+
+    Args:
+        is_branch: Decides whether to descend into a mapping or list. By default, only dicts are entered.
+        place: The key path of `tree` itself.
+    """
+    for key, value in tree.items() if isinstance(tree, Mapping) else enumerate(tree):
+        path = (*place, key)
+        if is_branch(path, value):
+            yield from leaves(value, is_branch, path)
+        else:
+            yield path, value
+
+
+def dotted(path: _Path) -> str:
+    """Format a key path as `a.b.c`, the form that `--set` accepts."""
+    return ".".join(map(str, path))

@@ -1,6 +1,6 @@
 """The conversion of a `config.json` into the fields of `Model`, for all supported model families.
 
-Each family is a module that defines `MODEL_TYPES` and `layers(config, model_type)`, and is registered in
+Each module's `LAYERS` maps model types to the function that reads their layers, and is collected in
 `_LAYERS`. Llama, Qwen2 and Qwen3, which the executor can also train, are read by `ModelConfig.model_fields`.
 """
 
@@ -9,26 +9,15 @@ import re
 from typing import Any, Final, NoReturn, cast
 
 from libra.core.errors import UserError
-from libra.cost.families import (
-    approximate,
-    deepseek,
-    gemma,
-    glm,
-    gpt_oss,
-    minimax,
-    mistral,
-    nemotron_h,
-    olmo,
-    phi,
-    qwen3_next,
-)
+from libra.cost.families import approximate, deepseek, gemma, llama_variants, nemotron_h, qwen3_next
 from libra.cost.layers import Layer
 from libra.cost.model_config import QUANTIZATION_KEYS, ModelConfig
 
 _LAYERS: Final = {
-    model_type: family.layers
-    for family in (deepseek, gemma, glm, gpt_oss, minimax, mistral, nemotron_h, olmo, phi, qwen3_next)
-    for model_type in family.MODEL_TYPES
+    model_type: layers
+    for family in (deepseek, gemma, llama_variants, nemotron_h, qwen3_next)
+    for model_types, layers in family.LAYERS.items()
+    for model_type in model_types
 }
 _TRAINABLE: Final = {
     **{name: name for name in ("llama", "qwen2", "qwen3", "qwen3_moe")},

@@ -10,8 +10,6 @@ from libra.cost.families import blocks as _blocks
 from libra.cost.layers import Layer, Mixer, dense
 from libra.cost.model_config import ModelConfig
 
-MODEL_TYPES = ("gemma", "gemma2", "gemma3", "gemma4")
-
 _DEFAULTS = {"tie_word_embeddings": True, "head_dim": 256}
 DEFAULTS = {
     "gemma": _DEFAULTS,
@@ -98,3 +96,8 @@ def _global_attention(config: ModelConfig, index: int) -> Mixer:
     values = config.size("hidden_size") * mixer.kv_heads * mixer.kv_width // 2
     projections = tuple(each for each in mixer.projections if each.name != "v_proj" or not keys_are_values)
     return replace(mixer, params=mixer.params - values * keys_are_values, projections=projections)
+
+
+LAYERS = {
+    ("gemma", "gemma2", "gemma3", "gemma4"): layers,
+}

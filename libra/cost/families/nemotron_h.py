@@ -7,8 +7,6 @@ from libra.cost.families import blocks as _blocks
 from libra.cost.layers import FeedForward, Layer, Mixer, dense, recurrence
 from libra.cost.model_config import ModelConfig
 
-MODEL_TYPES = ("nemotron_h",)
-
 _LETTERS = {
     "mamba": "M",
     "linear_attention": "M",
@@ -65,3 +63,8 @@ def _layer(config: ModelConfig, letter: str) -> Layer:
                 ffn, params=ffn.params + 2 * hidden * latent, expert_params=2 * latent * ffn.expert_width
             )
     return Layer(mixer, ffn, hidden, num_blocks=1)
+
+
+LAYERS = {
+    ("nemotron_h",): layers,
+}

@@ -6,8 +6,6 @@ from libra.cost.families import blocks as _blocks
 from libra.cost.layers import Layer, fused, recurrence
 from libra.cost.model_config import ModelConfig
 
-MODEL_TYPES = ("qwen3_next", "qwen3_5", "qwen3_5_moe")
-
 
 def layers(config: ModelConfig, model_type: str) -> list[Layer]:
     """Return the decoder layers that the config describes."""
@@ -37,3 +35,8 @@ def layers(config: ModelConfig, model_type: str) -> list[Layer]:
     period = _blocks.optional(config, "full_attention_interval", 4)
     kinds = _blocks.is_full_attention(config, "linear_attention", period)
     return _blocks.stack(config, [full if is_full else linear for is_full in kinds], ffn)
+
+
+LAYERS = {
+    ("qwen3_next", "qwen3_5", "qwen3_5_moe"): layers,
+}

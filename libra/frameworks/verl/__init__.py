@@ -3,7 +3,7 @@
 Built-in defaults come from `verl/trainer/config` at the last release of each version, up to v0.9.0.
 """
 
-from libra.frameworks.verl.changing import changes, modes, refusals
+from libra.frameworks.verl.deployment import changes, modes, refusals
 from libra.frameworks.verl.keys import CLUSTER_KEYS, DIALECT, MODEL_KEY, NAME, NOT_MODELLED, release
 from libra.frameworks.verl.reading import read
 

@@ -1,3 +1,4 @@
+# pyright: standard
 """Parsing of a verl job's batch sizes, turn limits, forward passes, critic and reward model."""
 
 import re

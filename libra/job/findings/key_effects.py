@@ -7,7 +7,7 @@ Task keys are under `workload.environment`, and have the same meaning in every t
 from typing import Final
 
 from libra.config.install_paths import manual_page
-from libra.config.key_tree import dotted, leaves
+from libra.config.reading.tree import dotted, leaves
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import R2EGymConfig
 from libra.job.choices import is_chosen

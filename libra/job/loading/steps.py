@@ -2,9 +2,8 @@
 
 from pathlib import Path
 
-from libra.config.key_tree import dotted, leaves
 from libra.config.reading.short_keys import expand_short_keys, names_task
-from libra.config.reading.tree import Document, Tree
+from libra.config.reading.tree import Document, Tree, dotted, leaves
 from libra.config.unchecked import origin_at
 from libra.core.asynchrony import AGE, AHEAD, NO_AGE_LIMIT
 from libra.core.errors import UserError

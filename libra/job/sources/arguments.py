@@ -1,3 +1,4 @@
+# pyright: standard
 """Conversion of Python API arguments into a config tree, mirroring the command line.
 
 A *method* is a named preset of config overrides, which a user can specify in place of a router. Methods are the

@@ -27,10 +27,9 @@ from libra.planner.placement import Placement, adopt
 from libra.planner.problem import Plan, Problem
 from libra.planner.transition import plan_transition
 from libra.policies.colocation import Spreading
-from libra.policies.replanning.corrections import Corrections
+from libra.policies.replanning.corrections import Corrections, Offer, Payoff, stall_s
 from libra.policies.replanning.lending import Borrower, Drains, Lending, drains
 from libra.policies.replanning.length_history import History, LengthHistory
-from libra.policies.replanning.payoff import Offer, Payoff, stall_s
 from libra.policies.replanning.plan_change import Measurements, PlanChange, all_serve
 from libra.policies.replanning.step_times import RoutedShares
 

@@ -1,3 +1,4 @@
+# pyright: standard
 """Wraps a plot's titles, labels and legend to the figure's width, and keeps labels from overlapping.
 
 matplotlib's layout engines reserve space for texts, but neither wrap them nor consider a title's width.

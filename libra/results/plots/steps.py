@@ -1,3 +1,4 @@
+# pyright: standard
 """Plots what determined a run's duration: replica load, trainer activity and each step's straggler.
 
 All runs in a figure share the time axis and the load scale.

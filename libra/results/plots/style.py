@@ -1,3 +1,4 @@
+# pyright: standard
 """The shared plot style and layout helpers, and figures that display in notebooks without pyplot.
 
 Drawing never changes matplotlib's global state: pyplot is unused, and settings apply only while drawing.

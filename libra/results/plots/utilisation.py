@@ -1,3 +1,4 @@
+# pyright: standard
 """Plots how runs used their GPUs: by activity, by role over time, and for the replicas of each TP size.
 
 Values are exact means over time bins, not samples. A turn is waiting from its submission to its first engine

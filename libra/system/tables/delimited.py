@@ -1,3 +1,6 @@
+# pyarrow has no type stubs, so the type checker cannot infer its return types.
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+# pyright: reportMissingTypeStubs=false
 """A reader for CSV-like files that detects the separator and header, and skips titles and blank rows.
 
 `Delimited.rows` is the reference implementation and tracks line numbers. `Delimited.batches` returns the same

@@ -1,3 +1,6 @@
+# pyarrow has no type stubs, so the type checker cannot infer its return types.
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+# pyright: reportMissingTypeStubs=false
 """Reads a data file in any supported format, record by record or as a `Table` of selected columns.
 
 Both ways stream the file, so only the data that the caller keeps stays in memory.

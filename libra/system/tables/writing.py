@@ -1,3 +1,4 @@
+# pyright: standard
 """Writes CSV files, and saves a user's DataFrame to a file that a config can name."""
 
 import csv

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from math import isnan, nan
 from typing import Any, Final, TypeAlias
 
-from libra.config.key_tree import dotted, leaves
+from libra.config.reading.tree import dotted, leaves
 from libra.core.names import listed
 from libra.job.findings.statement import placement_of
 from libra.job.policies.sections import SECTIONS, kind_key

@@ -18,7 +18,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import pandas as pd
 
-from libra.config.key_tree import dotted, leaves
+from libra.config.reading.tree import dotted, leaves
 from libra.core.errors import UserError
 from libra.job.policies.sections import SECTIONS, section_key
 from libra.job.sources.arguments import cell_name, existing_cell_file

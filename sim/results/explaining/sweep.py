@@ -12,8 +12,7 @@ from libra.job.findings.statement import PLACEMENT, placement_of
 from libra.job.planning import configured_plan, plan_settings, problem_of, workload_sizes
 from libra.job.policies.sections import section_key
 from libra.job.resolved import Resolved
-from libra.planner.search import solve
-from libra.planner.sharing import SharedModel, best_shared
+from libra.planner.search import SharedModel, best_shared, solve
 from libra.planner.step_model import predict
 from libra.record.frames import Frame
 from libra.record.reader import Run

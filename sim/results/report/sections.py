@@ -23,9 +23,8 @@ from sim.results.report import page
 from sim.results.shown_run import ShownRun
 from sim.results.shown_sweep import AnySweep, ShownSweep
 from sim.results.stats import DECIDED
-from sim.results.sweep_text import cause_of
+from sim.results.sweep_text import cause_of, duels, win_notes, win_rows, win_title
 from sim.results.text import markup, paragraphs
-from sim.results.wins import duels, win_notes, win_rows, win_title
 from sim.runner.endings import FINISHED
 
 _MAX_SENTENCES: Final = 12

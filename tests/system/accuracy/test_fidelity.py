@@ -16,8 +16,8 @@ from libra.cost.serving.calibration import COEFFICIENTS
 from libra.cost.serving.fit import read_points
 from libra.cost.serving.sources import committed_calibrations
 from sim.validation.calibrate import Target, calibrate, transfer
-from sim.validation.traces.fitting import replay, score
-from sim.validation.traces.records import read_request_log, read_turn_trace
+from sim.validation.engine_traces import read_request_log, read_turn_trace
+from sim.validation.trace_fitting import replay, score
 from tests.support.costs import DATA, H200
 from tests.support.examples import soak_except
 

@@ -9,8 +9,8 @@ import sim
 from benchmarks.accuracy.chunks import job, rollout_seconds, slowdowns
 from libra.cost.serving.calibration import load_calibration
 from sim.engine.base import Request
+from sim.validation import engine_traces, trace_fitting
 from sim.validation.calibrate_run import calibrate_run
-from sim.validation.traces import fitting, records
 from tests.support.examples import soak_except
 from tests.system.accuracy.test_calibrate_run import defaults_recorded as defaults_recorded
 
@@ -57,7 +57,7 @@ def test_the_default_for_gpus_fits_the_h200_traces(monkeypatch):
     known = load_calibration(ROOT / "libra/cost/calibrations/h200_qwen3-4b_tp1_vllm0.26.0.yaml")
     losses = dict.fromkeys((0.0, 1e-4, 2e-4, 4e-4, 8e-4, 16e-4), 0.0)
     for name, concurrency in (("terminalbench", 64), ("taubench", 96)):
-        trace = records.read_turn_trace(
+        trace = engine_traces.read_turn_trace(
             ROOT / f"benchmarks/data/h200/trace_q4b_tp1_{name}_c{concurrency}.csv"
         )
 
@@ -66,14 +66,14 @@ def test_the_default_for_gpus_fits_the_h200_traces(monkeypatch):
             request.is_resubmission = turn not in first
             return request
 
-        monkeypatch.setattr(fitting, "Request", marked)
+        monkeypatch.setattr(trace_fitting, "Request", marked)
         for each in losses:
-            played = fitting.replay(
+            played = trace_fitting.replay(
                 trace, replace(known.cost, resubmission_s=each), known.settings, concurrency
             )
-            error = fitting.score(trace, played).error
+            error = trace_fitting.score(trace, played).error
             losses[each] += sum(
-                (weight * error(figure)) ** 2 for figure, weight in fitting.TRACE_FIGURES.items()
+                (weight * error(figure)) ** 2 for figure, weight in trace_fitting.TRACE_FIGURES.items()
             )
     print({each: round(loss, 4) for each, loss in losses.items()})
     assert losses[known.cost.resubmission_s] < 1.2 * min(losses.values()) < losses[8e-4]

@@ -15,7 +15,7 @@ from libra import api
 from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
 from libra.record.reader import Run
-from sim.benchmarking import rules, suite
+from sim.benchmarking import runner, suite
 from sim.benchmarking.result import BenchmarkResult, Outcome
 from tests.support.examples import soak_except
 from tests.system.benchmark.test_benchmark_suite import SCENARIO
@@ -307,7 +307,7 @@ def test_a_warm_start_and_a_wider_staleness_are_read_from_the_record(enter, tmp_
     router = {"scheduler_type": "cmlfq_cost", "cmlfq_tree_path": str(tmp_path / "tree.json")}
     wider = {"max_head_offpolicyness": 3, "heterogeneous_rollout.scheduling": router}
     sim.run({}, set=setup | wider, seed=6, out=tmp_path / "run")
-    (broken,) = rules.broken_rules(Run.open(tmp_path / "run"), setup)
+    (broken,) = runner.broken_rules(Run.open(tmp_path / "run"), setup)
     assert re.fullmatch(
         r"its staleness reached 3, above the bound of 1, first in step 3, at [\d.]+ s", broken
     )

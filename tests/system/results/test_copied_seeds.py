@@ -9,7 +9,7 @@ import sim
 from libra.core.errors import ResultWarning
 from sim.results.judging import copies_warning, seeds_are_copies
 from sim.results.regret import regrets
-from sim.results.wins import duels
+from sim.results.sweep_text import duels
 
 ARMS = ["round_robin", "least_connections"]
 WARNING = (

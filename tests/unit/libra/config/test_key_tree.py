@@ -1,6 +1,6 @@
 """The walk over a tree of config keys."""
 
-from libra.config.key_tree import dotted, leaves
+from libra.config.reading.tree import dotted, leaves
 
 TREE = {"b": {"c": 1, "empty": {}, 2: None}, "a": [{"tp": 4}]}
 

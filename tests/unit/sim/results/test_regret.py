@@ -8,8 +8,8 @@ import pytest
 
 from sim.results import SweepResult, open_result
 from sim.results.regret import LOWER_BOUND, makespan_frame, policy_axis, regret_notes, regret_rows, regrets
+from sim.results.sweep_text import duels, win_lines, win_notes, win_rows, win_title
 from sim.results.text import MAX_WIDTH, columns_of_text
-from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
 
 SEEDS = 6
 NOISE = np.array([0.0, 0.3, -0.2, 0.1, -0.1, 0.2])

@@ -11,7 +11,7 @@ from libra.cost.serving.calibration import COEFFICIENTS, MAX_COEFFICIENTS, parse
 from libra.cost.serving.fit import MIXED_COLUMNS
 from libra.record.manifest import file_sha256
 from sim.validation.calibrate import ENGINE_WIDE, Target, calibrate, transfer
-from sim.validation.traces.fitting import MIN_REQUESTS, REQUEST_COEFFICIENTS
+from sim.validation.trace_fitting import MIN_REQUESTS, REQUEST_COEFFICIENTS
 from tests.support import measured
 from tests.support.measured import known_cost
 

@@ -4,7 +4,7 @@ import pytest
 
 from libra.core.errors import UserError
 from libra.cost.serving.fit import TRACE_COLUMNS
-from sim.validation.traces.records import REQUEST_COLUMNS, read_request_log, read_turn_trace
+from sim.validation.engine_traces import REQUEST_COLUMNS, read_request_log, read_turn_trace
 
 HEADER = ",".join(TRACE_COLUMNS)
 LOG_HEADER = "hw,model,tp," + ",".join(REQUEST_COLUMNS)

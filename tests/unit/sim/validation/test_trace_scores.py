@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from sim.engine.base import EngineCounters
-from sim.validation.traces.fitting import ERROR_KEYS, UNITS, Played, Score, score
-from sim.validation.traces.records import Trace
+from sim.validation.engine_traces import Trace
+from sim.validation.trace_fitting import ERROR_KEYS, UNITS, Played, Score, score
 
 NAN = float("nan")
 

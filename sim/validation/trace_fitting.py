@@ -40,7 +40,7 @@ from sim.engine import make_engine
 from sim.engine.base import CostTable, EngineCounters, Request
 from sim.engine.clock import Clock, to_seconds, to_ticks
 from sim.engine.spec import EngineSpec
-from sim.validation.traces.records import Trace
+from sim.validation.engine_traces import Trace
 
 _WINDOW_S = 0.45
 """The length of the measurement window in seconds, as in the real benchmark (see its table's notes)."""
