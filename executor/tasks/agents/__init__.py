@@ -1,7 +1,7 @@
 """External agents: their processes, the APIs that they call, and the resulting training sequences.
 
     environment    Defines the `agent` environment's tasks and settings.
-    runner         Starts and stops agent processes, using `worker` and `nodes`.
+    runner         Starts and stops agent processes, using `worker`.
     endpoint       Serves HTTP and issues API keys.
     apis           Translates `responses` and `messages` to Chat Completions, which `protocol` parses.
     session        Queues one agent's calls, and handles retries and rejections.

@@ -1,33 +1,36 @@
 """Management of the processes that run the user's agent, once per trajectory."""
 
 import asyncio
-import base64
-import itertools
 import json
 import logging
 import os
 import pickle
+import socket
 import sys
 import tempfile
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final
 from urllib.parse import urlsplit
 
 from executor.system.access import SECRET_VARIABLE
-from executor.system.launchers.base import Launcher, Node, NodeLost
+from executor.system.launchers.base import Launcher, Node, NodeLost, Process, Program, last_words
 from executor.system.launchers.local import ManagedProcess
-from executor.system.launchers.reverse_connection import address_seen_from
-from executor.tasks.agents import nodes, worker
+from executor.system.launchers.reverse_connection import address_seen_from, call_from
+from executor.tasks.agents import worker
 from executor.tasks.agents.endpoint import Endpoint, Handler
 from executor.tasks.environments.faults import STALLED
 from executor.tasks.tools.queueing import queued
-from executor.tasks.tools.result import CallFailed
+from executor.tasks.tools.result import CallFailed, EnvironmentFailed
+from executor.tasks.workers.channel import Channel, WorkerLost
+from executor.tasks.workers.frames import DRIVER_VARIABLE
 from libra.config.tasks.agent import AgentConfig
 from libra.usercode.loading import is_file
 
 _IMPORT_S: Final = 600.0
 _ENDED: Final = "the process that starts the agents has ended, or its node was lost"
+_MAX_REPORT_BYTES: Final = 65_536
 _NO_KEY: Final = "set-for-each-trajectory"
 _STOP_S: Final = worker.GRACE_S + 3
 
@@ -42,56 +45,59 @@ class AgentFailed(CallFailed):
     unparsed = ""
 
 
+@dataclass(frozen=True, slots=True)
 class _ForkServer:
     """The driver's handle to one `worker` process, which forks agents.
 
     Its supervisor process kills all agents if the driver is killed.
     """
 
-    def __init__(self, process: ManagedProcess | nodes.RemoteProcess, log_path: Path) -> None:
-        self.process, self.log_path = process, log_path
-        self._numbers = itertools.count()
-        self._waiting: dict[int, asyncio.Future[dict[str, Any]]] = {}
-        self._reader = asyncio.create_task(self._read(), name="reports of the agents")
+    process: Process
+    channel: Channel
 
-    @property
-    def is_alive(self) -> bool:
-        return not self._reader.done()
-
-    @property
-    def num_agents(self) -> int:
-        return len(self._waiting)
-
-    async def ask(self, request: dict[str, Any]) -> dict[str, Any]:
+    async def ask(self, request: dict[str, Any], limit_s: float | None = None) -> dict[str, Any]:
         """Send a request to the fork server and return its result. Cancellation stops the agent."""
-        if not self.is_alive:
-            return {"error": _ENDED}
-        number = next(self._numbers)
-        report = self._waiting[number] = asyncio.get_running_loop().create_future()
-        self.process.write_line(json.dumps(request | {"id": number}))
         try:
-            return await asyncio.shield(report)
-        except asyncio.CancelledError:
-            if not report.done():
-                self.process.write_line(json.dumps({"id": number}))
-            raise
-
-    async def _read(self) -> None:
-        while line := await self.process.read_line():
-            report = json.loads(line)
-            if waiting := self._waiting.pop(report["id"], None):
-                waiting.set_result(report)
-        while self._waiting:
-            self._waiting.popitem()[1].set_result({"error": _ENDED})
+            return await self.channel.ask(request, limit_s)
+        except WorkerLost:
+            return {"error": _ENDED}
 
     async def close(self) -> None:
         """Wait briefly for stopping agents to clean up, then stop the fork server and any that remain."""
         try:
-            if self._waiting:
-                await asyncio.wait(self._waiting.values(), timeout=_STOP_S)
+            await self.channel.wait_idle(_STOP_S)
         finally:
+            self.channel.close()
             await self.process.stop(_STOP_S)
-            await self._reader
+
+
+async def _start_here(argv: Sequence[str], log: Path, hidden: Collection[str]) -> _ForkServer:
+    """Start a fork server on this node, without the environment variables in `hidden`."""
+    inherited = {name: value for name, value in os.environ.items() if name not in hidden}
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        process = await ManagedProcess.start("agents", argv, {}, log, inherited=inherited, stdin=theirs)
+        connection = await asyncio.open_connection(sock=ours.dup())
+    return _ForkServer(process, Channel(connection, _MAX_REPORT_BYTES))
+
+
+async def _start_on(
+    launcher: Launcher, node: Node, address: str, argv: Sequence[str], log: Path
+) -> _ForkServer:
+    """Start a fork server on `node`, and wait for it to connect to `address`. Raises UserError if it does not."""
+    async with call_from(address) as call:
+        process = await node.start(Program(f"agents {node.name}", argv, log, {DRIVER_VARIABLE: call.target}))
+        try:
+            if (connection := await call.before(process.wait())) is None:
+                is_silent = process.returncode is None
+                why = f"{process.name} did not connect to {address}" if is_silent else last_words(process)
+                raise EnvironmentFailed(f"{why}; fix that, or set all_nodes: false")
+        except BaseException:
+            process.kill()
+            raise
+    channel = Channel(connection, _MAX_REPORT_BYTES)
+    channel.close_when_lost(launcher, node)
+    return _ForkServer(process, channel)
 
 
 class AgentRunner:
@@ -128,17 +134,15 @@ class AgentRunner:
                     self._endpoint = Endpoint(self._config.max_body_bytes)
                     await self._endpoint.start()
                 places = self.launcher.nodes if self.launcher and self._config.all_nodes else [None]
-                missing = [
-                    each for each in places if not (each in self._servers and self._servers[each].is_alive)
-                ]
-                if missing:
+                running = {place for place, server in self._servers.items() if server.channel.is_open}
+                if missing := [each for each in places if each not in running]:
                     starts = (self._start_server(self._endpoint, each) for each in missing)
                     for error in await asyncio.gather(*starts, return_exceptions=True):
                         if error is not None and not isinstance(error, NodeLost):
                             raise error
                 if not (servers := [self._servers[each] for each in places if each in self._servers]):
                     raise self.failure("no node of the job is left for it")
-                return self._endpoint, min(servers, key=lambda server: server.num_agents)
+                return self._endpoint, min(servers, key=lambda server: server.channel.num_pending)
 
     async def run(self, row: dict[str, Any], handler: Handler) -> float | None:
         """Run the agent on a dataset row, and return the reward that it returned or posted, or None.
@@ -148,9 +152,10 @@ class AgentRunner:
         """
         endpoint, server = await self.start()
         with endpoint.grant(handler) as grant:
-            report = await server.ask({"row": base64.b64encode(pickle.dumps(row)).decode(), "key": grant.key})
+            # The row is pickled apart, so that a failure to unpickle it fails only this agent.
+            report = await server.ask({"row": pickle.dumps(row), "key": grant.key})
         if report["error"]:
-            failure = self.failure(report["error"], report.get("kind", STALLED), server.log_path)
+            failure = self.failure(report["error"], report.get("kind", STALLED), server.process.log_path)
             failure.unparsed = report.get("unparsed", "")
             raise failure
         return report.get("reward", grant.reward)
@@ -159,7 +164,7 @@ class AgentRunner:
         """Build an `AgentFailed` error that names the agent and points to its log."""
         log = f"; see {log_path or self._log_path_for('*' * self._config.all_nodes)}" if self.log_path else ""
         process = self._servers[None].process if None in self._servers else None
-        if not log and isinstance(process, ManagedProcess) and (line := process.log_tail(1)[:200].strip()):
+        if not log and process and (line := process.log_tail(1)[:200].strip()):
             log = "" if line[:40] in why else f"; its output ends with {line!r}"
         return AgentFailed(f"agent {self._config.name}: {why}{log}").of_kind(kind)
 
@@ -199,14 +204,11 @@ class AgentRunner:
         python = os.path.abspath(self._config.interpreter_path or sys.executable)
         argv, hidden = (python, "-P", "-u", worker.__file__), [SECRET_VARIABLE, *self.hidden_variables]
         if node is None or self.launcher is None:
-            base_url, log = endpoint.base_url, self._log_path_for("")
-            inherited = {name: value for name, value in os.environ.items() if name not in hidden}
-            process = await ManagedProcess.start("agents", argv, {}, log, inherited=inherited, talks=True)
+            base_url, server = endpoint.base_url, await _start_here(argv, self._log_path_for(""), hidden)
         else:
             address = await asyncio.to_thread(address_seen_from, node)
             base_url, log = await endpoint.base_url_at(address), self._log_path_for(node.name)
-            process = await nodes.start_on(self.launcher, node, address, argv, log)
-        server = _ForkServer(process, log)
+            server = await _start_on(self.launcher, node, address, argv, log)
         await self._import_agent(server, base_url, hidden)
         self._servers[node] = server
 
@@ -227,8 +229,7 @@ class AgentRunner:
         }
         error = "it was interrupted"
         try:
-            async with asyncio.timeout(_IMPORT_S):
-                error = (await server.ask({"settings": settings}))["error"]
+            error = (await server.ask({"settings": json.dumps(settings)}, _IMPORT_S))["error"]
         except TimeoutError:
             error = f"importing it took more than {_IMPORT_S:g} s"
         finally:
@@ -236,7 +237,7 @@ class AgentRunner:
                 server.process.kill()
                 await server.close()
         if error:
-            raise self.failure(error, log_path=server.log_path)
+            raise self.failure(error, log_path=server.process.log_path)
 
 
 def _variables(base_url: str, with_anthropic: bool) -> dict[str, str]:

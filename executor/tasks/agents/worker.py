@@ -5,12 +5,11 @@
 Each agent runs on the main thread of its own process, so its threads exit with it. Its parent, the keeper,
 adopts and kills every process that the agent started, then reports the result.
 
-Requests and results are JSON lines on stdin and stdout. Each result is one short write, so results never
-interleave. This file requires Linux, uses only the standard library and is run by path.
+Each result is one short write to the driver's connection, so results never interleave. This file requires
+Linux, uses only the standard library and is run by path.
 """
 
 import atexit
-import base64
 import contextlib
 import ctypes
 import gc
@@ -34,10 +33,6 @@ from typing import IO, Any, NoReturn, SupportsFloat
 
 GRACE_S = 2.0
 """The time between SIGTERM and SIGKILL, in which an agent can clean up."""
-DRIVER_VARIABLE = "LIBRA_AGENTS_DRIVER"
-"""The environment variable with the driver's address, port and token. On a remote node, that connection
-replaces stdin and stdout.
-"""
 _WATCHED = {signal.SIGTERM, signal.SIGCHLD}
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _MAX_ERROR_CHARACTERS = 300  # Keeps a result short enough for one atomic write.
@@ -85,18 +80,9 @@ def _exit(status: int) -> NoReturn:
 
 class _Server:
     def __init__(self) -> None:
-        if driver := os.environ.pop(DRIVER_VARIABLE, ""):
-            address, port, token = driver.split()
-            with socket.create_connection((address, int(port))) as connection:
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                connection.sendall(token.encode())
-                self._requests, self._reports = os.dup(connection.fileno()), os.dup(connection.fileno())
-        else:
-            self._requests, self._reports = os.dup(0), os.dup(1)
-        with open(os.devnull) as nothing:
-            os.dup2(nothing.fileno(), 0)
+        self._frames = runpy.run_path(str(Path(__file__).parents[1] / "workers/frames.py"))
+        self._driver: socket.socket = self._frames["connect"]()
         os.dup2(2, 1)
-        self._unread = b""
         self._keepers: dict[int, int] = {}
         self._prctl = ctypes.CDLL(None).prctl
         self._descendants = runpy.run_path(str(Path(__file__).parents[2] / "system/launchers/guard.py"))[
@@ -107,14 +93,11 @@ class _Server:
         self._settings: dict[str, Any] = {}
 
     def serve(self) -> None:
-        """Handle the driver's requests until it closes the pipe."""
+        """Handle the driver's requests until it closes the connection."""
         while True:
-            if select.select([self._requests], [], [], 0.5)[0]:
-                if not (data := os.read(self._requests, 1 << 20)):
-                    return
-                *lines, self._unread = (self._unread + data).split(b"\n")
-                for line in lines:
-                    self._handle_request(json.loads(line))
+            if select.select([self._driver], [], [], 0.5)[0]:
+                number, body = self._frames["receive_frame"](self._driver)
+                self._handle_request(number, pickle.loads(body))
             for number, pid in list(self._keepers.items()) if self._has_ended_child() else ():
                 if (ended := os.waitpid(pid, os.WNOHANG))[0]:
                     del self._keepers[number]
@@ -124,17 +107,17 @@ class _Server:
     def _has_ended_child(self) -> bool:
         return bool(self._keepers and os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT))
 
-    def _handle_request(self, request: dict[str, Any]) -> None:
-        number = request["id"]
-        if "settings" in request:
-            self._report(number, {"error": self._prepare(request["settings"])})
-        elif "row" in request:
+    def _handle_request(self, number: int, request: dict[str, Any] | None) -> None:
+        if request is None:
+            if number in self._keepers:
+                os.kill(self._keepers[number], signal.SIGTERM)
+        elif "settings" in request:
+            self._report(number, {"error": self._prepare(json.loads(request["settings"]))})
+        else:
             try:
-                self._keepers[number] = self._fork(self._supervise_agent, request, os.getpid())
+                self._keepers[number] = self._fork(self._supervise_agent, number, request, os.getpid())
             except OSError as error:
                 self._report(number, {"error": f"it could not be started: {error}"})
-        elif number in self._keepers:
-            os.kill(self._keepers[number], signal.SIGTERM)
 
     def _prepare(self, settings: dict[str, Any]) -> str:
         self._settings = settings
@@ -157,9 +140,12 @@ class _Server:
 
     def _report(self, number: int, outcome: Mapping[str, Any]) -> None:
         error = outcome.get("error", "")[:_MAX_ERROR_CHARACTERS]
-        line = json.dumps({**outcome, "id": number, "error": error}, ensure_ascii=False)
+        report = {
+            key: value.encode(errors="replace").decode() if isinstance(value, str) else value
+            for key, value in {**outcome, "error": error}.items()
+        }
         with contextlib.suppress(ConnectionError):
-            os.write(self._reports, line.encode(errors="replace") + b"\n")
+            self._driver.sendall(self._frames["reply_frame"](number, report))
 
     def _fork(self, work: Callable[..., None], *arguments: Any) -> int:
         """Run `work` in a forked child and return its pid.
@@ -179,9 +165,8 @@ class _Server:
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
-    def _supervise_agent(self, request: dict[str, Any], server: int) -> None:
+    def _supervise_agent(self, number: int, request: dict[str, Any], server: int) -> None:
         """Run one agent, kill every process that it started, and report the result."""
-        os.close(self._requests)
         self._prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         self._prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM), 0, 0, 0)
         if os.getppid() != server:
@@ -191,7 +176,7 @@ class _Server:
             status = self._wait_for(agent)
             self._kill_descendants()
             output.seek(max(0, output.seek(0, os.SEEK_END) - _TAIL_BYTES))
-            self._report(request["id"], self._outcome(status, output.read()))
+            self._report(number, self._outcome(status, output.read()))
 
     def _outcome(self, status: int | None, output: bytes) -> dict[str, Any]:
         if self._function is None:
@@ -248,13 +233,13 @@ class _Server:
 
     def _run(self, request: dict[str, Any], output: IO[bytes]) -> None:
         """Run the agent in this process, writing a function's result or a command's stdout to `output`."""
-        os.close(self._reports)
+        self._driver.close()
         os.setpgid(0, 0)
         self._prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
         signal.pthread_sigmask(signal.SIG_SETMASK, set())
         os.environ.update(dict.fromkeys(self._settings["key_variables"], request["key"]))
-        row = pickle.loads(base64.b64decode(request["row"]))
+        row = pickle.loads(request["row"])
         if self._function is None:
             with tempfile.TemporaryFile() as given:
                 given.write(json.dumps(row, ensure_ascii=False, default=str).encode(errors="replace") + b"\n")
@@ -289,5 +274,5 @@ async def _awaited(value: Any) -> Any:
 
 
 if __name__ == "__main__":
-    with contextlib.suppress(ConnectionError):
+    with contextlib.suppress(ConnectionError, EOFError):
         _Server().serve()

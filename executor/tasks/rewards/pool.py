@@ -1,43 +1,30 @@
 """A process pool that runs a user's reward function.
 
-As in plain Python, the function runs on a main thread and under an importable module name. Each process
-handles one call at a time, so a hang or crash does not affect other calls. Processes are not tied to an event
-loop, because the preflight checks and the run use different loops.
+As in plain Python, the function runs on a main thread and under an importable module name.
 """
 
-import asyncio
-import contextlib
-import inspect
 import os
 import pickle
 import shutil
-import signal
-import socket
-import subprocess
 import sys
 import tempfile
-import time
 import weakref
-from collections import deque
 from pathlib import Path
-from typing import Any, Final, Self, TypeAlias
+from typing import Any, Final, Self
 
 from executor.tasks.environments.faults import UNKNOWN
-from executor.tasks.rewards import worker as _reward_worker
-from executor.tasks.rewards.worker import HEADER_BYTES, framed
+from executor.tasks.rewards import worker
 from executor.tasks.tools.queueing import waiting_for_slot
 from executor.tasks.tools.result import EnvironmentFailed
+from executor.tasks.workers.channel import WorkerLost
+from executor.tasks.workers.pool import StartFailed, WorkerPool, WorkerSpec
 from libra.usercode.loading import is_file, module_name
 from libra.usercode.submitted import as_submitted
 
 _IMPORT_TIMEOUT_S: Final = 900.0
 """The import timeout, which is long because the user's file may load a reward model."""
-_EXIT_S: Final = 5.0
-_POLL_S: Final = 0.02
 _MAX_TRACKED_FILES: Final = 256
 """The cap on tracked files, since a reward function may open new files in every call."""
-_Loaded: TypeAlias = tuple[inspect.Signature, str, str]
-"""A function's signature, code digest and source location."""
 
 
 class FailedCall(str):
@@ -63,88 +50,12 @@ class FailedCall(str):
         return self
 
 
-class _Worker:
-    """A subprocess that runs the reward function.
-
-    The worker has its own process group, so Ctrl-C reaches only the driver, and the worker's children exit
-    with the worker.
-    """
-
-    def __init__(self) -> None:
-        self.connection, theirs = socket.socketpair()
-        watched, held = os.pipe()
-        try:
-            passed = (theirs.fileno(), watched)
-            argv = (sys.executable, "-P", "-u", _reward_worker.__file__, *map(str, passed))
-            self.process = subprocess.Popen(
-                argv, stdin=subprocess.DEVNULL, pass_fds=passed, start_new_session=True
-            )
-        finally:
-            theirs.close()
-            os.close(watched)
-        self.kill = weakref.finalize(self, _kill, self.process, self.connection, held)
-
-    def ask_blocking(self, question: Any, limit_s: float) -> Any:
-        self.connection.settimeout(limit_s)
-        self.connection.sendall(framed(question))
-        with self.connection.makefile("rb") as incoming:
-            return pickle.loads(incoming.read(int.from_bytes(incoming.read(HEADER_BYTES))))
-
-    async def ask(self, question: Any, limit_s: float) -> Any:
-        """Send a request to the process and return its reply, killing the process if none arrives.
-
-        Raises:
-            TimeoutError: If `limit_s` elapses.
-            EnvironmentFailed: If the process exits.
-        """
-        self.connection.setblocking(False)
-        try:
-            async with asyncio.timeout(limit_s):
-                await asyncio.get_running_loop().sock_sendall(self.connection, framed(question))
-                return pickle.loads(await self._read(int.from_bytes(await self._read(HEADER_BYTES))))
-        except (EOFError, ConnectionError):
-            await self.end()
-            raise EnvironmentFailed(f"its process ended with status {self.process.returncode}") from None
-        except BaseException:
-            await asyncio.sleep(0)  # Let the event loop unregister the socket before it is closed.
-            self.kill()
-            raise
-
-    async def _read(self, count: int) -> bytes:
-        data = b""
-        while len(data) < count:
-            if not (more := await asyncio.get_running_loop().sock_recv(self.connection, count - len(data))):
-                raise EOFError
-            data += more
-        return data
-
-    async def end(self) -> None:
-        """Let the process exit normally and flush its files, then kill anything that remains."""
-        self.connection.close()
-        try:
-            for _ in range(round(_EXIT_S / _POLL_S)):
-                if self.process.poll() is not None:
-                    break
-                await asyncio.sleep(_POLL_S)
-        finally:
-            self.kill()
-
-
-def _kill(process: subprocess.Popen[bytes], connection: socket.socket, pipe: int) -> None:
-    if process.returncode is None:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-    connection.close()
-    os.close(pipe)  # This kills the children of a process that has already exited.
-    with contextlib.suppress(subprocess.TimeoutExpired):
-        process.wait(_EXIT_S)
-
-
 class RewardPool:
     """A pool of processes that run the reward function `attribute` from the file or module `source`.
 
-    The pool starts with one process. It adds another when a call has queued for as long as the first process
-    took to start, so a fast function uses only one.
+    Attributes:
+        digest: The function's code hash.
+        place: The `file:line` of its definition, if known.
 
     Raises:
         EnvironmentFailed: If the function cannot be loaded.
@@ -152,19 +63,15 @@ class RewardPool:
 
     def __init__(self, source: str, attribute: str) -> None:
         module, folders = self._importable(Path(source).resolve()) if is_file(source) else (source, [])
-        self._greeting = ([*map(os.path.abspath, sys.path), *folders], module, source, attribute)
-        began_s, worker = time.monotonic(), _Worker()
+        greeting = ([*map(os.path.abspath, sys.path), *folders], module, source, attribute)
+        argv = (sys.executable, "-P", "-u", worker.__file__)
+        spec = WorkerSpec(argv, greeting, f"importing {source}", _IMPORT_TIMEOUT_S)
+        self._workers = WorkerPool(spec, waiting_for_slot)
         try:
-            loaded = worker.ask_blocking(self._greeting, _IMPORT_TIMEOUT_S)
-        except TimeoutError:
-            loaded = f"importing {source} took more than {_IMPORT_TIMEOUT_S:g} s"
-        except (EOFError, ConnectionError):
-            loaded = f"importing {source} ended its process"
-        self.signature, self.digest, self.place = _checked(loaded, worker)
-        self._start_s = time.monotonic() - began_s
-        self._idle = [worker]
-        self._waiting: deque[asyncio.Future[None]] = deque()
-        self._num_busy = self._num_starting = 0
+            parameters, self.digest, self.place = self._workers.start_first()
+        except StartFailed as error:
+            raise EnvironmentFailed(str(error)) from None
+        self.signature = worker.signature_from(parameters)
         self._is_written: dict[str, bool] = {}
 
     def files_read(self) -> list[str]:
@@ -194,61 +101,17 @@ class RewardPool:
             TimeoutError: If `limit_s` elapses.
             EnvironmentFailed: If the worker exits or cannot start.
         """
-        with waiting_for_slot():
-            worker = await self._idle_worker() or await self._new_worker()
-        self._num_busy += 1
         try:
-            answer, read, written = await worker.ask(arguments, limit_s)
-        finally:
-            self._num_busy -= 1
+            # The arguments are pickled apart, so that a failure to unpickle them fails only this call.
+            answer, read, written = await self._workers.ask(pickle.dumps(arguments), limit_s)
+        except WorkerLost as error:
+            raise EnvironmentFailed(f"its process ended with status {error.status}") from None
+        except StartFailed as error:
+            raise EnvironmentFailed(str(error)) from None
         if len(self._is_written) < _MAX_TRACKED_FILES:
             self._is_written = dict.fromkeys(read, False) | self._is_written | dict.fromkeys(written, True)
-        self._idle.append(worker)
-        while self._waiting:
-            if not (waiter := self._waiting.popleft()).done():
-                waiter.set_result(None)
-                break
-        return FailedCall(*answer) if isinstance(answer, tuple) else answer
-
-    async def _idle_worker(self) -> _Worker | None:
-        """Wait for an idle worker, or return None if a new worker should be started instead."""
-        waited_s = 0.0
-        while True:
-            while self._idle:
-                if (worker := self._idle.pop()).process.poll() is None:
-                    return worker
-                worker.kill()
-            # While the only process is still starting, it is too early to know whether more are needed.
-            if waited_s >= self._start_s if self._num_busy else not self._num_starting:
-                return None
-            began_s = time.monotonic()
-            self._waiting.append(waiter := asyncio.get_running_loop().create_future())
-            was_busy = self._num_busy
-            try:
-                await asyncio.wait([waiter], timeout=self._start_s)
-            finally:
-                waiter.cancel()
-            waited_s += time.monotonic() - began_s if was_busy else 0.0
-
-    async def _new_worker(self) -> _Worker:
-        worker = _Worker()
-        self._num_starting += 1
-        try:
-            _checked(await worker.ask(self._greeting, _IMPORT_TIMEOUT_S), worker)
-        except TimeoutError:
-            raise EnvironmentFailed(f"importing it took more than {_IMPORT_TIMEOUT_S:g} s") from None
-        finally:
-            self._num_starting -= 1
-        return worker
+        return FailedCall(*answer) if isinstance(answer, list) else answer
 
     async def close(self) -> None:
         """Stop the idle processes. A busy process is killed when its call is cancelled."""
-        idle, self._idle = self._idle, []
-        await asyncio.gather(*(worker.end() for worker in idle))
-
-
-def _checked(loaded: _Loaded | str, worker: _Worker) -> _Loaded:
-    if isinstance(loaded, str):
-        worker.kill()
-        raise EnvironmentFailed(loaded)
-    return loaded
+        await self._workers.close()

@@ -1,20 +1,13 @@
-"""The worker script of `RewardPool`, which calls a user's reward function on its main thread.
-
-This file is run by path, with two file descriptors as arguments. A socket carries length-prefixed pickles. A
-pipe, never written to, ends the worker by closing when the driver exits.
-"""
+"""The worker script of `RewardPool`, which calls a user's reward function on its main thread. It is run by path."""
 
 import contextlib
-import fcntl
 import functools
 import importlib
 import inspect
-import json
 import math
 import os
 import pickle
 import runpy
-import socket
 import sys
 import traceback
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -22,18 +15,11 @@ from numbers import Real
 from types import SimpleNamespace
 from typing import Any, SupportsFloat
 
-HEADER_BYTES = 8
 GROUP = "libra group"
 """The argument key that marks a group call. It cannot collide with a parameter name."""
 _RESPONSE_PARAMETERS = ("response", "solution_str", "model_output", "predict_str")
 GIVEN_AS_TRLS = inspect.signature(lambda *args, **given_as_reward_funcs: None)
 """The sentinel signature with which `in_trls_form` marks a reward function as TRL-style."""
-
-
-def framed(value: Any) -> bytes:
-    """Pickle a value and prefix it with its length."""
-    data = pickle.dumps(value)
-    return len(data).to_bytes(HEADER_BYTES) + data
 
 
 class GroupCall:
@@ -63,8 +49,7 @@ class GroupCall:
         plain = [each if isinstance(each, str | int | float | None) else str(each) for each in values]
         if len(plain) != self._size:
             raise ValueError(f"log_extra got {len(plain)} values of {column} for {self._size} completions")
-        # The driver may be unable to unpickle subclasses.
-        self._columns[str(column)] = json.loads(json.dumps(plain))
+        self._columns[str(column)] = plain
 
     def answer(self, value: Any) -> dict[str, Any] | str:
         """Convert the function's list of rewards to a dict of `scores`, or to an error message.
@@ -134,14 +119,22 @@ def hides_form(signature: inspect.Signature) -> bool:
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    """Return the signature without annotations or default values, which another process may fail to unpickle."""
-    parameters = _parameters(function).values()
+    """Return a function's signature without annotations, and with None for every default value."""
+    return signature_from(_plain_parameters(function))
+
+
+def signature_from(parameters: Iterable[tuple[str, Any, bool]]) -> inspect.Signature:
+    """Build a signature from each parameter's name, kind and whether it has a default value."""
     return inspect.Signature(
         [
-            each.replace(annotation=each.empty, default=each.empty if each.default is each.empty else None)
-            for each in parameters
+            inspect.Parameter(name, kind, default=None if has_default else inspect.Parameter.empty)
+            for name, kind, has_default in parameters
         ]
     )
+
+
+def _plain_parameters(function: Callable[..., Any]) -> list[tuple[str, int, bool]]:
+    return [(name, each.kind, each.default is not each.empty) for name, each in _parameters(function).items()]
 
 
 def in_trls_form(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -187,46 +180,46 @@ def _error_location(error: BaseException) -> str:
     return f" (at {frames[-1].filename}:{frames[-1].lineno})" if frames else ""
 
 
-def _exit_with_driver(pipe: int) -> None:
-    """Make the kernel kill this process group with SIGIO when `pipe` closes, even during a C call."""
-    fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpgrp())
-    fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
+class _Server:
+    def __init__(self) -> None:
+        from libra.usercode.reads import watching_reads
+        from libra.usercode.snapshot import identity
 
+        self._watching_reads, self._identity = watching_reads, identity
+        self._kind_of = _run_file("environments/faults.py")["kind_of"]
+        self._function: Any = None
+        self._loop: Any = None
 
-def _serve(connection: socket.socket) -> None:
-    from libra.usercode.reads import watching_reads
-    from libra.usercode.snapshot import identity
+    def load(self, greeting: tuple[list[str], str, str, str]) -> tuple[Any, ...] | str:
+        """Import the function, and return its parameters, code hash and location, or an error message."""
+        sys.path[:], module, source, attribute = greeting
+        try:
+            self._function = getattr(importlib.import_module(module), attribute, None)
+            if not callable(self._function):
+                return f"{source} has no function {attribute!r}"
+            return _plain_parameters(self._function), *self._identity(self._function)
+        except BaseException as error:
+            return f"importing {source} failed with {_describe_error(error)}"
 
-    kind_of = runpy.run_path(os.path.normpath(f"{__file__}/../../environments/faults.py"))["kind_of"]
-    incoming = connection.makefile("rb")
-
-    def receive() -> bytes:
-        return incoming.read(int.from_bytes(incoming.read(HEADER_BYTES)))
-
-    sys.path[:], module, source, attribute = pickle.loads(receive())
-    try:
-        function: Any = getattr(importlib.import_module(module), attribute, None)
-        loaded: Any = f"{source} has no function {attribute!r}"
-        if callable(function):
-            loaded = signature_of(function), *identity(function)
-    except BaseException as error:
-        loaded, function = f"importing {source} failed with {_describe_error(error)}", None
-    connection.sendall(framed(loaded))
-    loop = None
-    while data := receive():
-        with watching_reads() as reads:
+    def call(self, pickled_arguments: bytes) -> tuple[Any, list[str], list[str]]:
+        """Call the function, and return its scores or failure, and the files that it read and wrote."""
+        with self._watching_reads() as reads:
             try:
-                arguments = pickle.loads(data)
-                group = GroupCall(function, arguments) if GROUP in arguments else None
-                value = function(**(group.arguments if group else arguments))
+                arguments = pickle.loads(pickled_arguments)
+                group = GroupCall(self._function, arguments) if GROUP in arguments else None
+                value = self._function(**(group.arguments if group else arguments))
                 if inspect.isawaitable(value):
-                    loop = loop or importlib.import_module("asyncio").new_event_loop()
-                    value = loop.run_until_complete(value)
+                    self._loop = self._loop or importlib.import_module("asyncio").new_event_loop()
+                    value = self._loop.run_until_complete(value)
                 answer = group.answer(value) if group else scores_in(value, arguments)
             except BaseException as error:
-                how = kind_of(error), "".join(traceback.format_exception(error))
+                how = self._kind_of(error), "".join(traceback.format_exception(error))
                 answer = _describe_error(error), type(error).__name__, bool(_error_location(error)), *how
-        connection.sendall(framed((answer, reads.files(), reads.written)))
+        return answer, reads.files(), list(reads.written)
+
+
+def _run_file(path_in_tasks: str) -> dict[str, Any]:
+    return runpy.run_path(os.path.normpath(f"{__file__}/../../{path_in_tasks}"))
 
 
 if __name__ in ("__main__", "__mp_main__"):  # `__mp_main__` is a process spawned by the reward function.
@@ -235,10 +228,5 @@ if __name__ in ("__main__", "__mp_main__"):  # `__mp_main__` is a process spawne
     importlib.import_module("libra")
     del sys.path[0]
 if __name__ == "__main__":
-    _exit_with_driver(int(sys.argv[2]))
-    with (
-        socket.socket(fileno=int(sys.argv[1])) as _connection,
-        contextlib.suppress(ConnectionError, EOFError),
-    ):
-        _connection.set_inheritable(False)
-        _serve(_connection)
+    _server = _Server()
+    _run_file("workers/frames.py")["serve"](_server.load, _server.call)

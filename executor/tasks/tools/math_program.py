@@ -1,17 +1,16 @@
 """A standalone worker script that compares math answers with math-verify.
 
-For each JSON line with an answer (`said`) and a reference (`meant`), it prints 1 or 0. Its argument is the
-CPU seconds allowed per answer. A timer then kills it, even inside C code, and
-`executor.tasks.tools.line_programs` starts another. Grading runs outside the driver because a model may
-answer `10^{10^{10}}`. The script is run by path and imports nothing from this project.
+Each request has an answer, a reference and a limit in CPU seconds. A timer then kills the worker, even inside
+C code, and its pool starts another. Grading runs outside the driver because a model may answer
+`10^{10^{10}}`. The script is run by path and imports nothing from this project.
 """
 
-import json
 import logging
 import re
 import resource
+import runpy
 import signal
-import sys
+from pathlib import Path
 from typing import Any
 from unicodedata import normalize
 
@@ -123,25 +122,23 @@ def _in_ascii(answer: str) -> str:
     return answer.translate(_SYMBOLS)
 
 
-def main(time_limit_s: int) -> None:
-    """Grade each JSON line from stdin and print 1 or 0, until EOF."""
+def _start(greeting: object) -> None:
     logging.disable()  # Silence math-verify's warning that its timeout is disabled.
     is_equal("1", "1")  # Warm up the lazy imports.
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT_BYTES, MEMORY_LIMIT_BYTES))
-    sys.stdout.write("ready\n")
-    sys.stdout.flush()
-    for line in sys.stdin:
-        question = json.loads(line)
-        # Limit CPU time, so that machine load cannot change a reward.
-        signal.setitimer(signal.ITIMER_PROF, time_limit_s)
-        try:
-            equal = is_equal(question["said"], question["meant"])
-        except Exception:  # Any failure to parse the text counts as a wrong answer.
-            equal = False
+
+
+def _grade(request: tuple[str, str, float]) -> bool:
+    said, meant, time_limit_s = request
+    # Limit CPU time, so that machine load cannot change a reward.
+    signal.setitimer(signal.ITIMER_PROF, time_limit_s)
+    try:
+        return is_equal(said, meant)
+    except Exception:  # Any failure to parse the text counts as a wrong answer.
+        return False
+    finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
-        sys.stdout.write(f"{equal:d}\n")
-        sys.stdout.flush()
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]))
+    runpy.run_path(str(Path(__file__).parents[1] / "workers/frames.py"))["serve"](_start, _grade)

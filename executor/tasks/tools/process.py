@@ -93,17 +93,12 @@ async def _end(process: asyncio.subprocess.Process, reading: asyncio.Future[Any]
     The output must be read, or asyncio would miss EOF on a full pipe.
     """
     _kill(process)
-    await wait_killed(process)
+    with contextlib.suppress(TimeoutError):  # It may be stuck in the kernel, as on a dead mount.
+        async with asyncio.timeout(_KILL_TIMEOUT_S):
+            await process.wait()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_END_OF_OUTPUT_S):
             await reading
-
-
-async def wait_killed(process: asyncio.subprocess.Process) -> None:
-    """Wait briefly for a killed process, abandoning it if it is stuck in the kernel, as on a dead mount."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_KILL_TIMEOUT_S):
-            await process.wait()
 
 
 def _kill(process: asyncio.subprocess.Process) -> None:

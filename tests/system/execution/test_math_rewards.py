@@ -3,14 +3,18 @@
 import asyncio
 
 import numpy as np
+import pytest
 
 from executor.tasks.builtin.dapo_math import DapoMath
 from executor.tasks.builtin.gsm8k import Gsm8k
 from executor.tasks.environments.base import End, Task
 from executor.tasks.environments.endings import ending_in
+from executor.tasks.tools import math_program
 from executor.tasks.tools.math_grader import MathGrader
+from executor.tasks.workers import frames
 from libra.config.tasks.parts import GraderConfig
 from libra.config.tasks.questions import DapoMathConfig, Gsm8kConfig
+from libra.core.errors import UserError
 
 GRADER = GraderConfig(time_limit_s=2, max_programs=2)
 
@@ -107,13 +111,28 @@ def test_a_grader_that_was_killed_changes_no_reward():
     async def body():
         grader = MathGrader(GRADER)
         await grader.check()
-        grader._programs._idle[0].kill()
+        grader._workers._idle[0].process.kill()
         try:
             return await grader.is_equal("2", "2")
         finally:
             await grader.close()
 
     assert asyncio.run(body())
+
+
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        ("raise SystemExit(1)", "importing math-verify ended its process; try it by hand"),
+        ("serve(lambda _: None, lambda _: os.kill(os.getpid(), 9))", "was killed twice"),
+    ],
+)
+def test_a_grader_that_cannot_work_gives_no_reward_at_all(tmp_path, monkeypatch, script, message):
+    program = tmp_path / "grader.py"
+    program.write_text(f"import os, runpy\nserve = runpy.run_path({frames.__file__!r})['serve']\n{script}")
+    monkeypatch.setattr(math_program, "__file__", str(program))
+    with pytest.raises(UserError, match=message):
+        asyncio.run(MathGrader(GRADER).is_equal("2", "2"))
 
 
 def test_an_answer_that_would_never_be_computed_is_wrong_and_the_others_are_graded():

@@ -1,8 +1,6 @@
 """The driver's connection to the repository server on one node."""
 
 import asyncio
-import contextlib
-import itertools
 import sys
 from collections import Counter
 from collections.abc import Hashable, Mapping
@@ -11,15 +9,11 @@ from typing import Any, Final
 
 from executor.system.launchers.base import Launcher, Node, NodeLost, Program, import_path
 from executor.system.launchers.local import last_lines
-from executor.system.launchers.reverse_connection import (
-    Connection,
-    abort_when_lost,
-    address_seen_from,
-    call_from,
-)
-from executor.tasks.repos.nodes import wire
+from executor.system.launchers.reverse_connection import Connection, address_seen_from, call_from
 from executor.tasks.tools.queueing import Slots
 from executor.tasks.tools.result import EnvironmentFailed
+from executor.tasks.workers.channel import Channel, WorkerLost
+from executor.tasks.workers.frames import DRIVER_VARIABLE
 
 _SERVER: Final = "executor.tasks.repos.nodes.server"
 _START_S: Final = 120.0
@@ -44,14 +38,11 @@ class Link:
 
     def __init__(self, launcher: Launcher, node: Node, log: Path, connection: Connection) -> None:
         self.node, self._launcher, self._log = node, launcher, log
-        self._reader, self._writer = connection
+        self.channel = Channel(connection)
+        self.channel.close_when_lost(launcher, node)
         self.num_slots = 1
         self.commands, self.starts = Slots(), Slots()
         self.groups: Counter[Hashable] = Counter()
-        self._numbers = itertools.count()
-        self._waiting: dict[int, asyncio.Future[dict[str, Any] | None]] = {}
-        self._reading = asyncio.create_task(self._read(), name=f"answers of {node.name}")
-        self._watching = asyncio.create_task(abort_when_lost(launcher, node, self._writer))
 
     @classmethod
     async def start(
@@ -67,7 +58,7 @@ class Link:
         """
         address = await asyncio.to_thread(address_seen_from, node)
         async with call_from(address) as call:
-            variables = {wire.DRIVER_VARIABLE: call.target, "PYTHONPATH": import_path()}
+            variables = {DRIVER_VARIABLE: call.target, "PYTHONPATH": import_path()}
             program = Program(f"places {node.name}", (sys.executable, "-P", "-m", _SERVER), log, variables)
             connection = await call.before(node.run_helper(program))
         if connection is None:
@@ -88,7 +79,7 @@ class Link:
     @property
     def is_alive(self) -> bool:
         """Whether the server is still connected."""
-        return not self._reading.done()
+        return self.channel.is_open
 
     async def ask(self, method: str, limit_s: float, **arguments: Any) -> Any:
         """Call a method on the server and return its result. Cancelling the call cancels the remote work.
@@ -97,52 +88,21 @@ class Link:
             NodeLost: If the node is lost.
             EnvironmentFailed: For any other failure.
         """
-        if not self.is_alive:
-            raise await self._disconnect_error()
-        number = self.tell(method, **arguments)
-        waiting = self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
-            async with asyncio.timeout(limit_s):
-                answer = await waiting
+            answer = await self.channel.ask((method, arguments), limit_s)
         except TimeoutError:
             raise EnvironmentFailed(
                 f"{self.node.name}: no answer in {limit_s:g} s; see {self._log}"
             ) from None
-        finally:
-            if self._waiting.pop(number, None) is not None:
-                wire.send(self._writer, {"id": number, "method": "cancel"})
-        if answer is None:
-            raise await self._disconnect_error()
+        except WorkerLost:
+            raise await self._disconnect_error() from None
         if "error" in answer:
             raise EnvironmentFailed(f"{self.node.name}: {answer['error']}")
         return answer["result"]
 
-    def tell(self, method: str, **arguments: Any) -> int:
-        """Send a request to the server without waiting for the response, and return the request's id."""
-        number = next(self._numbers)
-        wire.send(self._writer, {"id": number, "method": method, **arguments})
-        return number
-
     async def close(self) -> None:
         """Shut down the server, and wait until it has removed its repository workspaces."""
-        try:
-            with contextlib.suppress(OSError):
-                self._writer.write_eof()
-            await asyncio.wait([self._reading], timeout=_CLOSE_S)
-        finally:
-            self._watching.cancel()
-            self._writer.transport.abort()
-
-    async def _read(self) -> None:
-        while (answer := await wire.receive(self._reader)) is not None:
-            self._resolve_request(answer["id"], answer)
-        for number in list(self._waiting):
-            self._resolve_request(number, None)
-
-    def _resolve_request(self, number: int, answer: dict[str, Any] | None) -> None:
-        waiting = self._waiting.pop(number, None)
-        if waiting is not None and not waiting.done():
-            waiting.set_result(answer)
+        await self.channel.shut_down(_CLOSE_S)
 
     async def _disconnect_error(self) -> NodeLost | EnvironmentFailed:
         if self.node in self._launcher.nodes:

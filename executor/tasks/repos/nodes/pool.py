@@ -8,7 +8,6 @@ excluded node's groups are also sampled again, and the node is retried in the ba
 """
 
 import asyncio
-import base64
 import contextlib
 import contextvars
 import itertools
@@ -22,7 +21,6 @@ from typing import Any, Final
 
 from executor.system.launchers.base import Launcher, Node, NodeLost
 from executor.tasks.repos.files import Files
-from executor.tasks.repos.nodes import wire
 from executor.tasks.repos.nodes.link import Link
 from executor.tasks.repos.tasks import RepairTask
 from executor.tasks.tools.queueing import Slots, queued
@@ -64,7 +62,7 @@ class Pool:
     ) -> None:
         self.logs: Path | None = None
         self.commands = Slots(max_concurrent) if max_concurrent else contextlib.nullcontext()
-        self.time_limit_s: float = settings["sandbox"]["time_limit_s"]
+        self.time_limit_s: float = settings["sandbox"].time_limit_s
         self._launcher, self._settings, self._num_slots = launcher, settings, num_slots
         self._links: dict[Node, Link] = {}
         self.left_out: dict[Node, str] = {}
@@ -238,7 +236,7 @@ class RemotePlace:
         link.groups[self._group] += 1
         loop = asyncio.get_running_loop()
         self._leave = weakref.finalize(self, _schedule_close, loop, link, self._group, self._number)
-        files = {"repository": wire.plain_files(repair.repository), "tests": wire.plain_files(repair.tests)}
+        files = {"repository": _for_node(repair.repository), "tests": _for_node(repair.tests)}
         try:
             # A start has its own deadline, so that a hung start leaves the episode time to try another node.
             with queued():
@@ -252,11 +250,11 @@ class RemotePlace:
     async def run(self, command: str, *, stdin: bytes = b"", time_limit_s: float | None = None) -> ToolResult:
         """Run a shell command in the repository's folder on the remote node."""
         limit_s = time_limit_s or self._pool.time_limit_s
-        return await self._in_slot("run", limit_s, command=command, stdin=base64.b64encode(stdin).decode())
+        return await self._in_slot("run", limit_s, command=command, stdin=stdin)
 
     async def test(self, tests: Files | None, command: str, time_limit_s: float) -> ToolResult:
         """Run `command` with the hidden tests on the remote node. If `tests` is None, use the image's own."""
-        return await self._in_slot("test", time_limit_s, command=command, tests=wire.plain_files(tests))
+        return await self._in_slot("test", time_limit_s, command=command, tests=_for_node(tests))
 
     def close(self) -> None:
         """Ask the node's server to remove the workspace. Any thread may call this."""
@@ -292,12 +290,17 @@ class RemotePlace:
             raise NodeLost(f"node {node.name} was left out with the episode's repository: {reason}")
 
 
+def _for_node(files: Files | None) -> Files | None:
+    """Prepare files for another node. A folder is sent by its absolute path, so the nodes must share it."""
+    return files and Files(dict(files.texts), files.folder and files.folder.absolute())
+
+
 def _schedule_close(loop: asyncio.AbstractEventLoop, link: Link, group: Group, place: int) -> None:
     def leave() -> None:
         link.groups[group] -= 1
         if not link.groups[group]:
             del link.groups[group]
-        link.tell("close", place=place)
+        link.channel.tell(("close", {"place": place}))
 
     with contextlib.suppress(RuntimeError):  # The event loop has closed, and the server has exited with it.
         loop.call_soon_threadsafe(leave)

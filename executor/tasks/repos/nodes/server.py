@@ -5,21 +5,23 @@ removes all its workspaces and exits.
 """
 
 import asyncio
-import base64
+import contextlib
 import logging
 import os
+import pickle
 import signal
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 from executor.tasks.repos.containers import ContainerPlace
-from executor.tasks.repos.nodes import wire
+from executor.tasks.repos.files import Files
 from executor.tasks.repos.runtime.exposure import exposure_of, judge_exposure
 from executor.tasks.repos.workspace_factory import Site
 from executor.tasks.repos.workspaces import Place
 from executor.tasks.tools.private import hide_all
 from executor.tasks.tools.slots import slots_by_cores
+from executor.tasks.workers import frames
 from libra.config.tasks.containers import ContainerCommands
 from libra.config.tasks.parts import SandboxConfig
 from libra.core.errors import UserError
@@ -39,13 +41,15 @@ class _Server:
         self._site: Site | None = None
         self._is_confined = False
         self._places: dict[int, Place] = {}
-        self._answering: dict[int, asyncio.Task[None]] = {}
-        self._last_use: dict[int, asyncio.Task[None]] = {}
+        self._answering: dict[int, asyncio.Task[dict[str, Any]]] = {}
+        self._last_use: dict[int, asyncio.Task[dict[str, Any]]] = {}
 
     async def serve(self, reader: asyncio.StreamReader) -> None:
         try:
-            while (request := await wire.receive(reader)) is not None:
-                self._dispatch(request)
+            with contextlib.suppress(OSError, EOFError):
+                while True:
+                    number, body = await frames.read_frame(reader.readexactly)
+                    self._dispatch(number, pickle.loads(body))
         finally:
             for task in self._answering.values():
                 task.cancel()
@@ -53,32 +57,37 @@ class _Server:
             if self._site is not None:
                 await self._site.close()
 
-    def _dispatch(self, request: dict[str, Any]) -> None:
-        number, method = request.pop("id"), request.pop("method")
-        if method == "cancel":
+    def _dispatch(self, number: int, request: tuple[str, dict[str, Any]] | None) -> None:
+        if request is None:
             if number in self._answering:
                 self._answering[number].cancel()
             return
-        task = self._answering[number] = asyncio.create_task(self._respond(number, method, request))
-        task.add_done_callback(lambda _: self._answering.pop(number))
-        if "place" in request and method != "close":
-            self._last_use[request["place"]] = task
+        method, arguments = request
+        task = self._answering[number] = asyncio.create_task(self._answer(method, arguments))
+        task.add_done_callback(lambda _: self._reply(number))
+        if "place" in arguments and method != "close":
+            self._last_use[arguments["place"]] = task
 
-    async def _respond(self, number: int, method: str, arguments: Mapping[str, Any]) -> None:
+    async def _answer(self, method: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
         try:
-            answer = {"result": await getattr(self, f"_on_{method}")(**arguments)}
+            return {"result": await getattr(self, f"_on_{method}")(**arguments)}
         except (UserError, OSError) as error:
-            answer = {"error": str(error)}
+            return {"error": str(error)}
         except Exception as error:  # Always respond, or the driver would keep waiting.
             logging.getLogger(__name__).exception("%s failed", method)
-            answer = {"error": f"{type(error).__name__}: {error}"}
-        wire.send(self._writer, {"id": number, **answer})
+            return {"error": f"{type(error).__name__}: {error}"}
+
+    def _reply(self, number: int) -> None:
+        task = self._answering.pop(number)
+        if not self._writer.is_closing():
+            answer = {"error": "the request was cancelled"} if task.cancelled() else task.result()
+            self._writer.write(frames.reply_frame(number, answer))
 
     async def _on_start(
         self,
         backend: str,
-        container: dict[str, Any],
-        sandbox: dict[str, Any],
+        container: ContainerCommands,
+        sandbox: SandboxConfig,
         variables: dict[str, str],
         private: dict[str, str],
     ) -> int:
@@ -90,12 +99,7 @@ class _Server:
         for name, value in variables.items():
             os.environ.setdefault(name, value)
         hide_all(private)
-        commands = ContainerCommands(**{key: tuple(words) for key, words in container.items()})
-        limits: dict[str, Any] = sandbox | {
-            "max_concurrent": _UNLIMITED,
-            "folders": tuple(sandbox["folders"]),
-        }
-        self._site = Site(backend, commands, SandboxConfig(**limits))
+        self._site = Site(backend, container, replace(sandbox, max_concurrent=_UNLIMITED))
         await self._site.isolation()
         return slots_by_cores()
 
@@ -104,9 +108,9 @@ class _Server:
         if self._site.runtime is not None:
             await self._site.runtime.fetch(image)
 
-    async def _on_open(self, place: int, image: str, repository: Any, tests: Any) -> str:
+    async def _on_open(self, place: int, image: str, repository: Files | None, tests: Files | None) -> str:
         assert self._site is not None
-        made = self._site.place(image, wire.files_from(repository), wire.files_from(tests))
+        made = self._site.place(image, repository, tests)
         self._places[place] = made
         problem = await made.open()
         # Nodes may be configured differently from the one that ran the checks.
@@ -115,12 +119,11 @@ class _Server:
             self._is_confined = True
         return problem
 
-    async def _on_run(self, place: int, command: str, stdin: str, time_limit_s: float | None) -> Any:
-        given = base64.b64decode(stdin)
-        return asdict(await self._places[place].run(command, stdin=given, time_limit_s=time_limit_s))
+    async def _on_run(self, place: int, command: str, stdin: bytes, time_limit_s: float | None) -> Any:
+        return asdict(await self._places[place].run(command, stdin=stdin, time_limit_s=time_limit_s))
 
-    async def _on_test(self, place: int, tests: Any, command: str, time_limit_s: float) -> Any:
-        return asdict(await self._places[place].test(wire.files_from(tests), command, time_limit_s))
+    async def _on_test(self, place: int, tests: Files | None, command: str, time_limit_s: float) -> Any:
+        return asdict(await self._places[place].test(tests, command, time_limit_s))
 
     async def _on_close(self, place: int) -> None:
         if (task := self._last_use.pop(place, None)) is not None:
@@ -130,9 +133,7 @@ class _Server:
 
 
 async def _main() -> None:
-    address, port, secret = os.environ.pop(wire.DRIVER_VARIABLE).split()
-    reader, writer = await asyncio.open_connection(address, int(port))
-    writer.write(secret.encode())
+    reader, writer = await asyncio.open_connection(sock=frames.connect())
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, writer.transport.abort)
     await _Server(writer).serve(reader)
     writer.close()

@@ -138,7 +138,7 @@ def test_commands_wait_for_the_slots_of_their_node_and_of_the_job(cluster, of_jo
         calls = [asyncio.create_task(shell(each, "sleep 80")) for each in episodes]
         for _ in range(50):
             await asyncio.sleep(0)
-        sent = sum(len(link._waiting) for link in environment._pool._links.values())
+        sent = sum(link.channel.num_pending for link in environment._pool._links.values())
         for each in calls:
             each.cancel()
         await asyncio.wait(calls)
