@@ -1,1 +1,1 @@
-"""GPU sharing between training and rollout: colocation, cluster swaps, loans and the hybrid pool."""
+"""The driver's moves of GPUs between training and rollout: cluster swaps, and loans to the hybrid pool."""

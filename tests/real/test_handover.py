@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from executor.sharing.colocation.bucket_loader import BucketLoader
-from executor.sharing.colocation.bucket_sender import BucketSender
+from executor.engines.vllm_plugins.bucket_loader import BucketLoader
+from executor.trainer.colocation.bucket_sender import BucketSender
 from tests.support.handover import Stream, hand_over
 
 pytestmark = pytest.mark.real
@@ -73,7 +73,7 @@ def shared_bytes():
 
 
 def opened(monkeypatch, sizes):
-    monkeypatch.setattr("executor.sharing.colocation.bucket_sender.all_gather_json", lambda own, group: [own])
+    monkeypatch.setattr("executor.trainer.colocation.bucket_sender.all_gather_json", lambda own, group: [own])
     stream = Stream(weights_of(sizes))
     sender = BucketSender(stream, 0, None)
     return stream, sender, Worker(stream.described), sender.open([0], BUCKET_BYTES)

@@ -18,8 +18,8 @@ from safetensors.torch import load_file, save_file
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from executor.sharing.colocation import in_place
-from executor.sharing.colocation.bucket_loader import BucketLoader
+from executor.engines.vllm_plugins import in_place
+from executor.engines.vllm_plugins.bucket_loader import BucketLoader
 from executor.trainer.byte_stream import PIECES_PER_BUCKET, pack
 
 BUCKET_BYTES = 2**15
@@ -90,7 +90,7 @@ class Stream:
 
 def hand_over(weights, worker, bucket_bytes=BUCKET_BYTES):
     """Send the weights through real shared memory. Returns the worker's peak in buckets, without the buffer."""
-    from executor.sharing.colocation import bucket_sender
+    from executor.trainer.colocation import bucket_sender
 
     sender, loading = bucket_sender.BucketSender(Stream(weights), 0, None), Allocations()
     with mock.patch.object(bucket_sender, "all_gather_json", lambda own, group: [own]):

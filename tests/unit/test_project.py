@@ -72,7 +72,7 @@ ALLOWED_PRIVATE_NAMES = {
     "sim/backend/": {"_now", "_value"},
     "sim/engine/": {"_now", "_value"},
     # The timeout of torch's options for a process group has no other name.
-    "executor/sharing/hybrid/link.py": {"_timeout"},
+    "executor/trainer/hybrid/link.py": {"_timeout"},
     # Users subclass the environments, so a plain name could collide with an attribute of theirs.
     "executor/runtime/digests.py": {"_programs", "_repairs"},
     "executor/tasks/rewards/weighted_rewards.py": {"_reward"},

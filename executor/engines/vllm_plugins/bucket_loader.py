@@ -1,4 +1,6 @@
-"""The engine side of colocated weight sync. `bucket_sender` describes the protocol."""
+"""The engine side of colocated weight sync, whose protocol `executor.trainer.colocation.bucket_sender` describes."""
+
+# pyright: reportMissingImports=false
 
 import json
 import socket
@@ -8,9 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from executor.sharing.colocation.buffers import mapped
-from executor.sharing.colocation.device_index import device_index
-from executor.sharing.colocation.in_place import arriving_weights, loading_in_place
+from executor.engines.vllm_plugins.device_index import device_index
+from executor.engines.vllm_plugins.in_place import arriving_weights, loading_in_place
+from executor.trainer.colocation.buffers import mapped
 
 
 class BucketLoader:

@@ -5,6 +5,8 @@ the rebuild. vLLM's weight loaders get a placeholder for each large tensor, and 
 The copies that they request run when the tensor's bytes arrive.
 """
 
+# pyright: reportMissingImports=false
+
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final

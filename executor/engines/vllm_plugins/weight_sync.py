@@ -19,10 +19,10 @@ import torch
 from torch import Tensor
 
 from executor.engines.vllm_plugins.adapter import AdapterLoader
+from executor.engines.vllm_plugins.bucket_loader import BucketLoader
 from executor.engines.vllm_plugins.frozen_draft import FrozenDraft
 from executor.engines.vllm_plugins.group_drafts import GroupDrafts
 from executor.engines.vllm_plugins.rank_seeds import RankSeeds
-from executor.sharing.colocation.bucket_loader import BucketLoader
 from executor.trainer.communicators import ABORT_KEY, Abortable, join_unless
 
 _CONNECT_TIMEOUT: Final = timedelta(seconds=30)

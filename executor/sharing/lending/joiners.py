@@ -30,7 +30,7 @@ _POLL_S: Final = 1.0
 
 
 class Core(Protocol):
-    """The core trainer's client, which accepts the commands of `executor.sharing.hybrid.members.Members`."""
+    """The core trainer's client, which accepts the commands of `executor.trainer.hybrid.members.Members`."""
 
     async def ask(self, name: str, **arguments: Any) -> dict[str, Any]: ...
 

@@ -1,1 +1,1 @@
-"""The driver, trainer and engine code for training and rollout on the same GPUs (`colocate: true`)."""
+"""The trainer's side of sharing its GPUs with engines (`colocate: true`): offloading and weight sync."""

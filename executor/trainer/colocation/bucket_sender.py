@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from executor.sharing.colocation.buffers import allocated
 from executor.trainer.byte_stream import PIECES_PER_BUCKET, aligned, pack
+from executor.trainer.colocation.buffers import allocated
 from executor.trainer.common.exchange import all_gather_json
 from executor.trainer.common.transfer import Snapshot
 

@@ -8,10 +8,10 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from executor.sharing.colocation.offload import host_tensor
 from executor.trainer.buckets import buckets
 from executor.trainer.checkpoint_reader import CheckpointReader
 from executor.trainer.checkpoint_weights import DAMAGE, damaged
+from executor.trainer.colocation.offload import host_tensor
 from executor.trainer.common.adam import adam_update, dither, squared_norm
 from executor.trainer.common.blocks import Block, read_blocks
 from executor.trainer.fsdp.loading import local, own_rows

@@ -9,11 +9,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from executor.sharing.colocation.offload import Offloader
-from executor.sharing.hybrid.link import FOREVER_S, Address, Link
-from executor.sharing.hybrid.share import ShareWorker
+from executor.trainer.colocation.offload import Offloader
 from executor.trainer.common.exchange import all_gather_json
 from executor.trainer.common.work import Split, Work
+from executor.trainer.hybrid.link import FOREVER_S, Address, Link
+from executor.trainer.hybrid.share import ShareWorker
 from executor.trainer.mcore.model import Place
 from executor.trainer.models.shape import read_shape
 from executor.trainer.spec import TrainerSpec

@@ -21,10 +21,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from executor.sharing.hybrid.link import Address, Link, LinkError
 from executor.trainer.common.backend import Backend
 from executor.trainer.common.exchange import all_gather_json
 from executor.trainer.common.work import Split, Work, add_sums
+from executor.trainer.hybrid.link import Address, Link, LinkError
 from executor.trainer.spec import TrainerSpec, running_layout
 from libra.core.errors import UserError
 

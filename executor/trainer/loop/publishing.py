@@ -9,8 +9,8 @@ from typing import Any
 
 from torch import Tensor
 
-from executor.sharing.colocation.bucket_sender import BucketSender
-from executor.sharing.colocation.offload import host_tensor
+from executor.trainer.colocation.bucket_sender import BucketSender
+from executor.trainer.colocation.offload import host_tensor
 from executor.trainer.common.backend import Stream
 from executor.trainer.common.transfer import DirectTransfer, Snapshot
 from libra.core.errors import UserError

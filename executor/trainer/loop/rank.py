@@ -140,9 +140,9 @@ def _serve_joiner(spec: TrainerSpec) -> None:
     After a `fetch` command, the rank works for the main trainer. A `rest` command returns once the GPUs are
     free again.
     """
-    from executor.sharing.hybrid.joiner import Joiner
-    from executor.sharing.hybrid.link import Address
     from executor.trainer.common.transfer import DirectTransfer
+    from executor.trainer.hybrid.joiner import Joiner
+    from executor.trainer.hybrid.link import Address
     from executor.trainer.loop.server import Server
     from executor.trainer.mcore.model import init_ranks
 

@@ -56,7 +56,7 @@ class Server:
     Args:
         health: Returns the response to `GET /health`.
         secret: The access token that all other requests must carry.
-        members: Reports which rollout replicas are lent to training (`executor.sharing.hybrid`).
+        members: Reports which rollout replicas are lent to training (`executor.trainer.hybrid`).
     """
 
     def __init__(

@@ -18,7 +18,6 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
-from executor.sharing.hybrid.members import Members
 from executor.trainer.algorithms import losses
 from executor.trainer.algorithms.advantages import load_estimator
 from executor.trainer.batch import (
@@ -35,6 +34,7 @@ from executor.trainer.common.exchange import all_gather_json
 from executor.trainer.common.loss import SUMS
 from executor.trainer.common.reload import score_written
 from executor.trainer.common.work import Split, Work, add_sums
+from executor.trainer.hybrid.members import Members
 from executor.trainer.models.shape import ModelShape, read_shape, refuse_adapter
 from executor.trainer.plans import parts_of, plan_of
 from executor.trainer.spec import TrainerSpec

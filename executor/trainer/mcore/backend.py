@@ -8,9 +8,9 @@ from typing import Any
 
 from torch import Tensor
 
-from executor.sharing.colocation.offload import Offloader
 from executor.trainer.batch import Softmax
 from executor.trainer.checkpoint_facts import read_facts
+from executor.trainer.colocation.offload import Offloader
 from executor.trainer.common.backend import Backend, Place
 from executor.trainer.common.blocks import write_gathered
 from executor.trainer.mcore import checkpoint, grpo

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from executor.sharing.colocation.offload import host_tensor
+from executor.trainer.colocation.offload import host_tensor
 from executor.trainer.common.adam import adam_update, dither, squared_norm
 from executor.trainer.mcore.model import unwrapped
 from executor.trainer.mcore.shards import Shard, shards_of
