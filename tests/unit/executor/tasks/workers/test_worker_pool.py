@@ -16,7 +16,8 @@ from executor.tasks.workers.pool import StartFailed, WorkerPool, WorkerSpec
 
 PROGRAM = f"""
 import os, pathlib, runpy, subprocess, sys, time
-runpy.run_path({frames.__file__!r})["serve"](eval, eval)
+evaluate = lambda text: eval(text)
+runpy.run_path({frames.__file__!r})["serve"](evaluate, evaluate)
 """
 """A worker that evaluates its greeting and each request as an expression."""
 ARGV = (sys.executable, "-I", "-S", "-u", "-c", PROGRAM)
