@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-from executor.engines.http.client import EngineMetrics
+from executor.engines.http.metrics import EngineMetrics
 from libra.config.schema import ExperimentConfig
 from libra.cost.serving.speculation import KEY, step_ratio
 

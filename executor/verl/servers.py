@@ -7,7 +7,7 @@ from http.client import HTTPException
 from typing import Final, NamedTuple
 
 from executor.engines.http.cache_report import CacheReport
-from executor.engines.http.client import EngineMetrics, read_cache, read_metrics
+from executor.engines.http.metrics import EngineMetrics, read_cache, read_metrics
 
 _TIMEOUT_S: Final = 2.0
 _WITHOUT_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))

@@ -7,7 +7,8 @@ from contextlib import asynccontextmanager, closing
 import pytest
 
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.http.client import EngineClient, is_up, new_session
+from executor.engines.http.client import EngineClient, is_up
+from executor.engines.http.session import new_session
 from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from libra.config.executor.engines import EnginesConfig

@@ -12,7 +12,7 @@ from json import loads
 import pytest
 
 import sim
-from executor.engines.http.client import read_cache
+from executor.engines.http.metrics import read_cache
 from executor.system.launchers.base import import_path
 from libra.core import events as ev
 from libra.core.bookkeeping.entities import Replica

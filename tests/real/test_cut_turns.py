@@ -13,7 +13,7 @@ pytest.importorskip("vllm")
 
 
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.http.client import new_session
+from executor.engines.http.session import new_session
 from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.rollout import VllmEngines

@@ -13,7 +13,7 @@ import yaml
 from safetensors.numpy import load_file
 
 from executor.engines import command
-from executor.engines.http.client import new_session
+from executor.engines.http.session import new_session
 from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica

@@ -16,7 +16,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.gpu.whole_run.speculation import read_counters
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.http.client import new_session
+from executor.engines.http.session import new_session
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings

@@ -11,7 +11,7 @@ import pytest
 from executor.backend.weights import PublishedWeights
 from executor.engines.command import Transfer, find_vllm
 from executor.engines.errors import LoadFailed
-from executor.engines.http.client import new_session
+from executor.engines.http.session import new_session
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica, VersionBringer
 from executor.engines.weights import Packing

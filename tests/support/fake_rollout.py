@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 
-from executor.engines.http.client import new_session
+from executor.engines.http.session import new_session
 from executor.engines.launch import ReplicaPlan
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings

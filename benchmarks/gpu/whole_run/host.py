@@ -25,7 +25,8 @@ from benchmarks.gpu.whole_run.e2e import figures_line, new_folder, write_json
 from benchmarks.gpu.whole_run.emulation import Emulation, emulation_of
 from benchmarks.gpu.whole_run.host_cpu import cpu_times_s
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.http.client import EngineClient, new_session
+from executor.engines.http.client import EngineClient
+from executor.engines.http.session import new_session
 from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica

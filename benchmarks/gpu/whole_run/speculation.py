@@ -24,7 +24,8 @@ from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.shapes import shape_of, write_random_draft
 from benchmarks.gpu.whole_run.e2e import device_and_model, figures_line, new_folder, write_json
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.http.client import EngineClient, new_session
+from executor.engines.http.client import EngineClient
+from executor.engines.http.session import new_session
 from executor.engines.http.wire import GenerateRequest
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica

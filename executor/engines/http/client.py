@@ -1,4 +1,4 @@
-"""The HTTP client of one engine: streamed generation, control endpoints and Prometheus metrics.
+"""The HTTP client of one engine: streamed generation and control endpoints.
 
 It exchanges token ids, never text, and picks endpoints from the engine's `features`. Every failure except
 cancellation is a one-line `EngineError` that begins with the engine's address. `Generation.so_far` returns
@@ -6,20 +6,14 @@ the tokens and log-probs received, even after a failure. Timestamps use the call
 """
 
 import asyncio
-import contextlib
-import json
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Literal
+from typing import Any, Literal
 
 import aiohttp
-from prometheus_client.parser import text_string_to_metric_families
-from prometheus_client.samples import Sample
-from pydantic_core import PydanticSerializationError, to_json
 
-from executor.engines.errors import EngineError, EngineTimeout, EngineUnreachable, RequestRefused
+from executor.engines.errors import EngineError, EngineUnreachable, RequestRefused
 from executor.engines.http.cache_report import CacheReport
 from executor.engines.http.features import (
     DERENDER,
@@ -29,6 +23,8 @@ from executor.engines.http.features import (
     first_call,
     from_openapi,
 )
+from executor.engines.http.metrics import EngineMetrics, read_cache, read_metrics, read_num_ranks
+from executor.engines.http.session import EngineHttp
 from executor.engines.http.transport import BATCHED, GENERATE, Transport, stock_transport
 from executor.engines.http.wire import (
     GenerateRequest,
@@ -36,218 +32,10 @@ from executor.engines.http.wire import (
     read_messages,
     read_scores,
     read_version,
-    refusal,
     score_body,
     score_completions_body,
 )
-from executor.engines.vllm_plugins.token_route import RANK_HEADER
-from executor.system import access
-from executor.system.launchers.connector import PatientConnector
 from executor.tasks.environments.base import ParsedCall
-
-
-@dataclass(frozen=True, slots=True)
-class EngineMetrics:
-    """An engine's current gauges and its counters since startup.
-
-    Gauges keep their last value while the engine is paused. `kv_used_fraction` is between 0 and 1.
-    `prefix_queries` and `prefix_hits` count tokens. The draft and acceptance counters describe speculative
-    decoding.
-    """
-
-    num_running: int
-    num_waiting: int
-    kv_used_fraction: float
-    num_preemptions: int
-    prefix_queries: int
-    prefix_hits: int
-    prompt_tokens: int
-    generation_tokens: int
-    num_drafts: int = 0
-    drafted_tokens: int = 0
-    accepted_tokens: int = 0
-    accepted_by_position: tuple[int, ...] = ()
-
-
-def read_metrics(text: str) -> EngineMetrics:
-    """Parse vLLM's Prometheus metrics, summing over ranks but averaging KV usage. Missing metrics are 0."""
-    totals = {name: 0.0 for name in _FIELDS.values()}
-    by_position: dict[str, int] = {}
-    for sample in _samples(text, *totals, _BY_POSITION):
-        if sample.name == _BY_POSITION:
-            position = sample.labels.get("position", "")
-            by_position[position] = by_position.get(position, 0) + int(sample.value)
-        else:
-            totals[sample.name] += sample.value
-    values = {field: totals[name] for field, name in _FIELDS.items()}
-    fraction = values.pop("kv_used_fraction") / _num_ranks(text)
-    return EngineMetrics(
-        kv_used_fraction=fraction,
-        accepted_by_position=tuple(by_position.get(str(each), 0) for each in range(len(by_position))),
-        **{field: int(value) for field, value in values.items()},
-    )
-
-
-def _num_ranks(text: str) -> int:
-    """Return the number of data-parallel ranks in a Prometheus metrics page."""
-    return max(1, sum(1 for _ in _samples(text, _FIELDS["kv_used_fraction"])))
-
-
-def read_cache(text: str) -> CacheReport | None:
-    """Return the KV cache that a Prometheus metrics page reports, if any."""
-    for sample in _samples(text, "vllm:cache_config_info"):
-        labels, num_ranks = sample.labels, _num_ranks(text)
-        with suppress(KeyError, ValueError):
-            pool = int(labels["num_gpu_blocks"]), int(labels["block_size"])
-            # vLLM sums the blocks over the ranks, but not these two.
-            with suppress(KeyError, ValueError):
-                size_tokens, num_seqs = (
-                    int(labels["kv_cache_size_tokens"]),
-                    float(labels["kv_cache_max_concurrency"]),
-                )
-                return CacheReport(*pool, num_ranks * size_tokens, num_ranks * num_seqs)
-            return CacheReport(*pool)
-    return None
-
-
-def _samples(text: str, *names: str) -> Iterator[Sample]:
-    """Yield the well-formed samples of the named Prometheus metrics.
-
-    Other lines are skipped, because parsing hundreds of histogram lines would stall the driver's event loop.
-    """
-    for line in text.splitlines():
-        if line.startswith(names):
-            with suppress(ValueError, IndexError):
-                for family in text_string_to_metric_families(line):
-                    yield from (sample for sample in family.samples if sample.name in names)
-
-
-_FIELDS = {
-    "num_running": "vllm:num_requests_running",
-    "num_waiting": "vllm:num_requests_waiting",
-    "kv_used_fraction": "vllm:kv_cache_usage_perc",
-    "num_preemptions": "vllm:num_preemptions_total",
-    "prefix_queries": "vllm:prefix_cache_queries_total",
-    "prefix_hits": "vllm:prefix_cache_hits_total",
-    "prompt_tokens": "vllm:prompt_tokens_total",
-    "generation_tokens": "vllm:generation_tokens_total",
-    "num_drafts": "vllm:spec_decode_num_drafts_total",
-    "drafted_tokens": "vllm:spec_decode_num_draft_tokens_total",
-    "accepted_tokens": "vllm:spec_decode_num_accepted_tokens_total",
-}
-_BY_POSITION = "vllm:spec_decode_num_accepted_tokens_per_pos_total"
-
-
-CONNECT_TIMEOUT_S: Final = 10.0
-_IDLE_S: Final = 2.0
-"""The keep-alive timeout. It is below the server's (5 s for uvicorn), because a request on a closing
-connection fails and a POST cannot safely be retried.
-"""
-
-
-def new_session(secret: str = "", patience_s: float = 0.0) -> aiohttp.ClientSession:
-    """Create the HTTP session for all engines, with no connection limit and no overall timeout.
-
-    Each turn in flight needs its own connection.
-
-    Args:
-        patience_s: How long a request keeps trying to connect to an unresponsive host.
-    """
-    return aiohttp.ClientSession(
-        connector=PatientConnector(patience_s, limit=0, keepalive_timeout=_IDLE_S),
-        timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
-        trust_env=False,
-        headers=access.headers(secret),
-    )
-
-
-class EngineHttp:
-    """Low-level HTTP calls to one engine. `num_messages` counts the messages streamed across all turns."""
-
-    def __init__(self, base_url: str, session: aiohttp.ClientSession) -> None:
-        self.base_url = base_url.rstrip("/")
-        self.num_messages = 0
-        self._session = session
-
-    @contextlib.asynccontextmanager
-    async def open(
-        self,
-        method: str,
-        path: str,
-        *,
-        timeout_s: float | None,
-        body: Any = None,
-        params: Mapping[str, str] | None = None,
-        dp_rank: int | None = None,
-    ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Send a request and yield the successful response with its body unread.
-
-        The body must be read inside the `async with` block. Raises `EngineError` on failure.
-        """
-        headers = None if dp_rank is None else {RANK_HEADER: str(dp_rank)}
-        try:
-            async with (
-                asyncio.timeout(timeout_s),
-                self._session.request(
-                    method, self.base_url + path, data=_payload(body), params=params, headers=headers
-                ) as response,
-            ):
-                if response.status >= 400:
-                    raise _http_error(self.base_url + path, response.status, await response.read())
-                yield response
-        except TimeoutError:
-            what = "the connection timed out" if timeout_s is None else f"no answer within {timeout_s:g} s"
-            raise EngineTimeout(f"{self.base_url}{path}: {what}") from None
-        except (aiohttp.ClientError, ConnectionError, OSError) as error:
-            raise EngineUnreachable(f"{self.base_url}{path}: {first_line(error)}") from None
-
-    async def read(
-        self,
-        method: str,
-        path: str,
-        *,
-        timeout_s: float | None,
-        body: Any = None,
-        params: Mapping[str, str] | None = None,
-        dp_rank: int | None = None,
-    ) -> bytes:
-        """Send a request and return the response body. Raises `EngineError` on failure."""
-        async with self.open(
-            method, path, timeout_s=timeout_s, body=body, params=params, dp_rank=dp_rank
-        ) as response:
-            return await response.read()
-
-    async def json(
-        self,
-        method: str,
-        path: str,
-        *,
-        timeout_s: float | None,
-        body: Any = None,
-        params: Mapping[str, str] | None = None,
-        dp_rank: int | None = None,
-    ) -> Any:
-        """Send a request and return the parsed JSON, or None for an empty body. Raises `EngineError` on failure."""
-        raw = await self.read(method, path, timeout_s=timeout_s, body=body, params=params, dp_rank=dp_rank)
-        try:
-            return json.loads(raw) if raw else None
-        except ValueError:
-            raise RequestRefused(f"{self.base_url}{path}: answered with no JSON", 200) from None
-
-
-def _http_error(where: str, status: int, raw: bytes) -> RequestRefused:
-    try:
-        answer: object = json.loads(raw)
-    except ValueError:
-        answer = raw.decode(errors="replace")
-    return refusal(where, answer, status)
-
-
-def first_line(error: BaseException) -> str:
-    """Return the first line of an exception's message, or its type name."""
-    lines = str(error).strip().splitlines()
-    return lines[0] if lines else type(error).__name__
-
 
 _DATA = b"data: "
 _NO_DATA = (b":", b"event:", b"id:", b"retry:")
@@ -457,7 +245,7 @@ class EngineClient:
                 name=models[0]["id"],
                 max_model_len=int(models[0].get("max_model_len") or 0),
                 cache=read_cache(metrics),
-                num_ranks=_num_ranks(metrics),
+                num_ranks=read_num_ranks(metrics),
             )
         return self._model
 
@@ -691,17 +479,6 @@ class EngineClient:
 
 def _new_trial() -> GenerateRequest:
     return replace(_TRIAL, request_id=f"{_TRIAL.request_id}-{uuid.uuid4().hex}")
-
-
-def _payload(body: Any) -> aiohttp.Payload | None:
-    """Encode a JSON body with `to_json`, which is four times as fast as `json.dumps` on long token lists."""
-    if body is None:
-        return None
-    try:
-        data = to_json(body)
-    except PydanticSerializationError:  # A lone surrogate is not valid UTF-8 and must be escaped.
-        data = json.dumps(body).encode()
-    return aiohttp.BytesPayload(data, content_type="application/json")
 
 
 async def is_up(client: EngineClient) -> bool:

@@ -67,7 +67,7 @@ from libra.usercode.shadowing import module_command
 from libra.workloads.mix import about_source
 
 if TYPE_CHECKING:
-    from executor.engines.http.client import EngineHttp
+    from executor.engines.http.session import EngineHttp
 
 HEALTH_TIMEOUT_S: Final = 3.0
 PREFLIGHT_S: Final = 3000.0
@@ -214,7 +214,7 @@ async def close_environment(environment: Environment) -> None:
 
 async def knock(endpoints: Sequence[str], key: str = "") -> None:
     """Health-check each external engine once, and raise UserError for the first that fails."""
-    from executor.engines.http.client import EngineHttp, new_session  # Deferred, as it loads aiohttp.
+    from executor.engines.http.session import EngineHttp, new_session  # Deferred, as it loads aiohttp.
 
     async with new_session(key) as session:
         answers = await asyncio.gather(
@@ -246,7 +246,8 @@ async def check_logprobs_mode(endpoints: Sequence[str], timeout_s: float, key: s
 
     The test request allows only one token, whose processed log-prob must be 0.
     """
-    from executor.engines.http.client import EngineClient, new_session  # Deferred, as it loads aiohttp.
+    from executor.engines.http.client import EngineClient  # Deferred, as it loads aiohttp.
+    from executor.engines.http.session import new_session  # Deferred, as it loads aiohttp.
     from executor.engines.http.wire import GenerateRequest
 
     async with new_session(key) as session:

@@ -10,7 +10,7 @@ import pytest
 from executor.backend.weights import PublishedWeights
 from executor.engines.command import EngineSpec, Transfer, check_engines, engine_command
 from executor.engines.errors import LoadFailed
-from executor.engines.http.client import new_session
+from executor.engines.http.session import new_session
 from executor.engines.launch import ReplicaPlan
 from executor.engines.replica import RealReplica, VersionBringer
 from executor.engines.weights import UNPACKED, DiskUpdate, Packing

@@ -15,7 +15,8 @@ from executor.engines.errors import (
     PromptTooLong,
     RequestRefused,
 )
-from executor.engines.http.client import EngineClient, EngineHttp, is_up, new_session
+from executor.engines.http.client import EngineClient, is_up
+from executor.engines.http.session import EngineHttp, new_session
 from executor.engines.http.wire import GenerateRequest, VersionSpan
 from executor.testing.fake_engine import FakeConfig, logprob_of, next_token
 from executor.testing.fake_server import FakeServer
