@@ -15,7 +15,7 @@ from libra.record.reader import Run
 from tests.support.cutting import interrupt, scripted_token
 from tests.support.examples import IS_SOAK, examples, soak_except
 from tests.support.fake_run import plan_with, run_fake
-from tests.unit.executor.sharing.test_colocation import SharingTrainer
+from tests.unit.executor.runtime.test_colocation import SharingTrainer
 
 PIECES = (b"a", b"b", b"ab", b" a", b" ", b"", b"\xe9", b"\xbe\x98", b"\xe9\xbe", b"\x98", b"a\xe9", b"<end>")
 END = len(PIECES) - 1

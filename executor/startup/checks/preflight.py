@@ -247,7 +247,7 @@ async def check_logprobs_mode(endpoints: Sequence[str], timeout_s: float, key: s
     The test request allows only one token, whose processed log-prob must be 0.
     """
     from executor.engines.http.client import EngineClient  # Deferred, as it loads aiohttp.
-    from executor.engines.http.session import new_session  # Deferred, as it loads aiohttp.
+    from executor.engines.http.session import new_session
     from executor.engines.http.wire import GenerateRequest
 
     async with new_session(key) as session:

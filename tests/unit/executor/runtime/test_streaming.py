@@ -15,7 +15,7 @@ from libra.core.ids import EndReason
 from libra.cost.training.layout import TrainLayout
 from sim.validation.replay import replay
 from tests.support.fake_run import plan_of, run_fake
-from tests.unit.executor.sharing.test_colocation import COLOCATED, SharingTrainer
+from tests.unit.executor.runtime.test_colocation import COLOCATED, SharingTrainer
 
 ONE_BY_ONE = (
     "stream_training=true", "batch_size=12", "max_concurrent_rollouts=1", "max_head_offpolicyness=0",

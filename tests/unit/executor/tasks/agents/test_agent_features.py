@@ -15,9 +15,9 @@ from libra.workloads.recorded import RecordedSource
 from sim.validation.replay import replay
 from tests.support import fake_run, swapping
 from tests.support.swapping import Swaps, events_of, forced
+from tests.unit.executor.runtime.test_colocation import COLOCATED
 from tests.unit.executor.runtime.test_streaming import check_finished, streamed_run
 from tests.unit.executor.sharing.lending.test_runs import ALWAYS, launcher, run, settings, trained_with  # noqa: F401 - fixtures
-from tests.unit.executor.sharing.test_colocation import COLOCATED
 from tests.unit.executor.tasks.agents.test_agents import is_alive, noted, plan_for, play, train
 
 
