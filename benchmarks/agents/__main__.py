@@ -30,8 +30,8 @@ from typing import Any, Final
 
 from benchmarks.agents import agent
 from benchmarks.execution.driver import Load, endpoints
-from executor.runtime.assembly import RealBackend
 from executor.runtime.attempt import Parts, execute
+from executor.runtime.lifecycle import RealBackend
 from executor.storage.run_folder import RunFolder
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.prompts.chat import ChatTokens, import_tokenizers_only

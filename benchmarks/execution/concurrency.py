@@ -28,8 +28,8 @@ from typing import Any, Final
 import numpy as np
 
 from benchmarks.execution.driver import Load, endpoints
-from executor.runtime.assembly import RealBackend
 from executor.runtime.attempt import Parts, execute
+from executor.runtime.lifecycle import RealBackend
 from executor.storage.run_folder import RunFolder
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.tools.result import ToolResult

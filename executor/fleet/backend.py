@@ -17,7 +17,7 @@ from typing import Any, Final, TextIO, cast
 from executor.fleet.client import Move, PoolClient
 from executor.fleet.engines import PooledEngines
 from executor.monitoring.evaluation import Evaluator
-from executor.runtime.assembly import Host, Outcome, RealBackend
+from executor.runtime.lifecycle import Host, Outcome, RealBackend
 from executor.storage.checkpoints import Progress
 from executor.trainer.batch import TrainBatch
 from libra.core import events as ev

@@ -15,8 +15,8 @@ from executor.fleet.client import PoolClient
 from executor.fleet.nodes import PipelineLauncher
 from executor.fleet.plan import PipelinePlan
 from executor.fleet.pool import PoolDriver
-from executor.runtime.assembly import Host, Outcome, RealBackend
 from executor.runtime.attempt import Parts, execute
+from executor.runtime.lifecycle import Host, Outcome, RealBackend
 from executor.runtime.supervisor import Attempt, Ending, Supervisor
 from executor.sharing.swap.trainer import LaunchedTrainer
 from executor.startup.plan import RunPlan

@@ -25,8 +25,8 @@ from executor.fleet.nodes import PipelineLauncher
 from executor.fleet.pipeline import PipelineRunner
 from executor.fleet.plan import FleetPlan
 from executor.fleet.pool import PoolDriver
-from executor.runtime.assembly import Host
 from executor.runtime.attempt import Parts
+from executor.runtime.lifecycle import Host
 from executor.runtime.supervisor import Ending
 from executor.startup.plan import RunPlan
 from executor.storage.run_folder import RunFolder

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from executor.runtime.assembly import Outcome, RealBackend
+from executor.runtime.lifecycle import Outcome, RealBackend
 from executor.runtime.run_warnings import is_warning
 from executor.runtime.time_limit import TimeLimit
 from executor.storage.checkpoints import version_reached
@@ -364,7 +364,7 @@ class Supervisor:
         if world is None:
             return
         state.step, state.progress = world.version, world.status.line(world.clock.now_s()).strip()
-        state.prediction = world.prediction.lines
+        state.prediction = world.monitors.prediction.lines
         if state.step > self._furthest_step:  # The run has recovered from any earlier errors.
             self._furthest_step, self._num_restarts, state.first_error = state.step, 0, ""
         first_turn_s = world.status.first_turn_s

@@ -13,7 +13,7 @@ from executor.backend.planner import RealPlanner
 from executor.cli.loading import load
 from executor.cli.resuming import check_folder
 from executor.runtime import attempt
-from executor.runtime.assembly import RealBackend
+from executor.runtime.lifecycle import RealBackend
 from executor.runtime.supervisor import Supervisor
 from executor.startup.plan import make_plan
 from executor.storage.run_folder import RunFolder

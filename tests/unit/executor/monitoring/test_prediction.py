@@ -78,7 +78,7 @@ def named(log):
 @pytest.mark.parametrize("slow", soak_except(PLANTED, 0, 1))
 def test_a_stage_that_slows_down_is_named_within_five_steps(play, slow):
     run, log = play("total_steps=8", slow=slow, after=3)
-    assert named(log) == named("\n".join(run.world.prediction.lines)) == [slow]
+    assert named(log) == named("\n".join(run.world.monitors.prediction.lines)) == [slow]
 
 
 @pytest.mark.soak

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from executor.backend.trainer import RealTrainer
-from executor.runtime.assembly import RealBackend
+from executor.runtime.lifecycle import RealBackend
 from executor.testing.fake_engine import FakeConfig
 from libra.core import actions as act
 from libra.core import events as ev

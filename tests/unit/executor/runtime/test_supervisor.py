@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.runtime.assembly import Outcome
+from executor.runtime.lifecycle import Outcome
 from executor.runtime.supervisor import Supervisor
 from executor.storage.run_state import Exit, RunState, request_stop
 from executor.system.clock import unless_silent
