@@ -1,4 +1,4 @@
-"""The driver's end of a connection to a worker process, on this node or another."""
+"""The driver's end of a connection to a worker that handles many requests at once, on any node."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,8 @@ class WorkerLost(Exception):
         status: The exit status of a pool's worker, or -N for signal N. It is None for other workers.
     """
 
-    status: int | None = None
+    def __init__(self, status: int | None = None) -> None:
+        self.status = status
 
 
 class Channel:
@@ -92,6 +93,7 @@ class Channel:
     def close(self) -> None:
         """Close the connection at once. Pending requests raise `WorkerLost`."""
         self._writer.transport.abort()
+        self._reading.cancel()
         while self._pending:
             self._pending.popitem()[1].cancel()
 

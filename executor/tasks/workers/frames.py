@@ -35,7 +35,7 @@ def reply_frame(request_id: int, reply: Any) -> bytes:
 async def read_frame(
     read_exactly: Callable[[int], Awaitable[bytes]], max_bytes: int = MAX_BODY_BYTES
 ) -> tuple[int, bytes]:
-    """Read a frame from an asyncio stream, and return its request id and body.
+    """Read a frame without blocking the event loop, and return its request id and body.
 
     Raises:
         EOFError: If the connection has closed.
@@ -91,6 +91,5 @@ def serve(start: Callable[[Any], Any], answer: Callable[[Any], Any]) -> None:
         handle = start
         while True:
             request_id, body = receive_frame(connection)
-            if (request := pickle.loads(body)) is not None:
-                connection.sendall(reply_frame(request_id, handle(request)))
-                handle = answer
+            connection.sendall(reply_frame(request_id, handle(pickle.loads(body))))
+            handle = answer

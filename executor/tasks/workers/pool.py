@@ -1,7 +1,7 @@
 """A pool of persistent local worker processes, which run `frames.serve`.
 
-Each worker handles one request at a time, so a hang or crash affects no other request. Workers are not tied
-to an event loop, because the preflight checks and the run use different loops.
+Each worker handles one request at a time, so a hang or crash affects no other request. A worker needs no
+`Channel`, and so is not tied to an event loop. The preflight checks and the run use different loops.
 """
 
 import asyncio
@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from executor.tasks.workers.channel import Channel, WorkerLost
-from executor.tasks.workers.frames import receive_frame, request_frame
+from executor.tasks.workers.channel import WorkerLost
+from executor.tasks.workers.frames import read_frame, receive_frame, request_frame
 
 _EXIT_S: Final = 5.0
 _POLL_S: Final = 0.02
@@ -76,18 +76,26 @@ class _Worker:
 
     async def ask(self, request: Any, limit_s: float) -> Any:
         """Send a request and return the reply. The worker is killed if none arrives."""
+        self.connection.setblocking(False)
         try:
-            # A channel belongs to one event loop, so each request gets its own.
-            channel = Channel(await asyncio.open_connection(sock=self.connection.dup()))
-            with contextlib.closing(channel):
-                return await channel.ask(request, limit_s)
-        except WorkerLost as error:
+            async with asyncio.timeout(limit_s):
+                await asyncio.get_running_loop().sock_sendall(self.connection, request_frame(0, request))
+                return json.loads((await read_frame(self._read_exactly))[1])
+        except (EOFError, ConnectionError, ValueError):
             await self.end()
-            error.status = self.process.returncode
-            raise
+            raise WorkerLost(self.process.returncode) from None
         except BaseException:
+            await asyncio.sleep(0)  # Let the event loop unregister the socket before it is closed.
             self.kill()
             raise
+
+    async def _read_exactly(self, count: int) -> bytes:
+        data = b""
+        while len(data) < count:
+            if not (more := await asyncio.get_running_loop().sock_recv(self.connection, count - len(data))):
+                raise EOFError
+            data += more
+        return data
 
     async def end(self) -> None:
         """Let the process exit normally and flush its files, then kill anything that remains."""

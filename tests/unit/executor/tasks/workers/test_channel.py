@@ -1,6 +1,7 @@
 """The channel to a worker, whose other end the test plays."""
 
 import asyncio
+import gc
 import pickle
 import socket
 from types import SimpleNamespace
@@ -96,6 +97,20 @@ def test_a_lost_node_fails_the_requests_although_its_connection_stays_open():
             await call
 
     talking(body)
+
+
+def test_a_closed_channel_that_is_garbage_collected_leaves_no_pending_task(caplog):
+    async def body():
+        ours, theirs = socket.socketpair()
+        with theirs:
+            channel = Channel(await asyncio.open_connection(sock=ours))
+            await asyncio.sleep(0)
+            channel.close()
+            del channel
+            gc.collect()
+
+    asyncio.run(body())
+    assert not caplog.messages
 
 
 def test_a_shutdown_waits_for_the_worker_to_disconnect():
