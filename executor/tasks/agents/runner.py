@@ -76,7 +76,9 @@ async def _start_here(argv: Sequence[str], log: Path, hidden: Collection[str]) -
     inherited = {name: value for name, value in os.environ.items() if name not in hidden}
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        process = await ManagedProcess.start("agents", argv, {}, log, inherited=inherited, stdin=theirs)
+        process = await ManagedProcess.start(
+            "agents", argv, {}, log, inherited=inherited, stdin=theirs.fileno()
+        )
         connection = await asyncio.open_connection(sock=ours.dup())
     return _ForkServer(process, Channel(connection, _MAX_REPORT_BYTES))
 

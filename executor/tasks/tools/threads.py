@@ -2,7 +2,7 @@
 
 from typing import Final
 
-ONE_THREAD: Final = dict.fromkeys(
+ONE_THREAD: Final[dict[str, str]] = dict.fromkeys(
     (
         "OMP_NUM_THREADS",
         "OPENBLAS_NUM_THREADS",

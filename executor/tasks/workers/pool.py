@@ -59,7 +59,7 @@ class _Worker:
             output = subprocess.DEVNULL if spec.is_quiet else None
             self.process = subprocess.Popen(
                 spec.argv,
-                stdin=theirs,
+                stdin=theirs.fileno(),
                 stdout=output,
                 stderr=output,
                 env={**os.environ, **spec.env},
