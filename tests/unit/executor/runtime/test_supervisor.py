@@ -29,7 +29,7 @@ class Scene:
         self.time_left_s = 900.0
         self.clock = SimpleNamespace(now_s=lambda: 0.0)
         self.status = SimpleNamespace(line=lambda now_s: "a line", first_turn_s=2.0, is_closed=True)
-        self.prediction = SimpleNamespace(lines=["slow: the trainer"])
+        self.monitors = SimpleNamespace(prediction=SimpleNamespace(lines=["slow: the trainer"]))
 
     async def roll_call(self) -> None:
         pass
