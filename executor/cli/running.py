@@ -15,9 +15,9 @@ from executor.cli.checking import PACKAGES, notes_of, run_root, say
 from executor.cli.error_file import report
 from executor.cli.loading import load, show_config
 from executor.cli.resuming import check_folder, open_folder
-from executor.runtime.attempt import Host, execute
+from executor.runtime.attempt import execute
 from executor.runtime.batch_job import log_of, refusals_kept, refuse_if_taken, requeue, time_left_s
-from executor.runtime.lifecycle import Outcome, RealBackend
+from executor.runtime.lifecycle import Host, Outcome, RealBackend
 from executor.runtime.out_of_memory import MemoryFallback
 from executor.runtime.requeues import requeues_without_progress
 from executor.runtime.supervisor import GOES_ON, Ending, Supervisor

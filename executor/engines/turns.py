@@ -193,11 +193,16 @@ class Turn:
             spans.append(VersionSpan(version, start, len(result.token_ids)))
         return replace(result, version_spans=tuple(spans))
 
-    def _recompute_counts(self, result: GenerateResult) -> tuple[int, int]:
-        """Return the number of tokens recomputed because of weight loads, and the number of such loads."""
-        recomputed = [mark for mark in self.marks if mark.recomputed]
+    def _counts(
+        self, result: GenerateResult
+    ) -> tuple[int, int, int, int, int, WeightVersion, WeightVersion, int]:
+        """Return the fields from `prompt_tokens` to `version_sum`, which a finished and a failed turn share."""
+        recomputed = [
+            mark for mark in self.marks if mark.recomputed
+        ]  # These weight loads count as preemptions.
         tokens = sum(self.prompt_tokens + _tokens_at(result, mark.num_messages) for mark in recomputed)
-        return tokens, len(recomputed)
+        cached = max(0, result.cached_tokens)
+        return self.prompt_tokens, len(result.token_ids), cached, tokens, len(recomputed), *_versions(result)
 
     def finished_event(
         self, result: GenerateResult, outcome: TurnOutcome, started_s: float | None
@@ -207,21 +212,12 @@ class Turn:
         if result.queue_s is not None:
             started_s = self.submitted_s + result.queue_s
         started_s = first_s if started_s is None else min(max(self.submitted_s, started_s), first_s)
-        first_version, last_version, version_sum = _versions(result)
-        recomputed_tokens, num_preemptions = self._recompute_counts(result)
         return ev.TurnFinished(
             self.action_id,
             self.action.trajectory_id,
             self.action.turn,
             self.action.replica_id,
-            self.prompt_tokens,
-            len(result.token_ids),
-            max(0, result.cached_tokens),
-            recomputed_tokens,
-            num_preemptions,
-            first_version,
-            last_version,
-            version_sum,
+            *self._counts(result),
             self.submitted_s,
             started_s,
             first_s,
@@ -235,22 +231,13 @@ class Turn:
         started_s = first_s = min(result.first_token_at, now_s) if result.token_ids else -1.0
         if result.queue_s is not None:
             started_s = min(self.submitted_s + result.queue_s, first_s)
-        first_version, last_version, version_sum = _versions(result)
-        recomputed_tokens, num_preemptions = self._recompute_counts(result)
         return ev.TurnFailed(
             self.action_id,
             self.action.trajectory_id,
             self.action.turn,
             self.action.replica_id,
             kind,
-            self.prompt_tokens,
-            len(result.token_ids),
-            max(0, result.cached_tokens),
-            recomputed_tokens,
-            num_preemptions,
-            first_version,
-            last_version,
-            version_sum,
+            *self._counts(result),
             self.submitted_s,
             now_s,
             started_s,

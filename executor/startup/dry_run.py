@@ -3,7 +3,7 @@
 import importlib.util
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Final, cast
+from typing import cast
 
 from executor.monitoring.held_out import Splits
 from executor.startup.model_source import ModelSource
@@ -16,8 +16,6 @@ from libra.cost.model_config import ModelConfig, is_hub_id
 from libra.job.resolved import Resolved
 from libra.job.runnable.trainer import check_trainable
 from libra.workloads.environment import EnvironmentWorkload
-
-_KEY: Final = "executor.model_path"
 
 
 def local_source(resolved: Resolved) -> ModelSource | None:

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import json
 from collections.abc import AsyncIterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, TypedDict, Unpack
 
 import aiohttp
 from pydantic_core import PydanticSerializationError, to_json
@@ -38,6 +38,12 @@ def new_session(secret: str = "", patience_s: float = 0.0) -> aiohttp.ClientSess
         trust_env=False,
         headers=access.headers(secret),
     )
+
+
+class _Options(TypedDict, total=False):
+    body: Any
+    params: Mapping[str, str] | None
+    dp_rank: int | None
 
 
 class EngineHttp:
@@ -81,33 +87,17 @@ class EngineHttp:
             raise EngineUnreachable(f"{self.base_url}{path}: {first_line(error)}") from None
 
     async def read(
-        self,
-        method: str,
-        path: str,
-        *,
-        timeout_s: float | None,
-        body: Any = None,
-        params: Mapping[str, str] | None = None,
-        dp_rank: int | None = None,
+        self, method: str, path: str, *, timeout_s: float | None, **options: Unpack[_Options]
     ) -> bytes:
         """Send a request and return the response body. Raises `EngineError` on failure."""
-        async with self.open(
-            method, path, timeout_s=timeout_s, body=body, params=params, dp_rank=dp_rank
-        ) as response:
+        async with self.open(method, path, timeout_s=timeout_s, **options) as response:
             return await response.read()
 
     async def json(
-        self,
-        method: str,
-        path: str,
-        *,
-        timeout_s: float | None,
-        body: Any = None,
-        params: Mapping[str, str] | None = None,
-        dp_rank: int | None = None,
+        self, method: str, path: str, *, timeout_s: float | None, **options: Unpack[_Options]
     ) -> Any:
         """Send a request and return the parsed JSON, or None for an empty body. Raises `EngineError` on failure."""
-        raw = await self.read(method, path, timeout_s=timeout_s, body=body, params=params, dp_rank=dp_rank)
+        raw = await self.read(method, path, timeout_s=timeout_s, **options)
         try:
             return json.loads(raw) if raw else None
         except ValueError:

@@ -21,6 +21,7 @@ from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_o
 from executor.tasks.environments.references import accepted_answers
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
+    HasTaskData,
     load_tasks,
     read_prompt,
     required_answer_column,
@@ -39,7 +40,7 @@ CHECKER: Final = "answer_checker"
 _ANSWERS: Final = (GROUND_TRUTH, "answer", "ground_truth", "solution")
 
 
-class DapoMath:
+class DapoMath(HasTaskData):
     """The DAPO-Math-17K environment, with a reward of 1 for a correct answer, checked by math-verify."""
 
     def __init__(self, config: DapoMathConfig) -> None:
@@ -48,15 +49,6 @@ class DapoMath:
         self._sandbox = Sandbox(config.sandbox) if config.tool == "python" else None
         made_up = samples.dapo_math_rows(config.num_tasks, config.task_seed)
         self._data = load_tasks(config.data_path, made_up, self._task_of, skip_bad_rows=config.skip_bad_rows)
-
-    @property
-    def tasks(self) -> Sequence[Task]:
-        """The deduplicated problems."""
-        return self._data.tasks
-
-    def tasks_with_repeats(self) -> Sequence[Task]:
-        """Return one task per dataset row, including duplicates, for evaluation."""
-        return self._data.every_row()
 
     @property
     def turn_rules(self) -> TurnRules:

@@ -4,7 +4,6 @@ It reads verl's layout, or the public columns `question` and `answer`. The last 
 the number.
 """
 
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -19,6 +18,7 @@ from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_o
 from executor.tasks.environments.references import accepted_answers
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
+    HasTaskData,
     load_tasks,
     read_prompt,
     required_answer_column,
@@ -31,7 +31,7 @@ INSTRUCTIONS: Final = (
 )
 
 
-class Gsm8k:
+class Gsm8k(HasTaskData):
     """The single-turn GSM8K environment, without tools, with a reward of 1 for the correct number."""
 
     def __init__(self, config: Gsm8kConfig) -> None:
@@ -41,15 +41,6 @@ class Gsm8k:
         self._data = load_tasks(
             config.data_path, made_up, partial(_task_of, config), skip_bad_rows=config.skip_bad_rows
         )
-
-    @property
-    def tasks(self) -> Sequence[Task]:
-        """The deduplicated problems."""
-        return self._data.tasks
-
-    def tasks_with_repeats(self) -> Sequence[Task]:
-        """Return one task per dataset row, including duplicates, for evaluation."""
-        return self._data.every_row()
 
     @property
     def turn_rules(self) -> TurnRules:

@@ -5,7 +5,7 @@ Questions come from the `question` column, and answers from `golden_answers`,
 and the model sees the same result format from both.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -20,6 +20,7 @@ from executor.tasks.environments.base import Task, TurnRules
 from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
+    HasTaskData,
     load_tasks,
     read_prompt,
     required_answer_column,
@@ -43,7 +44,7 @@ _REWARDS: Final[dict[str, Callable[[str, Iterable[str]], float]]] = {
 }
 
 
-class SearchR1:
+class SearchR1(HasTaskData):
     """The Search-R1 environment, in which the model searches over several turns and answers in `<answer>` tags."""
 
     def __init__(self, config: SearchR1Config) -> None:
@@ -54,15 +55,6 @@ class SearchR1:
         )
         self._search = _backend(config)
         self._toolbox = Toolbox((SEARCH,), self._run, result_tag="information")
-
-    @property
-    def tasks(self) -> Sequence[Task]:
-        """The deduplicated questions."""
-        return self._data.tasks
-
-    def tasks_with_repeats(self) -> Sequence[Task]:
-        """Return one task per dataset row, including duplicates, for evaluation."""
-        return self._data.every_row()
 
     @property
     def turn_rules(self) -> TurnRules:

@@ -215,6 +215,21 @@ class TaskData:
         return found or list(self.tasks)
 
 
+class HasTaskData:
+    """A base class for an environment that keeps its dataset in `_data`."""
+
+    _data: TaskData
+
+    @property
+    def tasks(self) -> Sequence[Task]:
+        """The deduplicated tasks."""
+        return self._data.tasks
+
+    def tasks_with_repeats(self) -> Sequence[Task]:
+        """Return one task per dataset row, including duplicates, for evaluation."""
+        return self._data.every_row()
+
+
 def load_tasks(
     path: str, made_up: Iterable[dict[str, Any]], task_of: Callable[[Row], Task], *, skip_bad_rows: bool
 ) -> TaskData:

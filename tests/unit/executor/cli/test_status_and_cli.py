@@ -9,7 +9,7 @@ import pytest
 
 from executor.backend.trainer import StepLog
 from executor.cli import running
-from executor.runtime.attempt import Outcome
+from executor.runtime.lifecycle import Outcome
 from executor.runtime.status import Status
 from executor.runtime.supervisor import ending_of
 from libra.core import events as ev
