@@ -9,13 +9,12 @@ from collections.abc import AsyncIterator, Coroutine
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
-from executor.system.launchers.base import Launcher, Node
+from executor.system.launchers.base import Node
 
 Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 _CONNECT_S: Final = 180.0
 _HANDSHAKE_TIMEOUT_S: Final = 10.0
-_WATCH_S: Final = 1.0
 
 
 def address_seen_from(node: Node) -> str:
@@ -79,10 +78,3 @@ async def call_from(address: str) -> AsyncIterator[Call]:
         raise
     finally:
         server.close()
-
-
-async def abort_when_lost(launcher: Launcher, node: Node, writer: asyncio.StreamWriter) -> None:
-    """Abort the connection once its node is lost, because an unresponsive node never closes it."""
-    while node in launcher.nodes:
-        await asyncio.sleep(_WATCH_S)
-    writer.transport.abort()

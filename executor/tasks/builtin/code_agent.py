@@ -21,7 +21,7 @@ from executor.tasks.environments.base import (
 from executor.tasks.environments.dialogue import described_tools, opening_messages
 from executor.tasks.environments.endings import graded
 from executor.tasks.environments.task_data import read_prompt
-from executor.tasks.programs.judge import judge, long_integers
+from executor.tasks.programs.judge import Case, Verdict, judge, long_integers
 from executor.tasks.programs.made import made_tasks
 from executor.tasks.programs.tasks import ProgramTask, read_task
 from executor.tasks.prompts.actions import ActionReader, action_end
@@ -217,21 +217,23 @@ class ProgramEpisode(ActionReader):
         code, stdin = call.arguments["code"], call.arguments.get("stdin", "")
         return await run_python(self._sandbox, code, stdin=stdin, packages=self._config.python_packages)
 
-    async def _try_examples(self) -> ToolResult:
-        """Run the submission on the examples, and return success or a description of the first failure."""
-        task, config = self._task, self._config
-        if not task.examples:
-            self._examples_are_right = True
-            return ToolResult(ToolStatus.SUCCESS, "", 0.0)
-        verdict, run = await judge(
+    async def _judge(self, cases: Sequence[Case]) -> tuple[Verdict, ToolResult]:
+        return await judge(
             self._sandbox,
             self._code,
-            task.function,
-            task.examples,
-            case_limit_s=config.case_time_limit_s,
-            time_limit_s=config.cases_time_limit_s,
-            packages=config.python_packages,
+            self._task.function,
+            cases,
+            case_limit_s=self._config.case_time_limit_s,
+            time_limit_s=self._config.cases_time_limit_s,
+            packages=self._config.python_packages,
         )
+
+    async def _try_examples(self) -> ToolResult:
+        """Run the submission on the examples, and return success or a description of the first failure."""
+        if not self._task.examples:
+            self._examples_are_right = True
+            return ToolResult(ToolStatus.SUCCESS, "", 0.0)
+        verdict, run = await self._judge(self._task.examples)
         self._examples_are_right = all(verdict.right)
         if self._examples_are_right:
             return ToolResult(ToolStatus.SUCCESS, "", run.latency_s, 0)
@@ -241,17 +243,8 @@ class ProgramEpisode(ActionReader):
     async def _score(self) -> float:
         if not self._code:
             return 0.0
-        task, config = self._task, self._config
-        verdict, run = await judge(
-            self._sandbox,
-            self._code,
-            task.function,
-            task.hidden,
-            case_limit_s=config.case_time_limit_s,
-            time_limit_s=config.cases_time_limit_s,
-            packages=config.python_packages,
-        )
-        reward = verdict.share if config.partial_credit else float(all(verdict.right))
+        verdict, run = await self._judge(self._task.hidden)
+        reward = verdict.share if self._config.partial_credit else float(all(verdict.right))
         if verdict.late or run.status is ToolStatus.TIMEOUT:
             return graded(reward, Ending.GRADER_TIMEOUT)
         return reward if run.status is ToolStatus.SUCCESS else graded(reward, Ending.BROKE_GRADER)

@@ -4,11 +4,13 @@ import asyncio
 import contextlib
 import itertools
 import json
-from typing import Any
+from typing import Any, Final
 
 from executor.system.launchers.base import Launcher, Node
-from executor.system.launchers.reverse_connection import Connection, abort_when_lost
+from executor.system.launchers.reverse_connection import Connection
 from executor.tasks.workers.frames import MAX_BODY_BYTES, read_frame, request_frame
+
+_WATCH_S: Final = 1.0
 
 
 class WorkerLost(Exception):
@@ -46,7 +48,13 @@ class Channel:
 
     def close_when_lost(self, launcher: Launcher, node: Node) -> None:
         """Close the channel once the worker's node is lost, because an unresponsive node never closes it."""
-        watching = asyncio.create_task(abort_when_lost(launcher, node, self._writer))
+
+        async def watch() -> None:
+            while node in launcher.nodes:
+                await asyncio.sleep(_WATCH_S)
+            self.close()
+
+        watching = asyncio.create_task(watch())
         self._reading.add_done_callback(lambda _: watching.cancel())
 
     async def ask(self, request: Any, limit_s: float | None = None) -> Any:

@@ -13,11 +13,30 @@ from executor.trainer.colocation.offload import Offloader
 from executor.trainer.common.exchange import all_gather_json
 from executor.trainer.common.work import Split, Work
 from executor.trainer.hybrid.link import FOREVER_S, Address, Link
-from executor.trainer.hybrid.share import ShareWorker
+from executor.trainer.mcore.backend import MegatronBackend
 from executor.trainer.mcore.model import Place
-from executor.trainer.models.shape import read_shape
+from executor.trainer.models.shape import ModelShape, read_shape
 from executor.trainer.spec import TrainerSpec
+from libra.config.executor.trainer import TrainerConfig
 from libra.core.errors import UserError
+
+
+class ShareWorker(MegatronBackend):
+    """The Megatron backend of a temporary trainer replica, without an optimizer or checkpoints.
+
+    The policy loads from `folder`, and the reference model from `reference_folder`. None gives random
+    weights.
+    """
+
+    def __init__(
+        self,
+        shape: ModelShape,
+        config: TrainerConfig,
+        place: Place,
+        folder: str | None,
+        reference_folder: str | None,
+    ) -> None:
+        self._build(shape, config, place, folder, reference_folder)
 
 
 class Joiner:
