@@ -14,13 +14,13 @@ from executor.backend.outages import OutageError
 from executor.backend.source import TaskSource
 from executor.backend.weights import Probe
 from executor.engines.launch import VllmLauncher
+from executor.engines.rollout import VllmEngines
 from executor.monitoring.evaluation import Evaluator
 from executor.monitoring.final_model import FINAL, write_final_model
 from executor.monitoring.shared_load import LoadFiles, SharedLoad, settings_of
 from executor.runtime.assembly import Assembly
 from executor.runtime.stall_detection import GivingUp, nothing_trained
 from executor.sharing.swap.history import PlanHistory
-from executor.sharing.swap.last_engine import bring_one_up
 from executor.startup.backend import described_backend
 from executor.startup.plan import train_layout
 from executor.storage.journal import JournaledRecord
@@ -31,9 +31,9 @@ from executor.tasks.environments.serving import serving_notes
 from executor.trainer.client import TrainerLost
 from executor.trainer.models.any_family import probe_tokens
 from libra.core import events as ev
-from libra.core.actions import AbortTurn, LoadWeights, PublishWeights, SolvePlan, WakeReplica
+from libra.core.actions import AbortTurn, LoadWeights, PublishWeights, SolvePlan, StartReplica, WakeReplica
 from libra.core.errors import PolicyError, UserError
-from libra.core.ids import EndReason, FailureKind, Place, WeightVersion
+from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, WeightVersion
 from libra.core.invariants import InvariantViolation
 from libra.core.livelock import ProgressWatch
 from libra.core.state import GONE
@@ -46,6 +46,7 @@ from libra.record.manifest import HostInfo, RunInfo
 from libra.record.trajectory_history import GIVEN_FILE
 from libra.workloads.mixing.rule import exhausted_sources
 
+_POLL_S = 0.1
 _REPLICA_GONE_KINDS = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)
 """The ways in which a weight load can end without counting as a failed weight sync: its replica was lost, or
 was stopped by a plan transition.
@@ -364,7 +365,7 @@ class RealBackend(Assembly):
 
     async def _evaluate_last(self, evaluator: Evaluator, version: int) -> bool:
         if self._history is not None:
-            await bring_one_up(self.engines)
+            await _bring_one_up(self.engines)
         with progress_module.stage("evaluation", f"evaluating step {version}"):
             return await evaluator.finish(list(self.controller.view.replicas), version)
 
@@ -457,3 +458,21 @@ def _first_user_error(group: BaseExceptionGroup[BaseException]) -> BaseException
     while isinstance(found, BaseExceptionGroup):
         found = found.exceptions[0]
     return found or group
+
+
+async def _bring_one_up(engines: VllmEngines) -> None:
+    """Try to get one engine serving after the controller has stopped.
+
+    The last train step may end during a plan transition, while no engine is serving. Wait for an engine that
+    is starting, or else try to start the replicas, newest first.
+    """
+    states = list(engines.states.values())
+    untried = [state.plan for state in states]
+    while not any(state.replica for state in states):
+        if any(state.starting for state in states):
+            await asyncio.sleep(_POLL_S)
+        elif untried:
+            plan = untried.pop()
+            engines.start(NO_ACTION, StartReplica(plan.replica_id, plan.tp, plan.node_id, "final evaluation"))
+        else:
+            return

@@ -167,8 +167,6 @@ class Generation:
         return done
 
 
-_GENERATE = GENERATE.path
-_COMPLETIONS = "/v1/completions"
 _TRIAL = GenerateRequest("route-trial", (0,), 3, temperature=0.0, ignore_eos=True)
 _TRIAL_TIMEOUT_S = 300.0
 """A long timeout, because an engine's first request with log-probs compiles kernels."""
@@ -336,10 +334,10 @@ class EngineClient:
     ) -> list[float]:
         """Return the log-prob of each token after the first, under the engine's current weights."""
         if (await self.features()).generate:
-            path, body = _GENERATE, score_body(token_ids, request_id)
+            path, body = GENERATE.path, score_body(token_ids, request_id)
         else:
             name = (await self.model_info()).name
-            path, body = _COMPLETIONS, score_completions_body(token_ids, request_id, name)
+            path, body = "/v1/completions", score_completions_body(token_ids, request_id, name)
         answer = await self._http.json("POST", path, timeout_s=_CALL_TIMEOUT_S, body=body, dp_rank=dp_rank)
         return read_scores(answer, token_ids)
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from executor.tasks.tools import math_program
 from executor.tasks.tools.queueing import Slots
-from executor.tasks.tools.threads import ONE_THREAD
+from executor.tasks.tools.sandbox import ONE_THREAD
 from executor.tasks.workers.channel import WorkerLost
 from executor.tasks.workers.pool import StartFailed, WorkerPool, WorkerSpec
 from libra.config.tasks.parts import GraderConfig

@@ -8,16 +8,15 @@ import tempfile
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
 from executor.tasks.tools.isolation import FoundOnce, Isolation
 from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.queueing import Slots
 from executor.tasks.tools.result import ToolResult
-from executor.tasks.tools.slots import slots_of
-from executor.tasks.tools.threads import ONE_THREAD
 from executor.tasks.tools.view import check_folders
 from executor.tasks.tools.workspace import remove_tree
-from libra.config.tasks.parts import SandboxConfig
+from libra.config.tasks.parts import CORE_FRACTION, SandboxConfig
 from libra.core.error_parts import Key
 from libra.core.errors import UserError
 
@@ -33,6 +32,35 @@ _LIMITS = (
 
 
 ALLOW_UNCONFINED = Key("workload.environment.sandbox.allow_unconfined")
+ONE_THREAD: Final[dict[str, str]] = dict.fromkeys(
+    (
+        "OMP_NUM_THREADS",
+        "OPENBLAS_NUM_THREADS",
+        "MKL_NUM_THREADS",
+        "NUMEXPR_NUM_THREADS",
+        "RAYON_NUM_THREADS",
+    ),
+    "1",
+)
+"""Variables that limit numerical libraries to one thread. Their default of one per visible core would exceed
+the sandbox's memory and process limits on a GPU node.
+"""
+
+
+def slots_of(max_concurrent: int) -> int:
+    """Return how many sandboxed programs may run at once on this host: `max_concurrent`, or 8 if it is 0."""
+    return max_concurrent or SandboxConfig().max_concurrent
+
+
+def slots_by_cores() -> int:
+    """Return how many sandboxed programs this node can run at once: 75 % of its usable cores.
+
+    Slurm may leave all cores visible (without a task plugin), so only as many count as the job was allocated.
+    """
+    cores = len(os.sched_getaffinity(0))
+    if (granted := os.environ.get("SLURM_CPUS_ON_NODE", "")).isdecimal():
+        cores = min(cores, int(granted))
+    return max(1, int(CORE_FRACTION * cores))
 
 
 class NotConfined(UserError):

@@ -20,7 +20,7 @@ from executor.tasks.repos.runtime.exposure import exposure_of, judge_exposure
 from executor.tasks.repos.workspace_factory import Site
 from executor.tasks.repos.workspaces import Place
 from executor.tasks.tools.private import hide_all
-from executor.tasks.tools.slots import slots_by_cores
+from executor.tasks.tools.sandbox import slots_by_cores
 from executor.tasks.workers import frames
 from libra.config.tasks.containers import ContainerCommands
 from libra.config.tasks.parts import SandboxConfig

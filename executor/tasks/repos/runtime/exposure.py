@@ -11,8 +11,7 @@ from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
-from executor.tasks.tools.sandbox import ALLOW_UNCONFINED, NotConfined
-from executor.tasks.tools.threads import ONE_THREAD
+from executor.tasks.tools.sandbox import ALLOW_UNCONFINED, ONE_THREAD, NotConfined
 from libra.config.tasks.containers import Folder
 
 _KERNEL_MOUNTS: Final = ("/proc", "/sys", "/dev")

@@ -6,7 +6,7 @@ from typing import Final
 
 from executor.tasks.repos.history import EMPTY, REPLACE_HISTORY
 from executor.tasks.repos.workspaces import STARTED
-from executor.tasks.tools.threads import ONE_THREAD
+from executor.tasks.tools.sandbox import ONE_THREAD
 
 WORKDIR: Final = "/testbed"
 

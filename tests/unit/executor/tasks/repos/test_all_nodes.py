@@ -16,7 +16,7 @@ from executor.tasks.environments.base import call_tool
 from executor.tasks.environments.failures import failure_of
 from executor.tasks.environments.registry import find_environment
 from executor.tasks.tools.result import EnvironmentFailed
-from executor.tasks.tools.slots import slots_by_cores
+from executor.tasks.tools.sandbox import slots_by_cores
 from libra.config.tasks.coding import R2EGymConfig
 from libra.config.tasks.parts import SandboxConfig
 from libra.core import events as ev

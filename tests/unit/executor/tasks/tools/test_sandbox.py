@@ -17,8 +17,7 @@ from executor.tasks.environments.base import End, Task
 from executor.tasks.tools import isolation
 from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.python_tool import calculate, run_python
-from executor.tasks.tools.sandbox import Sandbox
-from executor.tasks.tools.threads import ONE_THREAD
+from executor.tasks.tools.sandbox import ONE_THREAD, Sandbox
 from executor.tasks.tools.workspace import remove_tree
 from libra.config.tasks.generated import ArithmeticConfig
 from libra.config.tasks.parts import SandboxConfig

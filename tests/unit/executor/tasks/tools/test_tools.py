@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from executor.tasks.tools import calculator
 from executor.tasks.tools.calculator import MAX_CHARACTERS, MAX_DIGITS, CalculatorError, evaluate
-from executor.tasks.tools.output import CappedOutput
+from executor.tasks.tools.process import CappedOutput
 
 _NUMBERS = st.one_of(
     st.integers(0, 10**6).map(str),
