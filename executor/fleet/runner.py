@@ -25,8 +25,8 @@ from executor.fleet.nodes import PipelineLauncher
 from executor.fleet.pipeline import PipelineRunner
 from executor.fleet.plan import PIPELINES, FleetPlan, of_pipeline
 from executor.fleet.pool import PoolDriver
-from executor.runtime.assembly import Host
 from executor.runtime.attempt import Parts
+from executor.runtime.lifecycle import Host
 from executor.runtime.supervisor import Ending
 from executor.startup.checks.memory import Verdict, host_parts_gib, slurm_node_gib
 from executor.startup.checks.preflight import check_nodes, disk_needed_gib, free_disk_gib

@@ -23,9 +23,6 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
-from executor.sharing.colocation.bucket_sender import BucketSender
-from executor.sharing.colocation.offload import host_tensor
-from executor.sharing.hybrid.members import Members
 from executor.trainer.algorithms import losses
 from executor.trainer.algorithms.advantages import load_estimator
 from executor.trainer.batch import (
@@ -39,11 +36,14 @@ from executor.trainer.batch import (
     parts_of,
     plan_of,
 )
+from executor.trainer.colocation.bucket_sender import BucketSender
+from executor.trainer.colocation.offload import host_tensor
 from executor.trainer.common.backend import Backend, Place, Split, Stream, Work, add_sums
 from executor.trainer.common.exchange import all_gather_json
 from executor.trainer.common.loss import SUMS
 from executor.trainer.common.reload import score_written
 from executor.trainer.common.transfer import DirectTransfer, Snapshot
+from executor.trainer.hybrid.members import Members
 from executor.trainer.models.shape import ModelShape, read_shape, refuse_adapter
 from executor.trainer.spec import TrainerSpec
 from libra.config.executor.trainer import ESTIMATORS, LOSSES, GrpoConfig

@@ -15,7 +15,8 @@ from executor.engines.errors import (
     PromptTooLong,
     RequestRefused,
 )
-from executor.engines.http.client import EngineClient, EngineHttp, is_up, new_session
+from executor.engines.http.client import EngineClient, is_up
+from executor.engines.http.session import EngineHttp, new_session
 from executor.engines.http.wire import GenerateRequest, VersionSpan
 from tests.support.fake_rollout import run, spin
 from tests.support.fake_server import FakeConfig, FakeServer, logprob_of, next_token

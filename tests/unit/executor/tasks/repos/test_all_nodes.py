@@ -16,7 +16,7 @@ from executor.tasks.environments.base import call_tool
 from executor.tasks.environments.failures import failure_of
 from executor.tasks.environments.registry import find_environment
 from executor.tasks.tools.result import EnvironmentFailed
-from executor.tasks.tools.slots import slots_by_cores
+from executor.tasks.tools.sandbox import slots_by_cores
 from libra.config.tasks.coding import R2EGymConfig
 from libra.config.tasks.parts import SandboxConfig
 from libra.core import events as ev
@@ -138,7 +138,7 @@ def test_commands_wait_for_the_slots_of_their_node_and_of_the_job(cluster, of_jo
         calls = [asyncio.create_task(shell(each, "sleep 80")) for each in episodes]
         for _ in range(50):
             await asyncio.sleep(0)
-        sent = sum(len(link._waiting) for link in environment._pool._links.values())
+        sent = sum(link.channel.num_pending for link in environment._pool._links.values())
         for each in calls:
             each.cancel()
         await asyncio.wait(calls)
