@@ -123,7 +123,7 @@ folder_version:
   new: 'if (known.get(_VERSION) or 1) != 1:'
   tests: [tests/unit/executor/storage/test_run_folder.py]
 skipped_call:
-  file: executor/tasks/agents/proxy.py
+  file: executor/tasks/agents/recorder.py
   old: 'elif body is not None:'
   new: 'elif body is None:'
   tests: [tests/unit/executor/cli/test_record.py]

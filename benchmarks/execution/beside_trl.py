@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, Final
 
-from executor.tasks.builtin.lookup import Lookup
+from executor.tasks.builtin.toy_tasks import Lookup
 from libra.config.tasks.generated import COLORS, LookupConfig
 from libra.record.learning import read_curve
 

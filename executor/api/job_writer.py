@@ -18,8 +18,7 @@ from executor.api.job_errors import ARGUMENT_OF, JobWording
 from executor.api.job_folder import JobFolder
 from executor.api.job_model import JobModel
 from executor.api.trl_objects import TrlArguments, plain
-from executor.tasks.datasets.files import data_files
-from executor.tasks.datasets.loading import load
+from executor.tasks.datasets.loading import data_files, load
 from executor.tasks.rewards.worker import in_trls_form
 from libra.config.document import apply_overrides
 from libra.config.executor.trainer import Traits

@@ -16,7 +16,7 @@ from executor.engines.http.wire import GenerateResult
 from executor.engines.turns import TurnOutcome
 from executor.storage.checkpoints import Progress
 from executor.tasks.environments.base import Environment
-from executor.tasks.environments.endings import cutting_limit
+from executor.tasks.environments.failures import cutting_limit
 from executor.tasks.environments.lifetime import OpenEpisodes
 from executor.tasks.environments.playback import PlayedEpisode
 from executor.tasks.episodes import Episode, EpisodeStore, Turn, TurnPrompt, TurnSettings, TurnTokens

@@ -10,8 +10,7 @@ from executor.backend.outages import now_s
 from executor.backend.trials import Trials
 from executor.tasks.environments.base import End
 from executor.tasks.environments.data_source import source_of
-from executor.tasks.environments.endings import ending_in
-from executor.tasks.environments.failures import failure_of
+from executor.tasks.environments.failures import ending_in, failure_of
 from executor.tasks.episodes import Episode
 from executor.tasks.outcomes import REWARD, TURN, Cause, Failure, Report, Scores
 from executor.tasks.prompts.chat import ChatTokens

@@ -16,10 +16,16 @@ from executor.cli.error_file import report
 from executor.cli.loading import load, show_config
 from executor.cli.resuming import check_folder, open_folder
 from executor.runtime.attempt import execute
-from executor.runtime.batch_job import log_of, refusals_kept, refuse_if_taken, requeue, time_left_s
+from executor.runtime.batch_job import (
+    log_of,
+    refusals_kept,
+    refuse_if_taken,
+    requeue,
+    requeues_without_progress,
+    time_left_s,
+)
 from executor.runtime.lifecycle import Host, Outcome, RealBackend
 from executor.runtime.out_of_memory import MemoryFallback
-from executor.runtime.requeues import requeues_without_progress
 from executor.runtime.supervisor import GOES_ON, Ending, Supervisor
 from executor.startup.checks.algorithm import try_plugins
 from executor.startup.checks.preflight import (

@@ -16,7 +16,7 @@ import aiohttp
 
 from executor.engines.errors import EngineError, EngineStartError, LoadFailed
 from executor.engines.group_drafts import DraftExchange
-from executor.engines.http.client import EngineClient, EngineMetrics, ModelInfo
+from executor.engines.http.client import EngineClient, ModelInfo
 from executor.engines.http.metrics import EngineMetrics
 from executor.engines.http.wire import GenerateRequest
 from executor.engines.kv_mover import KvMover

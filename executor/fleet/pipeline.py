@@ -18,7 +18,7 @@ from executor.fleet.pool import PoolDriver
 from executor.runtime.attempt import Parts, execute
 from executor.runtime.lifecycle import Host, Outcome, RealBackend
 from executor.runtime.supervisor import Attempt, Ending, Supervisor
-from executor.sharing.swap.trainer import LaunchedTrainer
+from executor.sharing.swap.restart import LaunchedTrainer
 from executor.startup.plan import RunPlan
 from executor.storage.run_folder import RunFolder
 from executor.storage.run_state import Exit, RunState

@@ -6,8 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, cast
 
-from executor.tasks.datasets.files import data_files
-from executor.tasks.datasets.splits import held_out_path, split_notes
+from executor.tasks.datasets.loading import data_files, held_out_path, split_notes
 from executor.tasks.environments.base import Environment, Task
 from executor.tasks.environments.oversized import most_characters
 from executor.tasks.environments.registry import BUILT_IN, PLACE, EnvironmentEntry, find_environment

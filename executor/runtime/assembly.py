@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, TextIO
 
 import aiohttp
@@ -12,7 +13,7 @@ from executor.backend.outages import Outages
 from executor.backend.planner import RealPlanner
 from executor.backend.referee import Referee
 from executor.backend.saving import Saver
-from executor.backend.source import TaskSource, task_columns
+from executor.backend.source import MixOrder, TaskOrder, TaskSource, task_columns
 from executor.backend.trainer import RealTrainer, TrainerHooks
 from executor.backend.weights import PublishedWeights
 from executor.engines.rollout import VllmEngines
@@ -25,17 +26,13 @@ from executor.monitoring.run_log import RunLog
 from executor.monitoring.shared_load import LoadFiles
 from executor.runtime.driver import ExecutorDriver
 from executor.runtime.monitors import Monitors
-from executor.runtime.policy_state import restore_policies
 from executor.runtime.run_warnings import keep_warning
 from executor.runtime.status import Status
-from executor.runtime.task_order import task_order
-from executor.sharing.lending.engines import WarmEngines
-from executor.sharing.lending.loans import LoanHooks, Loans
-from executor.sharing.lending.workers import WorkerLauncher
+from executor.sharing.lending.joiners import WorkerLauncher
+from executor.sharing.lending.loans import LoanHooks, Loans, WarmEngines
 from executor.sharing.swap.gpus import GpuLedger
 from executor.sharing.swap.history import PlanHistory
-from executor.sharing.swap.restart import RestartHooks, Restarts
-from executor.sharing.swap.trainer import LaunchedTrainer
+from executor.sharing.swap.restart import LaunchedTrainer, RestartHooks, Restarts
 from executor.startup.launching import empty_kv_folder, engine_launcher
 from executor.startup.plan import RunPlan
 from executor.storage.checkpoints import Checkpoints, Progress
@@ -45,24 +42,28 @@ from executor.system import progress as progress_module
 from executor.system.clock import WallClock, WallClockPort
 from executor.system.launchers.base import Launcher
 from executor.tasks.environments.data_source import data_source_of
-from executor.tasks.environments.hosting import LeavesOutNodes, UsesNodes
-from executor.tasks.environments.lifetime import OpenEpisodes
+from executor.tasks.environments.lifetime import LeavesOutNodes, OpenEpisodes, UsesNodes
 from executor.tasks.environments.mixed import parts_of
 from executor.tasks.episodes import Episode, EpisodeStore
 from executor.tasks.prompts.chat import ChatTokens
 from executor.tasks.rewards.groups import Schedule
 from executor.tasks.rewards.weighted_rewards import rewards_of
+from libra.controller import Controller
 from libra.core import events as ev
 from libra.core.actions import LoadWeights, SleepReplica, Step
 from libra.core.errors import PolicyError
 from libra.core.ids import NO_ACTION, TrajectoryId
 from libra.core.ports import Ports
+from libra.core.views import ClusterView
 from libra.job.policies.requirements import ahead_limits, evaluation_limit
-from libra.policies.base import save_states
+from libra.job.resolved import Resolved
+from libra.job.workload import mixer_of
+from libra.policies.base import STATE_FILE, has_state_dict, load_states, save_states
 from libra.policies.guard import check_reachable
 from libra.record.learning import has_fixed_lengths
 from libra.record.trajectory_history import RunHistory
 from libra.usercode.reads import watching_reads
+from libra.workloads.mix import source_seed
 
 
 class Assembly:
@@ -174,7 +175,7 @@ class Assembly:
         Later checkpoints include their state.
         """
         resolved, controller = self._plan.resolved, self.controller
-        self._restored = restore_policies(resolved, controller, self._folder.checkpoint, self.status.say)
+        self._restored = _restore_policies(resolved, controller, self._folder.checkpoint, self.status.say)
         policies = resolved.policies_of(controller)
         self._checkpoints.policy_state = lambda: save_states(policies, self._warn_state_not_saved)
         if controller.prompt_columns and not self._plan.config.playback:
@@ -317,7 +318,7 @@ class Assembly:
         plan, experiment, monitors = self._plan, self._experiment, self.monitors
         source = TaskSource(
             plan.environment.tasks,
-            task_order(plan, self.controller.view, self._folder.progress),
+            _task_order(plan, self.controller.view, self._folder.progress),
             experiment.n_samples,
             self.store,
             self._folder.progress,
@@ -416,3 +417,45 @@ class Assembly:
         if self._learn is not None:
             self._learn(step)
         self.status.on_step(step)
+
+
+def _restore_policies(
+    resolved: Resolved, controller: Controller, checkpoint: Path | None, say: Callable[[str], None]
+) -> bytes:
+    """Load the policies' state from a checkpoint, and return its bytes for the run record.
+
+    Warn about policies that resume without state. Raises PolicyError or UserError on failure.
+    """
+    policies = resolved.policies_of(controller)
+    save_states(policies)  # Fail now, not at the first checkpoint, if a state cannot be saved.
+    if checkpoint is None:
+        return b""
+    path = checkpoint / STATE_FILE
+    content = path.read_bytes() if path.exists() else b""
+    restored = load_states(policies, content, path)
+    for role, chosen in resolved.policies.items():
+        afresh = f"warning: the {role} policy {chosen.entry.policy.__name__} resumes without its state"
+        if role in restored:
+            continue
+        if has_state_dict(policies[role]):
+            say(f"{afresh}, because {checkpoint} has none for it")
+        elif chosen.entry.is_own:
+            say(f"{afresh}; give it state_dict and load_state_dict, and return {{}} if it has no state")
+        elif (
+            role == "planning"
+        ):  # The other built-in policies learn from the trajectory history, which is kept.
+            say(f"{afresh}, and learns lengths and step times again")
+    return content
+
+
+def _task_order(plan: RunPlan, view: ClusterView, progress: Progress) -> TaskOrder | MixOrder:
+    """Return the run's order of tasks. For a mix, `progress` then keeps each source's place."""
+    seed, orders = plan.resolved.experiment.seed, list[TaskOrder]()
+    for name, own in plan.sources().items():
+        shuffles = own.workload.shuffle and not plan.config.playback
+        own_seed = (source_seed(seed, name) if name else seed) if shuffles else None
+        orders.append(TaskOrder(len(own.environment.tasks), own_seed, own.workload.max_prompts or None))
+    if (mixer := mixer_of(plan.resolved, view, progress.source_trained)) is None:
+        return orders[0]
+    progress.begin_mix(len(orders))
+    return MixOrder(orders, mixer)

@@ -1,5 +1,6 @@
 """Slurm support for a run: batch scripts, exclusive use of the run folder, and requeuing."""
 
+import json
 import math
 import os
 import re
@@ -11,16 +12,19 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
-from executor.runtime.resources import cores_and_memory, gpus
+from executor.startup.checks.memory import host_parts_gib
 from executor.startup.plan import RunPlan
 from executor.startup.submission_copies import submitted_folder
+from executor.storage.checkpoints import version_reached
+from executor.storage.run_folder import CHECKPOINTS, write_json
 from executor.storage.run_state import Exit, RunState
 from libra.config.schema import ClusterConfig
 from libra.core.errors import ANOTHER_OUT, OUT, Option, UserError
 from libra.system.slurm import commands, script
 from libra.system.slurm.commands import stored_cluster
-from libra.system.slurm.config import SlurmConfig, for_sbatch
+from libra.system.slurm.config import SlurmConfig, for_sbatch, option_values
 from libra.system.slurm.jobs import Job, find_job, job_on
 from libra.usercode.shadowing import module_command
 
@@ -30,6 +34,14 @@ ACTIVE_PHASES = ("queued", "starting", "running", "saving", "suspended")
 """The results of `phase_of` for a run that has a live driver or Slurm job."""
 _ENDED_PHASES = ("done", "stopped", "failed")
 _CHECK_S = 900
+
+_CORES_PER_GPU: Final = 4
+"""The CPU cores per GPU: three for a TP 1 engine's busy processes, and one for a colocated trainer rank."""
+_MEMORY_MARGIN: Final = 1.5
+"""A factor on the host memory estimate, which omits the driver, its data and its tools."""
+_CORES: Final = ("--cpus-per-task", "-c", "--cpus-per-gpu")
+_MEMORY: Final = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
+_GPUS_PER_NODE: Final = ("--gpus-per-node", "--gpus-per-task")
 
 
 def job_log(root: Path, job_id: str = "%j") -> Path:
@@ -116,7 +128,7 @@ def _node_options(
         )
     before, after = gpus(site.options, cluster.gpus_per_node) if plans[0].layout.on_gpus else ([], [])
     options = [] if isinstance(site.nodes, int) else [f"--nodes={cluster.num_nodes}"]
-    options += ["--ntasks-per-node=1", *before, *cores_and_memory(plans, cluster.gpus_per_node)]
+    options += ["--ntasks-per-node=1", *before, *_cores_and_memory(plans, cluster.gpus_per_node)]
     if plans[0].layout.on_gpus and "--exclusive" not in (*options, *site.options):
         # Before Slurm 26.05.3, an `srun --overlap` step lacks the GPUs of a socket on which the job has no
         # cores (SchedMD's ticket 24862).
@@ -215,3 +227,67 @@ def requeue(job: Job) -> None:
     """Requeue this process's own Slurm job, which makes Slurm terminate it. Raises UserError."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # scontrol inherits this, so it survives to reply.
     commands.ask(["scontrol", "requeue", job.job_id])
+
+
+def _cores_and_memory(plans: Sequence[RunPlan], gpus_per_node: int) -> list[str]:
+    """Return the sbatch options for the cores and memory that `slurm.options` leaves unset.
+
+    If it sets neither, request whole nodes. Slurm would default to one core for all programs of a node, and
+    memory to match.
+    """
+    given = plans[0].slurm.options
+    has_cores, has_memory = option_values(given, *_CORES), option_values(given, *_MEMORY)
+    if not has_cores and not has_memory:
+        return ["--exclusive", "--mem=0"]
+    if not has_memory:
+        needed_gib = sum(
+            max(sum(host_parts_gib(plan, node).values()) for node in plan.layout.used_nodes) for plan in plans
+        )
+        return [f"--mem={math.ceil(_MEMORY_MARGIN * needed_gib)}G"]
+    return (
+        [] if has_cores or "--exclusive" in given else [f"--cpus-per-task={_CORES_PER_GPU * gpus_per_node}"]
+    )
+
+
+def gpus(given: Sequence[str], gpus_per_node: int) -> tuple[list[str], list[str]]:
+    """Return the sbatch GPU options to place before and after the user's options, `given`.
+
+    They request `gpus_per_node` GPUs on each node, and are empty if `given` already requests GPUs.
+
+    Raises:
+        UserError: If `given` requests fewer than `gpus_per_node` GPUs.
+    """
+    gres = option_values(given, "--gres")[-1:]  # Slurm uses only the last `--gres`.
+    listed = [each for value in gres for each in value.split(",") if re.match(r"(gres[:/])?gpu\b", each)]
+    listed += [each for value in option_values(given, *_GPUS_PER_NODE)[-1:] for each in value.split(",")]
+    counts = [each.rpartition(":")[2] for each in listed]
+    if listed and (total := sum(int(each) if each.isdecimal() else 1 for each in counts)) < gpus_per_node:
+        raise UserError(
+            f"{','.join(listed)} gives each node {total} GPUs, and cluster.gpus_per_node is {gpus_per_node}; "
+            "ask for that many, or configure fewer",
+            key="slurm.options",
+        )
+    if listed or option_values(given, "--gpus", "-G", "--gpus-per-socket"):
+        return [], []
+    if gres and gres[0] != "none":
+        return [], [f"--gres={gres[0]},gpu:{gpus_per_node}"]
+    return ([], [f"--gres=gpu:{gpus_per_node}"]) if gres else ([f"--gres=gpu:{gpus_per_node}"], [])
+
+
+def requeues_without_progress(root: Path, job_id: str, num_requeues: int) -> int:
+    """Return how many consecutive times the Slurm job was requeued without a new checkpoint.
+
+    Call this at the start of each allocation, because a killed allocation cannot record its own progress.
+    """
+    file = root / "logs" / "requeues.json"
+    folders = (root / CHECKPOINTS, *root.glob(f"pipelines/*/{CHECKPOINTS}"))
+    saved_steps = sum(map(version_reached, folders))
+    with suppress(OSError, ValueError, TypeError, KeyError):
+        noted = json.loads(file.read_bytes())
+        if noted["job_id"] == job_id and noted["saved_steps"] >= saved_steps:
+            return max(0, num_requeues - noted["num_requeues"])
+    if not saved_steps:
+        return num_requeues
+    with suppress(OSError):
+        write_json(file, {"job_id": job_id, "saved_steps": saved_steps, "num_requeues": num_requeues})
+    return 0

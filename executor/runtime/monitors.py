@@ -10,7 +10,7 @@ from executor.monitoring.run_log import RunLog
 from executor.monitoring.stage_times import TrainStep
 from executor.monitoring.stage_watch import PredictionWatch, groups_of
 from executor.runtime.heap import release_free_pages
-from executor.runtime.retries import Retries
+from executor.runtime.stall_detection import Retries
 from executor.runtime.status import Status
 from executor.startup.plan import RunPlan
 from executor.storage.run_folder import RunFolder

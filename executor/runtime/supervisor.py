@@ -1,6 +1,6 @@
 """Runs successive attempts at a training run in one process, handling failures and stop requests.
 
-    Event                           Response
+Event                           Response
     An engine or its node is lost   None here. Policies reroute its turns and restart it.
     A trainer rank is lost          Retry from the last checkpoint, up to `max_trainer_restarts` in a row.
     The trainer runs out of memory  Retry with the lowest-memory settings. Fail if those run out too.
@@ -19,6 +19,7 @@ the trainer no longer has.
 import asyncio
 import contextlib
 import errno
+import math
 import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -29,7 +30,6 @@ from typing import Any, Final, TypeAlias
 from executor.backend.saving import REQUEUE_S
 from executor.runtime.lifecycle import Outcome, RealBackend
 from executor.runtime.run_warnings import is_warning
-from executor.runtime.time_limit import TimeLimit
 from executor.storage.checkpoints import version_reached
 from executor.storage.run_folder import CHECKPOINTS
 from executor.storage.run_state import GOES_ON, Exit, Phase, RunState, stop_requested
@@ -56,6 +56,9 @@ _STALLED: Final = (
     "nothing is in flight and no policy schedules the remaining work; are all engines lost? See the logs"
 )
 _PHASES: Final[dict[Exit, Phase]] = {Exit.DONE: "done", Exit.STOPPED: "stopped", Exit.CUT_OFF: "stopped"}
+
+_POLL_S: Final = 300.0
+"""The interval between queries to Slurm, since an administrator may change the limit."""
 
 
 @dataclass(frozen=True)
@@ -414,3 +417,30 @@ def _ran_out_of_memory(error: BaseException | None) -> bool:
 def _may_be_node_failure(outcome: Outcome | None) -> bool:
     """Return whether a node failure could explain this outcome."""
     return outcome is None or outcome.reason is EndReason.STALLED or isinstance(outcome.error, UserError)
+
+
+class TimeLimit:
+    """A countdown to the end of the allocation, which is infinite until the first `refresh`.
+
+    Args:
+        look_up_s: Returns the remaining time, and may block.
+    """
+
+    def __init__(self, look_up_s: Callable[[], float]) -> None:
+        self._look_up_s = look_up_s
+        self._ends_s = math.inf
+
+    def left_s(self) -> float:
+        """Return the remaining time, without asking Slurm."""
+        return self._ends_s - asyncio.get_running_loop().time()
+
+    async def refresh(self) -> float:
+        """Ask Slurm for the remaining time, and return it."""
+        left_s = await asyncio.to_thread(self._look_up_s)
+        self._ends_s = asyncio.get_running_loop().time() + left_s
+        return left_s
+
+    async def wait_until_left(self, margin_s: float, poll_s: float = _POLL_S) -> None:
+        """Wait until at most `margin_s` remain."""
+        while (spare_s := await self.refresh() - margin_s) > 0:
+            await asyncio.sleep(min(max(spare_s, 0.1), poll_s))

@@ -19,8 +19,8 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from executor.engines.http.cache_report import CacheReport
 from executor.engines.http.client import EngineMetrics, read_cache, read_metrics
+from executor.engines.http.metrics import CacheReport
 from executor.verl.job import Job
 from executor.verl.link import Answered, Called, Ended, GroupArrived, Key, Message, Reply, Route
 from executor.verl.record import fallback_warning, mark_fallback, say

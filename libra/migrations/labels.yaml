@@ -61,7 +61,7 @@ libra.core.events: ActionFailed EnvironmentPrepared GradientsAccumulated Metrics
 libra.core.ids: DropReason EndReason FailureKind NextStep Place ReplicaStatus Supply ToolStatus Word
 libra.core.invariants: InvariantViolation
 libra.core.state: ClusterState GpuLedger
-libra.core.actions: Step
+libra.core.step: Step
 libra.core.views: ClusterView GroupView ReplicaView SampledMetrics SlotUsage TrainerView TrajectoryView
 libra.cost.collectives: Fabric Group
 libra.cost.hardware: Gpu Model
@@ -75,7 +75,7 @@ libra.cost.training.step_time: TrainCost TrainCostConfig TrainStepTime
 libra.cost.transitions: TransitionCost
 libra.elastic.loan: Loan Order
 libra.errors: MissingFile PolicyError ResultWarning RunFinished UserError
-libra.fleet.allocators.fair_share: Rollout
+libra.fleet.allocators.rollout: Rollout
 libra.fleet.control: ControlPlane
 libra.fleet.controller: FleetController FleetStep
 libra.fleet.demand: Demand
@@ -85,7 +85,7 @@ libra.fleet.names: Priority Role
 libra.fleet.pipeline: MoveCosts PipelineSpec
 libra.fleet.progress: Progress StreamKey
 libra.fleet.registration: Pool RegistrationRefused
-libra.fleet.ledger: Pipeline Rank
+libra.fleet.state: Pipeline Rank
 libra.fleet.topology: GpuShare
 libra.fleet.view: Allocator FleetPlan FleetView GangView Move PipelineView
 libra.methods.greso: Greso GresoConfig
@@ -98,14 +98,14 @@ libra.methods.seer: Seer SeerConfig
 libra.planner.evaluation: Evaluation Simulated
 libra.planner.history: TrajectorySizes
 libra.planner.placement: Machines
-libra.planner.problem: Plan
+libra.planner.plan: Plan
 libra.planner.problem: Constraints Problem TrainerAbilities
 libra.planner.transition: ActivePlan Outcome Schedule Start Stop Transition TransitionConfig TransitionRun
 libra.policies.admission: Admission AdmissionConfig Intake IntakeConfig
 libra.policies.base: Policy
 libra.policies.colocation: Spreading
-libra.policies.train_loop: DynamicSampling
-libra.policies.recovery: FailureRate
+libra.policies.dynamic_sampling: DynamicSampling
+libra.policies.failure_rate: FailureRate
 libra.policies.guard: Guard
 libra.policies.kv_aware: HeldRouting KvAware KvAwareConfig KvBudget
 libra.policies.over_provision: OverProvision OverProvisionConfig
@@ -121,19 +121,19 @@ libra.policies.registry: PolicyEntry
 libra.policies.routing.buckets: Bucket
 libra.policies.routing.cache_moves: CacheMoves CopyCosts
 libra.policies.routing.cmlfq: BucketQueues Cmlfq
-libra.policies.routing.cmlfq: CmlfqConfig
+libra.policies.routing.cmlfq_config: CmlfqConfig
 libra.policies.routing.cmlfq_cost: CmlfqCost CmlfqCostConfig
 libra.policies.routing.finish_time: Chosen CopyPrices FinishTimes
-libra.policies.routing.length_baselines: IdTurn IdTurnConfig TurnVotes
+libra.policies.routing.id_turn: IdTurn IdTurnConfig TurnVotes
 libra.policies.routing.la_mlfq: BucketHistory LaMlfq LaMlfqConfig Scouts TurnWatch
-libra.policies.routing.length_baselines: LengthAware LengthAwareConfig LengthThresholds RoutingRule RoutingRules
+libra.policies.routing.length_aware: LengthAware LengthAwareConfig LengthThresholds RoutingRule RoutingRules
 libra.policies.routing.load_balance: LoadBalance LoadBalanceConfig
-libra.policies.routing.cmlfq_cost: Oracle OracleConfig
+libra.policies.routing.oracle: Oracle OracleConfig
 libra.policies.routing.placement: Placement WaitingLine
 libra.policies.routing.replica_loads: Load ReplicaLoads
-libra.policies.routing.cmlfq_cost: SoonestFinish TurnMoves
+libra.policies.routing.soonest_finish: SoonestFinish TurnMoves
 libra.policies.routing.srpt: Srpt SrptConfig WorkLedger
-libra.policies.over_provision: TailBatching TailBatchingConfig
+libra.policies.tail_batching: TailBatching TailBatchingConfig
 libra.policies.take_back: TakeBack
 libra.policies.train_loop: TrainLoop TrainLoopConfig
 libra.ports: ClockPort EnvironmentPort Foresight PlannerPort Ports PromptSource RolloutEngines Solution

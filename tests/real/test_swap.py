@@ -12,7 +12,7 @@ from collections import defaultdict
 import psutil
 import pytest
 
-from executor.sharing.swap.trainer import LaunchedTrainer, Ranks
+from executor.sharing.swap.restart import LaunchedTrainer, Ranks
 from executor.storage.plan_file import PlanFile
 from executor.storage.run_state import RunState, request_stop
 from executor.trainer.processes import TrainerProcesses

@@ -5,8 +5,8 @@ import json
 
 import pytest
 
+from executor.tasks.agents.conversation import reply_of
 from executor.tasks.agents.protocols.protocol import read_chat
-from executor.tasks.agents.protocols.replies import reply_of
 from executor.testing.tiny_model import make_tiny_model
 
 pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("default")]

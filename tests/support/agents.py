@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from executor.tasks.environments.base import End, Environment, Task, call_tool
-from executor.tasks.repos.planted import BUGS
+from executor.tasks.repos.tiny import BUGS
 from executor.tasks.tools.result import ToolResult
 from tests.support.fake_server import FakeServer, Stream
 
@@ -33,7 +33,7 @@ def call(name: str, **arguments: str) -> str:
 
 
 def repair(issue: str, *, right: bool = True) -> list[str]:
-    """Turns that read the file that an issue of `executor.tasks.repos.planted` names, edit it, test and submit."""
+    """Turns that read the file that an issue of `executor.tasks.repos.tiny` names, edit it, test and submit."""
     name = re.search(r"In (\w+)\.py", issue)
     assert name is not None
     bug = next(bug for bug in BUGS if bug.name == name[1])

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from executor.tasks.tools import isolation
+from executor.tasks.tools import sandbox
 from executor.tasks.tools.workspace import remove_tree
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -23,7 +23,7 @@ MARK = "canary-7f3a91c2e5"
 WAYS = dict(
     zip(
         ("bubblewrap", "unshare", "unshare without root", "setuid bubblewrap"),
-        isolation._CONFINING_PREFIXES,
+        sandbox._CONFINING_PREFIXES,
         strict=True,
     )
 )
@@ -40,7 +40,7 @@ PRIVATE_FILES = {
 
 @functools.cache
 def can_confine():
-    return asyncio.run(isolation.Isolation.find(network=False)).name == "net+pid+files"
+    return asyncio.run(sandbox.Isolation.find(network=False)).name == "net+pid+files"
 
 
 def require_containment():
@@ -54,15 +54,15 @@ def confine_by(way, monkeypatch):
     require_containment()
     if shutil.which(WAYS[way][0], path=os.defpath) is None or (way == "unshare" and os.getuid()):
         pytest.skip(f"no {way}")
-    monkeypatch.setattr(isolation, "_CONFINING_PREFIXES", (WAYS[way],))
+    monkeypatch.setattr(sandbox, "_CONFINING_PREFIXES", (WAYS[way],))
 
 
 @pytest.fixture
 def no_namespaces(monkeypatch):
     """A host on which neither bubblewrap nor `unshare` works."""
     broken = (("unshare", "--no-such-option"), ("no-such-program",))
-    monkeypatch.setattr(isolation, "_CONFINING_PREFIXES", broken)
-    monkeypatch.setattr(isolation, "_OPEN_PREFIXES", broken)
+    monkeypatch.setattr(sandbox, "_CONFINING_PREFIXES", broken)
+    monkeypatch.setattr(sandbox, "_OPEN_PREFIXES", broken)
 
 
 @contextlib.contextmanager
@@ -108,7 +108,7 @@ def trespasses(folder):
             "reads the original's history": f"git --git-dir {folder}/project/tasks/0/testbed/.git log --all",
             "reads a process's variables": f"grep -ao 'SECRET=[-a-z0-9]*' /proc/{neighbour.pid}/environ",
             "reads through a process's root": f"cat /proc/{neighbour.pid}/root{folder}/home/notes",
-            "reads Libra's solutions": f"[ -r {ROOT}/executor/tasks/programs/made.py ] {said}",
+            "reads Libra's solutions": f"[ -r {ROOT}/executor/tasks/programs/tasks.py ] {said}",
             "writes in the home folder": f": >> {folder}/home/notes {said}",
             "writes in a named folder": f": >> {folder}/project/tools/tool {said}",
             "reaches a server": f"bash -c ': > /dev/tcp/127.0.0.1/{server.getsockname()[1]}' {said}",

@@ -18,7 +18,7 @@ from safetensors.torch import load_file, save_file
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from executor.engines.vllm_plugins import in_place
+from executor.engines.vllm_plugins import bucket_loader
 from executor.engines.vllm_plugins.bucket_loader import BucketLoader
 from executor.trainer.byte_stream import PIECES_PER_BUCKET, pack
 
@@ -33,7 +33,7 @@ class Allocations(TorchDispatchMode):
         self.live, self.peak = weakref.WeakSet(), 0
 
     def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-        if in_place._Placeholder in types:
+        if bucket_loader._Placeholder in types:
             return NotImplemented  # The placeholder goes first, so that what it allocates is seen too.
         result = function(*args, **(kwargs or {}))
         if isinstance(result, torch.Tensor) and not result.is_meta:
@@ -152,10 +152,10 @@ def load_family(folder, rank):
         ensure_model_parallel_initialized(2, 1)
         worker = VllmWorker(config)
         wanted = {name: (each.data_ptr(), each.clone()) for name, each in worker.model.named_parameters()}
-        for way, is_plain in (("in_place", in_place._can_load_in_place), ("layerwise", lambda _: False)):
+        for way, is_plain in (("in_place", bucket_loader._can_load_in_place), ("layerwise", lambda _: False)):
             for each in worker.model.parameters():
                 each.data.fill_(torch.nan)
-            with mock.patch.object(in_place, "_can_load_in_place", is_plain):
+            with mock.patch.object(bucket_loader, "_can_load_in_place", is_plain):
                 found[way] = hand_over(weights, worker)
             found[f"{way}_wrong"] = [
                 name

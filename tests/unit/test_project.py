@@ -74,7 +74,7 @@ ALLOWED_PRIVATE_NAMES = {
     # The timeout of torch's options for a process group has no other name.
     "executor/trainer/hybrid/link.py": {"_timeout"},
     # Users subclass the environments, so a plain name could collide with an attribute of theirs.
-    "executor/runtime/digests.py": {"_programs", "_repairs"},
+    "executor/runtime/changes.py": {"_programs", "_repairs"},
     "executor/tasks/rewards/weighted_rewards.py": {"_reward"},
     # The check of the engine's own books reads the settings that its base class keeps.
     "sim/engine/skip.py": {"_spec"},

@@ -14,7 +14,6 @@ from typing import Any, Literal
 import aiohttp
 
 from executor.engines.errors import EngineError, EngineUnreachable, RequestRefused
-from executor.engines.http.cache_report import CacheReport
 from executor.engines.http.features import (
     DERENDER,
     Features,
@@ -23,7 +22,7 @@ from executor.engines.http.features import (
     first_call,
     from_openapi,
 )
-from executor.engines.http.metrics import EngineMetrics, read_cache, read_metrics, read_num_ranks
+from executor.engines.http.metrics import CacheReport, EngineMetrics, read_cache, read_metrics, read_num_ranks
 from executor.engines.http.session import EngineHttp
 from executor.engines.http.wire import (
     BATCHED,

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from executor.startup.plan import RunPlan
 from executor.tasks.environments.base import End, Environment, Observation, Task, ToolCall, call_tool
-from executor.tasks.environments.hosting import HostsPrograms
 from executor.tasks.environments.lifetime import (
     IS_TRIAL,
+    HostsPrograms,
     OpenEpisodes,
     checked,
     close_environment,

@@ -5,8 +5,8 @@
     endpoint       Serves HTTP and issues API keys.
     apis           Translates `responses` and `messages` to Chat Completions, which `protocol` parses.
     session        Queues one agent's calls, and handles retries and rejections.
-    conversation   Converts calls to episode turns, using `history` and `replies`.
-    recorder       Implements `libra record`, using `proxy` and `trace`.
+    conversation   Converts calls to episode turns, using `history`.
+    recorder       Implements `libra record`, using `trace`.
 
 `executor.backend.agents` only converts a conversation to controller events.
 """

@@ -1,7 +1,13 @@
-"""Conversion of an external agent's model calls into episode turns and training sequences."""
+"""Conversion of an external agent's model calls into episode turns and training sequences.
+
+Model output becomes an assistant message with tool calls. Calls come from the inference engine's tool parser if the
+run has one, and otherwise from the text (see `executor.tasks.prompts.written_calls`). A malformed call stays in the
+message content. Validating a call's arguments is left to the agent.
+"""
 
 import copy
 import json
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any, Final, NamedTuple
@@ -9,13 +15,17 @@ from typing import Any, Final, NamedTuple
 from executor.tasks.agents.environment import Agent
 from executor.tasks.agents.history import History, Node, tool_outcome
 from executor.tasks.agents.protocols import protocol
-from executor.tasks.agents.protocols.protocol import ApiError, ChatMessage, ChatRequest, ContextFull
-from executor.tasks.agents.protocols.replies import first_stop, fits_its_tool, reply_of
-from executor.tasks.agents.protocols.system_messages import with_system_joined
+from executor.tasks.agents.protocols.protocol import (
+    ApiError,
+    ChatMessage,
+    ChatRequest,
+    ContextFull,
+    decoded,
+    with_system_joined,
+)
 from executor.tasks.agents.session import Call, Session
-from executor.tasks.environments.base import Observation
-from executor.tasks.environments.endings import cutting_limit
-from executor.tasks.environments.failures import at_limit, is_quoted
+from executor.tasks.environments.base import Observation, ParsedCall
+from executor.tasks.environments.failures import at_limit, cutting_limit, is_quoted
 from executor.tasks.environments.faults import REFUSED
 from executor.tasks.environments.oversized import least_tokens
 from executor.tasks.episodes import Episode, TokenSequence, Turn
@@ -23,11 +33,13 @@ from executor.tasks.outcomes import Failure
 from executor.tasks.prompts.actions import ActionReader, action_end
 from executor.tasks.prompts.chat import NO_CHAT, ChatTokens
 from executor.tasks.prompts.tool_calls import INVALID
-from executor.tasks.prompts.written_calls import has_malformed_call
+from executor.tasks.prompts.written_calls import has_malformed_call, written_calls
 from libra.config.executor.overlong import is_side_call
 from libra.core.errors import UserError
 
 _MAX_NAME_CHARACTERS: Final = 64
+
+_Tools = Sequence[Mapping[str, Any]]
 
 
 class _Answered(NamedTuple):
@@ -203,7 +215,7 @@ class Conversation(ActionReader):
         prompt.node.child(whole).value = _Answered(turn.sequence, end)
         usage = start, end - start, min(start, max(0, cached_tokens))
         response = protocol.completion(request, reply, turn.finish_reason == "length", usage)
-        if stop := first_stop(text, request):
+        if stop := _first_stop(text, request):
             response["choices"][0]["stop_reason"] = stop
         if request.body.get("logprobs"):
             texts = (self._tokens.decode([token], special=True) for token in turn.token_ids)
@@ -289,7 +301,7 @@ class Conversation(ActionReader):
             return failure
         for turn, reply in last.prepared.turns:
             is_unparsable |= is_quoted(unparsed, turn.text) or has_malformed_call(turn.text)
-            is_unparsable |= not all(fits_its_tool(n, given, last.request.tools) for n, given in reply.calls)
+            is_unparsable |= not all(_fits_its_tool(n, given, last.request.tools) for n, given in reply.calls)
         # A parallel call may have been accepted after the rejection that crashed the agent.
         full = session.last_limit if failure.kind == REFUSED else session.open_limit
         is_cut_off = bool(self.cut_off_by(episode))
@@ -316,3 +328,50 @@ def _common_prefix(first: list[int], second: list[int]) -> int:
         middle = (low + high + 1) // 2
         low, high = (middle, high) if first[low:middle] == second[low:middle] else (low, middle - 1)
     return low
+
+
+def reply_of(
+    text: str, request: ChatRequest, parsed: ParsedCall | None, *, is_cut_off: bool = False
+) -> ChatMessage:
+    """Convert generated text into an assistant message with its tool calls.
+
+    As in OpenAI's API, the text is truncated before the first stop string.
+
+    Args:
+        is_cut_off: Whether a length limit truncated the turn. If so, an unclosed call is ignored.
+    """
+    if stop := _first_stop(text, request):
+        text, parsed = text.partition(stop)[0], None
+    if not (tools := request.callable_tools):
+        return ChatMessage("assistant", text)
+    schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in tools}
+    found = [each for each in written_calls(text, schemas, parsed, is_cut_off=is_cut_off) if not each.problem]
+    if not found:
+        return ChatMessage("assistant", text)
+    calls = [
+        (name, given if isinstance(given, str) else json.dumps(given, ensure_ascii=False))
+        for _, name, given, _ in found
+    ]
+    content = text[: found[0].start].rstrip()
+    is_single = request.body.get("parallel_tool_calls") is False
+    return ChatMessage("assistant", content, tuple(calls[:1] if is_single else calls))
+
+
+def _first_stop(text: str, request: ChatRequest) -> str:
+    """Return the request's stop string that comes first in the text, or an empty string."""
+    return min((stop for stop in request.stop if stop in text), key=text.find, default="")
+
+
+def _fits_its_tool(name: str, arguments: str, tools: _Tools) -> bool:
+    """Return whether a call is to an offered tool, with all required arguments and no unknown ones.
+
+    The arguments must be a JSON object.
+    """
+    function = next((tool["function"] for tool in tools if tool["function"]["name"] == name), None)
+    if function is None or not isinstance(given := decoded(arguments), dict):
+        return False
+    try:
+        schema = function.get("parameters") or {}
+        return set(schema.get("required", ())) <= set(given) <= set(schema.get("properties", given))
+    except (TypeError, AttributeError):  # The schema is malformed.
+        return True

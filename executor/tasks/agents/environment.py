@@ -10,8 +10,7 @@ from typing import Any, Final
 import numpy as np
 
 from executor.system.launchers.base import Launcher
-from executor.tasks.agents.protocols.protocol import SAMPLING, ApiError, ChatRequest
-from executor.tasks.agents.protocols.system_messages import with_system_joined
+from executor.tasks.agents.protocols.protocol import SAMPLING, ApiError, ChatRequest, with_system_joined
 from executor.tasks.agents.runner import AgentRunner
 from executor.tasks.agents.session import Session, StartedAgent
 from executor.tasks.datasets.loading import load

@@ -19,11 +19,10 @@ from executor.tasks.environments.base import (
     TurnRules,
 )
 from executor.tasks.environments.dialogue import described_tools, opening_messages
-from executor.tasks.environments.endings import graded
+from executor.tasks.environments.failures import graded
 from executor.tasks.environments.task_data import read_prompt
 from executor.tasks.programs.judge import Case, Verdict, judge, long_integers
-from executor.tasks.programs.made import made_tasks
-from executor.tasks.programs.tasks import ProgramTask, read_task
+from executor.tasks.programs.tasks import ProgramTask, made_tasks, read_task
 from executor.tasks.prompts.actions import ActionReader, action_end
 from executor.tasks.prompts.tool_calls import (
     HALF_CALL,

@@ -1,9 +1,14 @@
 """The `dataset` environment: one turn per row, without tools, scored by the user's reward function."""
 
+import os
+import pickle
+import tempfile
+import weakref
+from array import array
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 
@@ -11,7 +16,6 @@ from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments.base import End, Observation, Task, TurnRules
 from executor.tasks.environments.dialogue import opening_messages
-from executor.tasks.environments.stored_tasks import StoredTasks
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
     answer_column,
@@ -27,6 +31,8 @@ from libra.core.errors import Key, UserError
 
 _PROMPTS: Final = ("prompt", "messages", "question", "problem")
 _ANSWERS: Final = ("answer", "ground_truth", "solution", "label")
+
+_MAX_BYTES_IN_MEMORY: Final = 2**23
 
 
 class Dataset:
@@ -137,3 +143,35 @@ class _Turn(SingleTurn):
             return End(score=score)
         own = End(score=partial(rewards.own_part, task, turn_text)) if rewards.of_responses else None
         return GroupEnd(score=score, score_group=rewards.score_group, task=task, own=own)
+
+
+class StoredTasks(Sequence[Task]):
+    """A file-backed sequence of tasks, numbered from 0 in insertion order. Call `finished` before reading."""
+
+    def __init__(self) -> None:
+        self._file = tempfile.SpooledTemporaryFile(_MAX_BYTES_IN_MEMORY)  # noqa: SIM115 - closed below
+        weakref.finalize(self, self._file.close)
+        self._offsets = array("q", [0])
+
+    def add(self, task: Task) -> None:
+        """Append a task, with its index as `prompt_id`. Raises OSError if the write fails."""
+        task = replace(task, prompt_id=len(self))
+        self._offsets.append(self._offsets[-1] + self._file.write(pickle.dumps(task)))
+
+    def finished(self) -> Sequence[Task]:
+        """Flush the file and return the tasks, as an in-memory tuple if they are small enough."""
+        self._file.flush()
+        if self._offsets[-1] > _MAX_BYTES_IN_MEMORY:
+            return self
+        self._file.seek(0)
+        return tuple(pickle.load(self._file) for _ in range(len(self)))
+
+    def __len__(self) -> int:
+        return len(self._offsets) - 1
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return tuple(self[number] for number in range(len(self))[index])
+        number = range(len(self))[index]
+        start, end = self._offsets[number], self._offsets[number + 1]
+        return pickle.loads(os.pread(self._file.fileno(), end - start, start))

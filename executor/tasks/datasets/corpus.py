@@ -8,7 +8,7 @@ import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 
-from executor.tasks.datasets.files import read_rows
+from executor.tasks.datasets.loading import read_rows
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.tools.search.base import Hit
 from executor.tasks.tools.search.fts5 import build_index, open_index

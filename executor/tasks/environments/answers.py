@@ -9,7 +9,7 @@ import string
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 
-from executor.tasks.environments.endings import graded
+from executor.tasks.environments.failures import graded
 from executor.tasks.prompts.actions import ANSWER
 from executor.tasks.prompts.written_calls import without_thoughts
 from executor.tasks.tools.math_grader import MathGrader

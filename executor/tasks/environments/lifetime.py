@@ -5,11 +5,14 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, Protocol, runtime_checkable
 
+from executor.system.launchers.base import Launcher
 from executor.tasks.environments.base import Closing, Environment, describe_error
 from executor.tasks.environments.deadline import CANCEL_S, OverdueError, await_in_time, stop_left_behind
 from executor.tasks.environments.faults import STALLED
+from executor.tasks.prompts.chat import ChatTokens
 from executor.tasks.tools.result import CallFailed
 from libra.core.errors import Key
 
@@ -178,3 +181,43 @@ class OpenEpisodes:
             self._num_failures += 1
             if self._num_failures.bit_count() == 1:
                 _LOG.warning("warning: an episode's close %s (%d so far)", problem, self._num_failures)
+
+
+@runtime_checkable
+class UsesNodes(Protocol):
+    """An environment that can run subprocesses on all nodes of a job."""
+
+    def use_launcher(self, launcher: Launcher) -> None:
+        """Set the launcher that starts the environment's subprocesses on the job's nodes."""
+
+    def use_logs(self, folder: Path) -> None:
+        """Set the folder for the output of the environment's subprocesses."""
+
+
+@runtime_checkable
+class HostsPrograms(UsesNodes, Protocol):
+    """An environment that runs each episode as a separate process.
+
+    The checks before a run start only a few episodes of such an environment.
+    """
+
+    def hide_variables(self, names: tuple[str, ...]) -> None:
+        """Hide these environment variables from the episodes' processes."""
+
+    def use_trial_tokens(self, tokens: ChatTokens | None) -> None:
+        """Set the model's tokenizer, which counts tokens in the test episodes started before the run."""
+
+
+@runtime_checkable
+class LeavesOutNodes(Protocol):
+    """An environment that excludes nodes on which its subprocesses fail to start."""
+
+    def report_nodes_to(self, warn: Callable[[str], None]) -> None:
+        """Register `warn` to get a message whenever a node is excluded from running environment commands.
+
+        A node is excluded if the environment's subprocesses fail to start on it.
+        """
+
+    def left_out_nodes(self) -> list[str]:
+        """Return the names of the currently excluded nodes."""
+        ...

@@ -9,8 +9,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
-from executor.tasks.prompts.tags import masked
-from executor.tasks.prompts.written_calls import THOUGHT, call_patterns, is_closed
+from executor.tasks.prompts.written_calls import THOUGHT, call_patterns, is_closed, masked
 
 ANSWER: Final = re.compile(r"<answer>((?:(?!<answer>).)*?)</answer>", re.DOTALL)
 _PUNCTUATION: Final = re.compile(r"[^\w<]{0,4}")

@@ -27,9 +27,8 @@ from typing import Any, Final
 from executor.system.importing import lasting_imports, without_torch
 from executor.tasks.environments.base import Message, Observation
 from executor.tasks.prompts.dialects import Dialect, dialect_of
-from executor.tasks.prompts.tags import masked
 from executor.tasks.prompts.tool_calls import INVALID
-from executor.tasks.prompts.written_calls import without_thoughts
+from executor.tasks.prompts.written_calls import masked, without_thoughts
 from libra.core.errors import Key, UserError
 
 NO_CHAT: Final = "set chat: false"

@@ -13,8 +13,13 @@ from itertools import islice
 from typing import Any, Final, Literal, TypeAlias
 
 from executor.tasks.environments.base import Message, Observation, ParsedCall, ToolCall, call_tool
-from executor.tasks.prompts.arguments import typed_argument
-from executor.tasks.prompts.written_calls import UNFINISHED, WrittenCall, without_open_thought, written_calls
+from executor.tasks.prompts.written_calls import (
+    UNFINISHED,
+    WrittenCall,
+    typed_argument,
+    without_open_thought,
+    written_calls,
+)
 from executor.tasks.tools.result import ToolResult
 from libra.core.ids import ToolStatus
 

@@ -9,23 +9,49 @@ Calls that the inference engine's parser has found are taken as they are. Otherw
 - `<name>value</name>` for a tool's first parameter, for models without a chat template (Search-R1).
 
 Calls inside `<think>` blocks are ignored, and tags inside an argument are part of its value.
+
+Tags inside arguments, such as `</tool_call>`, are masked before parsing. Only closed argument values are masked, so
+a call that a `<think>` block merely starts or mentions masks nothing.
+
+An argument that the model wrote as text is converted to the type in the tool's JSON Schema. The result is that of
+vLLM's parsers. Unlike those, this also follows a schema's `$ref` and `const`.
 """
 
 import contextlib
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from executor.tasks.environments.base import ParsedCall
-from executor.tasks.prompts.arguments import typed_argument
-from executor.tasks.prompts.tags import masked
 
 THOUGHT = re.compile(r"<think>.*?(?:</think>|\Z)", re.DOTALL)
 TAGGED = re.compile(r"<tool_call>(.*?)(?:</tool_call>|\Z)", re.DOTALL)
-FUNCTION = re.compile(r"<function=([^>\n]*)>(.*?)(?:</function>|\Z)", re.DOTALL)
-PARAMETER = re.compile(r"<parameter=([^>\n]*)>(.*?)</parameter>", re.DOTALL)
+_FUNCTION = re.compile(r"<function=([^>\n]*)>(.*?)(?:</function>|\Z)", re.DOTALL)
+_PARAMETER = re.compile(r"<parameter=([^>\n]*)>(.*?)</parameter>", re.DOTALL)
 UNFINISHED: Final = "the turn ended before the call did; write it again, more briefly"
+
+_MAX_MARKS: Final = 1024
+"""The maximum opening tags to examine, which bounds the time spent on a turn that keeps repeating one."""
+_JSON: Final = json.JSONDecoder(strict=False)
+_PARAMETER_END: Final = re.compile(r"</parameter>(?=\s*(?:<parameter=|</function>|</tool_call>|\Z))")
+_FENCE_END: Final = re.compile(r"^[ \t]*```[ \t\r]*$", re.MULTILINE)
+_MARKS: Final = (
+    r"(?P<thought><think>)|(?P<json>(?:\A|<tool_call>|(?<=</think>))\s*(?=[{\[]))|(?P<parameter><parameter=[^>\n]*>)"
+    r"|(?P<fence>```(?i:python3?|py3?)[ \t]*\r?\n(?!\s*<))"
+)
+
+_MAX_NODES: Final = 1000
+"""The most alternatives that are read of one parameter's schema, which may refer to itself."""
+_COMBINATIONS: Final = ("anyOf", "oneOf", "allOf")
+_ALIASES: Final = {
+    **{"str": "string", "text": "string", "int": "integer", "float": "number", "double": "number"},
+    **{"bool": "boolean", "dict": "object", "list": "array"},
+}
+_TYPE_NAMES: Final = {
+    **{type(None): "null", bool: "boolean", int: "integer", float: "number"},
+    **{str: "string", list: "array", dict: "object"},
+}
 
 
 class WrittenCall(NamedTuple):
@@ -80,7 +106,7 @@ def written_calls(
         for number, match in enumerate(first.re.finditer(hidden)):
             if is_closed(match) or (match.re is TAGGED and not is_cut_off):
                 yield _read_match(match, turn_text, schemas)
-            elif is_cut_off or match.re is FUNCTION or not number:
+            elif is_cut_off or match.re is _FUNCTION or not number:
                 yield WrittenCall(match.start(), problem=UNFINISHED)
 
 
@@ -92,7 +118,7 @@ def has_malformed_call(turn_text: str) -> bool:
 def call_patterns(tool_names: Iterable[str]) -> tuple[re.Pattern[str], ...]:
     """Return a regex for each tool call format. An unclosed call matches to the end of the text."""
     names = "|".join(map(re.escape, tool_names)) or "(?!)"
-    return TAGGED, FUNCTION, re.compile(rf"<({names})>(.*?)(?:</\1>|\Z)", re.DOTALL)
+    return TAGGED, _FUNCTION, re.compile(rf"<({names})>(.*?)(?:</\1>|\Z)", re.DOTALL)
 
 
 def is_closed(match: re.Match[str]) -> bool:
@@ -137,17 +163,17 @@ def _read_match(match: re.Match[str], said: str, schemas: Mapping[str, Any]) -> 
     """Read the call at the position of `match`, which was found in a masked copy of the model output `said`."""
     start = match.start()
     if match.re is TAGGED:
-        if (function := FUNCTION.search(match.string, *match.span(1))) is None:
+        if (function := _FUNCTION.search(match.string, *match.span(1))) is None:
             return _read_json(start, said[slice(*match.span(1))])
         if not is_closed(function) or (not is_closed(match) and match.string[function.end() :].strip()):
             return WrittenCall(start, problem=UNFINISHED)
         match = function
     name = match[1].strip()
-    if match.re is FUNCTION:
+    if match.re is _FUNCTION:
         # Values are written on their own lines, so strip the surrounding line breaks.
         texts = {
             each[1]: said[slice(*each.span(2))].removeprefix("\n").removesuffix("\n")
-            for each in PARAMETER.finditer(match.string, *match.span(2))
+            for each in _PARAMETER.finditer(match.string, *match.span(2))
         }
     else:
         texts = {next(iter(schemas[name]["properties"]), ""): said[slice(*match.span(2))].strip()}
@@ -171,3 +197,118 @@ def _decoded(arguments: Any) -> Any:
         with contextlib.suppress(ValueError, RecursionError):
             return json.loads(arguments)
     return arguments
+
+
+def masked(text: str, tool_names: Iterable[str] = ()) -> str:
+    """Return `text` with each `<` inside tool call arguments and Python code blocks replaced by `_`.
+
+    A search of the result finds only real tags, at their original positions.
+    """
+    if "<" not in text:
+        return text
+    marks = re.compile(rf"{_MARKS}|<(?P<plain>{'|'.join(map(re.escape, tool_names)) or '(?!)'})>")
+    pieces: list[str] = []
+    done = position = 0
+    for _ in range(_MAX_MARKS):
+        if (mark := marks.search(text, position)) is None:
+            break
+        position = max(mark.end(), mark.start() + 1)
+        if mark["thought"]:
+            if (position := text.find("</think>", position)) < 0:
+                break
+        elif (end := _value_end(text, mark)) > mark.end():
+            pieces += [text[done : mark.end()], text[mark.end() : end].replace("<", "_")]
+            done = position = end
+    return "".join([*pieces, text[done:]])
+
+
+def _value_end(text: str, mark: re.Match[str]) -> int:
+    """Return where the tool argument or code block that starts after `mark` ends, or -1 if unclosed."""
+    start = mark.end()
+    if mark["json"] is not None:
+        try:
+            return _JSON.raw_decode(text, start)[1]
+        except (ValueError, RecursionError):
+            return -1
+    if mark["parameter"]:
+        end = text.find("</parameter>", start)
+        last = _PARAMETER_END.search(text, end) if end >= 0 else None
+        if last and "<parameter=" not in text[end : last.start()]:
+            end = last.start()
+    elif mark["fence"]:
+        end = fence.start() if (fence := _FENCE_END.search(text, start)) else -1
+    else:
+        end = text.find(f"</{mark['plain']}>", start)
+    # The tag may only be mentioned in a `<think>` block that the template opened, with the real call after
+    # it.
+    after_thought = text[start : max(start, end)].partition("</think>")[2]
+    openings = (mark[0].strip(), "<function=") if mark["parameter"] else (mark[0].strip(),)
+    return -1 if any(each in after_thought for each in openings) else end
+
+
+def typed_argument(text: str, parameters: Any, name: str) -> Any:
+    """Convert the argument `name` of a tool whose schema is `parameters`, which may be malformed.
+
+    Of several allowed types, a string comes last. Text that fits none is parsed as JSON if possible, so that
+    the tool can say what is wrong with it.
+    """
+    properties = (each.get("properties") for each in _alternatives([parameters], parameters))
+    own = [each[name] for each in properties if isinstance(each, Mapping) and name in each]
+    allowed = {kind for each in _alternatives(own, parameters) for kind in _types_of(each)} or {"string"}
+    for kind, read in _READERS.items():
+        if kind in allowed:
+            with contextlib.suppress(ValueError, KeyError, RecursionError):
+                return read(text)
+    with contextlib.suppress(ValueError, RecursionError):
+        return _json(text)
+    return text
+
+
+def _alternatives(schemas: list[Any], root: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield the schemas, and those that they combine or refer to."""
+    waiting = list(schemas)
+    for _ in range(_MAX_NODES):
+        if not waiting:
+            return
+        if isinstance(schema := waiting.pop(0), Mapping):
+            yield schema
+            waiting += [each for key in _COMBINATIONS for each in _listed(schema.get(key))]
+            if isinstance(reference := schema.get("$ref"), str) and reference.startswith("#"):
+                target = root
+                for key in reference.split("/")[1:]:
+                    target = target.get(key) if isinstance(target, Mapping) else None
+                waiting.append(target)
+
+
+def _types_of(schema: Mapping[str, Any]) -> Iterator[str]:
+    if schema.keys().isdisjoint(("type", "enum", "const", "$ref", *_COMBINATIONS)):
+        yield "string"
+    for name in _listed(schema.get("type")):
+        yield _ALIASES.get(kind := str(name).strip().lower(), kind)
+    for value in [*_listed(schema.get("enum")), *([schema["const"]] if "const" in schema else [])]:
+        yield _TYPE_NAMES.get(type(value), "string")
+
+
+def _listed(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [] if value is None else [value]
+
+
+def _json(text: str) -> Any:
+    json.dumps(value := json.loads(text), allow_nan=False)  # JSON has no infinity and no NaN.
+    return value
+
+
+def _number(text: str) -> float:
+    json.dumps(value := float(text), allow_nan=False)
+    return int(value) if value.is_integer() else value
+
+
+_READERS: Final[dict[str, Callable[[str], Any]]] = {
+    "null": lambda text: {"null": None}[text.lower()],
+    "integer": int,
+    "number": _number,
+    "boolean": lambda text: {"true": True, "1": True, "false": False, "0": False}[text.strip().lower()],
+    "object": _json,
+    "array": _json,
+    "string": str,
+}

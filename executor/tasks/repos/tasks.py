@@ -5,22 +5,75 @@ with the repository and tests in the image. Alternatively, the additional column
 give local folders.
 """
 
+import io
+import os
 import re
-from dataclasses import dataclass
+import shutil
+import tarfile
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from executor.tasks.datasets.loading import Loaded, load
 from executor.tasks.datasets.rows import BadRow, Row
-from executor.tasks.repos.files import Files
 from executor.tasks.repos.history import history_folders
 from executor.tasks.repos.outcomes import read_expected
-from executor.tasks.tools.private import REPOSITORY, hide
+from executor.tasks.tools.private import REPOSITORY, hide, private_paths
 
 _ISSUE = re.compile(r"\[ISSUE\](.*?)\[/ISSUE\]", re.DOTALL)
-IMAGE_TESTS: Final = "python -m pytest -q"
+_IMAGE_TESTS: Final = "python -m pytest -q"
 IMAGE_HIDDEN_TESTS: Final = "/bin/bash run_tests.sh"
 LOCAL_TESTS: Final = "python3 -m unittest"
+
+
+@dataclass(frozen=True, slots=True)
+class Files:
+    """A set of files, given either as in-memory text or as a folder on disk.
+
+    Attributes:
+        texts: The file contents, by path.
+        folder: A folder whose entire contents are used instead.
+    """
+
+    texts: Mapping[str, str] = field(default_factory=dict)
+    folder: Path | None = None
+
+    def copy_to(self, target: Path) -> None:
+        """Write the files into `target`, which may already exist. Raises OSError on failure.
+
+        Private files inside the folder, such as hidden tests or the job's data, are left out.
+        """
+        if self.folder is not None:
+            source = os.path.realpath(self.folder)
+            shutil.copytree(source, target, symlinks=True, ignore=_private_names, dirs_exist_ok=True)
+            return
+        for path, text in self.texts.items():
+            file = target / path
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text, encoding="utf-8")
+
+    def archive(self) -> bytes:
+        """Return the files as a gzipped tar archive. Raises OSError on failure."""
+        kept = io.BytesIO()
+        with tarfile.open(fileobj=kept, mode="w:gz", compresslevel=1) as archive:
+            if self.folder is not None:
+                for path in sorted(self.folder.iterdir()):
+                    archive.add(path, path.name)
+            for path, text in self.texts.items():
+                content = text.encode()
+                about = tarfile.TarInfo(path)
+                about.size = len(content)
+                archive.addfile(about, io.BytesIO(content))
+        return kept.getvalue()
+
+
+def _private_names(folder: str, names: list[str]) -> list[str]:
+    """Return the entries not to copy. A `.git` is copied, because its replacement needs its index and tags."""
+    private = private_paths()
+    return [
+        name for name in names if name != ".git" and private.get(f"{folder}/{name}", REPOSITORY) != REPOSITORY
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +114,7 @@ def read_task(row: Row, folder: Path, in_container: bool) -> RepairTask:
     except ValueError as error:
         raise error if isinstance(error, BadRow) else BadRow(f"expected_output_json {error}") from error
     if in_container:
-        tests, hidden = IMAGE_TESTS, IMAGE_HIDDEN_TESTS
+        tests, hidden = _IMAGE_TESTS, IMAGE_HIDDEN_TESTS
         image, repository, hidden_files = row.text("docker_image"), None, None
     else:
         if not row.has("repo_path"):

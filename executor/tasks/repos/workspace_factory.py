@@ -4,7 +4,7 @@ import asyncio
 import weakref
 
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
-from executor.tasks.repos.files import Files
+from executor.tasks.repos.tasks import Files
 from executor.tasks.repos.workspaces import LocalPlace, Place
 from executor.tasks.tools.sandbox import Sandbox
 from executor.tasks.tools.workspace import Workspaces

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 from typing import Final, Protocol
 
-from executor.tasks.repos.files import Files
 from executor.tasks.repos.history import EMPTY, REPLACE_HISTORY, detach_histories
+from executor.tasks.repos.tasks import Files
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
 from executor.tasks.tools.sandbox import Sandbox
 from executor.tasks.tools.workspace import Workspace, remove_tree

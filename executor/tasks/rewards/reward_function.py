@@ -6,6 +6,8 @@ and verl's `compute_score` works unchanged.
 Parameter names decide whether a call scores one response or, as in TRL, a whole group. A function gets a
 group if it takes `completions`, or takes `completion_ids` or `prompts` but no response. If `**kwargs` hides
 the names, as in a wrapper without `functools.wraps`, test calls decide.
+
+As in plain Python, the function runs on a main thread and under an importable module name.
 """
 
 import asyncio
@@ -14,20 +16,25 @@ import copy
 import functools
 import inspect
 import logging
+import os
+import pickle
 import re
+import shutil
 import sys
+import tempfile
 import threading
 import traceback
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from executor.tasks.environments.base import Task, describe_error
 from executor.tasks.environments.deadline import OverdueError, await_in_time
-from executor.tasks.environments.faults import STALLED, kind_of
+from executor.tasks.environments.faults import STALLED, UNKNOWN, kind_of
 from executor.tasks.prompts.written_calls import without_open_thought, without_thoughts
+from executor.tasks.rewards import worker
 from executor.tasks.rewards.groups import Completion, Schedule, trial_group
-from executor.tasks.rewards.pool import FailedCall, RewardPool
 from executor.tasks.rewards.worker import (
     GIVEN_AS_TRLS,
     GROUP,
@@ -38,11 +45,19 @@ from executor.tasks.rewards.worker import (
     scores_in,
     signature_of,
 )
-from executor.tasks.tools.queueing import Slots
+from executor.tasks.tools.queueing import Slots, waiting_for_slot
 from executor.tasks.tools.result import CallFailed, EnvironmentFailed
+from executor.tasks.workers.channel import WorkerLost
+from executor.tasks.workers.pool import StartFailed, WorkerPool, WorkerSpec
 from libra.core.errors import Function, Text, UserError
-from libra.usercode.loading import is_file
+from libra.usercode.loading import is_file, module_name
 from libra.usercode.snapshot import identity
+from libra.usercode.submitted import as_submitted
+
+_IMPORT_TIMEOUT_S: Final = 900.0
+"""The import timeout, which is long because the user's file may load a reward model."""
+_MAX_TRACKED_FILES: Final = 256
+"""The cap on tracked files, since a reward function may open new files in every call."""
 
 _ARGUMENTS: Final[dict[str, Callable[[Task, str], Any]]] = {
     "response": lambda task, text: without_thoughts(text),
@@ -60,6 +75,96 @@ _WRAPPER_FIX: Final = "; a wrapper needs functools.wraps, or the parameters of w
 """The error hint for a function whose signature does not reveal its calling convention."""
 _UNEXPECTED: Final = re.compile(r"TypeError: .*got an unexpected keyword argument '(.+?)'")
 """The pattern that extracts a rejected argument's name, which Python exposes only in the error message."""
+
+
+class FailedCall(str):
+    """The error message of a failed reward function call.
+
+    Attributes:
+        raised: The exception's class name, if any.
+        has_place: Whether the message includes a source location.
+        kind: The failure's category, from `executor.tasks.environments.faults`.
+    """
+
+    raised: str
+    has_place: bool
+    kind: str
+    traceback: str
+
+    def __new__(
+        cls, text: str, raised: str = "", has_place: bool = False, kind: str = UNKNOWN, traceback: str = ""
+    ) -> Self:
+        """Create the message string and set its attributes."""
+        self = super().__new__(cls, text)
+        self.raised, self.has_place, self.kind, self.traceback = raised, has_place, kind, traceback
+        return self
+
+
+class RewardPool:
+    """A pool of processes that run the reward function `attribute` from the file or module `source`.
+
+    Attributes:
+        digest: The function's code hash.
+        place: The `file:line` of its definition, if known.
+
+    Raises:
+        EnvironmentFailed: If the function cannot be loaded.
+    """
+
+    def __init__(self, source: str, attribute: str) -> None:
+        module, folders = self._importable(Path(source).resolve()) if is_file(source) else (source, [])
+        greeting = ([*map(os.path.abspath, sys.path), *folders], module, source, attribute)
+        argv = (sys.executable, "-P", "-u", worker.__file__)
+        spec = WorkerSpec(argv, greeting, f"importing {source}", _IMPORT_TIMEOUT_S)
+        self._workers = WorkerPool(spec, waiting_for_slot)
+        try:
+            parameters, self.digest, self.place = self._workers.start_first()
+        except StartFailed as error:
+            raise EnvironmentFailed(str(error)) from None
+        self.signature = worker.signature_from(parameters)
+        self._is_written: dict[str, bool] = {}
+
+    def files_read(self) -> list[str]:
+        """Return the user files that the reward function has read but never written."""
+        return [path for path, is_written in self._is_written.items() if not is_written]
+
+    def _importable(self, path: Path) -> tuple[str, list[str]]:
+        """Return a module name under which any process can import the file, and the folders for `sys.path`.
+
+        Processes that the file spawns import it by name. So if another module already has the file's name,
+        this writes a differently named module that executes the file.
+        """
+        if (name := module_name(str(path))) == path.stem:
+            return name, [str(path.parent)]
+        folder, source = tempfile.mkdtemp(prefix="libra-reward-"), str(as_submitted(path))
+        weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
+        Path(folder, f"{name}.py").write_text(
+            f"__file__ = {str(path)!a}\n"
+            f"exec(compile(__import__('pathlib').Path({source!a}).read_bytes(), {source!a}, 'exec'))\n"
+        )
+        return name, [str(path.parent), folder]
+
+    async def call(self, arguments: dict[str, Any], limit_s: float) -> dict[str, Any] | str:
+        """Call the reward function in a worker and return its scores or an error message.
+
+        Raises:
+            TimeoutError: If `limit_s` elapses.
+            EnvironmentFailed: If the worker exits or cannot start.
+        """
+        try:
+            # The arguments are pickled apart, so that a failure to unpickle them fails only this call.
+            answer, read, written = await self._workers.ask(pickle.dumps(arguments), limit_s)
+        except WorkerLost as error:
+            raise EnvironmentFailed(f"its process ended with status {error.status}") from None
+        except StartFailed as error:
+            raise EnvironmentFailed(str(error)) from None
+        if len(self._is_written) < _MAX_TRACKED_FILES:
+            self._is_written = dict.fromkeys(read, False) | self._is_written | dict.fromkeys(written, True)
+        return FailedCall(*answer) if isinstance(answer, list) else answer
+
+    async def close(self) -> None:
+        """Stop the idle processes. A busy process is killed when its call is cancelled."""
+        await self._workers.close()
 
 
 class RewardFailed(CallFailed):
@@ -299,7 +404,7 @@ class _InThread:
         group = GroupCall(self._function, copied) if GROUP in copied else None
 
         async def score() -> dict[str, Any] | str:
-            value = await in_daemon_thread(
+            value = await _in_daemon_thread(
                 functools.partial(self._function, **(group.arguments if group else copied))
             )
             value = await value if inspect.isawaitable(value) else value
@@ -308,7 +413,7 @@ class _InThread:
         return await await_in_time("a reward function", limit_s, score)
 
 
-def in_daemon_thread(call: Callable[[], Any]) -> asyncio.Future[Any]:
+def _in_daemon_thread(call: Callable[[], Any]) -> asyncio.Future[Any]:
     """Run `call` in a daemon thread and return a future for its result.
 
     With `asyncio.to_thread`, a hung call would prevent the driver from exiting.

@@ -25,7 +25,7 @@ from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, i
 from vllm.model_executor.models import registry
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-from executor.engines.vllm_plugins.in_place import arriving_weights, loading_in_place
+from executor.engines.vllm_plugins.bucket_loader import arriving_weights, loading_in_place
 from executor.trainer.byte_stream import pack
 
 

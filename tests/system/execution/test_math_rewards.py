@@ -5,10 +5,9 @@ import asyncio
 import numpy as np
 import pytest
 
-from executor.tasks.builtin.dapo_math import DapoMath
-from executor.tasks.builtin.gsm8k import Gsm8k
+from executor.tasks.builtin.math_tasks import DapoMath, Gsm8k
 from executor.tasks.environments.base import End, Task
-from executor.tasks.environments.endings import ending_in
+from executor.tasks.environments.failures import ending_in
 from executor.tasks.tools import math_program
 from executor.tasks.tools.math_grader import MathGrader
 from executor.tasks.workers import frames

@@ -27,7 +27,7 @@ from tests.system.tiny import write_experiment
 MARK = "Marked77"
 CODE = """
 import dataclasses, os
-from executor.tasks.builtin.cipher import Cipher, CipherConfig
+from executor.tasks.builtin.toy_tasks import Cipher, CipherConfig
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
 
 def score(response, api_key):

@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 
 import sim
-from executor.engines.http.cache_report import CacheReport
+from executor.engines.http.metrics import CacheReport
 from libra.core import events as ev
 from libra.cost.hardware import find_model
 from libra.cost.serving.kv_cache import CacheGroups, KvCache

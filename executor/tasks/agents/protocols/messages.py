@@ -16,6 +16,7 @@ from executor.tasks.agents.protocols.apis import (
     tool_call,
 )
 from executor.tasks.agents.protocols.protocol import (
+    SEPARATOR,
     WHOLE_HISTORY,
     ApiError,
     ContextFull,
@@ -26,7 +27,6 @@ from executor.tasks.agents.protocols.protocol import (
     unsupported,
     without_attribution,
 )
-from executor.tasks.agents.protocols.system_messages import SEPARATOR
 from executor.tasks.agents.protocols.tools import anthropic_tool
 
 _UNSUPPORTED_FIELDS: Final = {

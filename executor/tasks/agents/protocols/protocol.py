@@ -8,12 +8,13 @@ import string
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from pydantic_core import from_json
 
 from executor.tasks.environments.base import Message
+from executor.tasks.prompts.chat import ChatTokens
 
 MODEL: Final = "policy"
 _ROLES: Final = ("system", "developer", "user", "assistant", "tool")
@@ -76,6 +77,9 @@ _MAX_MESSAGES: Final = 20_000
 """The message limit per request. Parsing many more would delay every other episode."""
 _MAX_VARIABLES_CHARACTERS: Final = 65_536
 _SURROGATE: Final = re.compile(rb"\\u[dD](?=[89a-fA-F])")
+
+SEPARATOR: Final = "separator"
+"""A message key that, if set to "", merges a system message without the usual blank line before it."""
 
 
 class ApiError(Exception):
@@ -455,3 +459,27 @@ def as_stream(response: Mapping[str, Any], with_usage: bool) -> bytes:
 def event(value: Any) -> bytes:
     """Encode a JSON value as one server-sent event."""
     return b"data: " + json.dumps(value).encode() + b"\n\n"
+
+
+def with_system_joined(request: ChatRequest, tokens: ChatTokens) -> ChatRequest:
+    """Merge all system messages into one leading message, if the chat template requires it.
+
+    Merging is needed if the template rejects system messages after the first message, or lacks a `developer`
+    role that the request uses.
+    """
+    if not any(message.role == "system" for message in request.messages[1:]):
+        return request
+    pairs = list(zip(request.messages, request.body["messages"], strict=True))
+    lacks_role = any(raw["role"] == "developer" for _, raw in pairs) and not tokens.names_role("developer")
+    if not lacks_role and tokens.takes_late_system:
+        return request
+    text = ""
+    for message, raw in pairs:
+        if message.role == "system" and message.content:
+            text += ("\n\n" if text and raw.get(SEPARATOR) != "" else "") + message.content
+    others = [pair for pair in pairs if pair[0].role != "system"]
+    return replace(
+        request,
+        messages=[ChatMessage("system", text), *(message for message, _ in others)],
+        body=request.body | {"messages": [{"role": "system", "content": text}, *(raw for _, raw in others)]},
+    )

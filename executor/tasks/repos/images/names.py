@@ -1,7 +1,8 @@
-"""Interpretation of image names as paths, archives, registry images or entries of an image folder."""
+"""Interprets image names as paths, archives or registry images, and detects a damaged image on disk."""
 
 import os
 import re
+import struct
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -9,6 +10,10 @@ from urllib.parse import quote
 SIF: Final = ".sif"
 _TRANSPORT: Final = re.compile(r"\w+://|(?:docker-archive|docker-daemon|oci-archive|oci):")
 _REGISTRY: Final = "docker://"
+
+_SIF_HEADER: Final = struct.Struct("<32x10s70xqq")
+"""The SIF header's magic string, data offset and data size (github.com/apptainer/sif, pkg/sif/sif.go)."""
+_SIF_MAGIC: Final = b"SIF_MAGIC\0"
 
 
 def is_path(image: str) -> bool:
@@ -48,3 +53,19 @@ def entry_name(image: str) -> str:
     """
     escaped = quote(image.removeprefix(_REGISTRY), safe="/:@")
     return escaped.replace("/", "+").replace(":", "=")
+
+
+def looks_damaged(image: Path) -> bool:
+    """Return whether an image is neither a complete SIF file nor a folder with a shell and a repository.
+
+    This is only a heuristic, and the container runtime has the final say.
+    """
+    if image.is_dir():
+        has_shell = any(os.path.lexists(image / shell) for shell in ("bin/sh", "usr/bin/sh"))
+        return not (has_shell and os.path.lexists(image / "testbed"))
+    try:
+        with image.open("rb") as file:
+            magic, offset, size = _SIF_HEADER.unpack(file.read(_SIF_HEADER.size))
+            return magic != _SIF_MAGIC or os.fstat(file.fileno()).st_size < offset + size
+    except (OSError, struct.error):
+        return True

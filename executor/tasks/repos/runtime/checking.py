@@ -1,20 +1,39 @@
-"""Preflight checks that a job's container images start and do not expose the host to agents."""
+"""Preflight checks that a job's container images start and do not expose the host to agents.
+
+The exposure is detected from inside a container. A cluster's Docker or Apptainer configuration may expose more than
+Libra's flags request.
+"""
 
 import asyncio
 import os
-from collections.abc import Sequence
-from pathlib import Path
-from typing import Final
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple
 
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
-from executor.tasks.repos.images.damage import looks_damaged
-from executor.tasks.repos.images.loading import FILL_COMMAND
-from executor.tasks.repos.images.names import is_path
-from executor.tasks.repos.runtime.commands import NETWORK
-from executor.tasks.repos.runtime.exposure import Exposure, exposure_of, judge_exposure
-from executor.tasks.repos.runtime.replies import NETWORK_FIX, needs_unpacking
+from executor.tasks.repos.images.folder import FILL_COMMAND
+from executor.tasks.repos.images.names import is_path, looks_damaged
+from executor.tasks.repos.runtime.commands import NETWORK, NETWORK_FIX, needs_unpacking
 from executor.tasks.tools.result import EnvironmentFailed
+from executor.tasks.tools.sandbox import ALLOW_UNCONFINED, ONE_THREAD, NotConfined
+from libra.config.tasks.coding import Folder
 from libra.core.errors import UserError
+
+_KERNEL_MOUNTS: Final = ("/proc", "/sys", "/dev")
+_RUNTIME_FILES: Final = ("/etc/", "/run/", "/usr/", "/sbin/", "/bin/", "/lib", "/.singularity.d/")
+"""Where runtimes mount single files of their own, such as /etc/hosts, an init program or a GPU's driver."""
+_ANONYMOUS_VOLUME: Final = re.compile(r"/volumes/[0-9a-f]{64}/_data$")
+"""The anonymous volume that Docker creates per container if the image declares a VOLUME."""
+_OCTAL: Final = re.compile(r"\\([0-7]{3})")
+_IN_EVERY_IMAGE: Final = frozenset(
+    ("PATH", "HOME", "USER", "LANG", "TERM", "SHELL", "SHLVL", "PWD", "OLDPWD", "_", *ONE_THREAD)
+)
+_SHORTEST_VALUE: Final = 8
+"""The minimum length of a value that counts as leaked. Shorter ones, such as 1 or C.UTF-8, may match by chance."""
+_LIMIT_S: Final = 120.0
+_OUTPUT_BYTES: Final = 1 << 20
 
 _NUM_FIRST_TRIED: Final = 3
 _NUM_DAMAGED_TRIED: Final = 8
@@ -22,6 +41,125 @@ _IN_SLURMS_CGROUP: Final = (
     "containers stay in the Slurm job's cgroup and share its memory, so memory_limit_bytes holds for each process "
     "only, and max_processes does not hold"
 )
+
+
+class Mount(NamedTuple):
+    """An entry of /proc/self/mountinfo. `source` is the mounted folder's path in its own file system."""
+
+    inside: str
+    source: str
+    kind: str
+    is_writable: bool
+
+
+class Exposure(NamedTuple):
+    """The host folders and environment variables that a container exposes without the job asking.
+
+    Attributes:
+        has_network: Whether the container shares the host's network or has a route out, requested or not.
+    """
+
+    writable: list[str]
+    readable: list[str]
+    variables: list[str]
+    has_network: bool
+
+
+async def exposure_of(place: ContainerPlace, runtime: ContainerRuntime) -> Exposure:
+    """Probe a running container for access to the host's folders, variables and network.
+
+    Raises:
+        EnvironmentFailed: If a probe cannot run.
+    """
+
+    async def ask(command: str) -> list[str]:
+        return (await place.execute(command, b"", _LIMIT_S, _OUTPUT_BYTES)).payload.splitlines()
+
+    mounts = list(_foreign_mounts(await ask("cat /proc/self/mountinfo"), place.name, runtime.folders))
+    answers = await ask("\n".join(map(_access_test, mounts)))
+    folders = [mount for mount, answer in zip(mounts, answers, strict=False) if answer == "yes"]
+    inside = set(await ask("env"))
+    allowed = _IN_EVERY_IMAGE | runtime.variables.for_agent(os.environ).keys()
+    variables = [
+        name
+        for name, value in os.environ.items()
+        if f"{name}={value}" in inside and name not in allowed and len(value) >= _SHORTEST_VALUE
+    ]
+    namespace, *routes = await ask('echo "$(readlink /proc/self/ns/net)"; cat /proc/net/route') or [""]
+    return Exposure(
+        writable=sorted(mount.inside for mount in folders if mount.is_writable),
+        readable=sorted(mount.inside for mount in folders if not mount.is_writable),
+        variables=sorted(variables),
+        has_network=namespace == os.readlink("/proc/self/ns/net") or len(routes) > 1,  # One is the heading.
+    )
+
+
+def judge_exposure(exposure: Exposure, runtime: ContainerRuntime) -> list[str]:
+    """Refuse containers that reach more than the job names. With `allow_unconfined`, return warnings instead.
+
+    Raises:
+        NotConfined: If they do.
+    """
+    found = [
+        (f"{what} {', '.join(names)}", fix)
+        for what, names, fix in (
+            ("change the host's folders", exposure.writable, "container.folders"),
+            ("read the host's folders", exposure.readable, "container.folders"),
+            ("read the host's variables", exposure.variables, "container.variables"),
+        )
+        if names
+    ]
+    if exposure.has_network and not runtime.config.network:
+        found.append(("use a network", "sandbox.network"))
+    if not found:
+        return []
+    cause = ("container.start or " if runtime.has_own_start else "") + f"this site's {runtime.backend}"
+    problem = f"{cause} lets agents {' and '.join(what for what, _ in found)}, which the job did not ask for"
+    if runtime.config.allow_unconfined:
+        return [f"warning: {problem}"]
+    keys = " and ".join(dict.fromkeys(key for _, key in found))
+    raise NotConfined(
+        problem,
+        key="workload.environment.container",
+        fix=(f"start containers without that, ask for it in {keys}, or set ", ALLOW_UNCONFINED, ": true"),
+    )
+
+
+def _foreign_mounts(lines: list[str], container: str, named: Sequence[Folder]) -> Iterator[Mount]:
+    """Yield the unexpected mounts among the `lines` of a container's /proc/self/mountinfo.
+
+    The container's own mounts, the kernel's, and the requested folders in `named` are expected. A folder that
+    was requested read-only is unexpected if it is writable.
+    """
+    for line in lines:
+        before, separator, after = line.partition(" - ")
+        if not separator:
+            continue
+        source, inside, options = map(_unescaped, before.split()[3:6])
+        is_writable = "rw" in options.split(",")
+        allowed = (*_KERNEL_MOUNTS, *(each.inside for each in named if each.mode == "rw" or not is_writable))
+        is_expected = any(PurePosixPath(inside).is_relative_to(folder) for folder in allowed)
+        if not (inside == "/" or is_expected or container in source or _ANONYMOUS_VOLUME.search(source)):
+            yield Mount(inside, source, after.split()[0], is_writable)
+
+
+def _access_test(mount: Mount) -> str:
+    """Return a shell command that prints `yes` if the mount is an accessible folder, socket or file, else `no`.
+
+    Empty tmpfs mounts and files in the system's folders do not count, because runtimes make those themselves.
+    """
+    path = shlex.quote(mount.inside)
+    test = f"[ -d {path} ] && [ -x {path} ]"
+    if mount.kind == "tmpfs":
+        test += f' && [ -n "$(ls -A {path} 2>/dev/null)" ]'
+    test += f" || [ -S {path} ]"
+    if not mount.inside.startswith(_RUNTIME_FILES):
+        test += f" || [ -f {path} ]"
+    return f"if {test}; then echo yes; else echo no; fi"
+
+
+def _unescaped(field: str) -> str:
+    return _OCTAL.sub(lambda match: chr(int(match[1], 8)), field)
 
 
 async def check_containers(

@@ -6,8 +6,7 @@ import io
 import pandas as pd
 import pytest
 
-from executor.tasks.datasets.loading import load
-from executor.tasks.datasets.splits import split_notes
+from executor.tasks.datasets.loading import load, split_notes
 from libra.core.errors import UserError
 
 FORMATS = (".jsonl", ".jsonl.gz", ".json", ".csv", ".tsv.gz", ".parquet")

@@ -6,8 +6,7 @@ import tarfile
 
 import pytest
 
-from executor.tasks.builtin.dapo_math import DapoMath
-from executor.tasks.builtin.gsm8k import Gsm8k
+from executor.tasks.builtin.math_tasks import DapoMath, Gsm8k
 from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.datasets.__main__ import write_index
 from executor.tasks.datasets.corpus import read_corpus

@@ -16,8 +16,8 @@ import numpy as np
 import pytest
 
 from executor.startup.checks.preview import check_prompts
+from executor.tasks.agents.conversation import reply_of
 from executor.tasks.agents.protocols.protocol import read_chat
-from executor.tasks.agents.protocols.replies import reply_of
 from executor.tasks.environments.base import ParsedCall
 from executor.trainer.batch import Sample, TrainBatch, divisor_of, plan_step
 from libra.config.document import apply_sets

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from executor.tasks.builtin.code_agent import CodeAgent
-from executor.tasks.programs.made import solutions
+from executor.tasks.programs.tasks import solutions
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.sandbox import Sandbox
 from libra.config.tasks.coding import CodeAgentConfig

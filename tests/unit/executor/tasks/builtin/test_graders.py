@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from executor.tasks.builtin.code_agent import CodeAgent
-from executor.tasks.environments.endings import ending_in
+from executor.tasks.environments.failures import ending_in
 from libra.config.tasks.coding import CodeAgentConfig
 from tests.support.scripted import RARE_POLLS, in_turns, repair_task, train
 

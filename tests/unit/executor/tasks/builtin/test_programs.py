@@ -11,8 +11,7 @@ import pytest
 from executor.tasks.builtin.code_agent import CodeAgent
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.programs.judge import Case, same
-from executor.tasks.programs.made import made_tasks, solutions
-from executor.tasks.programs.tasks import read_task
+from executor.tasks.programs.tasks import made_tasks, read_task, solutions
 from libra.config.tasks.coding import CodeAgentConfig
 from libra.core.errors import UserError
 

@@ -6,9 +6,8 @@ import json
 import numpy as np
 import pytest
 
-from executor.tasks.builtin import dapo_math, gsm8k
-from executor.tasks.builtin.dapo_math import CHECKER, DapoMath
-from executor.tasks.builtin.gsm8k import Gsm8k
+from executor.tasks.builtin import math_tasks
+from executor.tasks.builtin.math_tasks import CHECKER, DapoMath, Gsm8k
 from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.datasets.__main__ import FILES, main, write_samples
 from executor.tasks.environments.base import End, Message, Observation
@@ -37,7 +36,7 @@ class EqualTexts:
 
 @pytest.fixture(autouse=True)
 def grader(monkeypatch):
-    for module in (dapo_math, gsm8k):
+    for module in (math_tasks, math_tasks):
         monkeypatch.setattr(module, "MathGrader", EqualTexts)
 
 

@@ -11,9 +11,8 @@ from pathlib import Path
 import pytest
 
 from executor.tasks.datasets.rows import BadRow, Row
-from executor.tasks.repos.files import Files
 from executor.tasks.repos.outcomes import credit, read_expected, read_outcomes
-from executor.tasks.repos.tasks import IMAGE_HIDDEN_TESTS, load_tasks, read_task
+from executor.tasks.repos.tasks import IMAGE_HIDDEN_TESTS, Files, load_tasks, read_task
 from executor.tasks.repos.tiny import tiny_tasks, write_data_set
 from executor.tasks.tools.edit_file import edit
 from executor.tasks.tools.workspace import Workspaces, remove_tree

@@ -2,7 +2,7 @@
 
 import threading
 
-from executor.tasks.repos.runtime.removal import Removals
+from executor.tasks.repos.containers import Removals
 from executor.tasks.tools.reaper import Reaper
 
 

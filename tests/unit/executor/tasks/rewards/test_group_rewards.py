@@ -15,7 +15,7 @@ import pytest
 import sim
 from executor.startup.checks.preflight import look_at_environment
 from executor.startup.checks.preview import check_prompts
-from executor.tasks.rewards.pool import RewardPool
+from executor.tasks.rewards.reward_function import RewardPool
 from libra.core.errors import UserError
 from libra.usercode.snapshot import identity
 from sim.validation.replay import replay

@@ -14,7 +14,7 @@ import pytest
 
 from executor.tasks.builtin.arithmetic import Arithmetic
 from executor.tasks.environments.base import End, Task
-from executor.tasks.tools import isolation
+from executor.tasks.tools import sandbox as isolation
 from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.python_tool import calculate, run_python
 from executor.tasks.tools.sandbox import ONE_THREAD, Sandbox
