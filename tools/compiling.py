@@ -60,7 +60,7 @@ SOURCES: Final = (
     "sim/backend/episodes.py",
     "sim/backend/migrations.py",
     "sim/backend/replica.py",
-    "sim/backend/turn_request.py",
+    "sim/backend/replica.py",
 )
 PACKAGES: Final = ("libra", "sim")
 WORK: Final = ROOT / "build" / "compiled"

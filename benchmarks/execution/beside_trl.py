@@ -20,7 +20,7 @@ from statistics import fmean, stdev
 from typing import Any, Final
 
 from executor.tasks.builtin.toy_tasks import Lookup
-from libra.config.tasks.generated import COLORS, LookupConfig
+from libra.config.tasks.questions import COLORS, LookupConfig
 from libra.record.learning import read_curve
 
 _SIDES: Final = Path(__file__).with_name("beside_trl_sides.py")

@@ -25,8 +25,7 @@ from executor.runtime.batch_job import (
     time_left_s,
 )
 from executor.runtime.lifecycle import Host, Outcome, RealBackend
-from executor.runtime.out_of_memory import MemoryFallback
-from executor.runtime.supervisor import GOES_ON, Ending, Supervisor
+from executor.runtime.supervisor import GOES_ON, Ending, MemoryFallback, Supervisor
 from executor.startup.checks.algorithm import try_plugins
 from executor.startup.checks.preflight import (
     check_disk,

@@ -34,7 +34,7 @@ from libra.record.learning import (
     read_curve,
     unusual_endings,
 )
-from libra.record.summary.sources import UNNAMED
+from libra.record.summary.metrics import UNNAMED
 from libra.system import atomic
 from libra.system.secrets import without_secrets
 

@@ -51,7 +51,7 @@ from libra.policies.base import STATE_FILE, save_states
 from libra.record.learning import read_curve
 from libra.record.manifest import HostInfo, RunInfo
 from libra.record.trajectory_history import GIVEN_FILE
-from libra.workloads.mixing import exhausted_sources
+from libra.workloads.mix import exhausted_sources
 
 _POLL_S = 0.1
 _REPLICA_GONE_KINDS = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)

@@ -20,8 +20,7 @@ from libra.planner.evaluation import NUM_STEPS, Evaluation, Evaluator, solve_and
 from libra.planner.history import MAX_HISTORY, TrajectorySizes, sizes_of
 from libra.planner.problem import Plan, Problem, TrainerAbilities
 from libra.planner.step_model import trajectory_s
-from libra.workloads.mix import MixWorkload
-from libra.workloads.mixing import MixedSource
+from libra.workloads.mix import MixedSource, MixWorkload
 
 PLANNED_BEFORE: Final = Origin("the split of the resumed run")
 """The origin label for settings that a resumed run keeps from its initial plan. Settings from any other plan

@@ -5,7 +5,7 @@ from math import isfinite, nan
 from typing import Any, Final
 
 from libra.record.reader import Run
-from libra.record.summary.sources import BY_SOURCE, by_source
+from libra.record.summary.metrics import BY_SOURCE, by_source
 
 COLUMNS: Final = {
     "intended_share": ("intended %", 100, "{:.1f}"),

@@ -15,8 +15,7 @@ from libra.core.streams import stream
 from libra.workloads.environment import EnvironmentWorkload, keys_under_simulated, under_simulated
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
-from libra.workloads.mix import MixWorkload, in_source, source_seed
-from libra.workloads.mixing import MixedSource, MixPart
+from libra.workloads.mix import MixedSource, MixPart, MixWorkload, in_source, source_seed
 from libra.workloads.parquet import RunSource, RunWorkload
 from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
 from libra.workloads.request_trace import RequestTraceSource, RequestTraceWorkload

@@ -35,7 +35,7 @@ from libra.policies.registry import BUILT_IN, PolicyEntry, Role, find_policy
 from libra.policies.user_code_checks import place_of, place_of_class
 from libra.usercode.digest import code_of
 from libra.usercode.loading import located
-from libra.workloads.mixing import MixedSource
+from libra.workloads.mix import MixedSource
 from libra.workloads.shaping.groups import group_of
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.backend.cluster import build_backend

@@ -28,8 +28,7 @@ from libra.core.views import ClusterView
 from libra.cost.training.shared_prompts import Group
 from libra.workloads.environment import prompt_limit
 from libra.workloads.job_load import EpisodeSlots
-from libra.workloads.mix import MixWorkload
-from libra.workloads.mixing import Mixer
+from libra.workloads.mix import Mixer, MixWorkload
 from libra.workloads.opening import mix_parts
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.backend.bounds import Done, WorkColumns

@@ -17,8 +17,16 @@ from sim.backend.episodes import Episode, Forks
 from sim.backend.migrations import NO_TRANSFER, KvPrice, Migrations
 from sim.backend.overlapping_calls import OverlappingCalls
 from sim.backend.plan import Cluster, ReplicaPlan
-from sim.backend.replica import Hold, Replica, Unnoticed, went_down
-from sim.backend.turn_request import AsideRequest, TurnRequest, failed_event, finished_event
+from sim.backend.replica import (
+    AsideRequest,
+    Hold,
+    Replica,
+    TurnRequest,
+    Unnoticed,
+    failed_event,
+    finished_event,
+    went_down,
+)
 from sim.engine import make_engine
 from sim.engine.base import Engine, Request
 from sim.engine.clock import Clock, to_seconds

@@ -9,8 +9,7 @@ from math import isnan
 
 from libra.core.ids import NO_ACTION, FailureKind, ReplicaId
 from sim.backend.episodes import Episode, Forks
-from sim.backend.replica import Replica
-from sim.backend.turn_request import TurnRequest
+from sim.backend.replica import Replica, TurnRequest
 from sim.engine import Engine
 from sim.engine.clock import Clock, to_ticks
 

@@ -26,7 +26,7 @@ from libra.job.findings.margins import TOO_CLOSE, is_timed, least_certain, margi
 from libra.migrations.record import with_estimates
 from libra.record.reader import Run
 from libra.record.summary.definitions import ESTIMATED, HEADLINE_TRAINING
-from libra.record.summary.sources import by_source
+from libra.record.summary.metrics import by_source
 from libra.record.summary.text import (
     Metrics,
     is_estimate,

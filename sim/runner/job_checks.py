@@ -23,8 +23,7 @@ from libra.job.runnable.rules import faults, refusal_warnings, simulated_only
 from libra.job.workload import workload_of
 from libra.workloads.check import overview
 from libra.workloads.formats.detect import OWN_FORMAT
-from libra.workloads.mix import about_source, in_source
-from libra.workloads.mixing import MixedSource
+from libra.workloads.mix import MixedSource, about_source, in_source
 from libra.workloads.opening import known_turns, sources_of, trace_of, workload_notes, workload_warnings
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.synthetic import PresetWorkload

@@ -15,7 +15,7 @@ from libra.core.ids import EndReason, Place, Supply
 from libra.core.views import ClusterView
 from libra.job.resolved import Resolved
 from libra.policies.user_code_checks import place_of
-from libra.workloads.mixing import exhausted_sources
+from libra.workloads.mix import exhausted_sources
 from libra.workloads.opening import trace_of
 from libra.workloads.recorded import RecordedSource
 from libra.workloads.shaping.epochs import LimitedSource

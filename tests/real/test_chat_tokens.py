@@ -11,7 +11,7 @@ from executor.tasks.builtin.arithmetic import Arithmetic
 from executor.tasks.environments.base import Message, Observation
 from executor.tasks.prompts.chat import ChatTokens
 from executor.testing.tiny_model import make_tiny_model
-from libra.config.tasks.generated import ArithmeticConfig
+from libra.config.tasks.questions import ArithmeticConfig
 from libra.core.errors import UserError
 from tests.unit.executor.tasks.test_own_data import episode_of, make
 from tests.unit.executor.tasks.test_row_prompts import CHAT, TOOL

@@ -11,11 +11,10 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from executor.tasks.agents.protocols.apis import Api
 from executor.tasks.agents.protocols.messages import Messages
 from executor.tasks.agents.protocols.protocol import MODEL, ApiError, read_body
 from executor.tasks.agents.protocols.responses import Responses
-from executor.tasks.agents.protocols.tools import ChatCompletions
+from executor.tasks.agents.protocols.tools import Api, ChatCompletions
 from executor.tasks.agents.worker import reward_in
 
 CHAT_PATH: Final = "/v1/chat/completions"

@@ -11,8 +11,8 @@ from aiohttp import web
 
 from executor.tasks.agents.endpoint import APIS, COUNTS, Handler, json_response, local_models, path_of
 from executor.tasks.agents.protocols import protocol
-from executor.tasks.agents.protocols.apis import Api, Json
 from executor.tasks.agents.protocols.protocol import ApiError, ChatRequest
+from executor.tasks.agents.protocols.tools import Api, Json
 from executor.tasks.agents.runner import AgentRunner
 from executor.tasks.environments.base import Observation
 from executor.tasks.environments.faults import STALLED, UNKNOWN

@@ -16,7 +16,7 @@ from executor.tasks.tools.calculator import CalculatorError, evaluate
 from executor.tasks.tools.python_tool import calculate
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
-from libra.config.tasks.generated import ArithmeticConfig
+from libra.config.tasks.questions import ArithmeticConfig
 from libra.core.ids import Ending, ToolStatus
 from libra.core.streams import stream
 

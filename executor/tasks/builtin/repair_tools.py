@@ -9,8 +9,8 @@ from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 from executor.tasks.prompts.tool_calls import INVALID, BadCall, Call, Parameter, Tool, closing_tags
+from executor.tasks.repos.container_commands import WORKDIR
 from executor.tasks.repos.programs import file_editor, search
-from executor.tasks.repos.runtime.commands import WORKDIR
 from executor.tasks.repos.tasks import RepairTask
 from executor.tasks.tools import edit_file
 from executor.tasks.tools.result import ToolResult

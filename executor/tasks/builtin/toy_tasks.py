@@ -26,7 +26,8 @@ from executor.tasks.environments.base import End, Message, Observation, StepOutc
 from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.prompts.written_calls import without_thoughts
 from executor.tasks.tools.result import ToolResult
-from libra.config.tasks.generated import (
+from libra.config.tasks.parts import DialogueConfig
+from libra.config.tasks.questions import (
     CODE_CHARACTERS,
     COLORS,
     KEY_LETTERS,
@@ -34,7 +35,6 @@ from libra.config.tasks.generated import (
     CompareConfig,
     LookupConfig,
 )
-from libra.config.tasks.parts import DialogueConfig
 from libra.core.streams import stream
 
 _THINGS: Final = (

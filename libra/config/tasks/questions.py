@@ -1,7 +1,9 @@
-"""The settings of the built-in tasks that answer a dataset's questions."""
+"""The settings of the built-in tasks that answer a dataset's questions, or generate their own."""
 
 import math
+import string
 from dataclasses import dataclass, field
+from math import comb
 from typing import Any, Final, Literal
 
 from libra.config.tasks.parts import ColumnsConfig, DialogueConfig, GraderConfig, Part, SandboxConfig
@@ -9,6 +11,13 @@ from libra.config.tasks.parts import ColumnsConfig, DialogueConfig, GraderConfig
 INDEX_SUFFIX: Final = ".sqlite"
 NUM_CONNECTIONS: Final = 4
 """The number of concurrent searches in an on-disk index."""
+
+KEY_LETTERS: Final = string.ascii_uppercase
+CODE_CHARACTERS: Final = string.ascii_lowercase + string.digits + string.ascii_uppercase
+_MAX_NUMBER: Final = 999
+COLORS: Final = ("red", "blue", "green", "yellow", "black", "white", "pink", "brown", "purple", "gray")
+_MAX_TASKS: Final = 4096
+"""The maximum tasks per split. With two facts, only about 5,400 test questions exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,3 +195,167 @@ class SearchR1Config:
                 raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
         if not self.search_limit_s > 0:
             raise ValueError(f"search_limit_s must be positive, got {self.search_limit_s}")
+
+
+@dataclass(frozen=True, slots=True)
+class CipherConfig:
+    """A toy task in which the model learns a secret code word for each letter."""
+
+    num_keys: int = 8
+    """Number of distinct prompts."""
+    answer_length: int = 4
+    """Characters per code word, which is also the token limit per turn."""
+    key_repeats: int = 8
+    """Number of times the key letter is repeated in the prompt, which helps a tiny model."""
+    elsewhere_credit: float = 0.5
+    """Partial credit for a correct character in the wrong position, which makes early rewards frequent."""
+    code_seed: int = 0
+    """Seed for generating the code words."""
+    chat: bool = False
+    """Apply the model's chat template; false sends plain text."""
+
+    def __post_init__(self) -> None:
+        if not 2 <= self.num_keys <= len(KEY_LETTERS):
+            raise ValueError(f"num_keys must lie between 2 and {len(KEY_LETTERS)}, got {self.num_keys}")
+        if self.answer_length < 1:
+            raise ValueError(f"answer_length must be at least 1, got {self.answer_length}")
+        if self.num_keys * self.answer_length > len(CODE_CHARACTERS):
+            raise ValueError(
+                f"num_keys times answer_length must be at most {len(CODE_CHARACTERS)}: code words share no "
+                f"character, got num_keys={self.num_keys}, answer_length={self.answer_length}"
+            )
+        if self.key_repeats < 1:
+            raise ValueError(f"key_repeats must be at least 1, got {self.key_repeats}")
+        if not 0 <= self.elsewhere_credit < 1:
+            raise ValueError(f"elsewhere_credit must lie in [0, 1), got {self.elsewhere_credit}")
+
+
+@dataclass(frozen=True, slots=True)
+class CompareConfig:
+    """A toy task that asks which of two numbers is larger."""
+
+    question: str = "Which is larger, {a} or {b}?"
+    """The prompt, with {a} and {b} for the numbers."""
+    system_prompt: str = ""
+    """The system message; empty uses the chat template's default."""
+    min_number: int = 10
+    """Smallest number in a question."""
+    max_number: int = 99
+    """Largest number in a question."""
+    num_tasks: int = 2048
+    """Size of the training split; it must be even, because each pair is asked in both orders."""
+    num_test_tasks: int = 128
+    """Size of the test split; it must be even."""
+    split: Literal["train", "test"] = "train"
+    """The split to use; evaluation sets `test`."""
+    task_seed: int = 0
+    """Seed for generating synthetic tasks."""
+    max_turn_tokens: int = 8
+    """Maximum tokens per response."""
+
+    def __post_init__(self) -> None:
+        if "{a}" not in self.question or "{b}" not in self.question:
+            raise ValueError(f"question must contain {{a}} and {{b}}, got {self.question!r}")
+        low, high = self.min_number, self.max_number
+        if not 0 <= low < high <= _MAX_NUMBER:
+            raise ValueError(
+                f"min_number must be below max_number, within 0 to {_MAX_NUMBER}, got {low} and {high}"
+            )
+        for name in ("num_tasks", "num_test_tasks"):
+            if (count := getattr(self, name)) < 2 or count % 2:
+                raise ValueError(f"{name} must be even and at least 2, got {count}")
+        wanted, possible = self.num_tasks + self.num_test_tasks, 2 * comb(high - low + 1, 2)
+        if wanted > possible:
+            raise ValueError(
+                f"num_tasks and num_test_tasks add up to {wanted}, but {low} to {high} gives only {possible} "
+                "questions; lower them or widen the range"
+            )
+        if self.max_turn_tokens < 1:
+            raise ValueError(f"max_turn_tokens must be at least 1, got {self.max_turn_tokens}")
+
+
+@dataclass(frozen=True, slots=True)
+class LookupConfig:
+    """A toy task that states the colors of several objects and asks for one of them."""
+
+    num_facts: int = 3
+    """Number of objects per prompt, from 2 to 10; a policy that ignores the question earns at most 1 /
+    `num_facts`.
+    """
+    system_prompt: str = "Answer in one word."
+    """The system message; empty uses the chat template's default."""
+    num_tasks: int = 2048
+    """Size of the training split, rounded up to a multiple of `num_facts`."""
+    num_test_tasks: int = 128
+    """Size of the test split, rounded up to a multiple of `num_facts`."""
+    split: Literal["train", "test"] = "train"
+    """The split to use; evaluation sets `test`."""
+    task_seed: int = 0
+    """Seed for generating synthetic tasks."""
+    max_turn_tokens: int = 8
+    """Maximum tokens per response."""
+
+    def __post_init__(self) -> None:
+        if not 2 <= self.num_facts <= len(COLORS):
+            raise ValueError(f"num_facts must be from 2 to {len(COLORS)}, got {self.num_facts}")
+        for name in ("num_tasks", "num_test_tasks"):
+            if not 1 <= (count := getattr(self, name)) <= _MAX_TASKS:
+                raise ValueError(f"{name} must be from 1 to {_MAX_TASKS}, got {count}")
+        if self.max_turn_tokens < 1:
+            raise ValueError(f"max_turn_tokens must be at least 1, got {self.max_turn_tokens}")
+
+
+@dataclass(frozen=True, slots=True)
+class ArithmeticConfig:
+    """Arithmetic with a calculator tool."""
+
+    num_tasks: int = 64
+    """Number of synthetic tasks to generate."""
+    num_operands: int = 2
+    """Number of operands per expression."""
+    max_operand: int = 99
+    """Largest value of an operand."""
+    operators: str = "+-*"
+    """Operators to use, a subset of `+-*`."""
+    max_turns: int = 3
+    """Maximum turns per episode, including the final answer."""
+    max_turn_tokens: int = 0
+    """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
+    allowed_characters: str = ""
+    """Sample only tokens made of these characters; empty allows all."""
+    answer_share: float = 0.7
+    """Fraction of the reward given for the answer; the remainder rewards successful tool calls."""
+    slow_call_share: float = 0.0
+    """Fraction of tool calls that are delayed, to test timeouts."""
+    slow_call_s: float = 60.0
+    """Seconds by which a slow tool call is delayed."""
+    task_seed: int = 0
+    """Seed for generating synthetic tasks."""
+    chat: bool = False
+    """Apply the model's chat template; false sends plain text."""
+    sandbox: SandboxConfig = field(
+        default_factory=lambda: SandboxConfig(
+            time_limit_s=5.0, memory_limit_bytes=1 << 28, output_limit_bytes=2048
+        )
+    )
+
+    def __post_init__(self) -> None:
+        for name, least in (("num_tasks", 1), ("num_operands", 1), ("max_operand", 1), ("max_turns", 1)):
+            if getattr(self, name) < least:
+                raise ValueError(f"{name} must be at least {least}, got {getattr(self, name)}")
+        if not self.operators or set(self.operators) - set("+-*"):
+            raise ValueError(f"operators must be a non-empty subset of + - *, got {self.operators!r}")
+        if self.max_turn_tokens < 0:
+            raise ValueError(
+                "max_turn_tokens must not be negative (0 for the experiment's own bound), got "
+                f"{self.max_turn_tokens}"
+            )
+        for name in ("answer_share", "slow_call_share"):
+            if not 0 <= getattr(self, name) <= 1:
+                raise ValueError(f"{name} must lie in [0, 1], got {getattr(self, name)}")
+        if self.slow_call_s < 0:
+            raise ValueError(f"slow_call_s must not be negative, got {self.slow_call_s}")
+        if self.sandbox.folders:
+            raise ValueError(
+                "sandbox.folders has no effect, because the calculator reads no files; remove it"
+            )

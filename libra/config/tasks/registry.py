@@ -8,8 +8,16 @@ from typing import Any, Final, TypeAlias
 from libra.config.reading.tree import Document, KeyPath
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
-from libra.config.tasks.generated import ArithmeticConfig, CipherConfig, CompareConfig, LookupConfig
-from libra.config.tasks.questions import DapoMathConfig, DatasetConfig, Gsm8kConfig, SearchR1Config
+from libra.config.tasks.questions import (
+    ArithmeticConfig,
+    CipherConfig,
+    CompareConfig,
+    DapoMathConfig,
+    DatasetConfig,
+    Gsm8kConfig,
+    LookupConfig,
+    SearchR1Config,
+)
 from libra.config.validate import validate
 from libra.core.errors import UserError
 

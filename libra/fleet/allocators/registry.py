@@ -5,9 +5,15 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from libra.core.errors import UserError
-from libra.fleet.allocators.baselines import RoundRobin, RoundRobinConfig, StaticSplit, StaticSplitConfig
+from libra.fleet.allocators.baselines import (
+    GapRatio,
+    GapRatioConfig,
+    RoundRobin,
+    RoundRobinConfig,
+    StaticSplit,
+    StaticSplitConfig,
+)
 from libra.fleet.allocators.fair_share import FairShare, FairShareConfig
-from libra.fleet.allocators.gap_ratio import GapRatio, GapRatioConfig
 from libra.fleet.view import Allocator
 
 

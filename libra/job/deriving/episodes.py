@@ -8,14 +8,17 @@ from libra.config.executor.block import ExecutorConfig
 from libra.config.reading.tree import Origin, Rank
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
-from libra.config.tasks.generated import ArithmeticConfig, CipherConfig, CompareConfig, LookupConfig
 from libra.config.tasks.parts import CORE_FRACTION, SandboxConfig
 from libra.config.tasks.questions import (
     INDEX_SUFFIX,
     NUM_CONNECTIONS,
+    ArithmeticConfig,
+    CipherConfig,
+    CompareConfig,
     DapoMathConfig,
     DatasetConfig,
     Gsm8kConfig,
+    LookupConfig,
     SearchR1Config,
 )
 from libra.config.tasks.registry import TaskConfig

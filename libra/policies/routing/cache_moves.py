@@ -30,8 +30,7 @@ from libra.core.ids import (
 )
 from libra.core.views import ClusterView, TrajectoryView
 from libra.cost.kv_transfer import MigrationCost
-from libra.policies.routing.finish_time import Chosen, CopyPrices, FinishTimes
-from libra.policies.routing.replica_loads import Floats, Load, ReplicaLoads
+from libra.policies.routing.finish_time import Chosen, CopyPrices, FinishTimes, Floats, Load, ReplicaLoads
 
 Beyond: TypeAlias = Callable[[Floats], Floats]
 """A function from KV copy times, [replicas], to the part of each that is expected to delay the next turn."""

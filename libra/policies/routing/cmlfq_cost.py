@@ -23,9 +23,8 @@ from libra.policies.prediction.predictor import GroupProgress, PredictorConfig, 
 from libra.policies.prediction.tool_waits import ToolWaits
 from libra.policies.routing.cache_moves import CacheMoves
 from libra.policies.routing.cmlfq import check_shared_load
-from libra.policies.routing.finish_time import Chosen, FinishTimes, RestOf
+from libra.policies.routing.finish_time import Chosen, FinishTimes, Floats, RestOf
 from libra.policies.routing.placement import Placement
-from libra.policies.routing.replica_loads import Floats
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from math import isfinite, nan
 
 from libra.core.averages import mean
-from libra.record.summary.sources import by_source
+from libra.record.summary.metrics import by_source
 
 Metrics = Mapping[str, float]
 

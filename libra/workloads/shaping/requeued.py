@@ -8,7 +8,7 @@ from collections.abc import Container
 from dataclasses import replace
 
 from libra.core.ids import REQUEUE_ID_STEP
-from libra.workloads.mixing import MixedSource, MixPart
+from libra.workloads.mix import MixedSource, MixPart
 from libra.workloads.opening import NamingSource
 from libra.workloads.shaping.groups import group_of
 from libra.workloads.shaping.subsampling import RepresentativeSource, ThinnedSource

@@ -5,16 +5,6 @@ import secrets
 from collections.abc import Iterator
 from typing import Any, Final
 
-from executor.tasks.agents.protocols.apis import (
-    Api,
-    Json,
-    Translation,
-    as_object,
-    field,
-    named_events,
-    text_of,
-    tool_call,
-)
 from executor.tasks.agents.protocols.protocol import (
     SEPARATOR,
     WHOLE_HISTORY,
@@ -27,7 +17,17 @@ from executor.tasks.agents.protocols.protocol import (
     unsupported,
     without_attribution,
 )
-from executor.tasks.agents.protocols.tools import anthropic_tool
+from executor.tasks.agents.protocols.tools import (
+    Api,
+    Json,
+    Translation,
+    anthropic_tool,
+    as_object,
+    field,
+    named_events,
+    text_of,
+    tool_call,
+)
 
 _UNSUPPORTED_FIELDS: Final = {
     "thread": WHOLE_HISTORY,

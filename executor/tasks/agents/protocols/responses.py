@@ -6,16 +6,6 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from executor.tasks.agents.protocols.apis import (
-    Api,
-    Json,
-    Translation,
-    as_object,
-    field,
-    named_events,
-    text_of,
-    tool_call,
-)
 from executor.tasks.agents.protocols.protocol import (
     MODEL,
     ApiError,
@@ -26,11 +16,19 @@ from executor.tasks.agents.protocols.protocol import (
 )
 from executor.tasks.agents.protocols.tools import (
     OPENAIS,
+    Api,
+    Json,
     Offered,
+    Translation,
+    as_object,
     custom_arguments,
     custom_input,
+    field,
     joined,
+    named_events,
     openai_tools,
+    text_of,
+    tool_call,
 )
 
 _UNSUPPORTED_FIELDS: Final = {

@@ -18,11 +18,11 @@ from typing import Any, Final, NamedTuple
 
 from executor.tasks.datasets.loading import collect, read_rows
 from executor.tasks.datasets.rows import BadRow, Row
+from executor.tasks.repos.container_commands import needs_unpacking, reason_of
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
 from executor.tasks.repos.images.folder import ImageFolder, data_folder, located
 from executor.tasks.repos.images.names import SIF, source_of
 from executor.tasks.repos.outcomes import credit, read_outcomes
-from executor.tasks.repos.runtime.commands import needs_unpacking, reason_of
 from executor.tasks.repos.startup_check import have_started, last_words
 from executor.tasks.repos.tasks import RepairTask, read_task
 from executor.tasks.repos.workspaces import Place

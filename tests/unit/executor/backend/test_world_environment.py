@@ -13,8 +13,7 @@ from executor.tasks.environments.base import End, ParsedCall, TurnRules
 from executor.tasks.episodes import Episode, EpisodeStore
 from executor.tasks.prompts.chat import ChatTokens
 from libra.config.executor.block import SamplingConfig
-from libra.config.tasks.generated import ArithmeticConfig
-from libra.config.tasks.questions import SearchR1Config
+from libra.config.tasks.questions import ArithmeticConfig, SearchR1Config
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import ActionId, DropReason, NextStep, ToolStatus

@@ -9,7 +9,7 @@ from executor.cli.main import main
 from executor.cli.previewing import brief_preview
 from executor.tasks.builtin.toy_tasks import Lookup
 from executor.tasks.prompts.chat import ChatTokens
-from libra.config.tasks.generated import LookupConfig
+from libra.config.tasks.questions import LookupConfig
 from tests.support.fake_run import EXPERIMENT, plan_of, run_fake, tokens_of, write_model
 from tests.unit.executor.tasks.test_own_data import reward
 

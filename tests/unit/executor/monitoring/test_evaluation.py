@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from executor.tasks.builtin.toy_tasks import Compare, compare_reward
-from libra.config.tasks.generated import CompareConfig
+from libra.config.tasks.questions import CompareConfig
 from libra.core.ids import EndReason
 from libra.record.learning import read_curve
 from tests.support import fake_server

@@ -16,7 +16,7 @@ import yaml
 
 from executor.cli.loading import load
 from executor.cli.resuming import open_folder
-from executor.runtime.out_of_memory import MemoryFallback
+from executor.runtime.supervisor import MemoryFallback
 from executor.storage.plan_file import PlanFile, StoredPlan
 from executor.storage.run_folder import RunFolder, stored_config
 from libra.core.errors import UserError

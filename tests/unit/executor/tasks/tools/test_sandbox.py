@@ -19,8 +19,8 @@ from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.python_tool import calculate, run_python
 from executor.tasks.tools.sandbox import ONE_THREAD, Sandbox
 from executor.tasks.tools.workspace import remove_tree
-from libra.config.tasks.generated import ArithmeticConfig
 from libra.config.tasks.parts import SandboxConfig
+from libra.config.tasks.questions import ArithmeticConfig
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 from tests.support.agents import FORKS

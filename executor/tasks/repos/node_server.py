@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any, Final
 
+from executor.tasks.repos.container_checks import exposure_of, judge_exposure
 from executor.tasks.repos.containers import ContainerPlace
-from executor.tasks.repos.runtime.checking import exposure_of, judge_exposure
 from executor.tasks.repos.tasks import Files
 from executor.tasks.repos.workspace_factory import Site
 from executor.tasks.repos.workspaces import Place

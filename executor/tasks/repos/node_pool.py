@@ -32,7 +32,7 @@ from executor.tasks.workers.frames import DRIVER_VARIABLE
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 
-_SERVER: Final = "executor.tasks.repos.nodes.server"
+_SERVER: Final = "executor.tasks.repos.node_server"
 _START_S: Final = 120.0
 _CLOSE_S: Final = 90.0
 

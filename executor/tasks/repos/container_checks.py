@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
+from executor.tasks.repos.container_commands import NETWORK, NETWORK_FIX, needs_unpacking
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
 from executor.tasks.repos.images.folder import FILL_COMMAND
 from executor.tasks.repos.images.names import is_path, looks_damaged
-from executor.tasks.repos.runtime.commands import NETWORK, NETWORK_FIX, needs_unpacking
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.sandbox import ALLOW_UNCONFINED, ONE_THREAD, NotConfined
 from libra.config.tasks.coding import Folder

@@ -1,1 +1,0 @@
-"""Repository workspaces across all nodes of a job: a server per node, and the driver's pool of servers."""

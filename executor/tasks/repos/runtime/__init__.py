@@ -1,1 +1,0 @@
-"""Container runtime support: command lines, scripts, environment variables and isolation checks."""
