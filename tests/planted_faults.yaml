@@ -100,8 +100,8 @@ zero_time_limit:
   tests: [tests/unit/sim/backend/test_sim_limits.py]
 failure_slope:
   file: sim/validation/route_accuracy/bayes.py
-  old: 'failure_lengthens) / generator.var_log_rest'
-  new: 'failure_lengthens) * generator.var_log_rest'
+  old: 'failure_lengthens) / generator.var_log_remaining'
+  new: 'failure_lengthens) * generator.var_log_remaining'
 unshared_context:
   file: sim/backend/bounds/makespan.py
   old: 'per_unshared_s * (context - self.shared)'

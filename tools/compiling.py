@@ -46,7 +46,7 @@ SOURCES: Final = (
     "libra/core/bookkeeping/resources.py",
     "libra/core/state.py",
     "libra/policies/streaming.py",
-    "libra/policies/take_back.py",
+    "libra/policies/rollout_shrinking.py",
     "sim/engine/clock.py",
     "sim/engine/base.py",
     "sim/engine/blocks.py",

@@ -113,7 +113,7 @@ class _Bench:
         self,
         environment: dict[str, Any],
         size: int,
-        on_world: Callable[[RealBackend], object] = lambda _: None,
+        on_backend: Callable[[RealBackend], object] = lambda _: None,
     ) -> tuple[float, tuple[Sample, ...]]:
         """Roll one batch out. Return the driver's CPU time in seconds, and the batch."""
         plan = fake_run.plan_with(
@@ -133,8 +133,8 @@ class _Bench:
         async def trainer_of(*_: object) -> AsyncIterator[Any]:
             yield trainer
 
-        def begin(world: RealBackend) -> None:
-            on_world(world)
+        def begin(backend: RealBackend) -> None:
+            on_backend(backend)
             trainer.cpu_s = time.process_time()
 
         root = Path(tempfile.mkdtemp(dir=self.folder))
@@ -166,8 +166,8 @@ class _Bench:
         with (self.folder / "gate").open("w") as gate:
             fcntl.flock(gate, fcntl.LOCK_EX)
 
-            async def open_gate(world: RealBackend) -> None:
-                view = world.controller.view
+            async def open_gate(backend: RealBackend) -> None:
+                view = backend.controller.view
                 while view.count(Place.IN_TOOL) + view.count(Place.DROPPED) < count:
                     await asyncio.sleep(0.1)
                 fcntl.flock(gate, fcntl.LOCK_UN)

@@ -103,21 +103,21 @@ class Measured:
 @dataclass
 class _Trainer(fake_run.FakeTrainer):
     measured: Any = None
-    world: RealBackend | None = None
+    backend: RealBackend | None = None
     began_s: float = 0.0
 
-    def watch_world(self, world: RealBackend) -> None:
-        self.world, self.began_s = world, time.process_time()
+    def watch_world(self, backend: RealBackend) -> None:
+        self.backend, self.began_s = backend, time.process_time()
 
     async def step(self, batch: TrainBatch, version: int) -> StepResult:
-        assert self.world is not None
+        assert self.backend is not None
         batch.to_bytes()  # as the real client does
         result, measured = await super().step(batch, version), self.measured
         self.batches.clear()
         for sample in batch.samples:
             measured.times_trained[sample.trajectory_id] += 1
             measured.num_tokens += int(sample.loss_mask.sum())
-        generating = self.world.controller.view.count(Place.GENERATING)
+        generating = self.backend.controller.view.count(Place.GENERATING)
         measured.most_generating = max(measured.most_generating, generating)
         pages = int(Path("/proc/self/statm").read_text().split()[1])
         measured.rss_mib.append(pages * resource.getpagesize() / 2**20)

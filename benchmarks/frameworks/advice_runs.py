@@ -31,7 +31,7 @@ from benchmarks.publishing.store import ROOT, SIMULATOR, Result, hashes, publish
 from benchmarks.publishing.wording import percent, signed, span
 from libra.core.names import listed
 from libra.workloads.table import Floats
-from sim.advice.wording import LEAST_GAIN, LEAST_TP_GAIN, Evidence, Range, scale_of
+from sim.advice.wording import LEAST_GAIN, LEAST_TP_GAIN, ErrorEstimates, Range, scale_of
 
 _DIFFERENT: Final = 1.1
 """Beyond this ratio, two runs count as different. Generation varies by about 15 % between equal setups."""
@@ -48,7 +48,7 @@ class Score:
     kind: str
     measured: float
     predicted: float
-    evidence: Evidence
+    evidence: ErrorEstimates
 
     @property
     def percent(self) -> float:
@@ -78,7 +78,7 @@ def _scored(
     source: dict[str, Any],
     runs: Mapping[str, Run],
     seconds: Mapping[str, Floats],
-    evidence: Mapping[str, Evidence],
+    evidence: Mapping[str, ErrorEstimates],
 ) -> Iterator[Score]:
     """Yield a source's stages, and then its pairs, each as the run that is predicted to be faster over the other."""
     for name in source["runs"]:

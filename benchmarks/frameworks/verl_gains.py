@@ -42,7 +42,7 @@ def throughput(preset: str, model: str, config: dict[str, Any], router: str = "v
     job = hosted.job()
     workload = {"kind": "preset", "preset": preset, "max_new_tokens": job.max_new_tokens}
     with suppress(UserError), tempfile.TemporaryDirectory() as folder:
-        settings = by_key_path(hosted.pricing(job, job.max_new_tokens / 4).experiment(job))
+        settings = by_key_path(hosted.cost_model(job, job.max_new_tokens / 4).experiment(job))
         settings |= {"sim.host": "verl", "sim.metrics_period_s": 1.0, "total_steps": 4}
         limit = {"max_queue_length": job.batch_size} if router in _WITH_QUEUES else {}
         result = sim.run({"workload": workload}, (router, limit), set=settings, out=Path(folder) / "run")

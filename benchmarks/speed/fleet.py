@@ -143,7 +143,7 @@ def measure(kind: str, num_events: int, reach: str) -> World:
     rng = stream(1, "bench.fleet")
     asked = Asked(make_allocator(kind))
     fleet = FleetController(NUM_NODES * GPUS_PER_NODE, Allocation(asked))
-    world = World(fleet, asked, rng)
+    backend = World(fleet, asked, rng)
     for spec in pipelines(rng, reach):
         name = spec.pipeline_id
         for event in (
@@ -153,12 +153,12 @@ def measure(kind: str, num_events: int, reach: str) -> World:
             ev.GpusReleased(name, Role.ACTOR_INFER),
         ):
             assert not fleet.handle(0.0, event).refused
-        world.later(float(rng.uniform(0, 600)), ev.DemandOpened(name, 0, 512, 10.0))
-    world.run(num_events // 2)
-    world.took.clear()
+        backend.later(float(rng.uniform(0, 600)), ev.DemandOpened(name, 0, 512, 10.0))
+    backend.run(num_events // 2)
+    backend.took.clear()
     gc.collect()
-    world.run(num_events)
-    return world
+    backend.run(num_events)
+    return backend
 
 
 def main() -> int:
@@ -173,16 +173,16 @@ def main() -> int:
     args = parser.parse_args()
     print(f"{'allocator':14} {'event':18} {'number':>7} {'median ms':>10} {'p99 ms':>8} {'max ms':>8}")
     for kind in args.allocators.split(","):
-        world = measure(kind, args.events, args.reach)
-        rows = {"all": world.took, "decided": [one for one in world.took if one.is_decided]}
-        for name in sorted({one.event for one in world.took}) if args.by_event else ():
+        backend = measure(kind, args.events, args.reach)
+        rows = {"all": backend.took, "decided": [one for one in backend.took if one.is_decided]}
+        for name in sorted({one.event for one in backend.took}) if args.by_event else ():
             rows[name] = [one for one in rows["decided"] if one.event == name]
         for name, took in rows.items():
             if took:
                 median, p99, most = np.percentile([1e3 * one.cpu_s for one in took], [50, 99, 100])
                 print(f"{kind:14} {name:18} {len(took):7,} {median:10.3f} {p99:8.2f} {most:8.2f}")
-        awake = sum(pipeline.serving_gpus.bit_count() for pipeline in world.fleet.view.pipelines.values())
-        print(f"{'':14} {world.moves:,} ranks put to sleep; at the end {awake} GPUs serve")
+        awake = sum(pipeline.serving_gpus.bit_count() for pipeline in backend.fleet.view.pipelines.values())
+        print(f"{'':14} {backend.moves:,} ranks put to sleep; at the end {awake} GPUs serve")
     return 0
 
 

@@ -178,8 +178,8 @@ class _World:
 
 def record(script: Script, drawn: Drawn, policy: Policy) -> list[Moment]:
     """Play a policy to the end of the script."""
-    world, moments = _World(drawn), list[Moment]()
-    state, next_id, now = world.state, 0, 0.0
+    backend, moments = _World(drawn), list[Moment]()
+    state, next_id, now = backend.state, 0, 0.0
 
     def happens(event: ev.Event, before: act.Action | None = None) -> None:
         nonlocal next_id, now
@@ -207,7 +207,7 @@ def record(script: Script, drawn: Drawn, policy: Policy) -> list[Moment]:
             trajectory, prompt = TrajectoryId(started), PromptId(drawn.prompts[started])
             happens(ev.TrajectoryArrived(trajectory, GroupId(started), prompt, 0, 1, 500))
             starts = act.StartTrajectory(trajectory, "")
-            world.stage[started] = 1
+            backend.stage[started] = 1
             happens(ev.TrajectoryStarted(ActionId(next_id), trajectory), starts)
             live.append(started)
             started += 1
@@ -215,7 +215,7 @@ def record(script: Script, drawn: Drawn, policy: Policy) -> list[Moment]:
         if not live:
             return moments
         number = live[pick % len(live)]
-        event = world.next_of(number)
+        event = backend.next_of(number)
         if event is None:
             continue
         happens(event)

@@ -19,7 +19,7 @@ from benchmarks.publishing.store import ROOT, Table, markdown
 from benchmarks.publishing.wording import signed
 from libra.config.document import apply_sets, load_document
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.training.groups import priced_length
+from libra.cost.training.groups import effective_length
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
 
@@ -146,7 +146,7 @@ def ranks() -> Iterator[Row]:
         cost = TrainCost(find_gpu("H200"), find_model(model), layout, config)
         for row in rows:
             lengths = row["lengths"]
-            time = cost.step(sum(lengths) * layout.dp, priced_length(lengths, config))
+            time = cost.step(sum(lengths) * layout.dp, effective_length(lengths, config))
             batch = "one sequence" if len(lengths) == 1 else "ragged"
             fitted = "The MoE layers' speed" if layout.ep > 1 else ""
             name = f"Rank: {model}, {head['layout']}, {batch}"

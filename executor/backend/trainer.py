@@ -29,7 +29,7 @@ from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
 from libra.core.ports import Emit
 
 
-class StepFigures(Protocol):
+class StepMetrics(Protocol):
     """The metrics returned by a train step, as in `executor.trainer.client.StepResult`."""
 
     @property
@@ -39,7 +39,7 @@ class StepFigures(Protocol):
 class Trainer(Protocol):
     """The trainer client methods that `RealTrainer` needs."""
 
-    async def step(self, batch: TrainBatch, version: int) -> StepFigures: ...
+    async def step(self, batch: TrainBatch, version: int) -> StepMetrics: ...
     async def accumulate(self, piece: TrainBatch, version: int, dp_ranks: tuple[int, ...]) -> None: ...
 
 
@@ -433,7 +433,7 @@ def _build_step_log(
     group_ids: tuple[GroupId, ...],
     started_s: float,
     finished_s: float,
-    result: StepFigures,
+    result: StepMetrics,
 ) -> StepLog:
     rewards = np.array([e.reward for e in episodes])
     generated = np.array([e.num_output_tokens for e in episodes])

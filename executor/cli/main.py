@@ -77,7 +77,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         with (
             redirect_stderr(cast(TextIO, RedactedStream(sys.stderr))),
-            progress.reporting(_say) if args.verb == ("running", "run") else nullcontext(),
+            progress.reporting(_say) if args.subcommand == ("running", "run") else nullcontext(),
         ):
             return _dispatch(args)
     except ModuleNotFoundError as error:
@@ -98,7 +98,7 @@ def _use_submitted_files(args: argparse.Namespace) -> None:
         UserError: If the folder of copies does not exist.
     """
     os.environ.pop(_submitted.VARIABLE, None)
-    if args.verb == ("jobs", "submit"):
+    if args.subcommand == ("jobs", "submit"):
         os.environ.pop("SLURM_JOB_ID", None)  # A notebook may itself run in an unrelated Slurm job.
     if (folder := getattr(args, "as_submitted", None)) is not None:
         if not folder.is_dir():
@@ -112,13 +112,13 @@ def _say(text: str) -> None:
 
 
 def _dispatch(args: argparse.Namespace) -> int:
-    module, function = args.verb
+    module, function = args.subcommand
     with progress.stage("driver", "importing"), lasting_imports() if args.own_process else nullcontext():
         from executor.startup.shared_files import copies_first
         from executor.storage.roots import is_fleet_file
         from executor.storage.run_state import GOES_ON, Exit
 
-        verb = getattr(import_module(f"executor.cli.{module}"), function)
+        subcommand = getattr(import_module(f"executor.cli.{module}"), function)
     try:
         if "experiment" in args and is_fleet_file(args.experiment):
             if getattr(args, "plan_only", False):
@@ -129,10 +129,10 @@ def _dispatch(args: argparse.Namespace) -> int:
                 raise UserError(f"{args.experiment} is a fleet; name one of its pipelines' experiments")
             if getattr(args, "submit", False):
                 raise UserError(f"--submit: {args.experiment} is a fleet; check it under salloc")
-            verb = getattr(import_module("executor.cli.fleet"), function)
+            subcommand = getattr(import_module("executor.cli.fleet"), function)
         resumes = "experiment" in args and not getattr(args, "fresh", False)
         with copies_first(getattr(args, "out", None) if resumes else None):
-            return verb(args)
+            return subcommand(args)
     except UserError as error:
         report(error, args.error_file)
         return Exit.REFUSED
@@ -153,19 +153,19 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--help-all", action=HelpAll, nargs=0, const=parser.page)
     parser.add_argument("--version", action="version", version=f"libra {__version__}")
     parser.add_argument("--error-file", type=Path, help=argparse.SUPPRESS)  # Used by the Python API.
-    verbs = parser.add_subparsers(required=True, metavar="COMMAND", prog=_PROG)
+    subparsers = parser.add_subparsers(required=True, metavar="COMMAND", prog=_PROG)
 
-    run = verbs.add_parser("run")
-    run.set_defaults(verb=("running", "run"))
-    submit = verbs.add_parser("submit")
-    submit.set_defaults(verb=("jobs", "submit"), launcher="slurm")
+    run = subparsers.add_parser("run")
+    run.set_defaults(subcommand=("running", "run"))
+    submit = subparsers.add_parser("submit")
+    submit.set_defaults(subcommand=("jobs", "submit"), launcher="slurm")
     submit.add_argument(
         "--dry-run",
         action="store_true",
         help="print the batch script and submit nothing; needs no Slurm, weights or vLLM",
     )
-    check = verbs.add_parser("check")
-    check.set_defaults(verb=("checking", "check"))
+    check = subparsers.add_parser("check")
+    check.set_defaults(subcommand=("checking", "check"))
     check.add_argument(
         "--plan-only",
         action="store_true",
@@ -176,14 +176,14 @@ def _parser() -> argparse.ArgumentParser:
         action="store_true",
         help="check the nodes too, in a short Slurm job: addresses, ports, shared folder, versions and bandwidth",
     )
-    preview = verbs.add_parser("preview")
-    preview.set_defaults(verb=("previewing", "preview"), launcher=None)
+    preview = subparsers.add_parser("preview")
+    preview.set_defaults(subcommand=("previewing", "preview"), launcher=None)
     preview.add_argument("--rows", type=int, default=3, metavar="N", help="tasks to show (default: 3)")
-    for verb in (run, submit, check, preview):
-        _add_experiment(verb, has_folder=verb is not preview)
-    _add_images(verbs)
-    for verb in (run, submit):
-        verb.add_argument(
+    for subcommand in (run, submit, check, preview):
+        _add_experiment(subcommand, has_folder=subcommand is not preview)
+    _add_images(subparsers)
+    for subcommand in (run, submit):
+        subcommand.add_argument(
             "--fresh",
             action="store_true",
             help="first delete the run in that folder, with its checkpoints and final model",
@@ -194,23 +194,23 @@ def _parser() -> argparse.ArgumentParser:
         metavar="DIR",
         help="read settings and code from the copies that `submit` made",
     )
-    for verb in (run, check):
-        verb.add_argument(
+    for subcommand in (run, check):
+        subcommand.add_argument(
             "--launcher",
             choices=list(LAUNCHERS),
             help="where to start engines and trainer (overrides executor.launcher)",
         )
 
-    _add_selftest(verbs)
-    _add_run_folder_commands(verbs)
-    for name, each in verbs.choices.items():
+    _add_selftest(subparsers)
+    _add_run_folder_commands(subparsers)
+    for name, each in subparsers.choices.items():
         each.command = COMMANDS[name]
     return parser
 
 
-def _add_images(verbs: Any) -> None:
-    images = verbs.add_parser("images")
-    images.set_defaults(verb=("images", "images"), launcher=None)
+def _add_images(subparsers: Any) -> None:
+    images = subparsers.add_parser("images")
+    images.set_defaults(subcommand=("images", "images"), launcher=None)
     _add_experiment(images, has_folder=False)
     images.add_argument(
         "--archives",
@@ -225,9 +225,9 @@ def _add_images(verbs: Any) -> None:
     images.add_argument("--again", action="store_true", help="try again the true fixes that did not earn 1")
 
 
-def _add_selftest(verbs: Any) -> None:
-    selftest = verbs.add_parser("selftest")
-    selftest.set_defaults(verb=("selftest", "selftest"))
+def _add_selftest(subparsers: Any) -> None:
+    selftest = subparsers.add_parser("selftest")
+    selftest.set_defaults(subcommand=("selftest", "selftest"))
     selftest.add_argument(
         "job",
         type=Path,
@@ -246,23 +246,23 @@ def _add_selftest(verbs: Any) -> None:
     selftest.add_argument("--in-job", action="store_true", help=argparse.SUPPRESS)
 
 
-def _add_run_folder_commands(verbs: Any) -> None:
-    status = verbs.add_parser("status")
-    status.set_defaults(verb=("jobs", "status"))
+def _add_run_folder_commands(subparsers: Any) -> None:
+    status = subparsers.add_parser("status")
+    status.set_defaults(subcommand=("jobs", "status"))
     status.add_argument("--json", action="store_true", help="print the status as JSON")
-    stop = verbs.add_parser("stop")
-    stop.set_defaults(verb=("jobs", "stop"))
+    stop = subparsers.add_parser("stop")
+    stop.set_defaults(subcommand=("jobs", "stop"))
     stop.add_argument(
         "--now", action="store_true", help="stop at once, losing the steps since the last checkpoint"
     )
     stop.add_argument("--wait", action="store_true", help="wait until the run has ended")
-    for verb in (status, stop):
-        verb.add_argument(
+    for subcommand in (status, stop):
+        subcommand.add_argument(
             "run", metavar="RUN_OR_JOB", help="the run's folder, the id of its Slurm job, or a fleet file"
         )
 
-    export = verbs.add_parser("export")
-    export.set_defaults(verb=("exporting", "export"))
+    export = subparsers.add_parser("export")
+    export.set_defaults(subcommand=("exporting", "export"))
     export.add_argument("run", type=Path, metavar="RUN", help="the run's folder, or one of its checkpoints")
     export.add_argument("--out", type=Path, required=True, metavar="DIR", help="a new or empty folder")
     export.add_argument("--step", type=int, metavar="N", help="the checkpoint's step (default: the newest)")

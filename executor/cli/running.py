@@ -186,8 +186,10 @@ async def _run_supervised(
             facts = await asyncio.gather(*(node.look(()) for node in launcher.nodes))
             fallback = MemoryFallback(plan, folder, min(each["memory_gib"] for each in facts))
 
-            def attempt(on_world: Callable[[RealBackend], None]) -> Awaitable[Outcome]:
-                return execute(fallback.plan, folder, launcher, host_of(fallback.plan, folder), say, on_world)
+            def attempt(on_backend: Callable[[RealBackend], None]) -> Awaitable[Outcome]:
+                return execute(
+                    fallback.plan, folder, launcher, host_of(fallback.plan, folder), say, on_backend
+                )
 
             return await supervisor.run(attempt, launcher, state, fallback.save_memory)
 
@@ -235,7 +237,7 @@ def host_of(plan: RunPlan, folder: RunFolder) -> Host:
 
     def info(reason: EndReason, notes: tuple[str, ...]) -> RunInfo:
         return RunInfo(
-            world="executor",
+            backend="executor",
             config=plan.resolved.tree(),
             seed=plan.resolved.experiment.seed,
             exit_reason=reason,

@@ -55,7 +55,7 @@ class PipelineRunner(Supervisor):
     """The supervisor that runs and restarts one pipeline on a shared GPU pool.
 
     Args:
-        give_up: Called if the pipeline's GPUs stay in use after it has left the pool.
+        fail_run: Called if the pipeline's GPUs stay in use after it has left the pool.
         time_left_s: Returns the Slurm allocation's remaining time.
     """
 
@@ -66,7 +66,7 @@ class PipelineRunner(Supervisor):
         launcher: PipelineLauncher,
         pool: PoolDriver,
         say: Callable[[str], None],
-        give_up: Callable[[UserError], None],
+        fail_run: Callable[[UserError], None],
         time_left_s: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self.name = name = plan.spec.pipeline_id
@@ -81,7 +81,7 @@ class PipelineRunner(Supervisor):
         )
         self.plan, self.folder = plan, folder
         self.client = PoolClient(plan.spec, pool, launcher, self._on_stop)
-        self._launcher, self._give_up = launcher, give_up
+        self._launcher, self._fail_run = launcher, fail_run
         self._timers: list[asyncio.TimerHandle] = []
         self._cancelled_for = ""
         self._charged_gpu_s = 0.0
@@ -95,11 +95,11 @@ class PipelineRunner(Supervisor):
         state.job_id = job_id
         trainer = partial(self._trainer_on_its_gpus, parts)
         parts = replace(
-            parts, trainer=trainer, world=partial(PooledBackend, client, _LineForwarder(self._say))
+            parts, trainer=trainer, backend=partial(PooledBackend, client, _LineForwarder(self._say))
         )
         try:
             ending = await self.run(
-                lambda on_world: self._execute(host(), parts, on_world), self._launcher, state
+                lambda on_backend: self._execute(host(), parts, on_backend), self._launcher, state
             )
         finally:
             self._is_over = True
@@ -140,11 +140,11 @@ class PipelineRunner(Supervisor):
             return Ending(Exit.FAILED, self.client.reason)
         return ending
 
-    async def _execute(self, host: Host, parts: Parts, on_world: Callable[[RealBackend], None]) -> Outcome:
+    async def _execute(self, host: Host, parts: Parts, on_backend: Callable[[RealBackend], None]) -> Outcome:
         client = self.client
         client.join()
         try:
-            return await execute(self.plan, self.folder, self._launcher, host, self._say, on_world, parts)
+            return await execute(self.plan, self.folder, self._launcher, host, self._say, on_backend, parts)
         except Exception as error:
             client.leave(error)
             raise
@@ -156,7 +156,7 @@ class PipelineRunner(Supervisor):
             try:
                 await client.gone()
             except UserError as error:
-                self._give_up(error)
+                self._fail_run(error)
 
     @asynccontextmanager
     async def _trainer_on_its_gpus(
@@ -167,11 +167,11 @@ class PipelineRunner(Supervisor):
             yield trainer
 
     def _on_stop(self, cancelled_for: str) -> None:
-        if self._world is not None and self._world.is_saving and not self._interrupted:
+        if self._backend is not None and self._backend.is_saving and not self._interrupted:
             # A preemption's notice ends the engines, and so fails every pipeline. Each still saves, for as
             # long as the allocation allows.
             if cancelled_for:
-                self._world.driver.fail(UserError(cancelled_for))
+                self._backend.driver.fail(UserError(cancelled_for))
             return
         loop = asyncio.get_running_loop()
         self._timers = [

@@ -55,7 +55,7 @@ class TrainedGroup(NamedTuple):
     rewards: Sequence[float]
 
 
-class Prices:
+class PredictedTimes:
     """A predictor of the duration of turns, tool calls, train steps and weight syncs.
 
     Methods raise UserError for work that the cost models do not support.
@@ -245,8 +245,8 @@ class _Replica:
 class StageTimer:
     """Accumulates per-stage timings. It must be given every controller step, in order."""
 
-    def __init__(self, prices: Prices) -> None:
-        self._prices = prices
+    def __init__(self, times: PredictedTimes) -> None:
+        self._times = times
         self._stages: dict[str, Stage] = {}
         self._replicas: defaultdict[int, _Replica] = defaultdict(_Replica)
         self._submitted: dict[
@@ -281,19 +281,19 @@ class StageTimer:
         return self._stages[name]
 
     def _on_event(self, now_s: float, event: ev.Event) -> None:
-        prices = self._prices
+        times = self._times
         match event:
             case ev.TurnFinished() | ev.TurnFailed():
                 self._on_turn(now_s, event)
             case ev.ToolReturned():
                 self._active_s[event.trajectory_id] = now_s
-                predicted_s, tolerance = prices.tool(event.tool_name)
+                predicted_s, tolerance = times.tool(event.tool_name)
                 stage = self._stage(f"the tool {event.tool_name}", TOOLS, tolerance)
                 stage.add(event.trajectory_id, event.latency_s - event.waited_s, predicted_s)
             case ev.TrajectoryFinished():
                 took_s = now_s - self._active_s.pop(event.trajectory_id, now_s) - event.waited_s
-                stage = self._stage("the reward", REWARD, prices.reward_tolerance)
-                stage.add(event.trajectory_id, max(0.0, took_s), prices.reward_s)
+                stage = self._stage("the reward", REWARD, times.reward_tolerance)
+                stage.add(event.trajectory_id, max(0.0, took_s), times.reward_s)
             case ev.GradientsAccumulated():
                 self._streamed_s += event.finished_s - event.started_s
             case ev.WeightsPublished():
@@ -301,11 +301,11 @@ class StageTimer:
             case ev.WeightsLoaded():
                 replica = self._replicas[event.replica_id]
                 replica.paused_s += event.finished_s - event.started_s
-                self._on_load(event.finished_s - event.started_s, prices.load_s(replica.tp, wakes=False))
+                self._on_load(event.finished_s - event.started_s, times.load_s(replica.tp, wakes=False))
             case ev.ReplicaReady():
                 self._replicas[event.replica_id].tp = event.tp
                 if (woken_s := self._woken_s.pop(event.replica_id, None)) is not None:
-                    self._on_load(now_s - woken_s, prices.load_s(event.tp, wakes=True))
+                    self._on_load(now_s - woken_s, times.load_s(event.tp, wakes=True))
             case ev.ReplicaLost():
                 self._woken_s.pop(event.replica_id, None)
             case _:
@@ -339,9 +339,9 @@ class StageTimer:
         measured_s = max(0.0, ended_s - turn.started_s - (replica.paused_s - paused_s))
         num_beside = (replica.turn_s - turn_s) / (now_s - submitted_s) if now_s > submitted_s else 1.0
         stage = self._stage(
-            f"replica {turn.replica_id}", GENERATION, self._prices.engine_tolerance, replica.tp
+            f"replica {turn.replica_id}", GENERATION, self._times.engine_tolerance, replica.tp
         )
-        stage.add(turn.trajectory_id, measured_s, self._prices.turn_s(replica.tp, turn, num_beside))
+        stage.add(turn.trajectory_id, measured_s, self._times.turn_s(replica.tp, turn, num_beside))
 
     def _on_load(self, measured_s: float, predicted_s: float) -> None:
         self._slowest_load_s = max(self._slowest_load_s, (measured_s, predicted_s))
@@ -350,13 +350,13 @@ class StageTimer:
         rest, predicted_s = dict(trained.groups), 0.0
         for part in self._parts:
             if groups := [rest.pop(each) for each in part.group_ids if each in rest]:
-                predicted_s += self._prices.train_s(
+                predicted_s += self._times.train_s(
                     trained.layout, groups, len(part.dp_ranks), streamed=True, last=False
                 )
-        predicted_s += self._prices.train_s(
+        predicted_s += self._times.train_s(
             trained.layout, list(rest.values()), 0, streamed=bool(self._parts), last=True
         )
-        self._stage("the trainer", TRAINER, self._prices.tolerance).add(
+        self._stage("the trainer", TRAINER, self._times.tolerance).add(
             _STEP, trained.train_s + self._streamed_s, predicted_s
         )
         self._parts, self._streamed_s = [], 0.0
@@ -365,8 +365,8 @@ class StageTimer:
         """Record the weight sync as the publish time plus the slowest replica's load, once both are known."""
         load_s, predicted_s = self._slowest_load_s
         if self._published_s is not None and predicted_s:
-            predicted_s += self._prices.publish_s(trained.layout)
-            self._stage("the weight sync", SYNC, self._prices.tolerance).add(
+            predicted_s += self._times.publish_s(trained.layout)
+            self._stage("the weight sync", SYNC, self._times.tolerance).add(
                 _STEP, self._published_s + load_s, predicted_s
             )
             self._slowest_load_s = (0.0, 0.0)

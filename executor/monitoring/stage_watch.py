@@ -16,7 +16,7 @@ from executor.monitoring.stage_times import (
     KINDS,
     SYNC,
     TRAINER,
-    Prices,
+    PredictedTimes,
     Stage,
     StageTimer,
     Tolerance,
@@ -99,7 +99,7 @@ class Comparison:
     """
 
     def __init__(self, resolved: Resolved) -> None:
-        self._timer, self._departures = StageTimer(Prices(resolved)), Departures()
+        self._timer, self._departures = StageTimer(PredictedTimes(resolved)), Departures()
         self._num_steps, self._ended_s = 0, 0.0
         self._named: set[str] = set()
 

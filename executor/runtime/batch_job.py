@@ -136,9 +136,11 @@ def _node_options(
     return options, replace(site, options=(*for_sbatch(site.options), *after))
 
 
-def _command(verb: str, experiment: Path, root: Path, sets: Sequence[str], cell: str | None) -> list[str]:
+def _command(
+    subcommand: str, experiment: Path, root: Path, sets: Sequence[str], cell: str | None
+) -> list[str]:
     argv = module_command(sys.executable, "executor")
-    argv += [verb, str(experiment.resolve()), "--launcher", "slurm"]
+    argv += [subcommand, str(experiment.resolve()), "--launcher", "slurm"]
     argv += ["--out", str(root.resolve()), *(word for value in sets for word in ("--set", value))]
     return argv if cell is None else [*argv, "--cell", cell]
 

@@ -19,7 +19,7 @@ from executor.monitoring.evaluation import Evaluator
 from executor.monitoring.models import FINAL, write_final_model
 from executor.monitoring.shared_load import LoadFiles, SharedLoad, settings_of
 from executor.runtime.assembly import Assembly
-from executor.runtime.stall_detection import GivingUp, nothing_trained
+from executor.runtime.stall_detection import StallDetector, nothing_trained
 from executor.sharing.swap.history import PlanHistory
 from executor.startup.backend import described_backend
 from executor.startup.plan import train_layout
@@ -103,7 +103,9 @@ class RealBackend(Assembly):
         super().__init__(*arguments, **named)
         resolved, experiment = self._plan.resolved, self._experiment
         self.start_s = 0.0
-        self._giving_up = GivingUp(max(64, 4 * experiment.batch_size), lambda: self.engines.last_turn_error)
+        self._stall_detector = StallDetector(
+            max(64, 4 * experiment.batch_size), lambda: self.engines.last_turn_error
+        )
         given = getattr(resolved.policies["training"].config, "max_filtered_groups", None)
         max_filtered = given or 10 * experiment.batch_size // experiment.n_samples
         self._progress_watch = ProgressWatch(self.controller, is_endless=True, max_filtered=max_filtered)
@@ -418,12 +420,12 @@ class RealBackend(Assembly):
         if isinstance(step.event, ev.TrainStepFinished):
             self._checkpoints.heard.set()
             if self.monitors.bad_samples:
-                self._give_up(self.monitors.bad_samples)
+                self._fail_run(self.monitors.bad_samples)
                 return
         if self._solved_note or self._ends_without_signal(step):
             return
-        if hopeless := self.controller.view.failure or self._giving_up.on_step(step):
-            self._give_up(UserError(hopeless))
+        if hopeless := self.controller.view.failure or self._stall_detector.on_step(step):
+            self._fail_run(UserError(hopeless))
         elif fault := self._progress_watch.on_step(step):
             if self.controller.end_reason() is EndReason.STEPS_DONE:
                 self.driver.stop(EndReason.STEPS_DONE)  # The driver misses this while its inbox is busy.
@@ -444,10 +446,10 @@ class RealBackend(Assembly):
         if self._solved_note:
             self.driver.stop(EndReason.COMPLETED)
         elif error:
-            self._give_up(error)
+            self._fail_run(error)
         return bool(error or self._solved_note)
 
-    def _give_up(self, error: UserError) -> None:
+    def _fail_run(self, error: UserError) -> None:
         """Fail the run after a last checkpoint."""
         self._is_hopeless = True
         self.driver.fail(error)

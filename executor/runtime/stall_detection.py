@@ -30,7 +30,7 @@ in the status line.
 """
 
 
-class GivingUp:
+class StallDetector:
     """A watchdog that detects when too many trajectories are dropped without progress.
 
     It keeps two counts: trajectories dropped since one last finished, and trajectories dropped for errors

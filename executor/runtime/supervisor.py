@@ -53,7 +53,7 @@ from libra.policies.guard import breach
 from libra.system.slurm.config import SlurmConfig
 
 Attempt: TypeAlias = Callable[[Callable[[RealBackend], None]], Awaitable[Outcome]]
-"""`executor.runtime.attempt.execute` with every argument bound except `on_world`."""
+"""`executor.runtime.attempt.execute` with every argument bound except `on_backend`."""
 
 BEAT_S: Final = 2.0
 _DEFAULT_MARGIN_S: Final = SlurmConfig().checkpoint_margin_s
@@ -136,7 +136,7 @@ class Supervisor:
         self._time_limit, self._margin_s = TimeLimit(time_left_s), margin_s
         self._watches: dict[str, asyncio.Task[None]] = {}
         self._save_memory: Callable[[], str] | None = None
-        self._world: RealBackend | None = None
+        self._backend: RealBackend | None = None
         self._attempt: asyncio.Future[Outcome] | None = None
         self._asked: EndReason | None = None
         self._interrupted = self._is_preempted = False
@@ -173,8 +173,8 @@ class Supervisor:
 
     def _show(self, text: str) -> None:
         """Print a progress line without garbling the status line."""
-        world = self._world
-        (self._say if world is None else world.status.show)(text)
+        backend = self._backend
+        (self._say if backend is None else backend.status.show)(text)
 
     async def _run(self, attempt: Attempt, launcher: Launcher, state: RunState) -> Ending:
         ending = Ending(Exit.FAILED, "the driver broke; its traceback is in its log")
@@ -251,7 +251,7 @@ class Supervisor:
     async def _await_attempt(self, attempt: Attempt) -> tuple[Ending, BaseException | None]:
         self.state.phase = "starting"
         liveness.expect("the start of engines and trainer", starting=True)
-        self._attempt = asyncio.ensure_future(attempt(self._on_world))
+        self._attempt = asyncio.ensure_future(attempt(self._on_backend))
         try:
             outcome = await self._attempt
             if isinstance(outcome.error, OSError):
@@ -268,15 +268,15 @@ class Supervisor:
             return Ending(Exit.FAILED, _disk_full(self._root, error)), error
         finally:
             self._refresh_state()
-            self._world = None
+            self._backend = None
         return ending_of(outcome), outcome.error
 
-    def _on_world(self, world: RealBackend) -> None:
-        self._world, world.saver.time_left_s = world, self._time_limit.left_s
+    def _on_backend(self, backend: RealBackend) -> None:
+        self._backend, backend.saver.time_left_s = backend, self._time_limit.left_s
         self.state.phase = "running"
-        world.status.on_trouble = self._record_incident
+        backend.status.on_trouble = self._record_incident
         if self._launch_s is None:
-            self._launch_s, self._start_s = time.time() - self._began_at - world.start_s, world.start_s
+            self._launch_s, self._start_s = time.time() - self._began_at - backend.start_s, backend.start_s
 
     # Signals and stop requests
 
@@ -288,30 +288,30 @@ class Supervisor:
 
     def _on_signal(self) -> None:
         """Stop with a checkpoint, or at once if there is nothing to save or the user has asked before."""
-        if self._world is None or self._asked is EndReason.INTERRUPTED:
+        if self._backend is None or self._asked is EndReason.INTERRUPTED:
             self._interrupt()
         else:
             self._save_and_stop(EndReason.INTERRUPTED)
             self._say("interrupt again to stop now, without a checkpoint")
 
     def _interrupt(self) -> None:
-        if self._world is not None and not self._interrupted:
-            self._world.stop_now(EndReason.INTERRUPTED)
+        if self._backend is not None and not self._interrupted:
+            self._backend.stop_now(EndReason.INTERRUPTED)
         elif self._attempt is not None:
             self._attempt.cancel()
         self._asked, self._interrupted = EndReason.INTERRUPTED, True
 
     def _save_and_stop(self, reason: EndReason) -> None:
-        if self._asked is None and self._world is not None:
+        if self._asked is None and self._backend is not None:
             self._say("finishing the current train step, then writing a checkpoint")
             self.state.phase = "saving"
-            self._world.save_and_stop(reason)
+            self._backend.save_and_stop(reason)
         elif self._asked is None and self._attempt is not None:
             self._attempt.cancel()  # Nothing has been trained yet.
         if self._asked not in (reason, EndReason.INTERRUPTED):  # A user's stop overrides a requeue.
             self._asked = reason
-            if self._world is not None:  # The deadline is read anew, because `scancel` moves it.
-                self._watch("deadline", self._stop_before_time_limit(self._world, reason))
+            if self._backend is not None:  # The deadline is read anew, because `scancel` moves it.
+                self._watch("deadline", self._stop_before_time_limit(self._backend, reason))
 
     def _watch(self, name: str, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` until the run ends, in place of any earlier watch of this name."""
@@ -332,29 +332,29 @@ class Supervisor:
             self._say("Slurm has sent SIGTERM to the job's steps, so the job is about to end")
             self._save_and_stop(EndReason.TIME_LIMIT)
 
-    async def _stop_before_time_limit(self, world: RealBackend, reason: EndReason) -> None:
+    async def _stop_before_time_limit(self, backend: RealBackend, reason: EndReason) -> None:
         """Stop the run shortly before the job's time limit, because Slurm does not requeue timed-out jobs.
 
         A preemption or `scancel` moves that limit to the end of the grace time.
         """
         kept_s = min(REQUEUE_S, max(_MIN_REQUEUE_S, await self._time_limit.refresh() / 2))
         await self._time_limit.wait_until_left(kept_s, poll_s=REQUEUE_S)
-        if not world.is_saving:
+        if not backend.is_saving:
             return
-        if world.version > version_reached(self._root / CHECKPOINTS):
+        if backend.version > version_reached(self._root / CHECKPOINTS):
             is_at_limit = reason is EndReason.TIME_LIMIT and not self._is_preempted
             fix = "; raise slurm.checkpoint_margin_s" if is_at_limit else ""
-            self.report(f"no time is left to save step {world.version}{fix}")
+            self.report(f"no time is left to save step {backend.version}{fix}")
         else:
-            self._say(f"no time is left for train step {world.version + 1}; every finished step is saved")
-        world.stop_now(reason)
+            self._say(f"no time is left for train step {backend.version + 1}; every finished step is saved")
+        backend.stop_now(reason)
 
     # Heartbeat
 
     async def _beat(self) -> None:
         while True:
-            if self._world is not None:
-                liveness.expect(f"step {self._world.version + 1}")
+            if self._backend is not None:
+                liveness.expect(f"step {self._backend.version + 1}")
             liveness.still_working()
             self._write()
             await asyncio.sleep(BEAT_S)
@@ -372,14 +372,14 @@ class Supervisor:
         self.state.incidents.append(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}")
 
     def _refresh_state(self) -> None:
-        state, world = self.state, self._world
-        if world is None:
+        state, backend = self.state, self._backend
+        if backend is None:
             return
-        state.step, state.progress = world.version, world.status.line(world.clock.now_s()).strip()
-        state.prediction = world.monitors.prediction.lines
+        state.step, state.progress = backend.version, backend.status.line(backend.clock.now_s()).strip()
+        state.prediction = backend.monitors.prediction.lines
         if state.step > self._furthest_step:  # The run has recovered from any earlier errors.
             self._furthest_step, self._num_restarts, state.first_error = state.step, 0, ""
-        first_turn_s = world.status.first_turn_s
+        first_turn_s = backend.status.first_turn_s
         if state.launch_overhead_s is None and first_turn_s is not None and self._launch_s is not None:
             state.launch_overhead_s = self._launch_s + first_turn_s
             state.first_turn_after_s = state.launch_overhead_s + self._start_s
@@ -389,14 +389,14 @@ class Supervisor:
 
         That thread must not read the controller's state itself.
         """
-        state, world, reporter = self.state, self._world, self._reporter
+        state, backend, reporter = self.state, self._backend, self._reporter
         if reporter is None:
             return
         state.waiting_for = [str(each) for each in reporter.stages]
         state.start_times_s = {name: round(took_s, 1) for name, took_s in reporter.start_times_s.items()}
         reporter.activity, reporter.phase = "", "starting" if state.phase == "starting" else "shutting down"
-        if world is not None and not world.status.is_closed:
-            state.waiting_for.append(world.status.waiting_for())
+        if backend is not None and not backend.status.is_closed:
+            state.waiting_for.append(backend.status.waiting_for())
             reporter.activity = f"{state.progress} | waiting for {state.waiting_for[-1]}"
 
     def _write(self) -> None:

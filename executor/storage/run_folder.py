@@ -53,7 +53,7 @@ from libra.migrations.run_folder import (
 )
 from libra.migrations.tree import value_of
 from libra.record.directory import remove, report_files
-from libra.record.host import WORLD_PACKAGES, code_hash
+from libra.record.host import BACKEND_PACKAGES, code_hash
 from libra.record.manifest import config_sha256
 from libra.record.versions import stored_version
 from libra.system import atomic
@@ -144,7 +144,7 @@ _RUN_VERSION = 2
 _CARRIED_OVER = ("tasks", "rewards", "inputs", "curves", "files_read", "python")
 """The `run.json` fields that each attempt takes from the last, to compare its own inputs with."""
 _CHOICES = "choices"
-SOURCES = WORLD_PACKAGES["executor"]
+SOURCES = BACKEND_PACKAGES["executor"]
 PLANS_FILE = "plans.json"
 STOP_FILE = "stop"
 CHECKPOINTS = "checkpoints"

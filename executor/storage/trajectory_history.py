@@ -18,7 +18,7 @@ DEFAULT_TREE: Final = "cmlfq_tree"
 
 
 @contextmanager
-def evidence_of(resolved: Resolved, root: Path, say: Callable[[str], None]) -> Iterator[RunHistory]:
+def history_of(resolved: Resolved, root: Path, say: Callable[[str], None]) -> Iterator[RunHistory]:
     """Yield the run's trajectory history, locked for writing, or an empty one if no policy uses it.
 
     Raises UserError.

@@ -249,7 +249,7 @@ def start_driver(config: Any, client: Any) -> Any:
         ray.get(calls, timeout=_START_TIMEOUT_S)
     except Exception as error:
         reason = (str(error).strip() or repr(error)).splitlines()[-1]
-        _give_up(driver, settings, f"Libra's driver did not start ({reason})")
+        _fall_back(driver, settings, f"Libra's driver did not start ({reason})")
         return None
     if settings.routes:
         return Client(config, balancer, driver)
@@ -260,10 +260,10 @@ def start_driver(config: Any, client: Any) -> Any:
 
 def _link_to(driver: Any, settings: Any) -> Link:
     exchange = partial(driver.exchange.remote, uuid4().hex)
-    return Link(exchange, settings.timeout_s, partial(_give_up, driver, settings))
+    return Link(exchange, settings.timeout_s, partial(_fall_back, driver, settings))
 
 
-def _give_up(driver: Any, settings: Any, reason: str) -> None:
+def _fall_back(driver: Any, settings: Any, reason: str) -> None:
     """Log a warning and kill Libra's failed or hung Ray actor, so that all workers continue without it."""
     say(f"WARNING: {fallback_warning(reason, routes=settings.routes)}")
     with suppress(Exception):  # The job must continue, whatever state Ray is in.

@@ -290,7 +290,7 @@ def _with_engines(hosted: HostedJob, costs: Document) -> Document:
         problem = "is required, because this machine has no GPU to look at"
         raise UserError(problem, place=PLACE, key="hardware", fix="name the job's, as in hardware: H100")
     job = hosted.job()
-    tree = hosted.pricing(job).rollout_experiment(job).tree
+    tree = hosted.cost_model(job).rollout_experiment(job).tree
     del tree["sim"]
     fill(costs, by_key_path(tree), "verl's settings")
     return costs

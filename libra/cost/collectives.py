@@ -20,7 +20,7 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.cost.hardware import Gpu
-from libra.cost.sourced_defaults import stamp
+from libra.cost.sourced_defaults import sourced
 
 NCCL: Final = "measured: two H200 over NVLink, NCCL"
 
@@ -29,27 +29,27 @@ NCCL: Final = "measured: two H200 over NVLink, NCCL"
 class CollectiveConfig:
     """The bandwidth efficiencies and latencies of GPU collectives."""
 
-    nvlink_reduce_efficiency: float = stamp(
+    nvlink_reduce_efficiency: float = sourced(
         0.733, f"{NCCL}: 1 GiB in 3.26 ms, 256 MiB in 0.90 ms, 32 MiB in 0.138 ms, each within 9 %"
     )
     """The fraction of NVLink bandwidth achieved by all-reduce, reduce-scatter and all-gather."""
-    nvlink_copy_efficiency: float = stamp(0.818, f"{NCCL}: broadcast of 1 GiB in 2.91 ms")
+    nvlink_copy_efficiency: float = sourced(0.818, f"{NCCL}: broadcast of 1 GiB in 2.91 ms")
     """The fraction of NVLink bandwidth achieved by broadcast, all-to-all and point-to-point."""
-    pcie_efficiency: float = stamp(0.5, "assumption: peers share a host bridge")
+    pcie_efficiency: float = sourced(0.5, "assumption: peers share a host bridge")
     """The fraction of PCIe bandwidth achieved by collectives."""
-    network_efficiency: float = stamp(0.85, "assumption: headers and congestion of RDMA")
+    network_efficiency: float = sourced(0.85, "assumption: headers and congestion of RDMA")
     """The fraction of network bandwidth achieved by collectives."""
-    latency_s: float = stamp(21e-6, f"{NCCL}: leaves 4 MiB, which ran at the floor, within 12 %")
+    latency_s: float = sourced(21e-6, f"{NCCL}: leaves 4 MiB, which ran at the floor, within 12 %")
     """Fixed latency of all-reduce, reduce-scatter and all-gather."""
-    copy_latency_s: float = stamp(14e-6, f"{NCCL}: the same of broadcasts")
+    copy_latency_s: float = sourced(14e-6, f"{NCCL}: the same of broadcasts")
     """Fixed latency of broadcast, all-to-all and point-to-point."""
-    hop_s: float = stamp(2e-6, f"{NCCL}: not to be told from latency_s there; 2 us of the 25")
+    hop_s: float = sourced(2e-6, f"{NCCL}: not to be told from latency_s there; 2 us of the 25")
     """Latency per ring step within a node; an all-reduce has 2 (n - 1) steps."""
-    network_hop_s: float = stamp(14e-6, "NCCL's tuning table, simple protocol over a network")
+    network_hop_s: float = sourced(14e-6, "NCCL's tuning table, simple protocol over a network")
     """Latency per ring step between nodes."""
-    floor_s: float = stamp(35e-6, f"{NCCL}: 34 to 44 us up to 4 MiB")
+    floor_s: float = sourced(35e-6, f"{NCCL}: 34 to 44 us up to 4 MiB")
     """Minimum time of all-reduce, reduce-scatter and all-gather."""
-    copy_floor_s: float = stamp(24e-6, f"{NCCL}: broadcasts of 64 KiB to 4 MiB, 22 to 26 us")
+    copy_floor_s: float = sourced(24e-6, f"{NCCL}: broadcasts of 64 KiB to 4 MiB, 22 to 26 us")
     """Minimum time of broadcast, all-to-all and point-to-point."""
 
     def __post_init__(self) -> None:

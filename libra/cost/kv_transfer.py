@@ -15,7 +15,7 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.cost.hardware import GIB
-from libra.cost.sourced_defaults import stamp
+from libra.cost.sourced_defaults import sourced
 from libra.cost.sync import H200, SyncCost
 
 _MANY_TOKENS: Final = 1 << 20
@@ -26,13 +26,13 @@ _MANY_TOKENS: Final = 1 << 20
 class MigrationCostConfig:
     """Cost model settings for copying a KV cache between replicas."""
 
-    latency_s: float = stamp(
+    latency_s: float = sourced(
         0.005, "assumption: both schedulers are told at a step's end; the launches took 0.9 ms on H200"
     )
     """Fixed time per copy, for setup and kernel launches."""
-    node_share: float = stamp(0.45, f"{H200}: blocks of 16 tokens over NVLink, 187 of 419 GiB/s")
+    node_share: float = sourced(0.45, f"{H200}: blocks of 16 tokens over NVLink, 187 of 419 GiB/s")
     """The fraction of intra-node bandwidth achieved when copying scattered KV cache blocks."""
-    network_share: float = stamp(0.8, "assumption: of one GPU's share of the node's network")
+    network_share: float = sourced(0.8, "assumption: of one GPU's share of the node's network")
     """The fraction of inter-node bandwidth achieved when copying scattered KV cache blocks."""
 
     def __post_init__(self) -> None:

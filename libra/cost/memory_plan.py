@@ -23,7 +23,7 @@ from libra.cost.hardware import GIB, Gpu, Model, is_cpu
 from libra.cost.sync import SyncCost, SyncCostConfig
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.layout_search import (
-    Degrees,
+    ParallelSizes,
     TrainerLayoutConfig,
     TrainerPool,
     layout_with,
@@ -163,14 +163,14 @@ def keeps_margin(layout: TrainLayout, job: Sizing) -> bool:
     return _memory(layout, job).total_gib <= _trainer_budget_gib(job.pool.gpu, engine_gib)
 
 
-def degrees_of(layout: TrainLayout) -> Degrees:
+def sizes_of(layout: TrainLayout) -> ParallelSizes:
     """Return the parallel sizes of a layout."""
-    return Degrees(layout.tp, layout.pp, layout.cp, layout.dp, layout.ep)
+    return ParallelSizes(layout.tp, layout.pp, layout.cp, layout.dp, layout.ep)
 
 
-def choose_degrees(
+def choose_sizes(
     config: TrainerLayoutConfig, model: Model, pool: TrainerPool, place: str, engines: SharedEngines | None
-) -> Degrees:
+) -> ParallelSizes:
     """Fill in the parallel sizes that `config` leaves unset with the smallest that fit in memory.
 
     The choice ignores the config's memory-saving options, so that they lower peak memory. They are counted
@@ -185,7 +185,7 @@ def choose_degrees(
     """
     is_colocated = engines is not None
     if config.memory_plan_version == 1:
-        return degrees_of(
+        return sizes_of(
             nearest_layout(with_offloaded_optimizer(config) if engines else config, model, pool, place)
         )
     leanest, reference = with_open_savings(config, is_colocated=is_colocated), _without_memory_savings(config)
@@ -194,19 +194,19 @@ def choose_degrees(
     room_gib = max(0.0, _trainer_budget_gib(pool.gpu, engines.sleeping_gib if engines else 0.0))
     within_margin = replace(pool, gpu=replace(pool.gpu, memory_gib=room_gib))
 
-    def nearest(settings: TrainerLayoutConfig) -> Degrees:
+    def nearest(settings: TrainerLayoutConfig) -> ParallelSizes:
         if settings.recompute == "auto":  # `nearest_layout` would subtract the margin a second time.
             settings = replace(settings, recompute="full")
-        return degrees_of(nearest_layout(settings, model, within_margin, place))
+        return sizes_of(nearest_layout(settings, model, within_margin, place))
 
-    degrees, longest = nearest(reference), pool.longest_sequence_tokens
-    layout = layout_with(leanest, degrees, longest)
+    parallel_sizes, longest = nearest(reference), pool.longest_sequence_tokens
+    layout = layout_with(leanest, parallel_sizes, longest)
     memory = peak_memory(pool.gpu, model, layout, longest)
-    return degrees if memory.total_gib <= room_gib else nearest(leanest)
+    return parallel_sizes if memory.total_gib <= room_gib else nearest(leanest)
 
 
 @lru_cache(maxsize=4096)  # Called again for every resolved variant of a job.
-def plan_memory(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan:
+def plan_memory(config: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing) -> MemoryPlan:
     """Choose the memory settings that `config` leaves unset, for a trainer with these parallel sizes.
 
     If nothing fits, return the plan that needs the least memory, for the caller's own check to reject.
@@ -215,23 +215,23 @@ def plan_memory(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> M
         UserError: If the sizes are invalid, or if a colocated trainer does not fit beside engines that are
             configured to pause, or with an optimizer that may not be offloaded.
     """
-    config = _with_needed_savings(config, degrees, job)
+    config = _with_needed_savings(config, parallel_sizes, job)
     has_choices = config.plan_memory or config.recompute == "auto"
     if config.memory_plan_version == 1 or not has_choices:
-        plan = _fastest(config, degrees, job)
+        plan = _fastest(config, parallel_sizes, job)
     else:
-        plan = _plan_from_reference(_reference_plan(config, degrees, job), config, degrees, job)
+        plan = _plan_from_reference(_reference_plan(config, parallel_sizes, job), config, parallel_sizes, job)
     if config.optimizer.optimizer_cpu_offload is False and plan.layout.optimizer_offload_fraction:
-        raise _needs_offload_error(config, degrees, job)
+        raise _needs_offload_error(config, parallel_sizes, job)
     return plan
 
 
 @lru_cache(maxsize=4096)
-def _fastest(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan:
+def _fastest(config: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing) -> MemoryPlan:
     """Return the fastest memory plan that fits, or the one that needs the least memory if none fits."""
     if job.engines is not None and config.implementation == "libra":
-        return _colocated(config, degrees, job, job.engines)
-    return MemoryPlan(_with_micro_batch(config, degrees, job, job.pool.gpu))
+        return _colocated(config, parallel_sizes, job, job.engines)
+    return MemoryPlan(_with_micro_batch(config, parallel_sizes, job, job.pool.gpu))
 
 
 # -- keys that save memory ------------------------------------------------------------------------------------
@@ -248,7 +248,9 @@ def _without_memory_savings(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
     return replace(config, optimizer=optimizer, logits_chunk_tokens=0)
 
 
-def _with_needed_savings(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> TrainerLayoutConfig:
+def _with_needed_savings(
+    config: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing
+) -> TrainerLayoutConfig:
     """Switch on the open savings without which the trainer would lack its margin: offloading, then logit chunks.
 
     As for every choice, the user's own savings do not count, so that they only lower the peak.
@@ -257,7 +259,7 @@ def _with_needed_savings(config: TrainerLayoutConfig, degrees: Degrees, job: Siz
         return config
 
     def is_enough(settings: TrainerLayoutConfig) -> bool:
-        return keeps_margin(layout_with(settings, degrees, job.pool.longest_sequence_tokens), job)
+        return keeps_margin(layout_with(settings, parallel_sizes, job.pool.longest_sequence_tokens), job)
 
     reference, leanest = _without_memory_savings(config), with_open_savings(config, is_colocated=False)
     if is_enough(reference):
@@ -267,7 +269,9 @@ def _with_needed_savings(config: TrainerLayoutConfig, degrees: Degrees, job: Siz
     return leanest
 
 
-def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan | None:
+def _reference_plan(
+    config: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing
+) -> MemoryPlan | None:
     """Return the fastest memory plan for the job as if the user had set no memory-saving options.
 
     A user setting that needs more memory than the automatic choice, such as a larger micro-batch, is kept.
@@ -293,11 +297,11 @@ def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) 
         cache_bytes=None,
         cache_blocks=None,
     )
-    wanted = layout_with(config, degrees, job.pool.longest_sequence_tokens)
+    wanted = layout_with(config, parallel_sizes, job.pool.longest_sequence_tokens)
     cache_bytes = job.engines and _given_cache_bytes(job, job.engines)
     while True:
         try:
-            plan = _fastest(reference, degrees, _with_engine_memory(job, memory))
+            plan = _fastest(reference, parallel_sizes, _with_engine_memory(job, memory))
         except _PauseDoesNotFit:
             return None
         layout, before = fit_recompute(job.pool.gpu, job.model, plan.layout), (reference, memory)
@@ -319,7 +323,7 @@ def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) 
 
 
 def _plan_from_reference(
-    reference: MemoryPlan | None, config: TrainerLayoutConfig, degrees: Degrees, job: Sizing
+    reference: MemoryPlan | None, config: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing
 ) -> MemoryPlan:
     """Return the job's memory plan, copying the settings that `config` leaves unset from `reference`.
 
@@ -332,14 +336,14 @@ def _plan_from_reference(
         chosen = reference.layout if reference else TrainLayout(recompute="full")
         fixed = replace(fixed, recompute=chosen.recompute, recompute_layers=chosen.recompute_layers)
     if reference is None or not config.plan_memory:
-        return _fastest(fixed, degrees, job)
+        return _fastest(fixed, parallel_sizes, job)
     fixed = replace(
         fixed, micro_batch_tokens=config.micro_batch_tokens or reference.layout.micro_batch_tokens
     )
     if job.engines is None:
         # `auto` is kept if it gives the same layers, because a later plan may give the trainer other sizes.
         plan, still_open = (
-            _fastest(each, degrees, job)
+            _fastest(each, parallel_sizes, job)
             for each in (fixed, replace(config, micro_batch_tokens=fixed.micro_batch_tokens))
         )
         is_same = fit_recompute(job.pool.gpu, job.model, still_open.layout) == plan.layout
@@ -350,9 +354,9 @@ def _plan_from_reference(
     if job.engines.memory.mode == "auto" and reference.pauses:
         with suppress(_PauseDoesNotFit):  # The job's own `gpu_memory_utilization` leaves too small a cache.
             plan = _fastest(
-                fixed, degrees, _with_engine_memory(job, replace(job.engines.memory, mode="pause"))
+                fixed, parallel_sizes, _with_engine_memory(job, replace(job.engines.memory, mode="pause"))
             )
-    return plan or _fastest(fixed, degrees, job)
+    return plan or _fastest(fixed, parallel_sizes, job)
 
 
 def _with_engine_memory(job: Sizing, memory: EngineMemory) -> Sizing:
@@ -363,14 +367,16 @@ def _with_engine_memory(job: Sizing, memory: EngineMemory) -> Sizing:
 
 
 @lru_cache(maxsize=4096)
-def _with_micro_batch(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, gpu: Gpu) -> TrainLayout:
+def _with_micro_batch(
+    config: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing, gpu: Gpu
+) -> TrainLayout:
     """Return the trainer's layout, choosing the micro-batch size if the config leaves it unset.
 
     The micro-batch starts at one maximum-length sequence, and grows while it fits and shortens the step. The
     memory of `gpu` must already exclude a colocated engine's part.
     """
     longest = job.pool.longest_sequence_tokens
-    best = layout_with(config, degrees, longest)
+    best = layout_with(config, parallel_sizes, longest)
     if config.micro_batch_tokens or not config.plan_memory or not _fits(best, job, gpu):
         return best
     while True:
@@ -410,23 +416,23 @@ def _train_s(layout: TrainLayout, job: Sizing, gpu: Gpu) -> float:
 
 
 def _colocated(
-    config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines
+    config: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing, engines: SharedEngines
 ) -> MemoryPlan:
     """Choose whether a colocated trainer offloads its optimizer, and whether engines sleep or pause."""
     asked = config.optimizer.optimizer_cpu_offload
     offloaded = with_offloaded_optimizer(config)
     resident = replace(config, optimizer=replace(config.optimizer, optimizer_cpu_offload=False))
-    leanest = _sleep_plan(offloaded, degrees, job, engines)
+    leanest = _sleep_plan(offloaded, parallel_sizes, job, engines)
     if asked is None:
         settings = [offloaded, resident] if config.plan_memory else [offloaded]
     else:
         settings = [offloaded if asked else resident]
 
-    plans = _fitting_plans(settings, degrees, job, engines, leanest)
+    plans = _fitting_plans(settings, parallel_sizes, job, engines, leanest)
     if (
         not plans and asked is False
     ):  # `plan_memory` refuses this if the user asked, and not a reference plan.
-        plans = _fitting_plans([offloaded], degrees, job, engines, leanest)
+        plans = _fitting_plans([offloaded], parallel_sizes, job, engines, leanest)
     if not plans and engines.memory.mode == "pause":
         raise _pause_does_not_fit_error(leanest, job, engines)
     return min(plans, key=lambda plan: _step_s(plan, job, engines), default=leanest)
@@ -434,7 +440,7 @@ def _colocated(
 
 def _fitting_plans(
     settings: list[TrainerLayoutConfig],
-    degrees: Degrees,
+    parallel_sizes: ParallelSizes,
     job: Sizing,
     engines: SharedEngines,
     leanest: MemoryPlan,
@@ -449,13 +455,13 @@ def _fitting_plans(
     mode, gpu = engines.memory.mode, _gpu_left_by_engine(job.pool.gpu, engines.sleeping_gib)
     plans: list[MemoryPlan] = []
     if mode != "pause":
-        sleeping = [_sleep_plan(each, degrees, job, engines) for each in settings]
+        sleeping = [_sleep_plan(each, parallel_sizes, job, engines) for each in settings]
         plans += [
             each for each in sleeping if _fits(each.layout, job, gpu) and _has_cache(each, job, engines)
         ]
     if mode == "pause" or (mode == "auto" and settings[0].plan_memory and _has_known_cache(job)):
         cache_bytes = _paused_cache_bytes(leanest, job, engines)
-        paused = [_pause_plan(each, degrees, job, engines, cache_bytes) for each in settings]
+        paused = [_pause_plan(each, parallel_sizes, job, engines, cache_bytes) for each in settings]
         plans += [each for each in paused if each is not None]
     return plans
 
@@ -476,23 +482,27 @@ def _gpu_left_by_engine(gpu: Gpu, engine_gib: float) -> Gpu:
 
 
 def _sleep_plan(
-    config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines
+    config: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing, engines: SharedEngines
 ) -> MemoryPlan:
     """Return the plan in which the engines sleep during a train step."""
     gpu = _gpu_left_by_engine(job.pool.gpu, engines.sleeping_gib)
     alone = replace(job, engines=None)  # Engines of several sizes then share the cached micro-batch.
-    return MemoryPlan(fit_recompute(gpu, job.model, _with_micro_batch(config, degrees, alone, gpu)))
+    return MemoryPlan(fit_recompute(gpu, job.model, _with_micro_batch(config, parallel_sizes, alone, gpu)))
 
 
 def _pause_plan(
-    config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines, cache_bytes: int
+    config: TrainerLayoutConfig,
+    parallel_sizes: ParallelSizes,
+    job: Sizing,
+    engines: SharedEngines,
+    cache_bytes: int,
 ) -> MemoryPlan | None:
     """Return the plan in which engines keep their memory during training, or None if it does not fit."""
     engine_gib = max(_engine_gib(job, engines, cache_bytes), engines.sleeping_gib)
     if _trainer_budget_gib(job.pool.gpu, engine_gib) <= 0 or cache_bytes < _min_cache_bytes(job, engines):
         return None
     smaller = _gpu_left_by_engine(job.pool.gpu, engine_gib)
-    layout = _with_micro_batch(config, degrees, job, smaller)
+    layout = _with_micro_batch(config, parallel_sizes, job, smaller)
     if not _fits(layout, job, smaller):
         return None
     return MemoryPlan(fit_recompute(smaller, job.model, layout), cache_bytes, engine_gib)
@@ -597,9 +607,11 @@ def _decode_s(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> float:
     return waves * tokens * job.model.served_bytes(min(engines.sizes)) / job.pool.gpu.memory_bytes_per_s
 
 
-def _needs_offload_error(resident: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> UserError:
+def _needs_offload_error(
+    resident: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing
+) -> UserError:
     gpu = job.pool.gpu
-    memory = _memory(layout_with(resident, degrees, job.pool.longest_sequence_tokens), job)
+    memory = _memory(layout_with(resident, parallel_sizes, job.pool.longest_sequence_tokens), job)
     return UserError(
         f"false, but with its {memory.optimizer_gib:.1f} GiB of optimizer state a colocated rank needs "
         f"{memory.total_gib:.1f} GiB of each {gpu.name}'s {gpu.memory_gib:g}, which leaves too little for a "

@@ -157,20 +157,22 @@ def fit_run_costs(
         UserError: If a TP size has too few turns.
     """
     tp, replica_id = np.asarray(turns["tp"]), np.asarray(turns["replica_id"])
-    degrees = [int(degree) for degree in np.unique(tp)]
-    if not degrees:
+    tp_sizes = [int(tp_size) for tp_size in np.unique(tp)]
+    if not tp_sizes:
         raise UserError("the run has no turn to fit costs to; give a run that generated something")
     load_s = _as_floats(loads["finished_s"]) - _as_floats(loads["started_s"])
     loaded = np.asarray(loads["replica_id"]).astype(np.int64)
     load_means = {
-        degree: mean(load_s[np.isin(loaded, replica_id[tp == degree])], mean(load_s, 0.0))
-        for degree in degrees
+        tp_size: mean(load_s[np.isin(loaded, replica_id[tp == tp_size])], mean(load_s, 0.0))
+        for tp_size in tp_sizes
     }
     publish_s = _as_floats(train_steps["publish_finished_s"]) - _as_floats(train_steps["publish_started_s"])
     seconds = _as_floats(train_steps["finished_s"]) - _as_floats(train_steps["started_s"])
     seconds += np.nan_to_num(_as_floats(train_steps.get("streamed_s", 0.0)))
     return RunCosts(
-        steps={degree: fit_steps(turns, loads, degree, (replicas or {}).get(degree)) for degree in degrees},
+        steps={
+            tp_size: fit_steps(turns, loads, tp_size, (replicas or {}).get(tp_size)) for tp_size in tp_sizes
+        },
         train=fit_train(_as_floats(train_steps["num_tokens"]), seconds, trainer) if len(seconds) else None,
         publish_s=mean(publish_s[np.isfinite(publish_s)], 0.0),
         load_s=load_means,
@@ -187,9 +189,9 @@ def fit_steps(turns: Columns, loads: Columns, tp: int, modelled: ReplicaCost | N
     Raises:
         UserError: If there are fewer than `MIN_TURNS` finished turns.
     """
-    on_degree = np.asarray(turns["tp"]) == tp
-    replicas = np.unique(np.asarray(turns["replica_id"])[on_degree])
-    contexts = (_as_floats(turns["prompt_tokens"]) + _as_floats(turns["output_tokens"]) / 2)[on_degree]
+    on_tp_size = np.asarray(turns["tp"]) == tp
+    replicas = np.unique(np.asarray(turns["replica_id"])[on_tp_size])
+    contexts = (_as_floats(turns["prompt_tokens"]) + _as_floats(turns["output_tokens"]) / 2)[on_tp_size]
     fit = StepFit(tp, 1.0, 0.0, 0.0, 0, 0.0)
     for _ in range(_PASSES):
         parts = [_regression_rows(turns, loads, int(replica_id), fit) for replica_id in replicas]

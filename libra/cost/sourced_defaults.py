@@ -1,6 +1,6 @@
 """Cost model settings that record the source of their default values.
 
-`stamp` declares such a setting, and `stamped_values` lists them. The source is stored in the same dataclass
+`sourced` declares such a setting, and `stamped_values` lists them. The source is stored in the same dataclass
 field as the default, so the two stay together. An overridden value is reported as such.
 """
 
@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from typing import Any
 
 
-def stamp(default: Any, source: str) -> Any:
+def sourced(default: Any, source: str) -> Any:
     """Return a dataclass field that records the source of its default value in its metadata."""
     return dataclasses.field(default=default, metadata={"source": source})
 
 
 @dataclass(frozen=True, slots=True)
-class StampedValue:
+class SourcedValue:
     """A cost model setting's dotted name, its value, and the source of that value."""
 
     name: str
@@ -23,12 +23,12 @@ class StampedValue:
     source: str
 
 
-def stamped_values(config: Any, prefix: str = "") -> list[StampedValue]:
+def stamped_values(config: Any, prefix: str = "") -> list[SourcedValue]:
     """List the name, value and source of each setting in a cost config that records its source.
 
-    Nested dataclasses are included, in field order. Fields not declared with `stamp` are skipped.
+    Nested dataclasses are included, in field order. Fields not declared with `sourced` are skipped.
     """
-    found: list[StampedValue] = []
+    found: list[SourcedValue] = []
     for field in dataclasses.fields(config):
         name, value = f"{prefix}{field.name}", getattr(config, field.name)
         if dataclasses.is_dataclass(value):
@@ -37,5 +37,5 @@ def stamped_values(config: Any, prefix: str = "") -> list[StampedValue]:
             source = str(field.metadata["source"])
             if value != field.default:
                 source = f"set by the experiment; the default is {field.default} ({source})"
-            found.append(StampedValue(name, value, source))
+            found.append(SourcedValue(name, value, source))
     return found

@@ -20,7 +20,7 @@ from typing import Final, Literal
 from libra.core.errors import UserError
 from libra.cost.collectives import Fabric
 from libra.cost.hardware import BF16_BYTES, GIB, Gpu, Model
-from libra.cost.sourced_defaults import stamp
+from libra.cost.sourced_defaults import sourced
 from libra.cost.training.layout import TrainLayout
 
 H200: Final = "measured: H200, vLLM 0.26.0, PyTorch 2.11"
@@ -35,44 +35,46 @@ class SyncCostConfig:
     """How weights reach the engines: through `host` memory (simulation only), by `direct` broadcast, through
     `disk`, or `none`. This is the same setting as `executor.weight_sync.mode`.
     """
-    h2d_gib_per_s: float = stamp(51.6, f"{H200}, pinned 1 GiB copies")
+    h2d_gib_per_s: float = sourced(51.6, f"{H200}, pinned 1 GiB copies")
     """Pinned copy bandwidth from the host to one GPU."""
-    d2h_gib_per_s: float = stamp(51.4, f"{H200}, pinned 1 GiB copies")
+    d2h_gib_per_s: float = sourced(51.4, f"{H200}, pinned 1 GiB copies")
     """Pinned copy bandwidth from one GPU to the host."""
-    network_gib_per_s: float = stamp(0.0, "the GPU's entry in the catalogue")
+    network_gib_per_s: float = sourced(0.0, "the GPU's entry in the catalogue")
     """The network bandwidth per GPU and direction. If 0, the value from the GPU's specs is used."""
-    storage_write_gib_per_s: float = stamp(
+    storage_write_gib_per_s: float = sourced(
         1.5,
         "what lies between prime-rl's steps (baselines of 2026-01-15), over the weights: 1.5 to 1.75 GB/s",
     )
     """Total bandwidth for writing a checkpoint."""
-    storage_read_gib_per_s: float = stamp(3.0, "assumption: twice the writing")
+    storage_read_gib_per_s: float = sourced(3.0, "assumption: twice the writing")
     """Total bandwidth for reading a checkpoint."""
-    load_fixed_s: float = stamp(0.6, f"{H200}: waking an engine whose weights were dropped, 0.57 and 0.64 s")
+    load_fixed_s: float = sourced(
+        0.6, f"{H200}: waking an engine whose weights were dropped, 0.57 and 0.64 s"
+    )
     """Fixed pause of an engine per weight load."""
-    publish_fixed_s: float = stamp(0.5, "assumption")
+    publish_fixed_s: float = sourced(0.5, "assumption")
     """The fixed time per weight publication, for rendezvous and metadata."""
-    tensor_s: float = stamp(
+    tensor_s: float = sourced(
         2e-4,
         "estimate: on an H200, publishing Qwen3-4B's 398 tensors and waking took 0.09 s beyond wake_fixed_s",
     )
     """The CPU time to convert and load one checkpoint tensor, in a `direct` sync or a handover to colocated
     engines. Each expert has three tensors, so this dominates for an MoE model.
     """
-    stream_gib_per_s: float = stamp(
+    stream_gib_per_s: float = sourced(
         0.0, "the executor gathers and packs on the GPU, at the speed of its links"
     )
     """The rate at which the framework gathers, stages and loads weights, in a `direct` sync or a handover to
     colocated engines. If 0, only the links limit it. The value is for PCIe 5, and is scaled down for a slower
     bus.
     """
-    handover_fixed_s: float = stamp(0.0, "the executor's trainer has freed its memory when its step ends")
+    handover_fixed_s: float = sourced(0.0, "the executor's trainer has freed its memory when its step ends")
     """The fixed time per weight handover to colocated engines, for a framework that offloads its trainer and
     frees memory only at that point.
     """
-    sharded: bool = stamp(False, "the executor gathers the whole model")
+    sharded: bool = sourced(False, "the executor gathers the whole model")
     """Whether each trainer GPU sends its shard straight to the engine GPUs that need it, in a `direct` sync."""
-    nic_gib_per_s: float = stamp(23.3, "assumption: 200 Gb/s")
+    nic_gib_per_s: float = sourced(23.3, "assumption: 200 Gb/s")
     """The bandwidth of the smallest network card. GPUs with less network bandwidth are assumed to share such
     a card, and the single sender of a broadcast can use all of it.
     """

@@ -42,13 +42,13 @@ class Rates:
     Attributes:
         is_open: Whether the pipeline needs rollout GPUs. If not, both counts are 0.
         is_unserved: Whether it needs them but has no serving replica.
-        due_gpus: The fair share.
+        fair_gpus: The fair share.
     """
 
     is_open: bool = False
     is_unserved: bool = False
     had_gpus: int = 0
-    due_gpus: float = 0.0
+    fair_gpus: float = 0.0
 
 
 CLOSED: Final = Rates()
@@ -185,7 +185,7 @@ class Deficits:
         self.owed_gpu_s(now_s)
         self.rates.observe(event, commands)
         for name, rates in self.rates.changed.items():
-            debt, lacks_gpus = self._debts.get(name) or _Debt(), rates.due_gpus - rates.had_gpus
+            debt, lacks_gpus = self._debts.get(name) or _Debt(), rates.fair_gpus - rates.had_gpus
             if name not in self._view.pipelines:
                 self._debts.pop(name, None)
             elif lacks_gpus != debt.lacks_gpus:

@@ -20,7 +20,7 @@ from libra.cost.hardware import find_model
 from libra.frameworks import verl
 from libra.frameworks.job import Job
 from libra.frameworks.settings import Release, Settings, flat_entries, leaves
-from libra.frameworks.simulated_experiment import Pricing
+from libra.frameworks.simulated_experiment import CostModel
 from libra.frameworks.verl.keys import ROLLOUT
 from libra.migrations.json_files import stored_settings
 from libra.system.attempts import HOST_JOB_FILE
@@ -81,7 +81,7 @@ class HostedJob:
         """Whether the rollout engines expose their metrics."""
         return self.settings().peek(f"{ROLLOUT}disable_log_stats").lower() == "false"
 
-    def pricing(self, job: Job, mean_tokens: float = 0.0) -> Pricing:
+    def cost_model(self, job: Job, mean_tokens: float = 0.0) -> CostModel:
         """Return the job's cost model, raising `UserError` if the GPU or model is unknown.
 
         A critic or reward model is assumed to have the policy's architecture. `mean_tokens` is the mean
@@ -96,7 +96,7 @@ class HostedJob:
             )
         shape = find_model(self.model)
         scorers = (shape if job.critic else None, shape if job.reward_model else None)
-        return Pricing(job, verl.DIALECT.profile, self.hardware, self.model, mean_tokens, scorers)
+        return CostModel(job, verl.DIALECT.profile, self.hardware, self.model, mean_tokens, scorers)
 
 
 def by_key_path(tree: dict[str, Any]) -> dict[str, Any]:

@@ -43,7 +43,7 @@ def hosted_notes(resolved: Resolved) -> list[str]:
     if any(each and each.model not in ("", job.model) for each in (job.critic, job.reward_model)):
         notes.append("the critic and the reward model are modelled with the policy's shape")
     if job.deployment.engines.dp > 1 and hosted.hardware and hosted.model:
-        notes += hosted.pricing(job).layout_assumptions()
+        notes += hosted.cost_model(job).layout_assumptions()
     steps_s = steps_of(record).steps_s
     if len(steps_s) and job.deployment.mode.staleness == 0 and not resolved.experiment.cost.fitted_sizes:
         notes.append(

@@ -20,7 +20,7 @@ def settings_of(hosted: HostedJob, record: Path) -> dict[str, Any]:
         job = as_it_ran(hosted.job(), steps)
         # Size the micro-batches from the first step, so that costs fitted early in a job stay valid for all
         # of it.
-        tree = hosted.pricing(job, float(steps.mean_tokens[0])).experiment(job)
+        tree = hosted.cost_model(job, float(steps.mean_tokens[0])).experiment(job)
     except UserError as error:
         raise UserError(error, place=record) from None
     if job.filters and not job.deployment.mode.staleness:

@@ -196,7 +196,7 @@ class Settings:
             raise self.error(key, f"{value:g} is not a whole number of {least} or more; correct it")
         return int(value)
 
-    def degree(self, key: str) -> int:
+    def parallel_size(self, key: str) -> int:
         """Return a key's value as a parallelism size, such as TP, or 1 if it is absent or 0.
 
         Raises:

@@ -102,7 +102,7 @@ class Code:
     def __init__(self, text: str, path: Path, *, is_main: bool = False, place: str = "") -> None:
         self.path, self.is_main, self.inline_at = path, is_main, place
         self.source = text.encode("utf-8", "surrogateescape")
-        masked, self.mended_lines = _repair_continuations(_masked(self.source))
+        masked, self.repaired_lines = _repair_continuations(_masked(self.source))
         self.root = Parser(Language(tree_sitter_bash.language())).parse(masked).root_node
 
     def between(self, start: int, end: int) -> str:

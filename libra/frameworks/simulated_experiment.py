@@ -19,7 +19,7 @@ from libra.cost.gpu_config import read_gpu_file
 from libra.cost.hardware import Gpu, Model, find_gpu, find_model, kv_capacity_tokens
 from libra.cost.layers import target_names
 from libra.cost.training.layout import TrainLayout, check_layout
-from libra.cost.training.layout_search import Degrees, TrainerLayoutConfig, layout_with
+from libra.cost.training.layout_search import ParallelSizes, TrainerLayoutConfig, layout_with
 from libra.cost.training.memory import TrainMemory, train_memory
 from libra.cost.training.step_time import ComputeConfig
 from libra.frameworks.fitted import COSTS, eager_factor
@@ -71,7 +71,7 @@ _SWITCHABLE_FIELDS: Final = (
 """The `Job` fields that enabling an optional optimization (`Job.switches`) may change."""
 
 
-class Pricing:
+class CostModel:
     """A time and memory model for the possible deployments of one job on one GPU type.
 
     Args:
@@ -116,7 +116,7 @@ class Pricing:
         )
         engines = job.deployment.engines
         if engines.dp > 1 and self.model.num_experts:
-            size = self.priced_tp(engines.tp)
+            size = self.modelled_tp(engines.tp)
             redundant = -self.model.num_experts % size
             self.served = replace(
                 self.served, attention_dp=((size, engines.dp),), redundant_experts=redundant
@@ -171,7 +171,7 @@ class Pricing:
         apply_overrides(document, settings, "the job")
         return document
 
-    def switched(self, read: Job, *, fused: bool) -> "Pricing":
+    def switched(self, read: Job, *, fused: bool) -> "CostModel":
         """Return a copy of this cost model for the job with extra optimizations, such as offloading.
 
         Args:
@@ -183,7 +183,7 @@ class Pricing:
         other.stages = replace(self.stages, job=job, buffers=buffers)
         return other
 
-    def with_mean(self, mean_tokens: float) -> "Pricing":
+    def with_mean(self, mean_tokens: float) -> "CostModel":
         other = copy(self)
         other.stages = replace(self.stages, mean_tokens=mean_tokens)
         return other
@@ -213,8 +213,8 @@ class Pricing:
             micro_batch_tokens=self.stages.micro_batch_tokens(batch, trainer.cp, job.padded, dp),
             expert_tensor_parallel_size=etp if is_moe and not job.fsdp else 1,
         )
-        degrees = Degrees(trainer.tp, trainer.pp, trainer.cp, dp, trainer.ep if is_moe else 1)
-        layout = layout_with(config, degrees, job.max_model_len)
+        parallel_sizes = ParallelSizes(trainer.tp, trainer.pp, trainer.cp, dp, trainer.ep if is_moe else 1)
+        layout = layout_with(config, parallel_sizes, job.max_model_len)
         check_layout(self.model, layout)
         return layout
 
@@ -231,7 +231,7 @@ class Pricing:
         """Return the total seconds of all training stages in one step."""
         return sum(self.stages.seconds(layout).values())
 
-    def priced_tp(self, tp: int) -> int:
+    def modelled_tp(self, tp: int) -> int:
         """Return the replica size, in GPUs, that the cost model uses for an engine of `tp` GPUs.
 
         This is normally `tp`. The engine is modelled as several smaller replicas in two cases: it runs a
@@ -247,13 +247,13 @@ class Pricing:
 
     def holds_longest(self, engines: Engines) -> bool:
         """Return whether the longest sample fits in the KV cache of one data-parallel engine rank."""
-        ranks = self.served.dp_of(self.priced_tp(engines.tp))
+        ranks = self.served.dp_of(self.modelled_tp(engines.tp))
         return self.kv_tokens(engines.tp, engines.memory_share) // ranks >= self.job.max_model_len
 
     def kv_tokens(self, tp: int, memory_share: float) -> int:
         """Return a replica's KV cache capacity in tokens, or 0 if the model does not fit."""
         try:
-            return kv_capacity_tokens(self.gpu, self.served, self.priced_tp(tp), memory_share)
+            return kv_capacity_tokens(self.gpu, self.served, self.modelled_tp(tp), memory_share)
         except UserError:
             return 0
 
@@ -323,7 +323,7 @@ class Pricing:
             UserError: If the engine size does not divide the rollout GPUs, or the model does not fit.
         """
         deployment = job.deployment
-        engines = replace(deployment.engines, tp=self.priced_tp(deployment.engines.tp))
+        engines = replace(deployment.engines, tp=self.modelled_tp(deployment.engines.tp))
         if deployment.rollout_gpus % engines.tp:
             raise UserError(
                 f"engines of {engines.tp} GPUs do not divide the {deployment.rollout_gpus} rollout GPUs"

@@ -215,6 +215,6 @@ def least_trajectory_s(job: Resolved, problem: Problem) -> float:
         else:
             shared_s += slots_s
         if source.max_in_flight:
-            life_s = float((sizes.waits_s + token_s * sizes.output_tokens).mean())
-            own_s.append(fraction * life_s / source.max_in_flight)
+            duration_s = float((sizes.waits_s + token_s * sizes.output_tokens).mean())
+            own_s.append(fraction * duration_s / source.max_in_flight)
     return max(*own_s, shared_s)

@@ -141,11 +141,11 @@ def _routing(scheduling: dict[str, Any], router: Any) -> Routing:
 
 
 def _allowed_tp_combinations(
-    router: Any, degrees: Sequence[int], may_differ: bool
+    router: Any, tp_sizes: Sequence[int], may_differ: bool
 ) -> tuple[tuple[int, ...], ...]:
     """Return the combinations of TP sizes that the rollout and router configs allow, or () if all are allowed."""
     check = getattr(router, "check_replicas", None)
-    mixes = [mix for size in range(1, len(degrees) + 1) for mix in combinations(sorted(degrees), size)]
+    mixes = [mix for size in range(1, len(tp_sizes) + 1) for mix in combinations(sorted(tp_sizes), size)]
     taken: list[tuple[int, ...]] = []
     for mix in mixes:
         if len(mix) > 1 and not may_differ:
@@ -158,7 +158,7 @@ def _allowed_tp_combinations(
         taken.append(mix)
     if not taken:
         raise UserError(
-            f"has no bucket for replicas of TP {', '.join(map(str, degrees))}; fix its buckets",
+            f"has no bucket for replicas of TP {', '.join(map(str, tp_sizes))}; fix its buckets",
             key="heterogeneous_rollout.scheduling",
         )
     return () if len(taken) == len(mixes) else tuple(taken)
@@ -177,29 +177,29 @@ def _replicas(
             key="global_resource_planner",
         )
 
-    def priced(degrees: Iterable[int]) -> dict[int, ReplicaCost]:
+    def priced(tp_sizes: Iterable[int]) -> dict[int, ReplicaCost]:
         return rollout_costs(
             experiment.hardware_config,
             model,
-            sorted(degrees),
+            sorted(tp_sizes),
             rollout.gpu_memory_utilization,
             experiment.cost.rollout,
         )
 
-    degrees = {*named, *rollout.tp_list()}
+    tp_sizes = {*named, *rollout.tp_list()}
     if not planner.allowed_rollout_tp:
-        degrees |= {tp for tp in ROLLOUT_TP if _succeeds(lambda tp=tp: priced([tp]))}
+        tp_sizes |= {tp for tp in ROLLOUT_TP if _succeeds(lambda tp=tp: priced([tp]))}
         # Try multi-node replicas only if the experiment already has one.
         if max(rollout.tp_list()) > gpus_per_node:
             wide = wide_sizes(gpus_per_node, experiment.cluster.num_nodes)
-            degrees |= {tp for tp in wide if _succeeds(lambda tp=tp: priced([tp]))}
+            tp_sizes |= {tp for tp in wide if _succeeds(lambda tp=tp: priced([tp]))}
     # Keep a size that vLLM cannot start only if the experiment explicitly requests it.
-    degrees = {tp for tp in degrees if shares_kv_heads(model, tp) or tp in (*named, *rollout.tp_list())}
+    tp_sizes = {tp for tp in tp_sizes if shares_kv_heads(model, tp) or tp in (*named, *rollout.tp_list())}
     utilization = rollout.gpu_memory_utilization
     fitting = [
-        tp for tp in degrees if _succeeds(lambda tp=tp: kv_capacity_tokens(gpu, model, tp, utilization))
+        tp for tp in tp_sizes if _succeeds(lambda tp=tp: kv_capacity_tokens(gpu, model, tp, utilization))
     ]
-    costs = priced(fitting or degrees)  # If no size fits, this call raises the explanation.
+    costs = priced(fitting or tp_sizes)  # If no size fits, this call raises the explanation.
     return tuple(rollout.engine.applied(costs, experiment.cost.rollout, (gpu, model)).values())
 
 

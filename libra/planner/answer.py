@@ -12,7 +12,7 @@ import numpy as np
 from libra.core.actions import SolvePlan
 from libra.core.errors import UserError
 from libra.core.ports import Solution
-from libra.cost.training.layout_search import Degrees
+from libra.cost.training.layout_search import ParallelSizes
 from libra.planner.evaluation import Evaluation, check, solve_and_simulate
 from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Plan, Problem
@@ -89,8 +89,8 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
 
 
 def _plan_of(problem: Problem, train_layout: tuple[int, ...], rollout_tp: tuple[int, ...]) -> Plan:
-    *degrees, _, micro_batch_tokens = train_layout
-    layout = layout_of(problem, Degrees(*degrees), micro_batch_tokens).with_numbers(train_layout)
+    *parallel_sizes, _, micro_batch_tokens = train_layout
+    layout = layout_of(problem, ParallelSizes(*parallel_sizes), micro_batch_tokens).with_numbers(train_layout)
     return Plan(layout, tuple(sorted(rollout_tp, reverse=True)), problem.model.attention_dp)
 
 

@@ -227,15 +227,15 @@ class Contexts(NamedTuple):
 
 
 def contexts_of(
-    problem: Problem, sizes: TrajectorySizes, lives_in_steps: Floats, num_started: float
+    problem: Problem, sizes: TrajectorySizes, durations_in_steps: Floats, num_started: float
 ) -> Contexts:
     """Estimate the context tokens recomputed after weight loads, and the peak tokens in flight.
 
     Args:
-        lives_in_steps: Each trajectory's duration, in train steps.
+        durations_in_steps: Each trajectory's duration, in train steps.
         num_started: The trajectories started per train step.
     """
-    durations, num_batch = lives_in_steps / problem.sync_interval, num_started * problem.sync_interval
+    durations, num_batch = durations_in_steps / problem.sync_interval, num_started * problem.sync_interval
 
     def tokens_at(first_age: float, num: float) -> Tokens:
         """Sum the in-flight context tokens if `num` trajectories start at every weight sync.

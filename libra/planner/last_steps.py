@@ -7,7 +7,7 @@ leaves GPUs idle.
 
 The model assumes that all trajectories in flight advance at the same speed. Their *progress* x is the number
 of tokens that each generates from now on, divided by the mean output length. One unit of x takes as long as a
-mean trajectory would at the concurrency that remains (`StepModel.life_s`). A batch is complete when x reaches
+mean trajectory would at the concurrency that remains (`StepModel.duration_s`). A batch is complete when x reaches
 its longest remaining length. Remaining lengths are sampled from longer past trajectories, and times are
 averaged over several samples because a few stragglers dominate.
 
@@ -80,11 +80,11 @@ class LastSteps:
         progress = np.linspace(0.0, max(longest) or 1.0, _GRID_POINTS)
         all_remaining = np.sort(np.concatenate(rests))
         num_finished = np.searchsorted(all_remaining, (progress[:-1] + progress[1:]) / 2)
-        num_under_way = (len(all_remaining) - num_finished).astype(np.float64)
+        num_in_flight = (len(all_remaining) - num_finished).astype(np.float64)
         reached_s = np.zeros((len(plans), _GRID_POINTS))
         for row, plan in zip(reached_s, plans, strict=True):
-            life_s = self._model.life_s(self._model.counts(plan.rollout_tp), num_under_way)
-            row[1:] = np.cumsum(life_s * np.diff(progress))
+            duration_s = self._model.duration_s(self._model.counts(plan.rollout_tp), num_in_flight)
+            row[1:] = np.cumsum(duration_s * np.diff(progress))
         return reached_s, np.array([np.interp(longest, progress, row) for row in reached_s]).T
 
 

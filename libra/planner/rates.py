@@ -98,13 +98,15 @@ class Pace:
     dropping more, the step time is normalized to the tokens of a mean batch.
 
     Args:
-        life_s: Each trajectory's duration under load.
+        duration_s: Each trajectory's duration under load.
         num_draws: The effective number of independent trajectories in a batch (`independent_draws`).
     """
 
-    def __init__(self, problem: Problem, life_s: Floats, sizes: TrajectorySizes, num_draws: float) -> None:
+    def __init__(
+        self, problem: Problem, duration_s: Floats, sizes: TrajectorySizes, num_draws: float
+    ) -> None:
         self._problem = problem
-        durations = life_s / expected_longest(life_s, num_draws)
+        durations = duration_s / expected_longest(duration_s, num_draws)
         self._durations, self._tokens = _groups(durations, sizes, problem.group_size)
         # Multiples of two unrelated irrational numbers shuffle and filter the groups deterministically.
         self._has_advantage = np.arange(len(self._durations)) * np.sqrt(2.0) % 1.0 < problem.kept_share
@@ -115,7 +117,7 @@ class Pace:
         self._cycles: Floats = np.minimum.accumulate(np.maximum(cycles * slots.trained, 1e-9))
         self.steps_in_a_cycle = float(self._cycles[0])
         """The steps that end while a batch's longest trajectory is generated, if training takes no time."""
-        self.lives_in_steps: Floats = durations * cycles[_TYPICAL_ROW]
+        self.durations_in_steps: Floats = durations * cycles[_TYPICAL_ROW]
         """L / S: how many steps each trajectory is in flight."""
         self.started = float(slots.started[_TYPICAL_ROW] / slots.trained[_TYPICAL_ROW])
         """The tokens that are generated for each that is trained on."""
@@ -250,7 +252,7 @@ class Pace:
         return _BatchSlots(durations, num_kept, started, trained)
 
 
-def independent_draws(problem: Problem, life_s: Floats, sizes: TrajectorySizes) -> float:
+def independent_draws(problem: Problem, duration_s: Floats, sizes: TrajectorySizes) -> float:
     """Return a batch's effective sample size, given that the durations within a group are correlated.
 
     That many independent trajectories have the same expected longest duration as the batch. The result lies
@@ -259,9 +261,9 @@ def independent_draws(problem: Problem, life_s: Floats, sizes: TrajectorySizes) 
     num, members = problem.cycle.num_beginning, _siblings(sizes, problem.group_size)
     if problem.group_size == 1 or len(members) < _MIN_GROUPS:
         return num
-    wanted_s = expected_longest(life_s[members].max(axis=1), num / problem.group_size)
+    wanted_s = expected_longest(duration_s[members].max(axis=1), num / problem.group_size)
     counts = np.geomspace(num / problem.group_size, num, 4)
-    return float(np.interp(wanted_s, [expected_longest(life_s, count) for count in counts], counts))
+    return float(np.interp(wanted_s, [expected_longest(duration_s, count) for count in counts], counts))
 
 
 def _siblings(sizes: TrajectorySizes, group_size: int) -> Ints:
@@ -314,15 +316,15 @@ class ReplicaRates:
     load_s: Floats
 
 
-def degrees_of(problem: Problem, sizes: TrajectorySizes) -> list[ReplicaModel]:
+def sizes_of(problem: Problem, sizes: TrajectorySizes) -> list[ReplicaModel]:
     """Return a replica model for each TP size whose cost is known, smallest first."""
     return [ReplicaModel(cost, problem, sizes) for cost in sorted(problem.replicas, key=lambda cost: cost.tp)]
 
 
-def rates_of(degrees: list[ReplicaModel], company: ConcurrentLoad) -> ReplicaRates:
+def rates_of(tp_sizes: list[ReplicaModel], company: ConcurrentLoad) -> ReplicaRates:
     """Return the rollout costs of these replica models under the concurrent load `company`."""
-    rows = [each.rates(company) for each in degrees]
-    return ReplicaRates(np.array([each.cost.tp for each in degrees], dtype=np.int64), *np.array(rows).T)
+    rows = [each.rates(company) for each in tp_sizes]
+    return ReplicaRates(np.array([each.cost.tp for each in tp_sizes], dtype=np.int64), *np.array(rows).T)
 
 
 def trajectory_loads(problem: Problem, sizes: TrajectorySizes, tp: int) -> TrajectoryLoads:
@@ -356,12 +358,12 @@ class SteadyState:
         Relative durations are similar on all replicas, so the median TP size represents them all.
         """
         load = ConcurrentLoad.of(problem, sizes)
-        degrees = degrees_of(problem, sizes)
-        durations_s = degrees[len(degrees) // 2].shared_life_s(load)
+        tp_sizes = sizes_of(problem, sizes)
+        durations_s = tp_sizes[len(tp_sizes) // 2].shared_duration_s(load)
         num_draws = independent_draws(problem, durations_s, sizes)
         if _is_paced(problem):
             pace = Pace(problem, durations_s, sizes, num_draws)
-            lives_in_steps, num_started = pace.lives_in_steps, problem.batch_size * pace.started
+            durations_in_steps, num_started = pace.durations_in_steps, problem.batch_size * pace.started
             # Other batches do not delay the longest trajectory while it waits for a tool:
             #     concurrent trajectories = its own batch + its fraction of time generating * the others
             chance = chance_of_longest(durations_s, num_draws)
@@ -372,8 +374,8 @@ class SteadyState:
         else:
             pace, num_started = None, problem.batch_size
             # The longest trajectory is in flight for the whole cycle, and the others in proportion.
-            lives_in_steps = durations_s * problem.cycle.num_steps / durations_s.max()
+            durations_in_steps = durations_s * problem.cycle.num_steps / durations_s.max()
             load = ConcurrentLoad.of(problem, sizes, num_draws=num_draws)
-        contexts = contexts_of(problem, sizes, lives_in_steps, num_started)
+        contexts = contexts_of(problem, sizes, durations_in_steps, num_started)
         load = replace(load, reloaded=contexts.reloaded)
         return cls(pace, load, num_started, contexts)

@@ -119,21 +119,21 @@ class Arrivals:
         return cls(np.ones(1), np.ones(1))
 
     @classmethod
-    def of(cls, life_s: Floats, tokens: Ints, group_size: int, batch_size: int) -> Self:
+    def of(cls, duration_s: Floats, tokens: Ints, group_size: int, batch_size: int) -> Self:
         """Estimate when a batch's groups complete, averaged over batches sampled from past trajectories.
 
         The batches are drawn evenly from the given trajectories. Group membership is not recorded, so a
         group's trajectories are treated as independent. This overestimates its completion time.
 
         Args:
-            life_s: Each trajectory's latency.
+            duration_s: Each trajectory's latency.
             tokens: Each trajectory's length.
         """
         num_groups = max(1, batch_size // group_size)
         draws = np.arange(_NUM_BATCHES * num_groups * group_size, dtype=np.float64)
-        rows = (draws * draws * GOLDEN % 1.0 * len(life_s)).astype(np.int64)
+        rows = (draws * draws * GOLDEN % 1.0 * len(duration_s)).astype(np.int64)
         rows = rows.reshape(_NUM_BATCHES, num_groups, group_size)
-        done_s, work = life_s[rows].max(axis=2), tokens[rows].sum(axis=2)
+        done_s, work = duration_s[rows].max(axis=2), tokens[rows].sum(axis=2)
         order = np.argsort(done_s, axis=1, kind="stable")
         done_s, work = (np.take_along_axis(each, order, axis=1).mean(axis=0) for each in (done_s, work))
         points = np.unique(np.linspace(0, num_groups - 1, _MAX_POINTS).round().astype(np.int64))
@@ -157,13 +157,13 @@ class TrajectoryLoads:
     """The modelled cost of individual trajectories on a replica of one TP size.
 
     Attributes:
-        life_s: Each trajectory's duration when alone on the replica, [n].
+        duration_s: Each trajectory's duration when alone on the replica, [n].
         work_s: The time that each trajectory adds to the replica's busy time, [n].
         redo_s: The time to recompute a context when an interrupted turn resumes elsewhere with its tokens.
         slots: The number of sequences that fit on the replica at once.
     """
 
-    life_s: Floats
+    duration_s: Floats
     work_s: Floats
     redo_s: float
     slots: float
@@ -226,7 +226,7 @@ class ReplicaModel:
         """Return each trajectory's duration when alone on the replica, and the work that it adds."""
         output = self.sizes.output_tokens.astype(np.float64)
         return TrajectoryLoads(
-            life_s=self._durations_s(company),
+            duration_s=self._durations_s(company),
             work_s=self._work_s() * output / output.mean(),
             redo_s=self._prefill_s(self.context_tokens),
             slots=self._batch_slots(),
@@ -234,10 +234,10 @@ class ReplicaModel:
 
     def arrivals(self, company: ConcurrentLoad) -> Arrivals:
         """Return the modelled completion times of a batch's groups under the concurrent load `company`."""
-        problem, durations_s = self.problem, self.shared_life_s(company)
+        problem, durations_s = self.problem, self.shared_duration_s(company)
         return Arrivals.of(durations_s, self.sizes.context_tokens, problem.group_size, problem.batch_size)
 
-    def shared_life_s(self, company: ConcurrentLoad) -> Floats:
+    def shared_duration_s(self, company: ConcurrentLoad) -> Floats:
         """Return each trajectory's duration when it competes with the concurrent trajectories, `company`.
 
         This is its duration alone, plus the work that the others do meanwhile.

@@ -83,9 +83,9 @@ class ReplicaSets:
         taken = np.cumsum((counts * self.tp)[:, ::-1], axis=1)[:, ::-1]
         enough = taken[:, 0] >= self.problem.constraints.min_rollout_gpus
         mixes = [sum(1 << i for i in mix) for mix in self.mixes]
-        return (taken <= places * self.tp).all(axis=1) & enough & np.isin(self.degrees(counts), mixes)
+        return (taken <= places * self.tp).all(axis=1) & enough & np.isin(self.tp_sizes(counts), mixes)
 
-    def degrees(self, counts: Ints) -> Ints:
+    def tp_sizes(self, counts: Ints) -> Ints:
         """Return a bitmask of the TP sizes that each replica set uses, [n]."""
         bits = np.array([1 << i for i in range(counts.shape[1])], dtype=np.int64)
         return (counts > 0) @ bits

@@ -26,7 +26,7 @@ from libra.core.bookkeeping.ranks import dp_ranks_by_replica, sleeping_together
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 from libra.cost.hardware import GIB
-from libra.cost.memory_plan import MemoryPlan, SharedEngines, degrees_of, keeps_margin, with_open_savings
+from libra.cost.memory_plan import MemoryPlan, SharedEngines, keeps_margin, sizes_of, with_open_savings
 from libra.cost.training.groups import part_s
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import TrainCost
@@ -35,7 +35,7 @@ from libra.planner.history import TrajectorySizes, expected_longest
 from libra.planner.infeasible import why_not
 from libra.planner.problem import Plan, Problem
 from libra.planner.replica_sets import ReplicaSets
-from libra.planner.step_model import CYCLE, ROLLOUT, Prediction, StepModel, priced_tokens, shared_fraction
+from libra.planner.step_model import CYCLE, ROLLOUT, Prediction, StepModel, effective_tokens, shared_fraction
 from libra.planner.train_options import (
     USUAL_STAGES,
     memory_plan_of,
@@ -225,9 +225,9 @@ class _Search:
             # neither side gets GPUs that the other could use better.
             unlimited_s = self.model.step_s(self.model.rollout_of_gpus(counts.astype(np.float64)), train_s)
             rest_s = np.where(is_limited, unlimited_s, rest_s)
-        degrees = self.sets.degrees(counts)
+        tp_sizes = self.sets.tp_sizes(counts)
         order = np.lexsort((rest_s, step_s))
-        _, first = np.unique(np.stack([option, degrees])[:, order], axis=1, return_index=True)
+        _, first = np.unique(np.stack([option, tp_sizes])[:, order], axis=1, return_index=True)
         kept = order[first]
         self.found.append(_Found(option[kept], counts[kept], step_s[kept], rest_s[kept]))
         self.num_plans += len(counts)
@@ -307,11 +307,11 @@ class _Search:
         """Return the rows of the runners-up: the best plans with fewer or more training GPUs or other TP sizes."""
         train_gpus = self.train_gpus[found.option]
         side = np.sign(train_gpus - train_gpus[order[0]])
-        degrees = self.sets.degrees(found.counts)
+        tp_sizes = self.sets.tp_sizes(found.counts)
         first: dict[tuple[str, int], int] = {}
         for place, row in enumerate(order.tolist()):
             first.setdefault(("side", int(side[row])), place)
-            first.setdefault(("degrees", int(degrees[row])), place)
+            first.setdefault(("degrees", int(tp_sizes[row])), place)
         # Always report a smaller and a larger trainer, then the best of the other TP mixes.
         sides = [first[kind] for kind in (("side", -1), ("side", 1)) if kind in first]
         places = dict.fromkeys([*sides, *sorted(first.values())])
@@ -341,7 +341,7 @@ class SharedModel:
     def __init__(self, problem: Problem, sizes: TrajectorySizes) -> None:
         self._model, self._problem = StepModel(problem, sizes), problem
         self._sizes, self._mean_tokens = sizes, float(sizes.trained_tokens.mean())
-        self._length = priced_tokens(problem, sizes)
+        self._length = effective_tokens(problem, sizes)
         self._longest_tokens = round(
             expected_longest(sizes.sequence_tokens.astype(float), problem.batch_size)
         )
@@ -486,7 +486,7 @@ def _engines(problem: Problem, plan: Plan) -> SharedEngines:
 
 def _memory_plan(problem: Problem, plan: Plan, micro_batch_tokens: int) -> MemoryPlan:
     """Return the memory plan of this plan's colocated trainer. Raises UserError if there is none."""
-    return memory_plan_of(problem, degrees_of(plan.train), micro_batch_tokens, _engines(problem, plan))
+    return memory_plan_of(problem, sizes_of(plan.train), micro_batch_tokens, _engines(problem, plan))
 
 
 def _with_colocated_memory(problem: Problem, plan: Plan) -> Plan:

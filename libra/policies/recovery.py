@@ -66,11 +66,11 @@ class CollectionWatch:
         yield self._arm_timer(now)
         if view.trainer.stepping or view.trainer.publishing:
             return
-        gives_up = self._retries >= self._max_retries
-        self._retries = 0 if gives_up else self._retries + 1
+        is_out_of_retries = self._retries >= self._max_retries
+        self._retries = 0 if is_out_of_retries else self._retries + 1
         why = f"no batch for {self._timeout_s:g} s"
         late = [each for each in view.trajectories.values() if each.place in _ACTIVE]
-        if gives_up:  # Dropping only the late episodes would train on the short ones of each group.
+        if is_out_of_retries:  # Dropping only the late episodes would train on the short ones of each group.
             yield from (
                 RequeueGroup(group_id, why) for group_id in dict.fromkeys(each.group_id for each in late)
             )

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from libra.record.manifest import HostInfo
 
-WORLD_PACKAGES = {"sim": ("libra", "sim"), "executor": ("libra", "executor")}
+BACKEND_PACKAGES = {"sim": ("libra", "sim"), "executor": ("libra", "executor")}
 """The packages whose source code affects results, by backend (the manifest's `world`)."""
 
 _ROOT = Path(__file__).resolve().parents[2]

@@ -20,7 +20,7 @@ from libra.core.ids import EndReason
 from libra.migrations.config import CONFIG_VERSION, CONFIG_VERSION_KEY
 from libra.record.schema import SCHEMA_VERSION
 
-World = Literal["sim", "executor"]
+BackendName = Literal["sim", "executor"]
 
 RECORDED_PACKAGES: Final = ("libra-rl", "numpy", "pandas", "pyarrow", "pydantic", "scipy", "simpy")
 
@@ -48,7 +48,7 @@ class RunInfo:
         config_version: The version of `config`, which a record rebuilt from a journal takes from there.
     """
 
-    world: World
+    backend: BackendName
     config: Mapping[str, Any]
     seed: int
     exit_reason: EndReason
@@ -141,7 +141,7 @@ def manifest(
     return {
         "schema_version": SCHEMA_VERSION,
         "level": level,
-        "world": info.world,
+        "world": info.backend,
         "seed": info.seed,
         "exit_reason": info.exit_reason.value,
         "horizon_s": horizon_s,

@@ -194,7 +194,7 @@ class RecordedRun:
         from libra.results.plots.latency import plot_latency_cdf, turn_latencies
 
         parts = {"all turns": turn_latencies(self.turns)}
-        degrees = self.turns.groupby("tp", sort=True)
-        if degrees.ngroups > 1:
-            parts |= {f"TP {tp}": turn_latencies(part) for tp, part in degrees}
+        tp_sizes = self.turns.groupby("tp", sort=True)
+        if tp_sizes.ngroups > 1:
+            parts |= {f"TP {tp}": turn_latencies(part) for tp, part in tp_sizes}
         return plot_latency_cdf(parts, ax=ax)

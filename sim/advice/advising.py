@@ -27,7 +27,14 @@ from sim.advice.result import Advice, Option
 from sim.advice.space import FrameworkSpace
 from sim.advice.steps import BudgetedTrials, StepTimes
 from sim.advice.studies import FrameworkStudy, Render, Study
-from sim.advice.wording import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, NOT_ADVISED, Evidence, ranges_of
+from sim.advice.wording import (
+    LEAST_GAIN,
+    LEAST_MEMORY_GAIN,
+    LEAST_TP_GAIN,
+    NOT_ADVISED,
+    ErrorEstimates,
+    ranges_of,
+)
 from sim.results.judging import Judgement, judge
 from sim.searches.halving import Round, climb, search
 from sim.searches.setups import with_settings
@@ -192,11 +199,11 @@ class _Adviser:
         advised = self._fastest(
             [replace(each, step_s=None) if i in unwanted else each for i, each in enumerate(options)], bound
         )
-        if study.pricing.job.unpriced_memory:
+        if study.cost_model.job.unpriced_memory:
             self._warn_of_excluded_setup(study, options[advised])
-        if (source := self._inputs.source) and (changes := study.pricing.job.with_vllm):
+        if (source := self._inputs.source) and (changes := study.cost_model.job.with_vllm):
             with suppress(UserError):
-                tree = study.pricing.experiment(source.framework.read(source.settings.changed(changes)))
+                tree = study.cost_model.experiment(source.framework.read(source.settings.changed(changes)))
                 self._warn_if_faster(shown(source, changes), Document(tree), options[0], "it needs vLLM")
         if advised:
             steps_s = given_s - fixed_s, (options[advised].step_s or 0.0) - fixed_s
@@ -215,7 +222,7 @@ class _Adviser:
         the best predicted time is simulated here.
         """
         with suppress(UserError):
-            space = study.space(study.pricing.job.deployment.mode, advised.gpus, any_memory=True)
+            space = study.space(study.cost_model.job.deployment.mode, advised.gpus, any_memory=True)
             if space.takes_more_memory(setup := space.first(1)[0]):
                 why = "its memory is not estimated; try whether it fits"
                 self._warn_if_faster(study.describe(space, setup)[0], _document(space, setup), advised, why)
@@ -235,10 +242,12 @@ class _Adviser:
         Better means faster, or fitting in memory when `advised` does not. Return "" if there is none.
         """
         study = self._prepared.study
-        if not (isinstance(study, FrameworkStudy) and advised.step_s and any(study.pricing.job.reweighting)):
+        if not (
+            isinstance(study, FrameworkStudy) and advised.step_s and any(study.cost_model.job.reweighting)
+        ):
             return ""
-        trainers, setup = study.trainers, found[1] if found else study.pricing.job.deployment
-        place = setup.train_gpus, study.pricing.job.shares_gpus(setup.mode)
+        trainers, setup = study.trainers, found[1] if found else study.cost_model.job.deployment
+        place = setup.train_gpus, study.cost_model.job.shares_gpus(setup.mode)
         if (other := trainers.best(*place, True)) is None or trainers.seconds(other, *place) is not None:
             return ""
         own_s, other_s = (trainers.train_s(each, setup.train_gpus) for each in (setup.trainer, other))
@@ -415,7 +424,7 @@ class _Adviser:
         outside_s = times.measurement.metrics["evaluation_outside_s"]
         hours = (step_s * self._job["steps"] + (outside_s if outside_s > 0 else 0)) / 3600
         error = error_of(experiment)
-        evidence, ratios, verdict = self._prepared.evidence or Evidence(error["percent"], ""), None, ""
+        evidence, ratios, verdict = self._prepared.evidence or ErrorEstimates(error["percent"], ""), None, ""
         if self._given is not None:
             given, fixed_s = self._timer.times(self._given), step_s - times.step_s
             was_on_policy = not self._timer.resolved(self._given).experiment.batches_ahead
@@ -451,7 +460,7 @@ class _Adviser:
             attention_dp=experiment.heterogeneous_rollout.attention_dp,
         )
 
-    def _range_s(self, evidence: Evidence, simulated_s: float, step_s: float) -> tuple[float, float]:
+    def _range_s(self, evidence: ErrorEstimates, simulated_s: float, step_s: float) -> tuple[float, float]:
         """Return the 80 % prediction interval of a step time, in seconds.
 
         If costs were calibrated to a log, the interval reflects the logged step-to-step variation and the
@@ -467,7 +476,7 @@ class _Adviser:
 
 
 def _judged(
-    given: StepTimes, own: StepTimes, evidence: Evidence, *, adds_asynchrony: bool
+    given: StepTimes, own: StepTimes, evidence: ErrorEstimates, *, adds_asynchrony: bool
 ) -> tuple[Judgement, tuple[float, float]]:
     """Judge a setup against the given one, and return the range of the ratio of their step times too."""
     pairs, ratio = [(given.measurement, own.measurement)], own.step_s / given.step_s

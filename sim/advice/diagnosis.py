@@ -107,7 +107,7 @@ def diagnosed(inputs: Inputs, scratch: Path, on_work: Callable[[int], object]) -
     simulated_s = unexplained.get("tools", 0.0) if prepared.timer.sizes.waits_s.any() else 0.0
     prepared.timer.unexplained_s = logged.timer.unexplained_s - simulated_s
     if isinstance(prepared.study, FrameworkStudy) and isinstance(logged.study, FrameworkStudy):
-        prepared.study.pricing.factors.update(logged.study.pricing.factors)
+        prepared.study.cost_model.factors.update(logged.study.cost_model.factors)
     prepared.warnings += [*_log_mismatch_warnings(log, logged.job, prepared.job), *_poor_fit_warnings(fit)]
     return prepared
 
@@ -236,7 +236,7 @@ def calibrate(timer: StepTimer, given: Document, log: Log, study: Study | None =
     training = _training_rows(stages, log, by_stage=isinstance(study, FrameworkStudy))
     sync_s = max(0.0, before.step_s - before.generation_s - before.training_s) * is_serial
     if is_serial:
-        in_generation = isinstance(study, FrameworkStudy) and study.pricing.job.host.sync_in_generation
+        in_generation = isinstance(study, FrameworkStudy) and study.cost_model.job.host.sync_in_generation
         tools_s = 0.0 if timer.sizes.waits_s.any() else log.tool_s or 0.0
         rollout, decoding_s = _rollout_rows(
             log, before.generation_s, (stages.get("fixed", 0.0), sync_s), tools_s, in_generation
@@ -344,7 +344,7 @@ def _fit_training(
     whole = sum(factors[name] * seconds for name, seconds in stages.items()) / sum(stages.values())
     timer.calibration = Calibration(training=_checked(whole, "training", log))
     if isinstance(study, FrameworkStudy):
-        study.pricing.factors.update({name: factor / whole for name, factor in factors.items()})
+        study.cost_model.factors.update({name: factor / whole for name, factor in factors.items()})
 
 
 def _fit_engines(study: Study, timer: StepTimer, log: Log, ratio_of: Callable[[StepTimes], float]) -> None:

@@ -22,7 +22,7 @@ _NO_SHAPE: Final = {"num_hidden_layers": 0, "hidden_size": 0}
 
 
 @dataclass(frozen=True, slots=True)
-class PricedModel:
+class SimulatedModel:
     """The model architecture used to predict a job's time and memory.
 
     Attributes:
@@ -36,7 +36,7 @@ class PricedModel:
     is_guess: bool = False
 
 
-def named_model(name: str) -> PricedModel:
+def named_model(name: str) -> SimulatedModel:
     """Resolve the `--model` option to an architecture, raising `UserError` if it is unknown."""
     try:
         exact = {each.lower(): each for each in model_names()}.get(name.lower(), name)
@@ -44,10 +44,10 @@ def named_model(name: str) -> PricedModel:
         find_model(config)
     except UserError as error:
         raise UserError(error, place=MODEL) from None
-    return PricedModel(config)
+    return SimulatedModel(config)
 
 
-def scorer_of(scorer: Scorer | None, job: Job, policy: PricedModel) -> PricedModel | None:
+def scorer_of(scorer: Scorer | None, job: Job, policy: SimulatedModel) -> SimulatedModel | None:
     """Return the architecture of a critic or reward model, or None if `scorer` is None.
 
     An unknown model is replaced by one of similar size, or else by the policy model.
@@ -56,17 +56,17 @@ def scorer_of(scorer: Scorer | None, job: Job, policy: PricedModel) -> PricedMod
         return None
     path = scorer.model
     if path in ("", job.model):
-        return PricedModel(policy.config)
+        return SimulatedModel(policy.config)
     if is_file(Path(path) / "config.json"):
-        return PricedModel(_validated_config(str(Path(path).resolve())))
+        return SimulatedModel(_validated_config(str(Path(path).resolve())))
     if known := _by_name(reversed(path.split("/"))):
-        return PricedModel(known)
+        return SimulatedModel(known)
     substitute = _by_size(path, job)
     note = f"{_last_part(path)} is unknown here, and {substitute or 'the policy'} stands in for it"
-    return PricedModel(substitute or policy.config, note, is_guess=True)
+    return SimulatedModel(substitute or policy.config, note, is_guess=True)
 
 
-def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) -> PricedModel:
+def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) -> SimulatedModel:
     """Identify the job's model architecture, raising `UserError` if that is impossible.
 
     Args:
@@ -74,7 +74,7 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
     """
     path = job.model
     if path and is_file(Path(path) / "config.json"):
-        return PricedModel(_validated_config(str(Path(path).resolve())))
+        return SimulatedModel(_validated_config(str(Path(path).resolve())))
     by_name = _by_name(reversed(path.split("/")))
     known = by_name or _by_name(name.rpartition("/")[2] for name in source.sourced_names)
     if logged and not (
@@ -82,18 +82,18 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
     ):
         with suppress(UserError):
             keys = {**logged, "name": _last_part(path) or "the log's model"}
-            return PricedModel(_validated_config(keys), f"{keys['name']} has the shape that the log gives")
+            return SimulatedModel(_validated_config(keys), f"{keys['name']} has the shape that the log gives")
     if known and _has_shape(find_model(known), job.shape):
         is_exact = known == catalogue_name_of_hub_id(path.rstrip("/"))
         note = Routine(f"{_last_part(path) or 'the model'} has the shape of {known}")
-        return PricedModel(known, "" if is_exact else note)
+        return SimulatedModel(known, "" if is_exact else note)
     if job.shape:
         return _by_shape(job.shape, _last_part(path))
     if is_hub_id(path, Path()):
         with suppress(UserError):
-            return PricedModel(_validated_config(locate_model(path, Path())))
+            return SimulatedModel(_validated_config(locate_model(path, Path())))
     if substitute := _by_size(path, job):
-        return PricedModel(
+        return SimulatedModel(
             substitute,
             f"{_last_part(path)} is unknown here, and {substitute} stands in for it; give its config.json "
             "with --model",
@@ -108,7 +108,7 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
             fix=("give ", MODEL, ", or ", setting(name)),
         )
     if known := _by_name([source.path.stem]):
-        return PricedModel(known, f"the model is {known}, as the file's name says (--model)")
+        return SimulatedModel(known, f"the model is {known}, as the file's name says (--model)")
     raise source.settings.error(
         key, (f"{path[:80]!r} names no known model; give its name or config.json with ", MODEL)
     )
@@ -169,12 +169,12 @@ def _has_shape(model: Model, shape: Mapping[str, Any]) -> bool:
     return not shape or (model.num_layers, model.hidden) == (shape["num_hidden_layers"], shape["hidden_size"])
 
 
-def _by_shape(shape: Mapping[str, Any], name: str) -> PricedModel:
+def _by_shape(shape: Mapping[str, Any], name: str) -> SimulatedModel:
     keys = {"name": name or "the script's model", "model_type": "llama", **shape}
     if "num_experts" in shape or "kv_lora_rank" in shape:
         keys |= {"model_type": "megatron", "approximate": True}
     find_model(keys)
-    return PricedModel(keys, f"{keys['name']} has the shape that the script's Megatron flags give")
+    return SimulatedModel(keys, f"{keys['name']} has the shape that the script's Megatron flags give")
 
 
 def _by_size(path: str, job: Job) -> str:

@@ -20,7 +20,7 @@ from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
 from libra.frameworks.job import Job
 from libra.frameworks.options import GPU, RESPONSE_TOKENS, WORKLOAD
 from libra.frameworks.settings import Routine, holding
-from libra.frameworks.simulated_experiment import Pricing, resized
+from libra.frameworks.simulated_experiment import CostModel, resized
 from libra.job.choices import is_chosen
 from libra.job.deriving.hardware import model_warnings
 from libra.job.findings.key_effects import unpriced_warnings
@@ -38,14 +38,14 @@ from libra.workloads.environment import episode_slots
 from libra.workloads.opening import open_workload, workload_notes, workload_warnings
 from libra.workloads.parquet import RunWorkload
 from sim.advice.lengths import Lengths, Means, from_means, from_workload
-from sim.advice.models import PricedModel, model_of, named_model, scorer_of
+from sim.advice.models import SimulatedModel, model_of, named_model, scorer_of
 from sim.advice.readers.accounting import unknown_keys
 from sim.advice.readers.logs import Log
 from sim.advice.readers.source import Source
 from sim.advice.request import JOB, Inputs, Request
 from sim.advice.steps import StepTimer, resolved_of
 from sim.advice.studies import FrameworkStudy, LibraStudy, Study, executor_job, on_gpus, static, with_start
-from sim.advice.wording import ENGINE_OPTIONS, Evidence, evidence_for
+from sim.advice.wording import ENGINE_OPTIONS, ErrorEstimates, error_estimates_for
 from sim.backend.config import SimConfig
 from sim.searches.rollout_notes import rollout_notes
 from sim.searches.setups import untried_drafts
@@ -93,7 +93,7 @@ class Prepared:
     settings: dict[str, str] = field(default_factory=dict)
     executor: LibraStudy | None = None
     not_understood: list[str] = field(default_factory=list)
-    evidence: Evidence | None = None
+    evidence: ErrorEstimates | None = None
     fit: dict[str, Any] | None = None
     if_edited: float = 1.0
 
@@ -182,13 +182,13 @@ def _prepare_framework(
     if job.step_tokens:
         groups = max(1, round(job.step_tokens / timer.sizes.context_tokens.mean() / job.n_samples))
         job = replace(job, batch_size=groups * job.n_samples, generated=0)
-    pricing, study = _choose_gpu(source, job, models, inputs, timer)
-    if pricing.served.weight_dtype == "int4":
+    cost_model, study = _choose_gpu(source, job, models, inputs, timer)
+    if cost_model.served.weight_dtype == "int4":
         not_modelled = [each for each in not_modelled if not each.startswith("INT4")]
-    not_modelled += pricing.unpriced()
+    not_modelled += cost_model.unpriced()
     steps, settings = request.steps or job.total_steps or _DEFAULT_STEPS, source.settings
     assumptions = [
-        *[f"the GPU is {pricing.gpu.name} (--gpu)"] * (len(_gpus(inputs)) > 1),
+        *[f"the GPU is {cost_model.gpu.name} (--gpu)"] * (len(_gpus(inputs)) > 1),
         *filter(None, [settings.release.evidence]),
         *[f"{steps} steps (--steps)"] * (not (request.steps or job.total_steps)),
         *(settings.matching(_RESUMING) if job.total_steps and not request.steps else ()),
@@ -197,8 +197,8 @@ def _prepare_framework(
         *trace_notes,
         *job.assumptions,
         *["the reward function takes no time (--log)"] * ("reward_function" in job.learning and not logged),
-        *pricing.layout_assumptions(),
-        *[_ACCEPTANCE[job.draft_method]] * bool(pricing.draft_tokens),
+        *cost_model.layout_assumptions(),
+        *[_ACCEPTANCE[job.draft_method]] * bool(cost_model.draft_tokens),
         *(
             f"no change takes more memory, since that of {each} is not estimated"
             for each in job.unpriced_memory[:1]
@@ -206,26 +206,28 @@ def _prepare_framework(
         *source.notes,
         *(log.notes if log else ()),
     ]
-    caveats = pricing.served.caveats(job.max_model_len)
-    warnings = [*source.warnings, *guesses, *caveats, *_job_warnings(pricing, study, log)]
-    facts = _facts(framework.NAME, settings.release.name, pricing.model.name, pricing.gpu.name, timer.sizes)
-    facts |= _job_facts(pricing, study, log) | {"steps": steps}
+    caveats = cost_model.served.caveats(job.max_model_len)
+    warnings = [*source.warnings, *guesses, *caveats, *_job_warnings(cost_model, study, log)]
+    facts = _facts(
+        framework.NAME, settings.release.name, cost_model.model.name, cost_model.gpu.name, timer.sizes
+    )
+    facts |= _job_facts(cost_model, study, log) | {"steps": steps}
     used = {key: value or "given" for key, value in settings.used.items()}
     used |= {key: f"{value} (default)" for key, value in settings.defaults.items()}
     prepared = Prepared(study, timer, facts, lengths, assumptions, not_modelled, warnings, used)
     framework.refusals(settings, job)  # Called so that the keys that it reads count as known.
     prepared.not_understood = unknown_keys(settings, framework)
-    prepared.evidence = _evidence(prepared, source, pricing, log)
-    _add_executor(prepared, inputs, source, pricing)
+    prepared.evidence = _evidence(prepared, source, cost_model, log)
+    _add_executor(prepared, inputs, source, cost_model)
     return prepared
 
 
-def _model(job: Job, source: Source, inputs: Inputs) -> PricedModel:
+def _model(job: Job, source: Source, inputs: Inputs) -> SimulatedModel:
     log = inputs.log
     if inputs.request.model:
         return named_model(inputs.request.model)
     if log and log.recorded and log.recorded.model and log.recorded.job().model == job.model:
-        return PricedModel(log.recorded.model)
+        return SimulatedModel(log.recorded.model)
     return model_of(job, source, log and log.model)
 
 
@@ -237,9 +239,12 @@ def _gpus(inputs: Inputs) -> Sequence[str | dict[str, Any]]:
     return [recorded] if recorded else _DEFAULT_GPUS
 
 
-def _evidence(prepared: Prepared, source: Source, pricing: Pricing, log: Log | None) -> Evidence:
+def _evidence(prepared: Prepared, source: Source, cost_model: CostModel, log: Log | None) -> ErrorEstimates:
     """Return the job's prediction error estimates, and warn if unmodelled features increase the error."""
-    job, evidence = pricing.job, evidence_for(source.framework.NAME, pricing.gpu, pricing.model)
+    job, evidence = (
+        cost_model.job,
+        error_estimates_for(source.framework.NAME, cost_model.gpu, cost_model.model),
+    )
     has_waits = (log and log.steps_s) or prepared.timer.sizes.waits_s.any()
     unpriced = {
         "dynamic sampling, taken to keep half (--log)": job.filters and not (log and log.rounds),
@@ -289,9 +294,9 @@ def _with_turns_as_samples(job: Job, request: Request) -> Job:
     )
 
 
-def _job_warnings(pricing: Pricing, study: FrameworkStudy, log: Log | None) -> list[str]:
+def _job_warnings(cost_model: CostModel, study: FrameworkStudy, log: Log | None) -> list[str]:
     """Return warnings if the job may run out of memory, or unexpectedly logs several rollout batches per step."""
-    warnings, job, gpu_gib = list[str](), pricing.job, pricing.gpu.memory_gib
+    warnings, job, gpu_gib = list[str](), cost_model.job, cost_model.gpu.memory_gib
     if study.trainers.given_gib and not study.trainers.fits:
         training_gib, rollout_gib = study.trainers.need_gibs(job.deployment)
         what = "the trainer" if job.engines_sleep else "the trainer beside engines that never sleep"
@@ -305,19 +310,19 @@ def _job_warnings(pricing: Pricing, study: FrameworkStudy, log: Log | None) -> l
     return warnings
 
 
-def _logged_gib(pricing: Pricing, log: Log | None) -> float | None:
+def _logged_gib(cost_model: CostModel, log: Log | None) -> float | None:
     """Return the trainer's logged peak GPU memory, plus the workspace that PyTorch does not count."""
-    job = pricing.job
+    job = cost_model.job
     if log is None or not log.peak_gib:
         return None
     # A sleeping engine's allocation includes its weights and KV cache, but not its workspace.
-    share_gib = job.deployment.engines.memory_share * pricing.gpu.memory_gib
-    engines_gib = max(0.0, share_gib - pricing.gpu.engine_workspace_gib) * job.peak_includes_engines
+    share_gib = job.deployment.engines.memory_share * cost_model.gpu.memory_gib
+    engines_gib = max(0.0, share_gib - cost_model.gpu.engine_workspace_gib) * job.peak_includes_engines
     return round(log.peak_gib - engines_gib + TRAIN_WORKSPACE_GIB, 1) if log.peak_gib > engines_gib else None
 
 
-def _job_facts(pricing: Pricing, study: FrameworkStudy, log: Log | None) -> dict[str, Any]:
-    job, stages = pricing.job, pricing.stages
+def _job_facts(cost_model: CostModel, study: FrameworkStudy, log: Log | None) -> dict[str, Any]:
+    job, stages = cost_model.job, cost_model.stages
     return {
         "batch_size": job.generated if job.turns.mini_batch else job.batch_size,
         "n_samples": job.n_samples,
@@ -330,16 +335,16 @@ def _job_facts(pricing: Pricing, study: FrameworkStudy, log: Log | None) -> dict
         "max_turns": job.turns.most or None,
         "critic": stages.critic and stages.critic.name,
         "reward_model": stages.reward_model and stages.reward_model.name,
-        "lora_rank": pricing.model.lora and pricing.model.lora.rank,
+        "lora_rank": cost_model.model.lora and cost_model.model.lora.rank,
         "generation_batches": round(job.rounds, 2),
-        "trainer_gib": round(study.trainers.given_gib - pricing.unexplained_gib, 1) or None,
-        "logged_peak_gib": _logged_gib(pricing, log),
+        "trainer_gib": round(study.trainers.given_gib - cost_model.unexplained_gib, 1) or None,
+        "logged_peak_gib": _logged_gib(cost_model, log),
     }
 
 
-def _add_executor(prepared: Prepared, inputs: Inputs, source: Source, pricing: Pricing) -> None:
+def _add_executor(prepared: Prepared, inputs: Inputs, source: Source, cost_model: CostModel) -> None:
     """Translate the job for Libra's executor into `prepared.executor`, or note why that is impossible."""
-    job, steps, lengths = pricing.job, prepared.job["steps"], prepared.lengths
+    job, steps, lengths = cost_model.job, prepared.job["steps"], prepared.lengths
     assert lengths is not None
     try:
         if _UNKNOWN_MODEL in job.unpriced_memory:
@@ -349,7 +354,7 @@ def _add_executor(prepared: Prepared, inputs: Inputs, source: Source, pricing: P
         if job.turns.most != 1:
             raise UserError("the job's tools are not carried over to it")
         document, needs = executor_job(
-            replace(job, total_steps=steps), pricing, source.path.stem, lengths.workload
+            replace(job, total_steps=steps), cost_model, source.path.stem, lengths.workload
         )
         draft = {KEY: {"method": "eagle3", "draft_model": job.draft_model}} if job.draft_model else {}
         origin = "--acceptance" if inputs.speculation else "the job"
@@ -388,10 +393,10 @@ def _resize_job(source: Source, num_gpus: int | None) -> Job:
 def _choose_gpu(
     source: Source,
     job: Job,
-    models: tuple[PricedModel, PricedModel | None, PricedModel | None],
+    models: tuple[SimulatedModel, SimulatedModel | None, SimulatedModel | None],
     inputs: Inputs,
     timer: StepTimer,
-) -> tuple[Pricing, FrameworkStudy]:
+) -> tuple[CostModel, FrameworkStudy]:
     """Choose the job's GPU type, and return the cost model and the setup search for it.
 
     If neither the user nor a run record specifies a type, take the first of `_DEFAULT_GPUS` on which the job
@@ -404,20 +409,22 @@ def _choose_gpu(
     topics = source.settings.matching(source.framework.NOT_MODELLED)
     fused = any(each.startswith("fused kernels") for each in topics)
     has_run = inputs.log is not None and bool(inputs.log.steps)
-    tried: list[tuple[bool, Pricing, FrameworkStudy]] = []
+    tried: list[tuple[bool, CostModel, FrameworkStudy]] = []
     for name in _gpus(inputs):
-        pricing = Pricing(job, profile, name, policy, mean_tokens, (critic, reward_model), fused=fused)
+        cost_model = CostModel(job, profile, name, policy, mean_tokens, (critic, reward_model), fused=fused)
         with suppress(UserError):  # The user's trainer layout may be invalid.
-            estimate = pricing.memory(pricing.layout(job.deployment.trainer, job.deployment.train_gpus))
-            pricing.unexplained_gib = max(0.0, (_logged_gib(pricing, inputs.log) or 0.0) - estimate.total_gib)
-        study, engines = FrameworkStudy(source, pricing, timer, has_run=has_run), job.deployment.engines
-        has_room = pricing.holds_longest(engines)
+            estimate = cost_model.memory(cost_model.layout(job.deployment.trainer, job.deployment.train_gpus))
+            cost_model.unexplained_gib = max(
+                0.0, (_logged_gib(cost_model, inputs.log) or 0.0) - estimate.total_gib
+            )
+        study, engines = FrameworkStudy(source, cost_model, timer, has_run=has_run), job.deployment.engines
+        has_room = cost_model.holds_longest(engines)
         if (
             has_room
-            and study.trainers.given_gib <= (_MEMORY_TOLERANCE if has_run else 1) * pricing.gpu.memory_gib
+            and study.trainers.given_gib <= (_MEMORY_TOLERANCE if has_run else 1) * cost_model.gpu.memory_gib
         ):
-            return pricing, study
-        tried.append((has_room, pricing, study))
+            return cost_model, study
+        tried.append((has_room, cost_model, study))
     return max(tried, key=lambda each: each[0])[1:]
 
 

@@ -18,11 +18,11 @@ from libra.cost.serving.sources import rollout_costs
 from libra.cost.sync import SyncCost
 from libra.frameworks.job import Deployment, Engines, Framework, Mode, nodes_of
 from libra.frameworks.settings import Settings
-from libra.frameworks.simulated_experiment import Pricing, trajectories_in_flight
+from libra.frameworks.simulated_experiment import CostModel, trajectories_in_flight
 from libra.planner.problem import Problem
 from libra.planner.step_model import StepModel
 from sim.advice.steps import StepTimer
-from sim.advice.trainers import DEGREES, SAFE_MEMORY_SHARE, Trainers
+from sim.advice.trainers import PARALLEL_SIZES, SAFE_MEMORY_SHARE, Trainers
 
 _ENGINE_SHARES: Final = {True: 0.8, False: 0.85}
 """The largest GPU memory fraction to recommend for rollout engines, by whether they are colocated."""
@@ -46,7 +46,7 @@ class FrameworkSpace:
         self,
         framework: Framework,
         settings: Settings,
-        pricing: Pricing,
+        cost_model: CostModel,
         trainers: Trainers,
         timer: StepTimer,
         place: tuple[Mode, int],
@@ -54,8 +54,8 @@ class FrameworkSpace:
     ) -> None:
         self.document = Document(source="the job")
         self._framework, self._settings = framework, settings
-        self._pricing, self._trainers = pricing, trainers
-        self._timer, self._job = timer, pricing.job
+        self._cost_model, self._trainers = cost_model, trainers
+        self._timer, self._job = timer, cost_model.job
         self.mode, self._num_gpus = place
         self._is_shared = self._job.shares_gpus(self.mode)
         self._context_tokens = timer.sizes.mean_context_tokens()
@@ -66,7 +66,7 @@ class FrameworkSpace:
         self._is_frugal = bool(self._job.unpriced_memory) and not any_memory
         self._placements = [each for own in self._trainer_placements() for each in self._engine_variants(own)]
         if not self._placements:
-            raise UserError(f"no trainer and engines fit on {self._num_gpus} {pricing.gpu.name}")
+            raise UserError(f"no trainer and engines fit on {self._num_gpus} {cost_model.gpu.name}")
 
     def takes_more_memory(self, setup: Deployment) -> bool:
         """Return whether the trainer or engines need more GPU memory than in the user's setup."""
@@ -98,7 +98,7 @@ class FrameworkSpace:
             raise UserError(f"the settings of {title} cannot express it")
         if refused := self._trainers.new_refusals(changed, job):
             raise UserError(f"in {title}, {refused[0]}")
-        return self._trainers.pricing(setup.trainer.switches).experiment(job)
+        return self._trainers.cost_model(setup.trainer.switches).experiment(job)
 
     def allows(self, setup: Deployment) -> bool:
         """Return whether the framework's settings can express this deployment."""
@@ -176,7 +176,7 @@ class FrameworkSpace:
         return other if self.predicted_s(other) <= _PROMISING**2 * self.predicted_s(setup) else None
 
     def _fits_longest_sequence(self, engines: Engines) -> bool:
-        return self._pricing.holds_longest(engines)
+        return self._cost_model.holds_longest(engines)
 
     def with_given_tp(self, setup: Deployment) -> Deployment | None:
         """Return the best alternative to `setup` that keeps the user's rollout TP size.
@@ -206,7 +206,7 @@ class FrameworkSpace:
         engines = replace(setup.engines, **changes, graph_limit=self._job.deployment.engines.graph_limit)
         batch = min(engines.max_num_seqs, self._demand(setup, engines.tp)) / engines.ranks_in_limit
         tokens = min(_MAX_GRAPH_BATCH, batch * (1 if engines.is_sglang else self._job.draft_tokens + 1))
-        if self._may_change("eager") and 0 < self._pricing.graph_limit(engines) < tokens:
+        if self._may_change("eager") and 0 < self._cost_model.graph_limit(engines) < tokens:
             engines = replace(engines, graph_limit=8 * math.ceil(tokens / 8) if engines.is_sglang else 0)
         return replace(setup, engines=engines)
 
@@ -240,7 +240,7 @@ class FrameworkSpace:
         """Yield `setup` at each rollout TP size that fits, raising engine memory and `max_num_seqs` if too low."""
         job, given, ceiling = self._job, self._job.deployment.engines, self.ceiling(setup)
         found = False
-        for tp in sorted({given.tp, *(() if "rollout_tp" in job.fixed else DEGREES)}):
+        for tp in sorted({given.tp, *(() if "rollout_tp" in job.fixed else PARALLEL_SIZES)}):
             is_needless = tp > max(job.gpus_per_node, given.tp) and found
             if is_needless or setup.rollout_gpus % tp or not (tp == given.tp or self._can_shard(tp)):
                 continue
@@ -262,7 +262,7 @@ class FrameworkSpace:
                 yield self._with_engines(sized)
 
     def _can_shard(self, tp: int) -> bool:
-        model = self._pricing.served
+        model = self._cost_model.served
         try:
             require_tp(model, tp)
         except UserError:
@@ -276,18 +276,24 @@ class FrameworkSpace:
 
     def ceiling(self, setup: Deployment) -> float:
         """Return the largest GPU memory fraction that rollout engines may use in this setup."""
-        job, given, pricing = self._job, self._job.deployment, self._trainers.pricing(setup.trainer.switches)
+        job, given, cost_model = (
+            self._job,
+            self._job.deployment,
+            self._trainers.cost_model(setup.trainer.switches),
+        )
         is_shared = job.shares_gpus(setup.mode)
         share = _ENGINE_SHARES[is_shared] if self._may_change("memory_share") else given.engines.memory_share
         if not is_shared:
             return max(share, given.engines.memory_share)
         layout = self._trainers.layout(setup.trainer, setup.train_gpus)
-        resident_gib = pricing.stages.resident_gib(layout)
+        resident_gib = cost_model.stages.resident_gib(layout)
         if not job.engines_sleep:  # The trainer's peak memory must fit beside the engines.
-            peak_gib = pricing.memory(layout, whole_logits=True).total_gib
-            left = SAFE_MEMORY_SHARE - peak_gib / pricing.gpu.memory_gib
+            peak_gib = cost_model.memory(layout, whole_logits=True).total_gib
+            left = SAFE_MEMORY_SHARE - peak_gib / cost_model.gpu.memory_gib
             return max(min(share, int(20 * left) / 20), given.engines.memory_share * self._trainers.fits)
-        share = min(share, int(20 * (SAFE_MEMORY_SHARE - resident_gib / self._pricing.gpu.memory_gib)) / 20)
+        share = min(
+            share, int(20 * (SAFE_MEMORY_SHARE - resident_gib / self._cost_model.gpu.memory_gib)) / 20
+        )
         was_shared = job.shares_gpus(given.mode)
         if "engines" in job.fixed or (was_shared and resident_gib <= self._trainers.given_resident_gib):
             return max(share, given.engines.memory_share)
@@ -304,29 +310,34 @@ class FrameworkSpace:
 
         It covers the data-parallel ranks that share that limit.
         """
-        pricing = self._pricing
-        held_tokens = self._context_tokens + pricing.served.state_tokens(engines.tp)
-        ranks = pricing.served.dp_of(pricing.priced_tp(engines.tp))
+        cost_model = self._cost_model
+        held_tokens = self._context_tokens + cost_model.served.state_tokens(engines.tp)
+        ranks = cost_model.served.dp_of(cost_model.modelled_tp(engines.tp))
         return (
-            pricing.kv_tokens(engines.tp, engines.memory_share) / held_tokens * engines.ranks_in_limit / ranks
+            cost_model.kv_tokens(engines.tp, engines.memory_share)
+            / held_tokens
+            * engines.ranks_in_limit
+            / ranks
         )
 
     def _step_model(self, engines: Engines) -> StepModel:
-        pricing, job, mode = self._pricing, self._job, self.mode
-        engines = replace(engines, tp=pricing.priced_tp(engines.tp))
+        cost_model, job, mode = self._cost_model, self._job, self.mode
+        engines = replace(engines, tp=cost_model.modelled_tp(engines.tp))
         nodes, per_node = nodes_of(self._num_gpus, job.gpus_per_node)
-        config = replace(pricing.cost.rollout, **pricing.engine_costs(engines))
-        cost = rollout_costs(pricing.gpu_config, pricing.served, [engines.tp], engines.memory_share, config)
+        config = replace(cost_model.cost.rollout, **cost_model.engine_costs(engines))
+        cost = rollout_costs(
+            cost_model.gpu_config, cost_model.served, [engines.tp], engines.memory_share, config
+        )
         staleness, generated = mode.staleness if mode.in_flight else 0, job.generated or job.batch_size
         problem = Problem(
-            pricing.gpu,
-            pricing.served,
+            cost_model.gpu,
+            cost_model.served,
             nodes,
             per_node,
             (cost[engines.tp].captured(engines.rank_seqs, engines.eager, config.max_graph_tokens),),
-            pricing.trainer,
-            pricing.cost.train,
-            SyncCost(pricing.gpu, pricing.served, pricing.cost.sync, per_node, nodes == 1),
+            cost_model.trainer,
+            cost_model.cost.train,
+            SyncCost(cost_model.gpu, cost_model.served, cost_model.cost.sync, per_node, nodes == 1),
             generated,
             max_concurrent_rollouts=math.ceil(generated * (staleness + 1)),
             max_head_offpolicyness=mode.max_age if staleness and mode.max_age else math.ceil(staleness),
@@ -344,9 +355,9 @@ class FrameworkSpace:
 
     def _predict(self, setup: Deployment) -> float:
         model, mode = self._model(setup.engines), self.mode
-        pricing = self._trainers.pricing(setup.trainer.switches)
+        cost_model = self._trainers.cost_model(setup.trainer.switches)
         layout = self._trainers.layout(setup.trainer, setup.train_gpus)
-        beyond_s = pricing.train_s(layout) - pricing.stages.plain_s(layout, model.problem.batch_size)
+        beyond_s = cost_model.train_s(layout) - cost_model.stages.plain_s(layout, model.problem.batch_size)
         train_s = model.train_s(layout) + self._timer.calibration.training * beyond_s
         found = model.prediction(train_s, setup.rollout_gpus / model.tp)
         rollout_s = max(found.rollout_s, found.cycle_s / model.steps_in_a_cycle)

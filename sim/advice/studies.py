@@ -18,7 +18,7 @@ from libra.core.asynchrony import AGE, AHEAD
 from libra.core.errors import UserError
 from libra.frameworks.job import DYNAMIC, UNPADDED, Deployment, Job, Mode, lora_settings, nodes_of
 from libra.frameworks.settings import leaves, to_number
-from libra.frameworks.simulated_experiment import Pricing
+from libra.frameworks.simulated_experiment import CostModel
 from libra.job.loading.aliases import ready_for_plan
 from libra.job.planned_file import planned_experiment
 from libra.job.resolve import spec_of
@@ -90,15 +90,17 @@ class Study(Protocol):
 class FrameworkStudy:
     """The setup search for a job of an external RL framework, such as verl or slime."""
 
-    def __init__(self, source: Source, pricing: Pricing, timer: StepTimer, *, has_run: bool = False) -> None:
+    def __init__(
+        self, source: Source, cost_model: CostModel, timer: StepTimer, *, has_run: bool = False
+    ) -> None:
         self.framework = source.framework.NAME
         self.suffix = ".py" if source.python else ".yaml" if source.launch is None else ".sh"
-        self.trainers = Trainers(pricing, timer, source, has_run=has_run)
-        self._source, self.pricing, self._timer = source, pricing, timer
+        self.trainers = Trainers(cost_model, timer, source, has_run=has_run)
+        self._source, self.cost_model, self._timer = source, cost_model, timer
 
     def shares(self, wanted: Deployment, steps_s: tuple[float, float]) -> dict[str, float]:
         """Return each change's effect on step time in percent, given the original and new step times."""
-        return shares_of(wanted, self.pricing, self._timer, steps_s, self.trainers)
+        return shares_of(wanted, self.cost_model, self._timer, steps_s, self.trainers)
 
     def stages_s(self) -> dict[str, float]:
         """Return the predicted seconds per training stage in the user's setup.
@@ -106,20 +108,20 @@ class FrameworkStudy:
         Raises:
             UserError: If the trainer layout is invalid.
         """
-        given = self.pricing.job.deployment
-        return self.pricing.stages.seconds(self.trainers.layout(given.trainer, given.train_gpus))
+        given = self.cost_model.job.deployment
+        return self.cost_model.stages.seconds(self.trainers.layout(given.trainer, given.train_gpus))
 
     def given(self) -> Document:
         """Return the user's original setup as a Libra experiment config."""
-        return Document(self.pricing.experiment(self.pricing.job), source="the job")
+        return Document(self.cost_model.experiment(self.cost_model.job), source="the job")
 
     def modes(self, staleness: float) -> list[Mode]:
         """Return the colocated and disaggregated modes that the framework offers at this staleness.
 
         At the job's own staleness, the job's mode replaces the default with the same placement.
         """
-        source, own = self._source, self.pricing.job.deployment.mode
-        offered = source.framework.modes(source.settings.changed({}), self.pricing.job, staleness)
+        source, own = self._source, self.cost_model.job.deployment.mode
+        offered = source.framework.modes(source.settings.changed({}), self.cost_model.job, staleness)
         if own.staleness != staleness:
             return offered
         return sorted(
@@ -130,7 +132,7 @@ class FrameworkStudy:
         """Return the search space of deployments for a mode and GPU count."""
         source, place = self._source, (mode, num_gpus)
         return FrameworkSpace(
-            source.framework, source.settings, self.pricing, self.trainers, self._timer, place, any_memory
+            source.framework, source.settings, self.cost_model, self.trainers, self._timer, place, any_memory
         )
 
     def describe(self, space: FrameworkSpace | None, setup: Deployment) -> tuple[list[str], Render]:
@@ -285,7 +287,7 @@ def with_start(document: Document, *, replace_own: bool = False) -> Document:
 
 
 def executor_job(
-    job: Job, pricing: Pricing, name: str, workload: dict[str, Any]
+    job: Job, cost_model: CostModel, name: str, workload: dict[str, Any]
 ) -> tuple[Document, list[str]]:
     """Translate an external framework's job into a config for Libra's executor, and list the differences.
 
@@ -294,7 +296,7 @@ def executor_job(
     Raises:
         UserError: If the job cannot be run or modelled on the executor.
     """
-    model, lora, learning = pricing.model, pricing.model.lora, job.learning
+    model, lora, learning = cost_model.model, cost_model.model.lora, job.learning
     if job.not_in_executor:
         raise UserError(job.not_in_executor)
     grpo = job.objective.for_executor()
@@ -312,22 +314,22 @@ def executor_job(
         environment |= {"kind": "dataset", "reward_function": _path(learning["reward_function"])}
     else:
         needs.append("its reward is Libra's math grader")
-    from_trl = job.objective.translated(job.total_steps * pricing.trainer.mini_batches)
+    from_trl = job.objective.translated(job.total_steps * cost_model.trainer.mini_batches)
     omitted = [*job.objective.omitted, *from_trl.refused]
     needs += [f"it leaves out {', '.join(omitted)}"] * bool(omitted)
     numbers = {key: float(value) for key, value in learning.items() if 0 <= to_number(value) < 1e6}
     nodes, per_node = nodes_of(job.deployment.num_gpus, job.gpus_per_node)
     tree: dict[str, Any] = {
         "name": name,
-        "hardware_config": pricing.gpu_config,
-        "model_arch_config": pricing.model_config,
+        "hardware_config": cost_model.gpu_config,
+        "model_arch_config": cost_model.model_config,
         "cluster": {"num_nodes": nodes, "gpus_per_node": per_node},
         "colocate": job.deployment.colocated,
         "total_steps": job.total_steps,
         "batch_size": job.batch_size,
         "n_samples": job.n_samples,
         "trainer": {
-            "mini_batches": pricing.trainer.mini_batches,
+            "mini_batches": cost_model.trainer.mini_batches,
             "recompute": "auto",
             "logits_chunk_tokens": 4096,
         },
@@ -369,7 +371,7 @@ def _path(text: str) -> str:
 
 def shares_of(
     wanted: Deployment,
-    pricing: Pricing,
+    cost_model: CostModel,
     timer: StepTimer,
     steps_s: tuple[float, float],
     trainers: Trainers | None = None,
@@ -382,18 +384,18 @@ def shares_of(
     Args:
         steps_s: The step times of the original setup and of `wanted`.
     """
-    (given_s, wanted_s), trainers = steps_s, trainers or Trainers(pricing, timer)
+    (given_s, wanted_s), trainers = steps_s, trainers or Trainers(cost_model, timer)
     before_s, names, shares = given_s, list[str](), dict[str, float]()
-    for name, setup in _cumulative_changes(pricing.job.deployment, wanted):
+    for name, setup in _cumulative_changes(cost_model.job.deployment, wanted):
         names.append(name)
         try:
-            pricing = trainers.pricing(setup.trainer.switches)
+            cost_model = trainers.cost_model(setup.trainer.switches)
             if not setup.mode.staleness and replace(setup, trainer=wanted.trainer) == wanted:
                 # Rollout and training alternate, so only the trainer's time differs.
                 own_s, last_s = (trainers.train_s(each.trainer, each.train_gpus) for each in (setup, wanted))
                 step_s = wanted_s + timer.calibration.training * (own_s - last_s)
             else:
-                tree = pricing.experiment(replace(pricing.job, deployment=setup))
+                tree = cost_model.experiment(replace(cost_model.job, deployment=setup))
                 step_s = wanted_s if setup == wanted else timer.times(Document(tree, source="the job")).step_s
         except UserError:
             continue

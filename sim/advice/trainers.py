@@ -20,13 +20,13 @@ from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
 from libra.frameworks import job as jobs
 from libra.frameworks.job import Deployment, Framework, Job, Trainer
 from libra.frameworks.settings import Settings
-from libra.frameworks.simulated_experiment import Pricing
+from libra.frameworks.simulated_experiment import CostModel
 from sim.advice.readers.source import Source
 from sim.advice.steps import StepTimer
 
 SAFE_MEMORY_SHARE: Final = 0.9
 """The fraction of GPU memory that a trainer may use, unless the user's own trainer fits and uses more."""
-DEGREES: Final = (1, 2, 4, 8, 16, 32, 64)
+PARALLEL_SIZES: Final = (1, 2, 4, 8, 16, 32, 64)
 _TIE_FACTOR: Final = 1.015
 """Trainers within this factor of the fastest count as tied, and the one with the fewest changes wins."""
 _BUDGET_SEARCH_FACTOR: Final = 1.2
@@ -52,23 +52,25 @@ class Trainers:
     """
 
     def __init__(
-        self, pricing: Pricing, timer: StepTimer, source: Source | None = None, *, has_run: bool = False
+        self, cost_model: CostModel, timer: StepTimer, source: Source | None = None, *, has_run: bool = False
     ) -> None:
-        if not pricing.stages.mean_tokens:
-            pricing = pricing.with_mean(float(timer.sizes.context_tokens.mean()))
+        if not cost_model.stages.mean_tokens:
+            cost_model = cost_model.with_mean(float(timer.sizes.context_tokens.mean()))
         self._timer = timer
-        self._source, self._pricing, self._job = source, pricing, pricing.job
+        self._source, self._cost_model, self._job = source, cost_model, cost_model.job
         self.layout, self._gibs = cache(self.layout), cache(self._memory_gibs)
         self._switched, self._is_accepted = cache(self._switch), cache(self._accepts)
         self.best, self._fitting_s = cache(self._best), cache(self._seconds)
         self.least_gain_s = self.given_gib = self.given_resident_gib = 0.0
         self._refused = source.framework.refusals(source.settings.changed({}), self._job) if source else []
         self._long_tokens = float(np.percentile(timer.sizes.context_tokens, 99.5))
-        self._is_plain = all(layer.mixer.kind in ("attention", "latent") for layer, _ in pricing.model.kinds)
+        self._is_plain = all(
+            layer.mixer.kind in ("attention", "latent") for layer, _ in cost_model.model.kinds
+        )
         self._offered = frozenset(self._job.switches if source else ())
         if not self._is_plain or any(each.startswith("images") for each in self._job.unpriced_memory):
             self._offered -= {jobs.UNPADDED, *_NEED_PACKING}
-        given, gib = self._job.deployment, pricing.gpu.memory_gib
+        given, gib = self._job.deployment, cost_model.gpu.memory_gib
         free_gib = (SAFE_MEMORY_SHARE - given.engines.memory_share * (not self._job.engines_sleep)) * gib
         self._limits_gib, self._given_gibs = [free_gib, math.inf], [0.0, 0.0]
         self.fits, self.given_weight, self._most_gib = has_run, None, gib
@@ -85,7 +87,7 @@ class Trainers:
         if self._job.unpriced_memory and self.given_gib:
             self._limits_gib = list(map(min, self._limits_gib, self._given_gibs))
 
-    def pricing(self, switches: Switches) -> Pricing:
+    def cost_model(self, switches: Switches) -> CostModel:
         """Return the job's cost model with the optional optimizations in `switches` enabled.
 
         Raises:
@@ -93,11 +95,11 @@ class Trainers:
         """
         return self._switched(switches)[1]
 
-    def _switch(self, switches: Switches) -> tuple[Job, Pricing]:
+    def _switch(self, switches: Switches) -> tuple[Job, CostModel]:
         if not (switches and self._source):
-            return self._job, self._pricing
+            return self._job, self._cost_model
         job = self._source.framework.read(self._applied(self._source.settings, switches))
-        return job, self._pricing.switched(job, fused=jobs.FUSED in switches)
+        return job, self._cost_model.switched(job, fused=jobs.FUSED in switches)
 
     def _applied(self, settings: Settings, switches: Switches) -> Settings:
         return settings.changed(
@@ -111,12 +113,12 @@ class Trainers:
             UserError: If the framework does not support that deployment.
         """
         settings = self._applied(settings, setup.trainer.switches)
-        job = self.pricing(setup.trainer.switches).job
+        job = self.cost_model(setup.trainer.switches).job
         return settings.changed(framework.changes(settings.changed({}), job, setup))
 
     def layout(self, trainer: Trainer, num_gpus: int) -> TrainLayout:
         """Return the trainer's parallel layout on `num_gpus` GPUs, raising `UserError` if it is invalid."""
-        return self.pricing(trainer.switches).layout(trainer, num_gpus)
+        return self.cost_model(trainer.switches).layout(trainer, num_gpus)
 
     def train_s(self, trainer: Trainer, num_gpus: int) -> float:
         """Predict the duration of a train step, whether or not the trainer fits in memory.
@@ -124,22 +126,22 @@ class Trainers:
         Raises:
             UserError: If the trainer's layout is invalid.
         """
-        return self.pricing(trainer.switches).train_s(self.layout(trainer, num_gpus))
+        return self.cost_model(trainer.switches).train_s(self.layout(trainer, num_gpus))
 
     def resident_gib(self, layout: TrainLayout, switches: Switches = frozenset()) -> float:
         """Return the GiB that a colocated trainer keeps on each GPU during rollout.
 
         `switches` names the optional optimizations to enable.
         """
-        return self.pricing(switches).stages.resident_gib(layout)
+        return self.cost_model(switches).stages.resident_gib(layout)
 
     def _memory_gibs(self, trainer: Trainer, num_gpus: int) -> list[float]:
         """Return a trainer GPU's peak memory in GiB, first as expected and then with all logits materialized.
 
         The second estimate covers jobs that lack a memory-saving loss kernel.
         """
-        pricing, layout = self.pricing(trainer.switches), self.layout(trainer, num_gpus)
-        return [pricing.memory(layout, whole_logits=each).total_gib for each in (False, True)]
+        cost_model, layout = self.cost_model(trainer.switches), self.layout(trainer, num_gpus)
+        return [cost_model.memory(layout, whole_logits=each).total_gib for each in (False, True)]
 
     def need_gibs(self, setup: Deployment) -> tuple[float, float]:
         """Return the memory used on a trainer GPU during training and during rollout, in GiB.
@@ -152,7 +154,7 @@ class Trainers:
         job, peak_gib = self._job, self._gibs(setup.trainer, setup.train_gpus)[0]
         if "engines" in job.fixed or not job.shares_gpus(setup.mode):
             return peak_gib, 0.0
-        engine_gib = setup.engines.memory_share * self._pricing.gpu.memory_gib
+        engine_gib = setup.engines.memory_share * self._cost_model.gpu.memory_gib
         idle_gib = self.resident_gib(self.layout(setup.trainer, setup.train_gpus), setup.trainer.switches)
         return (
             peak_gib + engine_gib * (not job.engines_sleep),
@@ -177,7 +179,7 @@ class Trainers:
         Raises:
             UserError: If the trainer's layout is invalid.
         """
-        stages = self.pricing(trainer.switches).stages
+        stages = self.cost_model(trainer.switches).stages
         return stages.long_weight(self.layout(trainer, num_gpus), self._long_tokens)
 
     def _keeps_loss(self, trainer: Trainer, num_gpus: int) -> bool:
@@ -208,8 +210,8 @@ class Trainers:
         others = self._gibs(than.trainer, than.train_gpus) if than else self._given_gibs
         pairs = zip(self._gibs(trainer, num_gpus), others, strict=True)
         grows = any(own > 1.01 * other for own, other in pairs)
-        other = self.pricing(than.trainer.switches).job if than else self._job
-        return grows or (self.pricing(trainer.switches).job.stays_on_gpu and not other.stays_on_gpu)
+        other = self.cost_model(than.trainer.switches).job if than else self._job
+        return grows or (self.cost_model(trainer.switches).job.stays_on_gpu and not other.stays_on_gpu)
 
     def new_refusals(self, settings: Settings, job: Job) -> list[str]:
         """Return the framework's assertions that these settings fail but the original settings pass."""
@@ -217,8 +219,8 @@ class Trainers:
         return [each for each in refusals if each not in self._refused]
 
     def _seconds(self, trainer: Trainer, num_gpus: int, colocate: bool) -> float | None:
-        pricing, given = self.pricing(trainer.switches), self._job.deployment
-        job, (dp, rest) = pricing.job, divmod(num_gpus, trainer.tp * trainer.pp * trainer.cp)
+        cost_model, given = self.cost_model(trainer.switches), self._job.deployment
+        job, (dp, rest) = cost_model.job, divmod(num_gpus, trainer.tp * trainer.pp * trainer.cp)
         is_given = (trainer, num_gpus) == (given.trainer, given.train_gpus)
         at_once = dp * (1 if trainer.tokens_per_gpu else job.micro_batch_size)
         if rest or (not is_given and job.batch_size // job.mini_batches % at_once):
@@ -226,10 +228,10 @@ class Trainers:
         layout = self.layout(trainer, num_gpus)
         if any(map(operator.gt, self._gibs(trainer, num_gpus), self._limits_gib)):
             return None
-        room_gib = (SAFE_MEMORY_SHARE - min(0.6, given.engines.memory_share)) * pricing.gpu.memory_gib
-        if colocate and pricing.stages.resident_gib(layout) > max(room_gib, self.given_resident_gib):
+        room_gib = (SAFE_MEMORY_SHARE - min(0.6, given.engines.memory_share)) * cost_model.gpu.memory_gib
+        if colocate and cost_model.stages.resident_gib(layout) > max(room_gib, self.given_resident_gib):
             return None
-        return pricing.train_s(layout)
+        return cost_model.train_s(layout)
 
     def _best(self, num_gpus: int, colocate: bool, any_loss: bool = False) -> Trainer | None:
         """Return the fastest valid trainer configuration, or None.
@@ -324,13 +326,13 @@ class Trainers:
 
         If `like` is given, only its parallelism is considered.
         """
-        job, model = self._switched(switches)[0], self._pricing.model
+        job, model = self._switched(switches)[0], self._cost_model.model
         given, is_plain = job.deployment.trainer, self._is_plain
         open_values: dict[str, list[Any]] = {
-            "tp": [tp for tp in DEGREES if tp <= job.gpus_per_node],
+            "tp": [tp for tp in PARALLEL_SIZES if tp <= job.gpus_per_node],
             "pp": [pp for pp in range(1, 17) if model.num_layers % pp == 0],
-            "cp": [cp for cp in DEGREES[:4] if is_plain and not (job.fsdp and model.num_heads % cp)],
-            "ep": [ep for ep in DEGREES if model.num_experts and model.num_experts % ep == 0],
+            "cp": [cp for cp in PARALLEL_SIZES[:4] if is_plain and not (job.fsdp and model.num_heads % cp)],
+            "ep": [ep for ep in PARALLEL_SIZES if model.num_experts and model.num_experts % ep == 0],
             "recompute": ["none", "full"],
         }
         choices = [

@@ -70,7 +70,7 @@ _MINOR_PERCENT: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Evidence:
+class ErrorEstimates:
     """The error estimates from which the prediction intervals of a job's step times are derived.
 
     Attributes:
@@ -87,7 +87,7 @@ class Evidence:
     measured: tuple[Range, Range] | None = None
     doubts: tuple[str, ...] = ()
 
-    def widened(self, topics: Sequence[str]) -> "Evidence":
+    def widened(self, topics: Sequence[str]) -> "ErrorEstimates":
         """Return a copy with wider intervals, for a job that uses the unmodelled features named in `topics`.
 
         Minor features are ignored.
@@ -136,10 +136,10 @@ def _error_factors(percent: float) -> Range:
     return 1 / (1 + percent / 100), 1 / (1 - min(0.75, percent / 100))
 
 
-def evidence_for(framework: str, gpu: Gpu, model: Model) -> Evidence:
+def error_estimates_for(framework: str, gpu: Gpu, model: Model) -> ErrorEstimates:
     """Return the prediction error estimates for a job with this framework, GPU and model."""
     basis = "published runs of verl, slime and NeMo RL"
-    evidence = Evidence(100 * (STEP[1] - 1), basis, measured=(STEP, RATIO))
+    evidence = ErrorEstimates(100 * (STEP[1] - 1), basis, measured=(STEP, RATIO))
     if framework == "nemo_rl" and model.num_experts and catalogue_name(model) not in _NEMO_MODELS:
         return evidence.widened([f"NeMo RL's own costs for {model.name} on {gpu.name}"])
     return evidence.widened(["TRL's own costs, which no run has checked"] if framework == "trl" else [])

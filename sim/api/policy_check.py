@@ -435,13 +435,13 @@ class _Check:
         self, name: str, resolved: Resolved, checkpoint: Checkpoint | None = None, *, resumes: bool = False
     ) -> Watch:
         watch = Watch(resolved, checkpoint or Checkpoint(0), resumes=resumes)
-        world = build_backend(resolved)
+        backend = build_backend(resolved)
         if resumes:
-            world = replace(world, workload=remaining(world.workload, self._checkpoint))
+            backend = replace(backend, workload=remaining(backend.workload, self._checkpoint))
         problems: list[str] = []
         try:
             reason, _ = simulate(
-                resolved, self._directory(name), world=world, on_problem=problems.append, watch=watch
+                resolved, self._directory(name), backend=backend, on_problem=problems.append, watch=watch
             )
         except InvariantViolation as error:
             raise PolicyError(f"in {name}: {breach(error)}") from error

@@ -49,7 +49,7 @@ from sim.sweeps.execute import Backend
 from sim.sweeps.grid import Cell, entries_of, expand, sweep_name
 from sim.sweeps.identity import Inputs
 from sim.sweeps.isolation import with_policies
-from sim.sweeps.opening import check_worlds, opened_sweep
+from sim.sweeps.opening import check_backends, opened_sweep
 from sim.sweeps.workers.choice import open_backend
 from sim.sweeps.workers.parallelism import local_backend, num_jobs
 from sim.sweeps.workers.slurm_array import cancel_arrays, failures_of_arrays, live_elements, report_pending
@@ -236,7 +236,7 @@ def _sweep_backend(
             _check_processes(resolved)
         return local_backend(jobs)
     with_policies(cells)
-    check_worlds(resolved)
+    check_backends(resolved)
     return open_backend(chosen, jobs, document, Inputs.of(resolved), follows=False)
 
 

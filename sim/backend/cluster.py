@@ -13,11 +13,11 @@ from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.kv_transfer import MigrationCost
-from libra.cost.memory_plan import Sizing, degrees_of, plan_memory
+from libra.cost.memory_plan import Sizing, plan_memory, sizes_of
 from libra.cost.serving.kv_cache import CacheGroups
 from libra.cost.serving.sources import RolloutCostConfig
 from libra.cost.serving.step_time import ReplicaCost
-from libra.cost.training.groups import groups_s, part_s, priced_length
+from libra.cost.training.groups import effective_length, groups_s, part_s
 from libra.cost.training.layout import TrainLayout, check_layout
 from libra.cost.training.memory import feasibility
 from libra.cost.training.shared_prompts import Group
@@ -36,8 +36,8 @@ from libra.workloads.table import WorkloadSource
 from sim.backend.config import SimConfig
 from sim.backend.driver import SimulatedBackend
 from sim.backend.evaluation import EvaluationPlan
-from sim.backend.migrations import KvPrice
-from sim.backend.plan import Cluster, ReplicaPlan, StepPrice, TrainerPlan
+from sim.backend.migrations import KvCopyCost
+from sim.backend.plan import Cluster, ReplicaPlan, StepTimeModel, TrainerPlan
 from sim.engine.base import CostTable
 from sim.engine.clock import to_ticks
 from sim.engine.spec import EngineSpec, QueueOrder
@@ -61,9 +61,9 @@ def build_backend(
     _check_stragglers(resolved, config)
     cost_config = _rollout_cost_config(resolved)
     replicas = _Replicas(experiment, cost_config, config.faults.straggler.slowdown, config.max_num_seqs_by_tp)
-    degrees = experiment.heterogeneous_rollout.tp_list()
-    nodes = first_fit(degrees, experiment.cluster.gpus_per_node)
-    plans = [replicas.plan(ReplicaId(i), tp, nodes[i]) for i, tp in enumerate(degrees)]
+    tp_sizes = experiment.heterogeneous_rollout.tp_list()
+    nodes = first_fit(tp_sizes, experiment.cluster.gpus_per_node)
+    plans = [replicas.plan(ReplicaId(i), tp, nodes[i]) for i, tp in enumerate(tp_sizes)]
     trainers = _Trainers(experiment) if experiment.training else None
     # A placeholder, never called without training.
     trainer = TrainerPlan(lambda num_tokens, num_trajectories: 0.0, 0.0)
@@ -75,7 +75,7 @@ def build_backend(
         publish_s=trainer.publish_s,
         workload=workload or workload_of(experiment, resolved.workload_folder, redraws=True),
         seed=experiment.seed,
-        kv_price=_kv_migration_cost(experiment.migration_cost()),
+        kv_copy_cost=_kv_migration_cost(experiment.migration_cost()),
         cluster=_cluster(experiment, plans, replicas, trainers),
         solve=solver_of(resolved, evaluate=evaluate),
         colocated=experiment.colocate,
@@ -225,7 +225,7 @@ class _Replicas:
                 f"tp {tp} does not divide a node of {self._experiment.cluster.gpus_per_node} GPUs"
             )
         costs = self._rollout_costs(further=(*self._costs, tp))  # Includes sizes added since the start.
-        changed = [degree for degree, cost in self._costs.items() if costs[degree] != cost]
+        changed = [tp_size for tp_size, cost in self._costs.items() if costs[tp_size] != cost]
         if changed and not self._experiment.cost.rollout.allow_mixed:
             source = self._costs[changed[0]].source
             raise UserError(
@@ -297,7 +297,7 @@ class _Trainers:
             return train.step_s(num_tokens, mean) + offload_s
 
         def of_lengths(lengths: Sequence[int]) -> float:
-            return train.step_s(sum(lengths), priced_length(lengths, train.config)) + offload_s
+            return train.step_s(sum(lengths), effective_length(lengths, train.config)) + offload_s
 
         def streamed_s(trajectory_tokens: Sequence[int], num_ranks: int, last: bool) -> float:
             return part_s(train, trajectory_tokens, num_ranks or layout.dp, last=last) + offload_s * last
@@ -309,7 +309,7 @@ class _Trainers:
         publish_s = colocation.publish_s() if colocation else self._sync.publish_s(layout.num_gpus)
         by_groups = shares or experiment.cost.train.skip_equal_rewards
         return TrainerPlan(
-            StepPrice(step_s, of_lengths), publish_s, streamed_s, shared_s if by_groups else None
+            StepTimeModel(step_s, of_lengths), publish_s, streamed_s, shared_s if by_groups else None
         )
 
     def _layout_with(self, numbers: tuple[int, ...]) -> TrainLayout:
@@ -319,9 +319,7 @@ class _Trainers:
             return layout
         trainer = dataclasses.replace(experiment.trainer, micro_batch_tokens=layout.micro_batch_tokens)
         pool = dataclasses.replace(experiment.trainer_pool, num_gpus=layout.num_gpus)
-        return plan_memory(
-            trainer, degrees_of(layout), Sizing(self._model, pool, experiment.batch_size)
-        ).layout
+        return plan_memory(trainer, sizes_of(layout), Sizing(self._model, pool, experiment.batch_size)).layout
 
     def resize(self, before: tuple[int, ...], after: tuple[int, ...], *, moves: bool) -> JoinTime:
         """Return the time needed to change the trainer's layout or, if `moves`, its GPUs.
@@ -333,16 +331,16 @@ class _Trainers:
         return self._transition.resize(old, new) if moves or old != new else JoinTime(0.0, 0.0)
 
 
-def _kv_migration_cost(cost: MigrationCost | None) -> KvPrice | None:
+def _kv_migration_cost(cost: MigrationCost | None) -> KvCopyCost | None:
     if cost is None:
         return None
 
-    def price(num_tokens: int, source: ReplicaPlan, target: ReplicaPlan) -> tuple[int, int]:
+    def copy_cost(num_tokens: int, source: ReplicaPlan, target: ReplicaPlan) -> tuple[int, int]:
         num_bytes = cost.num_bytes(num_tokens, target.tp)
         same_node = source.node_id == target.node_id
         return num_bytes, to_ticks(cost.copy_s(num_bytes, source.tp, target.tp, same_node=same_node))
 
-    return price
+    return copy_cost
 
 
 def _check_stragglers(resolved: Resolved, config: SimConfig) -> None:

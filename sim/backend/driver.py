@@ -39,7 +39,7 @@ from sim.backend.episodes import ChunkLists, Episode
 from sim.backend.evaluation import EvaluationPlan, SimEvaluator
 from sim.backend.event_loop import EventLoop, SimClockPort, watch_time
 from sim.backend.faults import ReplicaFaults, ToolFaults
-from sim.backend.migrations import KvPrice
+from sim.backend.migrations import KvCopyCost
 from sim.backend.plan import Cluster, ReplicaPlan, TrainerPlan
 from sim.backend.slots import GroupReward, Queues, SlotQueues, SourceQueues, score_group
 from sim.backend.source import GroupPrompts, MixedPrompts, SimSource
@@ -89,7 +89,7 @@ class SimulatedBackend:
     publish_s: float
     workload: WorkloadSource
     seed: int
-    kv_price: KvPrice | None = None
+    kv_copy_cost: KvCopyCost | None = None
     cluster: Cluster | None = None
     solve: Solve | None = None
     colocated: bool = False
@@ -117,28 +117,28 @@ class SimulatedBackend:
         return GroupPrompts(view, skips_equal_rewards=self.skips_equal_rewards)
 
 
-def _evaluator(clock: Clock, world: SimulatedBackend, config: SimConfig) -> SimEvaluator | None:
-    if world.evaluation is None:
+def _evaluator(clock: Clock, backend: SimulatedBackend, config: SimConfig) -> SimEvaluator | None:
+    if backend.evaluation is None:
         return None
-    queues = world.slot_queues(clock)
+    queues = backend.slot_queues(clock)
 
     def environment(episodes: dict[int, Episode], emit: Emit) -> SimEnvironment:
         return SimEnvironment(clock, episodes, config.call_limit_s, emit, queues)
 
     judge = partial(score_group, clock, queues, to_ticks(config.group_reward_s))
-    return SimEvaluator(clock, world.evaluation, environment, judge if config.group_reward_s > 0 else None)
+    return SimEvaluator(clock, backend.evaluation, environment, judge if config.group_reward_s > 0 else None)
 
 
-def _evaluation_alone_s(world: SimulatedBackend, config: SimConfig) -> float:
+def _evaluation_alone_s(backend: SimulatedBackend, config: SimConfig) -> float:
     """Return the seconds that one pass over the evaluation set takes on otherwise idle engines."""
     clock = Clock()
-    evaluator = _evaluator(clock, world, config)
+    evaluator = _evaluator(clock, backend, config)
     assert evaluator is not None
     version = WeightVersion(0)
     evaluator.engines = SimEngines(
         clock,
         config.engine,
-        world.replicas,
+        backend.replicas,
         {},
         lambda event: None,
         lambda episode, turn: None,
@@ -164,7 +164,7 @@ class SimDriver:
     def __init__(
         self,
         controller: Controller,
-        world: SimulatedBackend,
+        backend: SimulatedBackend,
         config: SimConfig,
         record: Callable[[Step], None],
         on_progress: Callable[[float], None] | None = None,
@@ -177,8 +177,8 @@ class SimDriver:
         self._end_reason: EndReason | None = None
         self.first_version = WeightVersion(0)
         self.clock = clock = Clock()
-        self._world = world
-        queues = world.slot_queues(clock)
+        self._backend = backend
+        queues = backend.slot_queues(clock)
         judge = GroupReward(clock, controller.view, config.group_reward_s, record, queues)
         is_judged = config.group_reward_s > 0
         self._events = EventLoop(clock, controller, judge.on_step if is_judged else record, self._check_end)
@@ -187,34 +187,36 @@ class SimDriver:
         merge = partial(merged, max_turns=config.merged_turns, timeout_s=config.call_limit_s)
         # Merging turns already applies the timeout to each original call.
         timeout_s = inf if config.merged_turns else config.call_limit_s
-        self._evaluator = evaluator = _evaluator(clock, world, config)
+        self._evaluator = evaluator = _evaluator(clock, backend, config)
         from_episodes: Emit = judge.emit if is_judged else emit
-        if evaluator and world.evaluation and world.evaluation.drain_interval:
+        if evaluator and backend.evaluation and backend.evaluation.drain_interval:
             from_episodes = partial(evaluator.after_drain, from_episodes)
         self._environment = SimEnvironment(clock, episodes, timeout_s, from_episodes, queues)
-        self._cluster = world.cluster
-        self._colocated, self._dedicated = world.colocated, world.dedicated_replicas
-        self._train_layout = world.train_layout
-        trainer = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s, world.train_shared_s)
-        self._prompts = world.group_prompts(controller.view)
-        self._trainer = SimTrainer(clock, trainer, emit, world.cluster, self._prompts, controller.view)
+        self._cluster = backend.cluster
+        self._colocated, self._dedicated = backend.colocated, backend.dedicated_replicas
+        self._train_layout = backend.train_layout
+        trainer = TrainerPlan(
+            backend.train_step_s, backend.publish_s, backend.train_part_s, backend.train_shared_s
+        )
+        self._prompts = backend.group_prompts(controller.view)
+        self._trainer = SimTrainer(clock, trainer, emit, backend.cluster, self._prompts, controller.view)
         self.engines = SimEngines(
             clock,
             config.engine,
-            world.replicas,
+            backend.replicas,
             episodes,
             emit if evaluator is None else partial(evaluator.observe, emit),
             self._environment.after_turn,
             lambda: self._trainer.published_version,
-            world.kv_price,
-            world.cluster,
-            broadcast=self._trainer.broadcast if world.broadcasts else None,
+            backend.kv_copy_cost,
+            backend.cluster,
+            broadcast=self._trainer.broadcast if backend.broadcasts else None,
         )
         if evaluator is not None:
             evaluator.engines, self._trainer.hold_end = self.engines, evaluator.when_over
         self.engines.serves_aborts = config.host != "verl"
-        block_size = world.replicas[0].spec.block_size
-        tool_faults = ToolFaults(config.faults.slow_tool, world.seed)
+        block_size = backend.replicas[0].spec.block_size
+        tool_faults = ToolFaults(config.faults.slow_tool, backend.seed)
         self.work = WorkColumns(timeout_s)
 
         def source(workload: WorkloadSource, max_prompts: int | None) -> SimSource:
@@ -232,22 +234,26 @@ class SimDriver:
                 merge if config.merged_turns else None,
             )
 
-        self._source: SimSource | MixedPrompts = source(world.workload, world.max_prompts)
-        if world.mix and (parts := mix_parts(world.workload)) and (mixer := world.mixer(controller.view)):
-            limits = [prompt_limit(each.workload) for each in world.mix.sources.values()]
+        self._source: SimSource | MixedPrompts = source(backend.workload, backend.max_prompts)
+        if (
+            backend.mix
+            and (parts := mix_parts(backend.workload))
+            and (mixer := backend.mixer(controller.view))
+        ):
+            limits = [prompt_limit(each.workload) for each in backend.mix.sources.values()]
             self._source = MixedPrompts(list(map(source, parts, limits)), mixer, emit)
-        self._faults = ReplicaFaults(clock, config.faults, world.seed, self.engines)
+        self._faults = ReplicaFaults(clock, config.faults, backend.seed, self.engines)
         self._events.ports = Ports(
             self._source,
             self._environment,
             self.engines,
             self._trainer,
-            SimPlanner(clock, world.solve, config.solve_s, emit),
+            SimPlanner(clock, backend.solve, config.solve_s, emit),
             SimClockPort(clock, emit),
         )
 
     def _on_open(self, chunk: Chunk, columns: ChunkLists) -> None:
-        if not self._world.overlaps_calls:
+        if not self._backend.overlaps_calls:
             columns.overlap_s = []
         self.work.add(chunk, columns)
         self._prompts.add(chunk, columns)
@@ -279,7 +285,7 @@ class SimDriver:
         if self._evaluator is not None:
             self._evaluator.last_version = version
 
-    def evaluation_figures(self) -> dict[str, float]:
+    def evaluation_metrics(self) -> dict[str, float]:
         """Return the metrics of the run's passes over the evaluation set, if any. Call this after `run`.
 
         As in a real run, the passes before the first train step and after the last do not count toward the
@@ -287,7 +293,7 @@ class SimDriver:
         """
         if self._evaluator is None:
             return {}
-        outside_s = 2 * _evaluation_alone_s(self._world, self._config)
+        outside_s = 2 * _evaluation_alone_s(self._backend, self._config)
         return self._evaluator.figures() | {"evaluation_outside_s": outside_s}
 
     def done(self) -> Done:

@@ -14,7 +14,7 @@ from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId, WeightVersion
 from libra.core.ports import Emit, turn_unserved
 from sim.backend.episodes import Episode, Forks
-from sim.backend.migrations import NO_TRANSFER, KvPrice, Migrations
+from sim.backend.migrations import NO_TRANSFER, KvCopyCost, Migrations
 from sim.backend.overlapping_calls import OverlappingCalls
 from sim.backend.plan import Cluster, ReplicaPlan
 from sim.backend.replica import (
@@ -37,7 +37,7 @@ class SimEngines:
 
     Args:
         after_turn: Called with (episode, turn) after a finished turn has been reported.
-        kv_price: The cost model for KV transfers between replicas, or None if they are disabled.
+        kv_copy_cost: The cost model for KV transfers between replicas, or None if they are disabled.
         cluster: Creates additional replicas. If None, only those in `plans` exist.
         first_index: The index of the first engine among all engines on `clock`.
 
@@ -54,7 +54,7 @@ class SimEngines:
         emit: Emit,
         after_turn: Callable[[Episode, int], None],
         published_version: Callable[[], WeightVersion],
-        kv_price: KvPrice | None = None,
+        kv_copy_cost: KvCopyCost | None = None,
         cluster: Cluster | None = None,
         first_index: int = 0,
         broadcast: Callable[[Callable[[Callable[[], None]], None]], None] | None = None,
@@ -74,7 +74,7 @@ class SimEngines:
         self._forks = Forks()
         self._requests: dict[ActionId, TurnRequest] = {}
         self._pending: dict[ReplicaId, set[ActionId]] = {plan.replica_id: set() for plan in plans}
-        self._migrations = Migrations(clock, emit, kv_price, self._pending)
+        self._migrations = Migrations(clock, emit, kv_copy_cost, self._pending)
         self.serves_aborts = True
         self.num_ended = 0  # Turns that finished or failed.
         self.num_cut_short = 0  # Turns that failed after generating some tokens.

@@ -21,7 +21,7 @@ from sim.backend.replica import Replica
 from sim.engine.base import Path
 from sim.engine.clock import Clock, to_seconds
 
-KvPrice: TypeAlias = Callable[[int, ReplicaPlan, ReplicaPlan], tuple[int, int]]
+KvCopyCost: TypeAlias = Callable[[int, ReplicaPlan, ReplicaPlan], tuple[int, int]]
 """A cost model that maps a KV transfer's (tokens, source, target) to its (bytes, duration in ticks)."""
 
 NO_TRANSFER: Final = "KV is not transferred here; set heterogeneous_rollout.engine.kv_transfer"
@@ -31,16 +31,16 @@ class Migrations:
     """Schedules and tracks simulated KV cache transfers between replicas.
 
     Args:
-        price: The transfer cost model, or None if transfers are disabled.
+        copy_cost: The transfer cost model, or None if transfers are disabled.
         pending: The in-flight actions of each replica, which fail if it goes down.
     """
 
     def __init__(
-        self, clock: Clock, emit: Emit, price: KvPrice | None, pending: dict[ReplicaId, set[ActionId]]
+        self, clock: Clock, emit: Emit, copy_cost: KvCopyCost | None, pending: dict[ReplicaId, set[ActionId]]
     ) -> None:
         self._clock = clock
         self._emit = emit
-        self._price = price
+        self._copy_cost = copy_cost
         self._pending = pending
         self._moving: dict[ActionId, MigrateTrajectory] = {}
         self._out_free_t: dict[ReplicaId, int] = {}
@@ -49,7 +49,7 @@ class Migrations:
     @property
     def possible(self) -> bool:
         """Whether KV transfer is enabled."""
-        return self._price is not None
+        return self._copy_cost is not None
 
     def refuse(self, action_id: ActionId, message: str) -> None:
         """Reject a migration by emitting `ActionFailed`."""
@@ -60,7 +60,7 @@ class Migrations:
     ) -> None:
         """Start copying the cached KV blocks of context `path` from `source` to `target`. Both must be up."""
         sender, receiver = source.engine, target.engine
-        assert self._price is not None
+        assert self._copy_cost is not None
         assert sender is not None
         assert receiver is not None
         version = sender.weight_version
@@ -69,7 +69,7 @@ class Migrations:
             return
         end, first = sender.cached_blocks(path), receiver.cached_blocks(path)
         num_tokens = max(0, end - first) * source.plan.spec.block_size
-        num_bytes, copy_t = self._price(num_tokens, source.plan, target.plan)
+        num_bytes, copy_t = self._copy_cost(num_tokens, source.plan, target.plan)
         out, into = self._out_free_t, self._in_free_t
         start_t = self._clock.now
         if num_tokens:

@@ -132,7 +132,7 @@ class Cluster:
 
 
 @dataclass(frozen=True, slots=True)
-class StepPrice:
+class StepTimeModel:
     """A train step time model that accepts either batch totals or individual trajectory lengths.
 
     Use it instead of a plain function as `TrainerPlan.step_s` if the lengths matter. A plain function
@@ -149,6 +149,6 @@ class StepPrice:
 
 def whole_step_s(step_s: Callable[[int, int], float], lengths: Sequence[int]) -> float:
     """Return the seconds of a train step on trajectories of the given lengths."""
-    if isinstance(step_s, StepPrice):
+    if isinstance(step_s, StepTimeModel):
         return step_s.of_lengths(lengths)
     return step_s(sum(lengths), len(lengths))

@@ -211,12 +211,12 @@ def bounds_of(resolved: Resolved, problem: Problem) -> SetupBounds:
 
     Raises `ValueError` if the job cannot be bounded.
     """
-    world = build_backend(resolved)
-    assert world.cluster is not None
+    backend = build_backend(resolved)
+    assert backend.cluster is not None
     replicas: list[ReplicaPlan] = []
     for cost in problem.replicas:
         with suppress(UserError):  # Next to a colocated trainer, the smallest TP size may not fit.
-            replicas.append(world.cluster.replica(ReplicaId(0), cost.tp, NodeId(0)))
+            replicas.append(backend.cluster.replica(ReplicaId(0), cost.tp, NodeId(0)))
     trainers = [
         TrainCost(problem.gpu, problem.model, layout, problem.train_cost, problem.gpus_per_node)
         for layout in train_layouts(problem, problem.num_gpus)
@@ -224,7 +224,7 @@ def bounds_of(resolved: Resolved, problem: Problem) -> SetupBounds:
     if not trainers:
         raise ValueError("no trainer that the planner knows fits")
     timeout_s = sim_config(resolved).call_limit_s
-    return setup_bounds(world.workload, replicas, trainers, resolved.experiment, tool_timeout_s=timeout_s)
+    return setup_bounds(backend.workload, replicas, trainers, resolved.experiment, tool_timeout_s=timeout_s)
 
 
 def _least_makespan_s(resolved: Resolved) -> float:

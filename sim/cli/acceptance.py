@@ -25,9 +25,9 @@ _HEADER = (
 )
 
 
-def add_arguments(verbs: Any) -> None:
+def add_arguments(subparsers: Any) -> None:
     """Register the `acceptance` subcommand and its arguments."""
-    parser = verbs.add_parser(
+    parser = subparsers.add_parser(
         "acceptance",
         description="Replay vLLM's n-gram proposer on rollouts, with and without group drafts, and print the "
         "settings that model speculative decoding. The proposer's options default to those of a run that speculated. "
@@ -47,7 +47,7 @@ def add_arguments(verbs: Any) -> None:
     add("--prompt-lookup-max", type=int, metavar="N", help="most tokens that are matched")
     add("--limit", type=int, default=2000, metavar="N", help="only the first N rollouts (default: 2000)")
     add("--out", type=Path, metavar="FILE.yaml", help="write the settings there, instead of printing them")
-    parser.set_defaults(verb=acceptance)
+    parser.set_defaults(subcommand=acceptance)
 
 
 def acceptance(args: argparse.Namespace) -> int:

@@ -29,9 +29,9 @@ _PROMPTS = 64
 _PRESET_ONLY = ("samples", "prompts", "coupling", "failure_lengthens", "seed")
 
 
-def add_arguments(verbs: Any) -> None:
+def add_arguments(subparsers: Any) -> None:
     """Register the `route-accuracy` subcommand and its arguments."""
-    parser = verbs.add_parser(
+    parser = subparsers.add_parser(
         "route-accuracy",
         description="Measure how often the bucket of the remaining length is predicted correctly, leaving one "
         "trajectory out. A trace compares the predictor with lookup tables, a preset with the Bayes "
@@ -66,7 +66,7 @@ def add_arguments(verbs: Any) -> None:
     )
     add("--seed", type=int, help="preset: random seed (default: 0)")
     add("--json", type=Path, metavar="OUT", help="write all metrics as JSON")
-    parser.set_defaults(verb=route_accuracy)
+    parser.set_defaults(subcommand=route_accuracy)
 
 
 def route_accuracy(args: argparse.Namespace) -> int:

@@ -11,9 +11,9 @@ from libra.system.outputs import Output
 from sim.advice.request import Request, read_inputs
 
 
-def add_arguments(verbs: Any) -> None:
+def add_arguments(subparsers: Any) -> None:
     """Register the `advise` subcommand and its arguments."""
-    parser = verbs.add_parser(
+    parser = subparsers.add_parser(
         "advise",
         description="Read a training job, simulate other setups of it, and print hours, cost and changed flags. "
         "A script is read as text and never executed.",
@@ -73,10 +73,10 @@ def add_arguments(verbs: Any) -> None:
     )
     add("--json", type=Path, metavar="OUT", help="also write the answer to this file")
     add("--out", type=Path, help="folder for the changed files and the report (default: runs/NAME-advice)")
-    parser.set_defaults(verb=advise_verb)
+    parser.set_defaults(subcommand=advise_command)
 
 
-def advise_verb(args: argparse.Namespace) -> int:
+def advise_command(args: argparse.Namespace) -> int:
     """Read a training job, simulate alternative setups, and write and print the recommendations."""
     for assignment in args.sets:
         if not assignment.partition("=")[0].strip() or "=" not in assignment:

@@ -17,9 +17,9 @@ from sim.benchmarking.running import benchmark
 from sim.runner.locks import next_writer
 
 
-def add_arguments(verbs: Any) -> None:
+def add_arguments(subparsers: Any) -> None:
     """Register the `benchmark` subcommand and its arguments."""
-    parser = verbs.add_parser(
+    parser = subparsers.add_parser(
         "benchmark",
         description="Compare your method with the reference methods on a fixed suite, or on your own job. "
         "Name a policy as file.py:Class, package.module:Class, or by its built-in name.",
@@ -72,7 +72,7 @@ def add_arguments(verbs: Any) -> None:
     add(
         "--details", action="store_true", help="print all methods and notes, and not only what concerns yours"
     )
-    parser.set_defaults(verb=_benchmark_command)
+    parser.set_defaults(subcommand=_benchmark_command)
 
 
 def _benchmark_command(args: argparse.Namespace) -> int:

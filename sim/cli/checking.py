@@ -14,9 +14,9 @@ from libra.workloads.formats.detect import FORMAT_NAMES
 from libra.workloads.formats.trace import BLOCK_TOKENS, TimeUnit
 
 
-def add_arguments(verbs: Any) -> None:
+def add_arguments(subparsers: Any) -> None:
     """Register the `check` subcommand and its arguments."""
-    parser = verbs.add_parser(
+    parser = subparsers.add_parser(
         "check",
         description="Validate and describe a table or log of rollouts, or show a job file's values and their "
         "origins.",
@@ -52,7 +52,7 @@ def add_arguments(verbs: Any) -> None:
         help="override a key of a job; may be repeated",
     )
     add("--details", action="store_true", help="also print a job's default values, and notes")
-    parser.set_defaults(verb=check)
+    parser.set_defaults(subcommand=check)
 
 
 def check(args: argparse.Namespace) -> int:

@@ -13,9 +13,9 @@ from libra.system.text import decoded_text
 from sim.runner.plan_requests import answer_to
 
 
-def add_arguments(verbs: Any) -> None:
+def add_arguments(subparsers: Any) -> None:
     """Register the `evaluate` subcommand and its arguments."""
-    parser = verbs.add_parser(
+    parser = subparsers.add_parser(
         "evaluate",
         description="Simulate an experiment under several plans, on trajectories drawn from a history. The request "
         "format is in sim/runner/plan_requests.py.",
@@ -23,7 +23,7 @@ def add_arguments(verbs: Any) -> None:
     parser.add_argument(
         "request", type=Path, nargs="?", metavar="REQUEST.json", help="the request (default: stdin)"
     )
-    parser.set_defaults(verb=evaluate)
+    parser.set_defaults(subcommand=evaluate)
 
 
 def evaluate(args: argparse.Namespace) -> int:

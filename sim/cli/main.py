@@ -48,7 +48,7 @@ def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:
     try:
         check_command(words)
         args = _parser(chosen, prog).parse_args(words, argparse.Namespace(owns_process=argv is None))
-        return args.verb(args)
+        return args.subcommand(args)
     except UserError as error:
         if getattr(args, "traceback", False):
             traceback.print_exception(error)
@@ -78,10 +78,10 @@ def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:
 
 def _lazy_command(module: str, function: str) -> Callable[[argparse.Namespace], int]:
     def call(args: argparse.Namespace) -> int:
-        verb = getattr(import_module(f"sim.cli.{module}"), function)
+        subcommand = getattr(import_module(f"sim.cli.{module}"), function)
         if args.owns_process:
             gc.freeze()  # Exclude the objects created by imports from garbage collection, especially at exit.
-        return verb(args)
+        return subcommand(args)
 
     return call
 
@@ -91,26 +91,26 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
     parser.page = help_page(prog, show_all=False)
     parser.add_argument("--help-all", action=HelpAll, nargs=0, const=help_page(prog, show_all=True))
     parser.add_argument("--version", action="version", version=f"libra {__version__}")
-    verbs = parser.add_subparsers(required=True, metavar="COMMAND", prog=prog)
+    subparsers = parser.add_subparsers(required=True, metavar="COMMAND", prog=prog)
     for name, module in _DECLARED_ELSEWHERE.items():
         if name == chosen:
-            import_module(f"sim.cli.{module}").add_arguments(verbs)
+            import_module(f"sim.cli.{module}").add_arguments(subparsers)
         else:
-            verbs.add_parser(name)
-    _add_run(verbs)
-    _add_sweep(verbs)
-    _add_search(verbs, chosen)
-    _add_plan(verbs, chosen)
-    _add_report(verbs)
-    _add_replay(verbs)
-    _add_compare(verbs)
-    _add_calibrate(verbs)
-    _add_validate(verbs)
-    _add_list(verbs)
-    _add_copy(verbs)
-    for name, each in verbs.choices.items():
+            subparsers.add_parser(name)
+    _add_run(subparsers)
+    _add_sweep(subparsers)
+    _add_search(subparsers, chosen)
+    _add_plan(subparsers, chosen)
+    _add_report(subparsers)
+    _add_replay(subparsers)
+    _add_compare(subparsers)
+    _add_calibrate(subparsers)
+    _add_validate(subparsers)
+    _add_list(subparsers)
+    _add_copy(subparsers)
+    for name, each in subparsers.choices.items():
         each.command = COMMANDS[name]
-    if chosen and chosen not in verbs.choices:
+    if chosen and chosen not in subparsers.choices:
         parser.exit(2, f"error: {_unknown_command(chosen, prog)}\n")
     return parser
 
@@ -123,8 +123,8 @@ def _unknown_command(given: str, prog: str) -> str:
     return unknown("command", given, COMMANDS, f"`{prog} --help-all` lists the commands.")
 
 
-def _add_run(verbs: Any) -> None:
-    run = verbs.add_parser(
+def _add_run(subparsers: Any) -> None:
+    run = subparsers.add_parser(
         "run",
         description="Simulate one job, and show its step time, throughput and bottleneck. It needs no GPU; "
         "`libra executor run` trains.",
@@ -144,11 +144,11 @@ def _add_run(verbs: Any) -> None:
     run.add_argument(
         "--traceback", action="store_true", help="show the whole traceback of a policy that fails"
     )
-    run.set_defaults(verb=_lazy_command("one_run", "run"))
+    run.set_defaults(subcommand=_lazy_command("one_run", "run"))
 
 
-def _add_plan(verbs: Any, chosen: str) -> None:
-    plan = verbs.add_parser(
+def _add_plan(subparsers: Any, chosen: str) -> None:
+    plan = subparsers.add_parser(
         "plan",
         description="Estimate the best split of GPUs between training and rollout from formulas, and simulate the "
         "leading plans. `search` takes longer, and also varies the concurrency, the router and the mechanisms.",
@@ -158,8 +158,8 @@ def _add_plan(verbs: Any, chosen: str) -> None:
         import_module("sim.cli.planning").add_arguments(plan)
 
 
-def _add_report(verbs: Any) -> None:
-    report = verbs.add_parser(
+def _add_report(subparsers: Any) -> None:
+    report = subparsers.add_parser(
         "report",
         description="Print the result of a run, sweep or search, and write report.html, plots and timeline.json.",
     )
@@ -171,18 +171,18 @@ def _add_report(verbs: Any) -> None:
         metavar="VARIANT",
         help="the variant of a sweep to explain (default: your best policy, or else the largest gain)",
     )
-    report.set_defaults(verb=_lazy_command("inspect", "report"))
+    report.set_defaults(subcommand=_lazy_command("inspect", "report"))
 
 
-def _add_compare(verbs: Any) -> None:
-    compare = verbs.add_parser("compare")
+def _add_compare(subparsers: Any) -> None:
+    compare = subparsers.add_parser("compare")
     compare.add_argument("runs", type=Path, nargs=2, metavar="RUN", help="run directory")
     _add_details(compare, "every metric")
-    compare.set_defaults(verb=_lazy_command("inspect", "compare"))
+    compare.set_defaults(subcommand=_lazy_command("inspect", "compare"))
 
 
-def _add_copy(verbs: Any) -> None:
-    copy = verbs.add_parser("copy")
+def _add_copy(subparsers: Any) -> None:
+    copy = subparsers.add_parser("copy")
     copy.add_argument("example", help=f"a name from `list experiments`, such as {FIRST_JOB}")
     copy.add_argument(
         "--out",
@@ -190,11 +190,11 @@ def _add_copy(verbs: Any) -> None:
         metavar="DIR",
         help="folder to copy into (default: experiments; . for examples with code)",
     )
-    copy.set_defaults(verb=_lazy_command("examples", "copy"))
+    copy.set_defaults(subcommand=_lazy_command("examples", "copy"))
 
 
-def _add_list(verbs: Any) -> None:
-    listing = verbs.add_parser(
+def _add_list(subparsers: Any) -> None:
+    listing = subparsers.add_parser(
         "list",
     )
     listing.add_argument(
@@ -209,11 +209,11 @@ def _add_list(verbs: Any) -> None:
     listing.add_argument(
         "--all", action="store_true", help="list every example job, instead of the main ones"
     )
-    listing.set_defaults(verb=_lazy_command("inspect", "listing"))
+    listing.set_defaults(subcommand=_lazy_command("inspect", "listing"))
 
 
-def _add_replay(verbs: Any) -> None:
-    replay = verbs.add_parser("replay")
+def _add_replay(subparsers: Any) -> None:
+    replay = subparsers.add_parser("replay")
     replay.add_argument(
         "directory",
         type=Path,
@@ -225,11 +225,11 @@ def _add_replay(verbs: Any) -> None:
         action="store_true",
         help="execute the policy classes that a run from a notebook or script has saved in its folder",
     )
-    replay.set_defaults(verb=_lazy_command("inspect", "replay"))
+    replay.set_defaults(subcommand=_lazy_command("inspect", "replay"))
 
 
-def _add_calibrate(verbs: Any) -> None:
-    calibrate = verbs.add_parser(
+def _add_calibrate(subparsers: Any) -> None:
+    calibrate = subparsers.add_parser(
         "calibrate",
         description="Fit the simulator's costs to a real run, or one engine's step times to measurement files.",
         epilog=f"{manual_page('reference/costs')} has the formats of the measurement files.",
@@ -292,7 +292,7 @@ def _add_calibrate(verbs: Any) -> None:
         help="fit to every second request of a log and report errors on the others",
     )
     add("--date", help="date to record in the calibration (default: today)")
-    calibrate.set_defaults(verb=_lazy_command("fidelity", "calibrate_verb"))
+    calibrate.set_defaults(subcommand=_lazy_command("fidelity", "calibrate_command"))
 
 
 _ARMS = {
@@ -303,8 +303,8 @@ _ARMS = {
 }
 
 
-def _add_sweep(verbs: Any) -> None:
-    sweep = verbs.add_parser(
+def _add_sweep(subparsers: Any) -> None:
+    sweep = subparsers.add_parser(
         "sweep",
         description="Compare policies over several seeds, with confidence intervals. To compare settings, "
         "list them under `sweep.axes` in the job file.",
@@ -327,11 +327,11 @@ def _add_sweep(verbs: Any) -> None:
     )
     sweep.add_argument("--no-report", action="store_true", help="do not write report.html")
     _add_details(sweep, "more metrics, GPU time, bottlenecks and notes")
-    sweep.set_defaults(verb=_lazy_command("running", "sweep"))
+    sweep.set_defaults(subcommand=_lazy_command("running", "sweep"))
 
 
-def _add_search(verbs: Any, chosen: str) -> None:
-    search = verbs.add_parser(
+def _add_search(subparsers: Any, chosen: str) -> None:
+    search = subparsers.add_parser(
         "search",
         description="Find a job's fastest setup by simulation: its GPU placement, TP size, concurrency, "
         "router and mechanisms. The winner is written to best.yaml, ready for `libra executor run`.",
@@ -372,8 +372,8 @@ def _add_cell_options(parser: argparse.ArgumentParser, command: str) -> None:
     )
 
 
-def _add_validate(verbs: Any) -> None:
-    validate = verbs.add_parser("validate")
+def _add_validate(subparsers: Any) -> None:
+    validate = subparsers.add_parser("validate")
     add = validate.add_argument
     add("run", type=Path, nargs="?", help="run directory, or folder of a real run (its last attempt)")
     add("--trace", type=Path, metavar="CSV", help="closed-loop trace of one engine's turns")
@@ -405,7 +405,7 @@ def _add_validate(verbs: Any) -> None:
     )
     add("--out", type=Path, help="folder for validation.json and the simulated RUN")
     add("--max-error", type=float, metavar="PCT", help="exit 1 if the makespan is off by more than this (%%)")
-    validate.set_defaults(verb=_lazy_command("fidelity", "validate_verb"))
+    validate.set_defaults(subcommand=_lazy_command("fidelity", "validate_command"))
 
 
 def _add_experiment(parser: argparse.ArgumentParser) -> None:

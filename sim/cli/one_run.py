@@ -16,7 +16,7 @@ from sim.cli.notes import notes_for
 from sim.results.progress import simulated_time
 from sim.runner.extent import print_estimate
 from sim.runner.provenance import provenance
-from sim.runner.simulation import priced_by
+from sim.runner.simulation import cost_sources
 
 
 def run(args: argparse.Namespace) -> int:
@@ -26,7 +26,7 @@ def run(args: argparse.Namespace) -> int:
     if args.show_config:
         return show_config(resolved)
     if args.allow_mixed:
-        notes.add([f"note: step times by source: {priced_by(resolved)}"])
+        notes.add([f"note: step times by source: {cost_sources(resolved)}"])
     experiment = resolved.experiment
     resolved.check_effects()
     if ignored := experiment.global_resource_planner.ignored:

@@ -87,7 +87,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--write", type=Path, metavar="OUT.yaml", help="write the experiment with the best plan, ready to run"
     )
-    parser.set_defaults(verb=plan)
+    parser.set_defaults(subcommand=plan)
 
 
 def plan(args: argparse.Namespace) -> int:

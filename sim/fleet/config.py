@@ -99,18 +99,18 @@ def check_turn_level(resolved: Resolved) -> None:
         )
 
 
-def pooled_world(resolved: Resolved, spec: PipelineSpec, gpus_per_node: int) -> SimulatedBackend:
+def pooled_backend(resolved: Resolved, spec: PipelineSpec, gpus_per_node: int) -> SimulatedBackend:
     """Build a pipeline's simulated cluster, placing each replica on the node of its pool GPUs.
 
     Raises:
         UserError: If the experiment is invalid.
     """
-    world, gpu_ids, tp = build_backend(resolved), spec.rollout.gpu_ids, spec.rollout.tp
+    backend, gpu_ids, tp = build_backend(resolved), spec.rollout.gpu_ids, spec.rollout.tp
     placed = [
         replace(plan, node_id=NodeId(gpu_ids[plan.replica_id * tp] // gpus_per_node))
-        for plan in world.replicas
+        for plan in backend.replicas
     ]
-    return replace(world, replicas=placed)
+    return replace(backend, replicas=placed)
 
 
 def is_fluid(fleet: ResolvedFleet) -> bool:

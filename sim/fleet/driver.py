@@ -158,11 +158,11 @@ class PipelineRunner:
         """Cancel the pipeline's loops and put its replicas to sleep, marking it as failed unless it has ended."""
         if self.standing not in (Standing.FINISHED, Standing.FAILED):
             self.standing, self.reason = Standing.FAILED, reason
-        self.give_up()
+        self.fail_run()
         for rank in range(len(self.spec.rollout.ranks)):
             self.model.sleep(rank, lambda _: None)
 
-    def give_up(self) -> None:
+    def fail_run(self) -> None:
         """Cancel the pipeline's loops, and ignore any further operations that they yield."""
         self._is_stopped = True
         for running in self._loops:
@@ -341,7 +341,7 @@ class FleetDriver:
     def close(self) -> None:
         """Abandon all pipelines that are still running."""
         for runner in self.runners.values():
-            runner.give_up()
+            runner.fail_run()
 
     # Events
 

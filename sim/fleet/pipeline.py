@@ -38,7 +38,7 @@ from sim.backend.episodes import Episode
 from sim.backend.event_loop import EventLoop, SimClockPort
 from sim.backend.faults import ReplicaFaults, ToolFaults
 from sim.backend.foresight import EpisodeForesight
-from sim.backend.plan import StepPrice, TrainerPlan, whole_step_s
+from sim.backend.plan import StepTimeModel, TrainerPlan, whole_step_s
 from sim.backend.source import GroupPrompts, SimSource
 from sim.backend.trainer import SimTrainer
 from sim.engine.clock import Clock, to_seconds, to_ticks
@@ -53,7 +53,7 @@ class PipelinePlan:
 
     spec: PipelineSpec
     resolved: Resolved
-    world: SimulatedBackend
+    backend: SimulatedBackend
     fleet: FleetSection
     fault: Fault | None
 
@@ -69,14 +69,14 @@ class _PooledTrainer(SimTrainer):
     def __init__(
         self,
         clock: Clock,
-        world: SimulatedBackend,
+        backend: SimulatedBackend,
         park_s: float,
         emit: Emit,
         acquire: Callable[[Then], None],
         prompts: GroupPrompts | None = None,
         view: ClusterView | None = None,
     ) -> None:
-        alone = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s)
+        alone = TrainerPlan(backend.train_step_s, backend.publish_s, backend.train_part_s)
 
         def step_s(num_tokens: int, num_trajectories: int) -> float:
             return alone.step_s(num_tokens, num_trajectories) + park_s
@@ -88,11 +88,11 @@ class _PooledTrainer(SimTrainer):
             return alone.streamed_part_s(trajectory_tokens, num_ranks, last=last) + park_s * last
 
         def shared_s(groups: Sequence[Group], num_ranks: int, streamed: bool, last: bool) -> float:
-            assert world.train_shared_s is not None
-            return world.train_shared_s(groups, num_ranks, streamed, last) + park_s * last
+            assert backend.train_shared_s is not None
+            return backend.train_shared_s(groups, num_ranks, streamed, last) + park_s * last
 
-        step_price = StepPrice(step_s, of_lengths)
-        plan = TrainerPlan(step_price, alone.publish_s, part_s, world.train_shared_s and shared_s)
+        step_time_model = StepTimeModel(step_s, of_lengths)
+        plan = TrainerPlan(step_time_model, alone.publish_s, part_s, backend.train_shared_s and shared_s)
         super().__init__(clock, plan, emit, prompts=prompts, view=view)
         self._acquire = acquire
 
@@ -180,29 +180,29 @@ class PooledPipeline:
         )
 
     def _build_ports(self, episodes: dict[int, Episode]) -> None:
-        clock, config, world, emit = self._clock, self._config, self._plan.world, self._events.emit
-        environment = SimEnvironment(clock, episodes, config.call_limit_s, emit, world.slot_queues(clock))
+        clock, config, backend, emit = self._clock, self._config, self._plan.backend, self._events.emit
+        environment = SimEnvironment(clock, episodes, config.call_limit_s, emit, backend.slot_queues(clock))
         self._ranks = TurnRanks(clock, self.spec.costs, self._times.load_s)
         self._engines = self._ranks.engines = SimEngines(
             clock,
             config.engine,
-            world.replicas,
+            backend.replicas,
             episodes,
             emit,
             environment.after_turn,
             lambda: self._ranks.published,
-            world.kv_price,
-            first_index=clock.take_indices(len(world.replicas)),
+            backend.kv_copy_cost,
+            first_index=clock.take_indices(len(backend.replicas)),
         )
         block_size, tool_faults = (
-            world.replicas[0].spec.block_size,
-            ToolFaults(config.faults.slow_tool, world.seed),
+            backend.replicas[0].spec.block_size,
+            ToolFaults(config.faults.slow_tool, backend.seed),
         )
-        prompts = world.group_prompts(self.view)
+        prompts = backend.group_prompts(self.view)
         columns_of = self._plan.resolved.prompt_columns(self._controller)
         self._source = SimSource(
             clock,
-            world.workload,
+            backend.workload,
             episodes,
             block_size,
             tool_faults,
@@ -210,10 +210,10 @@ class PooledPipeline:
             prompts.add,
             self.view.groups,
             columns_of,
-            world.max_prompts,
+            backend.max_prompts,
         )
         self._trainer = _PooledTrainer(
-            clock, world, self._park_s, self._on_trainer_event, self._before_training, prompts, self.view
+            clock, backend, self._park_s, self._on_trainer_event, self._before_training, prompts, self.view
         )
         self._events.ports = Ports(
             self._source,
@@ -273,7 +273,7 @@ class PooledPipeline:
         self._events.begin(
             run.RunStarted(self._source.supply, WeightVersion(0), train_layout=layout), self._ranks.boot
         )
-        ReplicaFaults(self._clock, self._config.faults, self._plan.world.seed, self._engines).schedule()
+        ReplicaFaults(self._clock, self._config.faults, self._plan.backend.seed, self._engines).schedule()
         self._source.start_pushing()
 
     def _check_end(self, event: run.Event) -> None:
@@ -316,10 +316,10 @@ class PooledPipeline:
         """Stop the pipeline on the pool's command, marking it as failed unless it has already ended."""
         if self.standing not in (Standing.FINISHED, Standing.FAILED):
             self.standing, self.reason = Standing.FAILED, reason
-        self.give_up()
+        self.fail_run()
         self._clock.call_later(0, partial(self._halt, EndReason.INTERRUPTED))
 
-    def give_up(self) -> None:
+    def fail_run(self) -> None:
         """Stop sending events to the GPU pool."""
         self.is_live = False
 

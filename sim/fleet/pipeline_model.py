@@ -12,11 +12,11 @@ from libra.config.schema import ExperimentConfig
 from libra.core.ids import Word
 from libra.core.streams import stream
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.training.groups import priced_length
+from libra.cost.training.groups import effective_length
 from libra.cost.training.step_time import TrainCost
 from libra.cost.transitions import TransitionCost
 from libra.fleet.pipeline_loops import Ended, Work
-from sim.backend.plan import StepPrice
+from sim.backend.plan import StepTimeModel
 from sim.fleet.config import FleetFaultConfig
 
 
@@ -92,12 +92,12 @@ def work_times(experiment: ExperimentConfig, tp: int, train_scale: float = 1.0) 
         return unpark_s + train_scale * train.step_s(num_tokens, num_tokens / max(1, num_trajectories))
 
     def of_lengths(lengths: Sequence[int]) -> float:
-        return unpark_s + train_scale * train.step_s(sum(lengths), priced_length(lengths, train.config))
+        return unpark_s + train_scale * train.step_s(sum(lengths), effective_length(lengths, train.config))
 
     return WorkTimes(
         build_trainer_s=transitions.config.join_boot_s + transitions.checkpoint_load_s(),
         build_engines_s=transitions.start_s(tp, warm=True) + transitions.sleep_s(tp, 2),
-        step_s=StepPrice(step_s, of_lengths),
+        step_s=StepTimeModel(step_s, of_lengths),
         publish_s=sync.publish_s(layout.num_gpus) + park_s,
         load_s=sync.load_s(tp),
         save_s=transitions.checkpoint_save_s(),

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias, cast
 
 from libra.core.errors import UserError
 from libra.record.reader import Run
-from libra.record.summary.definitions import METRICS, TP_DEGREES
+from libra.record.summary.definitions import METRICS, TP_SIZES
 from libra.results.arguments import refuse
 from sim.results.stats import PairedDifference, direction
 
@@ -71,7 +71,7 @@ _NAMES: Final[dict[str, str]] = {
     "gpu_rollout_wait_share": "GPU time: replicas waiting",
     "gpu_sync_share": "GPU time: weight sync",
     "gpu_idle_share": "GPU time: unassigned",
-    **{f"rollout_busy_share_tp{tp}": f"TP {tp} replicas busy" for tp in TP_DEGREES},
+    **{f"rollout_busy_share_tp{tp}": f"TP {tp} replicas busy" for tp in TP_SIZES},
     "queue_mean_s": "queueing mean",
     "queue_p95_s": "queueing p95",
     "ttft_mean_s": "TTFT mean",

@@ -30,7 +30,7 @@ def warm_history(resolved: Resolved) -> tuple[CompletedTrajectory, ...]:
 
 
 @contextmanager
-def evidence_of(
+def history_of(
     resolved: Resolved, folder: Path | None, say: Say, warm: Sequence[CompletedTrajectory]
 ) -> Iterator[RunHistory]:
     """Open a run's trajectory history, initialized with `warm`. May raise UserError.
@@ -64,12 +64,12 @@ def both(first: Callable[[Step], None], second: Callable[[Step], None] | None) -
 
 def make_driver(
     resolved: Resolved,
-    world: SimulatedBackend,
+    backend: SimulatedBackend,
     record: Callable[[Step], None],
     on_progress: Callable[[float], None] | None = None,
     learnt: RunHistory | None = None,
 ) -> SimDriver:
-    """Build a driver that runs the experiment's policies on the simulated backend `world`.
+    """Build a driver that runs the experiment's policies on the simulated backend `backend`.
 
     Oracle policies can request the true future output lengths and tool latencies.
 
@@ -86,7 +86,7 @@ def make_driver(
     if learnt is not None:
         record = both(record, learnt.observer(controller.view))
     return SimDriver(
-        controller, world, config, record, on_progress, episodes, resolved.prompt_columns(controller)
+        controller, backend, config, record, on_progress, episodes, resolved.prompt_columns(controller)
     )
 
 

@@ -367,7 +367,7 @@ class Estimator:
         steps_s, *ends_s = (
             fit.total_s(total_steps, max(0.0, 1 + each)) for each in (0, -fit.error, fit.error)
         )
-        figures = job_figures(self._experiment, steps_s, outside_s, ends_s)
+        figures = job_metrics(self._experiment, steps_s, outside_s, ends_s)
         return figures | {"is_estimate": 1.0, "num_train_steps": float(len(self._ends_s))}
 
     def figures(self, simulated: Mapping[str, float]) -> dict[str, float]:
@@ -390,7 +390,7 @@ class Estimator:
         }
 
 
-def job_figures(
+def job_metrics(
     experiment: ExperimentConfig, steps_s: float, outside_s: float, ends_s: Sequence[float]
 ) -> dict[str, float]:
     """Return the metrics of a job's duration.

@@ -21,7 +21,7 @@ from sim.runner.estimating import (
     Estimator,
     Fit,
     Sample,
-    job_figures,
+    job_metrics,
     reason_for_whole,
     representative,
     sample_of,
@@ -39,11 +39,11 @@ class Extent:
 
     Args:
         num_steps: The train steps after which to stop, whatever `sim.estimate` says.
-        has_own_workload: Whether `world` plays the job's own workload, which may then be reordered.
+        has_own_workload: Whether `backend` plays the job's own workload, which may then be reordered.
 
     Attributes:
         job: The job to give to the controller.
-        world: The backend to simulate.
+        backend: The backend to simulate.
         stops_early: Whether the simulation ends as soon as it has an estimate.
         needs_steps: Whether its metrics depend on calls of `on_step`.
 
@@ -52,7 +52,13 @@ class Extent:
     """
 
     def __init__(
-        self, job: Resolved, world: SimulatedBackend, *, num_steps: int, has_own_workload: bool, level: Level
+        self,
+        job: Resolved,
+        backend: SimulatedBackend,
+        *,
+        num_steps: int,
+        has_own_workload: bool,
+        level: Level,
     ) -> None:
         config = job.private["sim"]
         if config.scale > 1 and level == "full":
@@ -60,8 +66,8 @@ class Extent:
                 "a scale model has no events of the job", key="sim.scale", fix="record only a summary"
             )
         self._whole_job, self._num_steps, self._has_own_workload = job, num_steps, has_own_workload
-        self._model = scale_model(job, world)
-        self.job, self.world = self._model.job, self._model.world
+        self._model = scale_model(job, backend)
+        self.job, self.backend = self._model.job, self._model.backend
         self._why_whole = ""
         if config.estimate and not num_steps:
             self._why_whole = reason_for_whole(job) or (self._sample.unfit if self._sample else "")
@@ -72,8 +78,8 @@ class Extent:
         self.needs_steps = self.stops_early or self._has_interval
         self._estimator: Estimator | None = None
         if self.stops_early and self._model.share == 1 and self._sample and self._sample.groups:
-            self.world = replace(
-                world, workload=representative(self._source, self._sample.groups, job.experiment)
+            self.backend = replace(
+                backend, workload=representative(self._source, self._sample.groups, job.experiment)
             )
 
     @cached_property
@@ -134,7 +140,7 @@ class Extent:
             steps_s = simulated["makespan_s"]
             error = self._estimator.error_of_whole() if self._estimator and self._has_interval else nan
             ends_s = [steps_s * (1 - error), steps_s * (1 + error)]
-            figures |= job_figures(self._whole_job.experiment, steps_s, outside_s, ends_s)
+            figures |= job_metrics(self._whole_job.experiment, steps_s, outside_s, ends_s)
         return figures | self._model.figures(figures) if self._model.share < 1 else figures
 
 

@@ -44,7 +44,7 @@ class SizeWatch:
     def __init__(self, experiment: ExperimentConfig, share: float = 1.0) -> None:
         self._experiment, self._share = experiment, share
         self._turns, self._steps = array("d"), array("d")
-        self._degrees: set[int] = set()
+        self._tp_sizes: set[int] = set()
 
     def on_step(self, step: Step) -> None:
         """Record any turn lengths, batch size or TP size in the event that the controller just handled."""
@@ -56,7 +56,7 @@ class SizeWatch:
             case ev.TrainStepFinished():
                 self._steps.extend((event.num_trajectories / self._share, event.num_tokens / self._share))
             case ev.ReplicaReady():
-                self._degrees.add(event.tp)
+                self._tp_sizes.add(event.tp)
             case _:
                 pass
 
@@ -68,7 +68,7 @@ class SizeWatch:
             cost.fitted_sizes,
             sizes_from(turns, steps, speculation.enabled * speculation.num_speculative_tokens),
         )
-        if others := sorted(self._degrees - cost.rollout.step_time_factors.keys()):
+        if others := sorted(self._tp_sizes - cost.rollout.step_time_factors.keys()):
             found.append(
                 f"{OUTSIDE} a run without engines of TP {', '.join(map(str, others))}, which keep their "
                 "uncalibrated times; calibrate on a run that has them"

@@ -229,8 +229,8 @@ class StepSimulator:
             )
         resolved = self._resolved.vary(settings, "simulated plan", keeps=EVERY_KIND)
         workload = drawn_source(resolved, sizes, self._kept_share, num_steps)
-        world = build_backend(resolved, workload=workload)
-        extent = Extent(resolved, world, num_steps=num_steps, has_own_workload=False, level="summary")
+        backend = build_backend(resolved, workload=workload)
+        extent = Extent(resolved, backend, num_steps=num_steps, has_own_workload=False, level="summary")
         batch_tokens: list[int] = []
 
         def on_step(step: Step) -> None:
@@ -238,7 +238,7 @@ class StepSimulator:
             if isinstance(step.event, TrainStepFinished):
                 batch_tokens.append(step.event.num_tokens)
 
-        driver = make_driver(extent.job, extent.world, both(on_step, record))
+        driver = make_driver(extent.job, extent.backend, both(on_step, record))
         extent.begin(driver, None)
         driver.run()
         if extent.fit is None:

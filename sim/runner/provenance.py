@@ -7,10 +7,10 @@ from typing import Any, Final
 
 from libra.core.errors import UserError
 from libra.migrations.record import commit_of
-from libra.record.host import WORLD_PACKAGES, code_hash, git_state
+from libra.record.host import BACKEND_PACKAGES, code_hash, git_state
 from libra.record.manifest import package_versions
 
-PACKAGES: Final = WORLD_PACKAGES["sim"]
+PACKAGES: Final = BACKEND_PACKAGES["sim"]
 """The packages whose source code affects simulation results."""
 _IMPORTED_HASH: Final = code_hash(PACKAGES)
 
@@ -69,7 +69,7 @@ class ReplayResult:
 
 def version_note(manifest: Mapping[str, Any], changed_roles: Sequence[str] = ()) -> str:
     """Return a hint to append to a replay mismatch if different code made the record, or ""."""
-    packages, recorded = WORLD_PACKAGES.get(manifest.get("world", "")), manifest.get("code_hash")
+    packages, recorded = BACKEND_PACKAGES.get(manifest.get("world", "")), manifest.get("code_hash")
     older = [f"the {role} policy" for role in changed_roles]
     fix = "use that version"
     if packages and recorded and recorded != code_hash(packages):

@@ -19,7 +19,7 @@ from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.shaping.subsampling import ThinnedSource
 from sim.backend.config import FaultConfig
 from sim.backend.driver import SimulatedBackend
-from sim.backend.plan import Cluster, ReplicaPlan, StepPrice, whole_step_s
+from sim.backend.plan import Cluster, ReplicaPlan, StepTimeModel, whole_step_s
 
 _FEWEST_REPLICAS: Final = 2
 _FEWEST_SHARED_REPLICAS: Final = 4
@@ -45,7 +45,7 @@ class ScaleModel:
     """
 
     job: Resolved
-    world: SimulatedBackend
+    backend: SimulatedBackend
     share: float = 1.0
 
     def figures(self, simulated: Mapping[str, float]) -> dict[str, float]:
@@ -53,41 +53,41 @@ class ScaleModel:
         return {name: simulated[name] / self.share for name in (*_RATES, "trained_output_tokens")}
 
 
-def scale_model(job: Resolved, world: SimulatedBackend) -> ScaleModel:
+def scale_model(job: Resolved, backend: SimulatedBackend) -> ScaleModel:
     """Return a model with about one in `sim.scale` of the job's replicas, or as few as can represent it.
 
     A job that no model can represent is returned as it is.
     """
-    experiment, cluster = job.experiment, world.cluster
-    if job.private["sim"].scale == 1 or cluster is None or not _is_scalable(job, world):
-        return ScaleModel(job, world)
+    experiment, cluster = job.experiment, backend.cluster
+    if job.private["sim"].scale == 1 or cluster is None or not _is_scalable(job, backend):
+        return ScaleModel(job, backend)
     num_groups = experiment.batch_size // experiment.n_samples
-    kept = _kept_replicas(job, world, num_groups)
-    if len(kept) == len(world.replicas):
-        return ScaleModel(job, world)
-    kept_groups = round(num_groups * _gpus(kept) / _gpus(world.replicas))
+    kept = _kept_replicas(job, backend, num_groups)
+    if len(kept) == len(backend.replicas):
+        return ScaleModel(job, backend)
+    kept_groups = round(num_groups * _gpus(kept) / _gpus(backend.replicas))
     share = kept_groups / num_groups
     waits = (
         trains_every_group(experiment) and experiment.max_head_offpolicyness <= experiment.batches_ahead + 1
     )
     model = replace(
-        _with_whole_trainer(world, cluster, kept, share),
+        _with_whole_trainer(backend, cluster, kept, share),
         replicas=kept,
         dedicated_replicas=tuple(
-            each.replica_id for each in kept if each.replica_id in world.dedicated_replicas
+            each.replica_id for each in kept if each.replica_id in backend.dedicated_replicas
         ),
-        workload=ThinnedSource(world.workload, num_groups, kept_groups, keeps_slowest=waits),
-        slots=world.slots and _fewer_slots(world.slots, cluster.num_nodes, share),
+        workload=ThinnedSource(backend.workload, num_groups, kept_groups, keeps_slowest=waits),
+        slots=backend.slots and _fewer_slots(backend.slots, cluster.num_nodes, share),
     )
     return ScaleModel(job.vary(_smaller(job, share), "the scale model", keeps=EVERY_KIND), model, share)
 
 
-def _is_scalable(job: Resolved, world: SimulatedBackend) -> bool:
+def _is_scalable(job: Resolved, backend: SimulatedBackend) -> bool:
     """Return whether nothing in the job depends on its absolute size."""
     return (
         job.experiment.training
-        and world.workload.supply is Supply.PULL
-        and (world.evaluation, world.max_prompts, world.mix) == (None, None, None)
+        and backend.workload.supply is Supply.PULL
+        and (backend.evaluation, backend.max_prompts, backend.mix) == (None, None, None)
         and job.private["sim"].faults == FaultConfig()
         and "planning" not in job.policies
         and not any(each.entry.is_own for each in job.policies.values())
@@ -98,31 +98,31 @@ def _gpus(replicas: Sequence[ReplicaPlan]) -> int:
     return sum(each.tp for each in replicas)
 
 
-def _is_shared(world: SimulatedBackend, replica: ReplicaPlan) -> bool:
-    return world.colocated and replica.replica_id not in world.dedicated_replicas
+def _is_shared(backend: SimulatedBackend, replica: ReplicaPlan) -> bool:
+    return backend.colocated and replica.replica_id not in backend.dedicated_replicas
 
 
-def _kept_replicas(job: Resolved, world: SimulatedBackend, num_groups: int) -> list[ReplicaPlan]:
+def _kept_replicas(job: Resolved, backend: SimulatedBackend, num_groups: int) -> list[ReplicaPlan]:
     """Return the fewest replicas that have the job's mix of sizes and roles, and get whole groups."""
-    experiment, slots = job.experiment, world.slots
+    experiment, slots = job.experiment, backend.slots
     kinds: dict[tuple[bool, int], list[ReplicaPlan]] = {}
-    for each in world.replicas:
-        kinds.setdefault((_is_shared(world, each), each.tp), []).append(each)
+    for each in backend.replicas:
+        kinds.setdefault((_is_shared(backend, each), each.tp), []).append(each)
     in_flight = experiment.max_concurrent_rollouts // experiment.n_samples
     least = max(1 / job.private["sim"].scale, _FEWEST_GROUPS / min(num_groups, max(1, in_flight)))
-    if slots is not None and world.cluster is not None:
-        limits = (slots.num_calls(world.cluster.num_nodes), slots.rewards)
+    if slots is not None and backend.cluster is not None:
+        limits = (slots.num_calls(backend.cluster.num_nodes), slots.rewards)
         least = max([least, *(_FEWEST_SLOTS / each for each in limits if each)])
     takes_turns = experiment.colocate and (experiment.stream_training or experiment.dedicated_replicas)
-    for count in range(_FEWEST_SHARED_REPLICAS if takes_turns else _FEWEST_REPLICAS, len(world.replicas)):
-        share = count / len(world.replicas)
+    for count in range(_FEWEST_SHARED_REPLICAS if takes_turns else _FEWEST_REPLICAS, len(backend.replicas)):
+        share = count / len(backend.replicas)
         sizes = [*map(len, kinds.values()), num_groups]
         if share >= least and all(
             abs(round(share * each) / (share * each) - 1) <= _MAX_MISMATCH for each in sizes
         ):
             kept = (each for alike in kinds.values() for each in alike[: round(share * len(alike))])
             return sorted(kept, key=lambda each: each.replica_id)
-    return world.replicas
+    return backend.replicas
 
 
 def _smaller(job: Resolved, share: float) -> dict[str, Any]:
@@ -152,16 +152,16 @@ def _fewer_slots(slots: EpisodeSlots, num_nodes: int, share: float) -> EpisodeSl
 
 
 def _with_whole_trainer(
-    world: SimulatedBackend, cluster: Cluster, kept: Sequence[ReplicaPlan], share: float
+    backend: SimulatedBackend, cluster: Cluster, kept: Sequence[ReplicaPlan], share: float
 ) -> SimulatedBackend:
     """Return the backend with a trainer that takes the whole batch's time for the model's `share` of it."""
     layout, ranks_each = cluster.train_layout, 1
-    if world.colocated:
+    if backend.colocated:
         # The controller sees one DP rank for each set of the kept replicas that sleep together.
         places = [
-            (each.replica_id, each.tp, each.node_id) for each in world.replicas if _is_shared(world, each)
+            (each.replica_id, each.tp, each.node_id) for each in backend.replicas if _is_shared(backend, each)
         ]
-        own = [each for each in kept if _is_shared(world, each)]
+        own = [each for each in kept if _is_shared(backend, each)]
         num_ranks = gcd(len(sleeping_together(dp_ranks_by_replica(layout, places))), len(own))
         ranks_each = layout[3] // num_ranks
         layout = (_gpus(own) // num_ranks, 1, 1, num_ranks, 1, 1, *layout[6:])
@@ -170,11 +170,11 @@ def _with_whole_trainer(
         count = round(len(items) / share)
         return [items[i * len(items) // count] for i in range(count)]
 
-    step_s, part_s, shared_s = world.train_step_s, world.train_part_s, world.train_shared_s
+    step_s, part_s, shared_s = backend.train_step_s, backend.train_part_s, backend.train_shared_s
     return replace(
-        world,
+        backend,
         cluster=replace(cluster, train_layout=layout),
-        train_step_s=StepPrice(step_s, lambda lengths: whole_step_s(step_s, whole(lengths))),
+        train_step_s=StepTimeModel(step_s, lambda lengths: whole_step_s(step_s, whole(lengths))),
         train_part_s=part_s
         and (lambda lengths, ranks, last: part_s(whole(lengths), ranks * ranks_each, last)),
         train_shared_s=shared_s

@@ -46,7 +46,7 @@ from sim.backend.cluster import build_backend
 from sim.backend.driver import SimDriver, SimulatedBackend
 from sim.backend.engines import SimEngines
 from sim.engine.clock import to_seconds
-from sim.runner.assembly import both, evidence_of, make_driver, warm_history
+from sim.runner.assembly import both, history_of, make_driver, warm_history
 from sim.runner.endings import FINISHED, ending_problem
 from sim.runner.extent import Extent
 from sim.runner.job_checks import Findings, findings_of, input_notes
@@ -73,7 +73,7 @@ def simulate(
     resolved: Resolved,
     directory: Path,
     *,
-    world: SimulatedBackend | None = None,
+    backend: SimulatedBackend | None = None,
     level: Level = "full",
     provenance: Provenance | None = None,
     on_progress: Callable[[float], None] | None = None,
@@ -92,14 +92,14 @@ def simulate(
     """Simulate an experiment, write its record to `directory`, and return the end reason and metrics.
 
     Args:
-        world: A simulated backend to use instead of the one from `build_backend`.
+        backend: A simulated backend to use instead of the one from `build_backend`.
         keep_stalled: Keep the record of a run that fails, stalls or drops every trajectory. If false, such a
             run raises an error and leaves no record. A run cut off at `sim.max_sim_s` is always kept.
         on_problem: Called with the reason why a kept run is unfinished (`sim.runner.endings`).
         on_note: Called with other messages for the user.
         evidence: Trajectory history for the policies, replacing the experiment's. No history is then written.
         max_twins: The maximum number of counterfactual reruns that measure the gain from plan transitions and
-            GPU loans (`sim.runner.simulation`). Incompatible with `world`.
+            GPU loans (`sim.runner.simulation`). Incompatible with `backend`.
         num_steps: Stop after this many train steps and estimate the job from them, however rough that is.
         workload: Trajectories to play as they come, instead of the job's own.
         on_estimate: Called with the job's estimated duration as soon as that is reliable, if the run goes on.
@@ -112,27 +112,27 @@ def simulate(
         InvariantViolation: If a policy breaks an invariant.
     """
     known = provenance or Provenance()
-    if max_twins and world is not None:
+    if max_twins and backend is not None:
         raise ValueError("a twin needs a world of its own; leave out world or max_twins")
-    if world is None:
+    if backend is None:
         evaluate = StepSimulator(resolved)
         resolved = with_initial_plan(resolved, evaluate)
-        world = build_backend(resolved, workload=workload, evaluate=evaluate)
+        backend = build_backend(resolved, workload=workload, evaluate=evaluate)
     experiment, limit_s = resolved.experiment, resolved.private["sim"].max_sim_s
-    info = _run_info(resolved, known, findings_of(resolved, world.workload))
-    notes = [f"workload: {note}" for note in input_notes(resolved, world.workload)]
-    extent = Extent(resolved, world, num_steps=num_steps, has_own_workload=workload is None, level=level)
+    info = _run_info(resolved, known, findings_of(resolved, backend.workload))
+    notes = [f"workload: {note}" for note in input_notes(resolved, backend.workload)]
+    extent = Extent(resolved, backend, num_steps=num_steps, has_own_workload=workload is None, level=level)
     warm = warm_history(resolved) if evidence is None else evidence
     with (
         only_writer(directory),
         RunWriter(directory, level, training=experiment.training, overwrite=overwrite) as writer,
-        evidence_of(resolved, writer.folder if evidence is None else None, on_note, warm) as learnt,
+        history_of(resolved, writer.folder if evidence is None else None, on_note, warm) as learnt,
     ):
-        check = RunCheck(extent.job, world.workload, keeps_prefixes=level == "full")
+        check = RunCheck(extent.job, backend.workload, keeps_prefixes=level == "full")
         source = NamingSource(
-            extent.world.workload, writer.add_source_ids, check.note, writer.add_offered_tokens
+            extent.backend.workload, writer.add_source_ids, check.note, writer.add_offered_tokens
         )
-        world = replace(extent.world, workload=source)
+        backend = replace(extent.backend, workload=source)
         _add_inputs(writer, resolved, learnt, level, on_note)
         record = both(check.observing(writer.append), watch.on_step if watch else None)
         log, plans = ChangeLog(), "planning" in resolved.policies
@@ -142,7 +142,7 @@ def simulate(
         if _replans(resolved):
             record = both(record, plan_monitor.on_step)
         record = both(record, extent.on_step if extent.needs_steps or on_estimate else None)
-        driver = make_driver(extent.job, world, record, on_progress, learnt)
+        driver = make_driver(extent.job, backend, record, on_progress, learnt)
         extent.begin(driver, on_estimate)
         check_reachable(driver.controller.policies)
         if plans:
@@ -225,7 +225,7 @@ def _close(
         ),
         host,
         _usage(driver.engines),
-        {**bounds, **gains, **driver.evaluation_figures()},
+        {**bounds, **gains, **driver.evaluation_metrics()},
         partial(extent.figures, ended.exit_reason),
     )
 
@@ -246,7 +246,7 @@ def _inactive_policy_warnings(resolved: Resolved, driver: SimDriver) -> list[str
     ]
 
 
-def priced_by(resolved: Resolved) -> str:
+def cost_sources(resolved: Resolved) -> str:
     """Return a line for the manifest that names the data behind each TP size's rollout cost model."""
     costs = resolved.experiment.rollout_costs()
     return "; ".join(f"tp {tp}: {cost.source}" for tp, cost in sorted(costs.items()))
@@ -268,7 +268,7 @@ def _run_info(
 
     def info(reason: EndReason, notes: Sequence[str]) -> RunInfo:
         return RunInfo(
-            world="sim",
+            backend="sim",
             config=tree,
             seed=resolved.experiment.seed,
             exit_reason=reason,
@@ -286,7 +286,7 @@ def _run_info(
             ),
             job=findings.marks | _trainer_mark(resolved),
             cell=known.cell,
-            calibration_id=known.calibration_id or priced_by(resolved),
+            calibration_id=known.calibration_id or cost_sources(resolved),
             cost_methods={} if known.calibration_id else cost_methods(resolved),
             cost_error=None if known.calibration_id else error_of(experiment),
         )
@@ -449,9 +449,9 @@ def _twin_s(
 
     planning = replace(chosen, entry=replace(chosen.entry, policy=silenced))
     twin = replace(resolved, policies={**resolved.policies, "planning": planning})
-    world = build_backend(resolved, evaluate=StepSimulator(resolved))
+    backend = build_backend(resolved, evaluate=StepSimulator(resolved))
     learnt = RunHistory(evidence, None, say=lambda note: None, sync_every=0)
-    driver = make_driver(twin, world, lambda step: None, on_progress, learnt)
+    driver = make_driver(twin, backend, lambda step: None, on_progress, learnt)
     try:
         reason = driver.run()
     except (PolicyError, InvariantViolation, UserError):

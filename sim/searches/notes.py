@@ -8,7 +8,7 @@ from libra.job.deriving.hardware import model_warnings
 from sim.searches.rollout_notes import rollout_notes
 from sim.searches.setups import SPECULATION, untried_drafts, untried_start_ahead
 from sim.searches.space import Space
-from sim.sweeps.opening import check_worlds
+from sim.sweeps.opening import check_backends
 
 
 def has_no_split(space: Space) -> bool:
@@ -26,7 +26,7 @@ def search_notes(space: Space) -> list[str]:
         UserError: If the workload cannot be simulated.
     """
     given, experiment = space.given, space.given.experiment
-    notes = [f"workload: {note}" for note in check_worlds([given])]
+    notes = [f"workload: {note}" for note in check_backends([given])]
     notes += filter(None, [untried_drafts(given), untried_start_ahead(given)])
     notes += rollout_notes(given, may_speculate=SPECULATION in space.mechanisms)
     return [*notes, *_mixed_sources(space), *model_warnings(experiment)]

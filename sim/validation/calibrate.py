@@ -23,7 +23,7 @@ from libra.config.install_paths import manual_page
 from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model, find_gpu, find_model, kv_capacity_tokens, require_tp
 from libra.cost.serving.analytic import SHARES, UNFITTED_SHARES, analytic_cost
-from libra.cost.serving.calibration import COEFFICIENTS, Calibration, EngineSettings, Stamp
+from libra.cost.serving.calibration import COEFFICIENTS, Calibration, EngineSettings, Provenance
 from libra.cost.serving.fit import (
     GRID_COLUMNS,
     MIXED_COLUMNS,
@@ -142,7 +142,7 @@ def calibrate(
         notes.append(f"{', '.join(wide)}: from the calibration of {engine_from.stamp}")
     if target.kv_capacity_tokens == found.kv_capacity_tokens == 0:
         notes.append("kv_capacity_tokens: computed, not measured")
-    stamp = Stamp(
+    stamp = Provenance(
         gpu=target.gpu,
         model=target.model,
         tp=target.tp,

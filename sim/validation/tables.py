@@ -153,8 +153,10 @@ class RecordedSteps:
 
     def modelled_s(self, resolved: Resolved) -> list[float]:
         """Return the predicted duration of each train step or streamed chunk under this config."""
-        world = build_backend(resolved)
-        plan = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s, world.train_shared_s)
+        backend = build_backend(resolved)
+        plan = TrainerPlan(
+            backend.train_step_s, backend.publish_s, backend.train_part_s, backend.train_shared_s
+        )
         return [part.seconds(plan) for part in self._parts]
 
 

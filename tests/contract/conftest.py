@@ -16,7 +16,7 @@ PUSHING = ("sim", "sim-reference")
 
 
 @pytest.fixture(params=sorted(WORLDS))
-def world(request):
+def backend(request):
     """A fresh world whose prompts are pulled. At the end every event must have closed what it may close."""
     made = WORLDS[request.param](Supply.PULL)
     try:

@@ -202,12 +202,12 @@ def kinds(events: Iterable[ev.Event]) -> list[type]:
     return [type(event) for event in events]
 
 
-def generating(world: World, *trajectories: int, replica: int = 0) -> list[ActionId]:
+def generating(backend: World, *trajectories: int, replica: int = 0) -> list[ActionId]:
     """Turns that have produced tokens for a while."""
-    world.begin(*trajectories)
-    ids = [world.submit(i, replica) for i in trajectories]
-    world.wait(1.0)
-    assert not any(world.closing(i) for i in ids)
+    backend.begin(*trajectories)
+    ids = [backend.submit(i, replica) for i in trajectories]
+    backend.wait(1.0)
+    assert not any(backend.closing(i) for i in ids)
     return ids
 
 
@@ -216,7 +216,7 @@ def assert_failed(event: ev.Event, kind: FailureKind, what: type = ev.ActionFail
     assert (type(event), getattr(event, "kind", None)) == (what, kind)
 
 
-def publish(world: World, version: int = 1) -> None:
+def publish(backend: World, version: int = 1) -> None:
     """Train and publish."""
-    world.end_of(world.train(version - 1))
-    world.end_of(world.publish(version))
+    backend.end_of(backend.train(version - 1))
+    backend.end_of(backend.publish(version))

@@ -9,19 +9,19 @@ from tests.contract.harness import assert_failed
 
 
 @pytest.fixture
-def resizing(world):
-    if not world.resizes_the_trainer:
+def resizing(backend):
+    if not backend.resizes_the_trainer:
         pytest.skip("this world refuses it")
-    return world
+    return backend
 
 
-def test_a_trainer_that_keeps_its_layout_says_so_and_trains_on(world):
-    if world.resizes_the_trainer:
+def test_a_trainer_that_keeps_its_layout_says_so_and_trains_on(backend):
+    if backend.resizes_the_trainer:
         pytest.skip("this world resizes it")
-    refused = world.end_of(world.resize(script.LARGER_LAYOUT, 0, 4))
+    refused = backend.end_of(backend.resize(script.LARGER_LAYOUT, 0, 4))
     assert_failed(refused, FailureKind.REFUSED)
     assert "keep the layout" in refused.message
-    assert type(world.end_of(world.train(0))) is ev.TrainStepFinished
+    assert type(backend.end_of(backend.train(0))) is ev.TrainStepFinished
 
 
 def test_a_larger_trainer_takes_less_time(resizing):
@@ -77,22 +77,22 @@ def test_a_publication_asked_for_during_the_change_comes_after_it(resizing):
     assert resizing.end_of(publish_id).started_s == resizing.closing(resize_id)[0].finished_s
 
 
-def test_a_plan_is_found_while_turns_go_on(world):
-    world.begin(0)
-    submit_id = world.submit(0)
-    asked_s = world.now_s()
-    solve_id = world.plan_for(4_100, 2_000)
-    assert world.closing(solve_id) == []
-    ready = world.end_of(solve_id)
+def test_a_plan_is_found_while_turns_go_on(backend):
+    backend.begin(0)
+    submit_id = backend.submit(0)
+    asked_s = backend.now_s()
+    solve_id = backend.plan_for(4_100, 2_000)
+    assert backend.closing(solve_id) == []
+    ready = backend.end_of(solve_id)
     assert type(ready) is ev.PlanReady
     assert (ready.train_layout, ready.rollout_tp) == (script.LARGER_LAYOUT, (4,))
     assert (ready.step_s, ready.current_step_s, ready.lower_bound_s) == (60.0, 90.0, 55.0)
-    assert 0 < ready.solve_s == pytest.approx(world.now_s() - asked_s)
-    assert world.closing(submit_id) == []
-    assert type(world.end_of(submit_id)) is ev.TurnFinished
+    assert 0 < ready.solve_s == pytest.approx(backend.now_s() - asked_s)
+    assert backend.closing(submit_id) == []
+    assert type(backend.end_of(submit_id)) is ev.TurnFinished
 
 
-def test_where_there_is_no_plan_the_solver_says_why(world):
-    refused = world.end_of(world.plan_for())
+def test_where_there_is_no_plan_the_solver_says_why(backend):
+    refused = backend.end_of(backend.plan_for())
     assert_failed(refused, FailureKind.REFUSED)
     assert refused.message == "no trajectory to plan for"

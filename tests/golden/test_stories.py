@@ -116,7 +116,7 @@ class Story:
     def __init__(self) -> None:
         self.lines: list[str] = []
         self.evidence: list[CompletedTrajectory] = []
-        self.world: FakeWorld | None = None
+        self.backend: FakeWorld | None = None
         self._shown = 0
 
     def play(self, line: str) -> None:
@@ -188,7 +188,7 @@ class Story:
         self.mover = Mover()
         self.planner = Planner()
         core = controller(self.planner, self.mover, *parts, total_steps=s["steps"], bound=s["bound"])
-        self.world = FakeWorld(core, num_groups=s["groups"], group_size=s["samples"], turns=s["turns"])
+        self.backend = FakeWorld(core, num_groups=s["groups"], group_size=s["samples"], turns=s["turns"])
 
     def _router(self, s: dict) -> Policy:
         if s["router"] != "cmlfq":
@@ -214,7 +214,7 @@ class Story:
     def start(self, tps: str, trainer: str | None) -> None:
         """With a trainer of so many GPUs the world tells that it has one node of 8."""
         node_gpus = () if trainer is None else (int(trainer),)
-        self.world.start([int(tp) for tp in tps.split(" and ")], node_gpus=node_gpus)
+        self.backend.start([int(tp) for tp in tps.split(" and ")], node_gpus=node_gpus)
 
     def fetched(self) -> None:
         self._end(act.FetchPrompts)
@@ -224,33 +224,33 @@ class Story:
 
     def turn_finishes(self, trajectory: str, tokens: str = "10") -> None:
         action_id = self._find(act.SubmitTurn, trajectory_id=int(trajectory))
-        self.world.finish_turn(action_id, self.world.pending[action_id], int(tokens))
+        self.backend.finish_turn(action_id, self.backend.pending[action_id], int(tokens))
 
     def turn_fails(self, trajectory: str, kind: str) -> None:
-        self.world.fail_turn(self._find(act.SubmitTurn, trajectory_id=int(trajectory)), FailureKind(kind))
+        self.backend.fail_turn(self._find(act.SubmitTurn, trajectory_id=int(trajectory)), FailureKind(kind))
 
     def answers(self, trajectory: str) -> None:
-        self.world.return_tool(TrajectoryId(int(trajectory)))
+        self.backend.return_tool(TrajectoryId(int(trajectory)))
 
     def moves(self, trajectory: str, source: str, target: str) -> None:
         """Some policy wants it to, at a poll."""
         self.mover.told.append(
             (TrajectoryId(int(trajectory)), ReplicaId(int(source)), ReplicaId(int(target)))
         )
-        self.world.send(ev.MetricsSampled((), (), (), ()))
+        self.backend.send(ev.MetricsSampled((), (), (), ()))
 
     def others_have(self, turns: str, replica: str) -> None:
         """And as many resident there, and nothing elsewhere."""
         count = (int(turns),)
-        self.world.send(ev.PeerLoadsSampled((ReplicaId(int(replica)),), count, count))
+        self.backend.send(ev.PeerLoadsSampled((ReplicaId(int(replica)),), count, count))
 
     def _wants(self, action: act.Action) -> None:
         """Some policy does, at a poll."""
         self.planner.told.append(action)
-        self.world.send(ev.MetricsSampled((), (), (), ()))
+        self.backend.send(ev.MetricsSampled((), (), (), ()))
 
     def plan(self) -> None:
-        view = self.world.controller.view
+        view = self.backend.controller.view
         degrees = sorted((replica.tp for replica in view.replicas.values()), reverse=True)
         self._wants(
             act.SolvePlan((100,), (120,), (20,), (2,), (1.0,), view.trainer.layout, tuple(degrees), "drift")
@@ -282,7 +282,7 @@ class Story:
 
     def copy_fails(self, trajectory: str, kind: str) -> None:
         action_id = self._find(act.MigrateTrajectory, trajectory_id=int(trajectory))
-        self.world.send(ev.ActionFailed(action_id, FailureKind(kind), "no"))
+        self.backend.send(ev.ActionFailed(action_id, FailureKind(kind), "no"))
 
     def trained(self) -> None:
         self._end(act.StartTrainStep)
@@ -294,7 +294,7 @@ class Story:
         self._end(act.LoadWeights, replica_id=int(replica))
 
     def lost(self, replica: str) -> None:
-        self.world.lose(int(replica))
+        self.backend.lose(int(replica))
 
     def replica_up(self, replica: str) -> None:
         self._end(act.StartReplica, replica_id=int(replica))
@@ -303,20 +303,20 @@ class Story:
         self._end(act.SetTimer)
 
     def time_passes(self, seconds: str) -> None:
-        self.world.now += int(seconds)
+        self.backend.now += int(seconds)
 
     def go_on(self, kind: str) -> None:
         """Whatever is pending ends well, oldest first, until an action of this kind is asked for."""
-        world = self.world
-        while not world.of(getattr(act, kind)):
-            if world.pending:
-                world.end(next(iter(world.pending)))
+        backend = self.backend
+        while not backend.of(getattr(act, kind)):
+            if backend.pending:
+                backend.end(next(iter(backend.pending)))
             else:
-                world.return_tool(next(iter(world.in_tool)))
+                backend.return_tool(next(iter(backend.in_tool)))
 
     def state(self) -> None:
         """Where everything is."""
-        view = self.world.controller.view
+        view = self.backend.controller.view
         counts = [f"{view.count(place)} {place}" for place in Place if view.count(place)]
         self.lines.append(f"  trajectories: {', '.join(counts)}")
         for replica in view.replicas.values():
@@ -328,20 +328,20 @@ class Story:
         self.lines.append(f"  trainer: version {trainer.version}, published {trainer.published_version}")
         if view.gpus_per_node:
             self.lines.append(f"  GPUs: {trainer.node_gpus[0]} train, {view.free_gpus[0]} are free")
-        reason = self.world.controller.end_reason()
+        reason = self.backend.controller.end_reason()
         self.lines.append(f"  end: {reason or 'not yet'}")
 
     def _find(self, kind: type, **named: int) -> int:
-        for action_id, action in self.world.of(kind):
+        for action_id, action in self.backend.of(kind):
             if all(getattr(action, name) == value for name, value in named.items()):
                 return action_id
-        raise AssertionError(f"nothing pending is {kind.__name__} {named}: {self.world.pending}")
+        raise AssertionError(f"nothing pending is {kind.__name__} {named}: {self.backend.pending}")
 
     def _end(self, kind: type, **named: int) -> None:
-        self.world.end(self._find(kind, **named))
+        self.backend.end(self._find(kind, **named))
 
     def _show(self) -> None:
-        for step in self.world.steps[self._shown :] if self.world else ():
+        for step in self.backend.steps[self._shown :] if self.backend else ():
             self.lines.append(f"  {step.now_s:g} s  {shown(step.event)}")
             for action_id, action in enumerate(step.actions, step.first_action_id):
                 self.lines.append(f"      #{action_id} {shown(action)} | {action.reason}")

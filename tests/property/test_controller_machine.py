@@ -168,29 +168,29 @@ class ControllerMachine(RuleBasedStateMachine):
             total_steps=steps,
             bound=self.bound,
         )
-        self.world = FakeWorld(
+        self.backend = FakeWorld(
             core, num_groups=groups, group_size=samples, turns=turns, early_tokens=early_tokens
         )
-        self.world.start(FIRST, node_gpus=TRAINER if training else (0, 0))
+        self.backend.start(FIRST, node_gpus=TRAINER if training else (0, 0))
 
     def over(self) -> bool:
-        return self.world.controller.end_reason() is not None
+        return self.backend.controller.end_reason() is not None
 
-    @precondition(lambda self: self.world.able() and not self.over())
+    @precondition(lambda self: self.backend.able() and not self.over())
     @rule(data=st.data())
     def end_something(self, data) -> None:
-        self.world.end(data.draw(st.sampled_from(sorted(self.world.able()))))
+        self.backend.end(data.draw(st.sampled_from(sorted(self.backend.able()))))
 
-    @precondition(lambda self: self.world.in_tool and not self.over())
+    @precondition(lambda self: self.backend.in_tool and not self.over())
     @rule(data=st.data(), status=st.sampled_from(ToolStatus))
     def return_from_tool(self, data, status) -> None:
-        self.world.return_tool(data.draw(st.sampled_from(sorted(self.world.in_tool))), status)
+        self.backend.return_tool(data.draw(st.sampled_from(sorted(self.backend.in_tool))), status)
 
-    @precondition(lambda self: self.world.of(act.SubmitTurn) and not self.over())
+    @precondition(lambda self: self.backend.of(act.SubmitTurn) and not self.over())
     @rule(data=st.data(), kind=st.sampled_from(FailureKind), tokens=st.integers(0, 5))
     def fail_a_turn(self, data, kind, tokens) -> None:
-        action_id, _ = data.draw(st.sampled_from(self.world.of(act.SubmitTurn)))
-        self.world.fail_turn(action_id, kind, tokens)
+        action_id, _ = data.draw(st.sampled_from(self.backend.of(act.SubmitTurn)))
+        self.backend.fail_turn(action_id, kind, tokens)
 
     @precondition(lambda self: not self.over())
     @rule(data=st.data())
@@ -208,28 +208,28 @@ class ControllerMachine(RuleBasedStateMachine):
                 act.SolvePlan,
                 act.DrainReplica,
             )
-            for i, _ in self.world.of(kind)
+            for i, _ in self.backend.of(kind)
         ]
         if able:
-            self.world.send(ev.ActionFailed(data.draw(st.sampled_from(able)), FailureKind.TIMEOUT, "late"))
+            self.backend.send(ev.ActionFailed(data.draw(st.sampled_from(able)), FailureKind.TIMEOUT, "late"))
 
     @precondition(lambda self: not self.over())
     @rule(data=st.data())
     def lose_a_replica(self, data) -> None:
-        up = sorted(self.world.controller.view.replicas.keys() - self.world.down)
+        up = sorted(self.backend.controller.view.replicas.keys() - self.backend.down)
         if up:
-            self.world.lose(data.draw(st.sampled_from(up)))
+            self.backend.lose(data.draw(st.sampled_from(up)))
 
     def change(self, action: act.Action) -> None:
         """As a policy may that applies a plan."""
         self.planner.told.append(action)
-        self.world.send(ev.MetricsSampled((), (), (), ()))
+        self.backend.send(ev.MetricsSampled((), (), (), ()))
 
     @precondition(lambda self: not self.over())
     @rule(node=st.integers(0, 1), tp=st.integers(1, 4))
     def start_a_new_replica(self, node, tp) -> None:
         """3 is a degree that no router has heard of."""
-        view = self.world.controller.view
+        view = self.backend.controller.view
         if view.free_gpus[node] >= tp:
             self.change(act.StartReplica(ReplicaId(len(view.replicas)), tp, NodeId(node), "told to"))
 
@@ -241,7 +241,7 @@ class ControllerMachine(RuleBasedStateMachine):
             ReplicaStatus.DRAINING: kind is act.StopReplica,
             ReplicaStatus.DRAINED: kind is act.StopReplica,
         }
-        replicas = self.world.controller.view.replicas
+        replicas = self.backend.controller.view.replicas
         some = [i for i, replica in replicas.items() if able.get(replica.status)]
         if kind is act.StopReplica:  # down, but not by request: it shall stay so
             down = (ReplicaStatus.LOST, ReplicaStatus.STOPPED)
@@ -252,7 +252,7 @@ class ControllerMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.over())
     @rule(data=st.data())
     def resize_the_trainer(self, data) -> None:
-        view = self.world.controller.view
+        view = self.backend.controller.view
         if sum(view.trainer.node_gpus) and not view.trainer.resizing:
             most = [has + free for has, free in zip(view.trainer.node_gpus, view.free_gpus, strict=True)]
             node_gpus = data.draw(st.tuples(*[st.integers(0, count) for count in most]).filter(any))
@@ -261,42 +261,42 @@ class ControllerMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.over())
     @rule(count=st.integers(0, 3))
     def ask_for_a_plan(self, count) -> None:
-        layout = self.world.controller.view.trainer.layout
+        layout = self.backend.controller.view.trainer.layout
         columns = [(7,) * count] * 4
         self.change(act.SolvePlan(*columns, (0.5,) * count, layout, FIRST[::-1], "told to"))
 
-    @precondition(lambda self: self.world.controller.view.trajectories and not self.over())
+    @precondition(lambda self: self.backend.controller.view.trajectories and not self.over())
     @rule(data=st.data(), starting=st.booleans())
     def drop_something(self, data, starting) -> None:
         """As a policy of somebody's may, at a poll. Starts under way are rare, so half of the drops aim at one."""
-        live = self.world.controller.view.trajectories
+        live = self.backend.controller.view.trajectories
         able = [i for i in live if live[i].place is Place.STARTING] if starting else []
         self.dropper.told.append(data.draw(st.sampled_from(sorted(able or live))))
-        self.world.send(ev.MetricsSampled((), (), (), ()))
+        self.backend.send(ev.MetricsSampled((), (), (), ()))
 
-    @precondition(lambda self: self.world.controller.view.trajectories and not self.over())
+    @precondition(lambda self: self.backend.controller.view.trajectories and not self.over())
     @rule(data=st.data(), source=st.integers(0, 2), further=st.integers(1, 2))
     def move_something(self, data, source, further) -> None:
         """As a policy may that is no router: also what waits for room, and to where it is not resident."""
-        live = self.world.controller.view.trajectories
+        live = self.backend.controller.view.trajectories
         able = [i for i in live if live[i].place in (Place.READY, Place.IN_TOOL)]
         trajectory = data.draw(st.sampled_from(sorted(able or live)))
         if live[trajectory].replica_id >= 0:
             source = live[trajectory].replica_id
         self.mover.told.append((trajectory, source, (source + further) % 3))
-        self.world.send(ev.MetricsSampled((), (), (), ()))
+        self.backend.send(ev.MetricsSampled((), (), (), ()))
 
     @precondition(lambda self: not self.over())
     @rule(later=st.floats(0, 10))
     def time_passes(self, later) -> None:
-        self.world.now += later
-        self.world.send(ev.MetricsSampled((), (), (), ()))
+        self.backend.now += later
+        self.backend.send(ev.MetricsSampled((), (), (), ()))
 
     @precondition(lambda self: not self.over())
     @rule(counts=st.lists(st.tuples(st.integers(0, 3), st.integers(0, 3)), max_size=4))
     def other_routers_load_the_replicas(self, counts) -> None:
         resident, turns = zip(*counts, strict=True) if counts else ((), ())
-        self.world.send(ev.PeerLoadsSampled(tuple(map(ReplicaId, range(len(counts)))), resident, turns))
+        self.backend.send(ev.PeerLoadsSampled(tuple(map(ReplicaId, range(len(counts)))), resident, turns))
 
     @rule()
     def wait(self) -> None:
@@ -305,43 +305,43 @@ class ControllerMachine(RuleBasedStateMachine):
     @invariant()
     def gates_hold(self) -> None:
         if hasattr(self, "world"):
-            assert self.world.controller.view.num_active <= self.concurrent
+            assert self.backend.controller.view.num_active <= self.concurrent
 
     @invariant()
     def no_trained_token_is_too_old(self) -> None:
         """I5 by the world's own account of what made each token."""
         if hasattr(self, "world"):
-            assert max(self.world.lags, default=0) <= self.bound
+            assert max(self.backend.lags, default=0) <= self.bound
 
     @invariant()
     def no_gpu_has_two_owners(self) -> None:
         """I11 by an account of its own: what is up, starting or asked for, against the size of a node."""
         if hasattr(self, "world"):
-            used = self.world.used_gpus()
-            assert [8 - count for count in used] == list(self.world.controller.view.free_gpus)
+            used = self.backend.used_gpus()
+            assert [8 - count for count in used] == list(self.backend.controller.view.free_gpus)
             assert max(used) <= 8
 
     def restore_the_plan(self) -> None:
         """Routers with a bucket for a TP degree wait for replicas that have it, and nobody else brings them back."""
-        world, view = self.world, self.world.controller.view
+        backend, view = self.backend, self.backend.controller.view
         for kind in (act.StartReplica, act.DrainReplica, act.StopReplica, act.ResizeTrainer):
-            for action_id, action in world.of(kind):
-                if action_id in world.pending:
-                    for turn_id, turn in world.of(act.SubmitTurn):
+            for action_id, action in backend.of(kind):
+                if action_id in backend.pending:
+                    for turn_id, turn in backend.of(act.SubmitTurn):
                         if kind is act.DrainReplica and turn.replica_id == action.replica_id:
-                            world.fail_turn(turn_id, FailureKind.ABORTED)
-                    world.end(action_id)
+                            backend.fail_turn(turn_id, FailureKind.ABORTED)
+                    backend.end(action_id)
         for i, replica in list(view.replicas.items()):
             if replica.status in (ReplicaStatus.READY, ReplicaStatus.DRAINED) and i >= len(FIRST):
                 self.change(act.StopReplica(i, "back to the first plan"))
-                world.end(world.of(act.StopReplica)[0][0])
+                backend.end(backend.of(act.StopReplica)[0][0])
         if sum(view.trainer.node_gpus) and view.trainer.node_gpus != TRAINER:
             self.change(act.ResizeTrainer(data_parallel(sum(TRAINER)), TRAINER, "back to the first plan"))
-            world.end(world.of(act.ResizeTrainer)[0][0])
+            backend.end(backend.of(act.ResizeTrainer)[0][0])
         for i, tp in enumerate(FIRST):
             if view.replicas[i].status is ReplicaStatus.DRAINED:
                 self.change(act.StopReplica(i, "to start again"))
-                world.end(world.of(act.StopReplica)[0][0])
+                backend.end(backend.of(act.StopReplica)[0][0])
             if view.replicas[i].status is not ReplicaStatus.READY:
                 self.change(act.StartReplica(i, tp, NodeId(0), "back to the first plan"))
 
@@ -349,15 +349,15 @@ class ControllerMachine(RuleBasedStateMachine):
         """From wherever the machine stopped, a world that works again brings the run to its end."""
         if not hasattr(self, "world"):
             return
-        view = self.world.controller.view
+        view = self.backend.controller.view
         if not self.over():
             self.restore_the_plan()
-        self.world.send(ev.PeerLoadsSampled((), (), ()))  # room that others hold is given back in the end
-        reason = self.world.run_to_end()
+        self.backend.send(ev.PeerLoadsSampled((), (), ()))  # room that others hold is given back in the end
+        reason = self.backend.run_to_end()
         self.no_trained_token_is_too_old()
         assert reason in (EndReason.COMPLETED, EndReason.STEPS_DONE), {p: view.count(p) for p in Place}
         if reason is EndReason.COMPLETED:
-            arrived = self.world.next_group * self.world.group_size
+            arrived = self.backend.next_group * self.backend.group_size
             assert view.count(Place.TRAINED) + view.count(Place.DROPPED) == arrived
 
 

@@ -30,38 +30,38 @@ def pools(draw: st.DrawFn, least: int = 1, prefix: str = "p", first: int = 0) ->
 
 
 def world_of(specs: Sequence[PipelineSpec], delay=lambda: 0.0, num_gpus: int = NUM_GPUS) -> FleetWorld:
-    world = FleetWorld(num_gpus, make_allocator("fair_share"), delay)
-    world.add(*specs)
-    world.run(100.0 * len(specs))
-    return world
+    backend = FleetWorld(num_gpus, make_allocator("fair_share"), delay)
+    backend.add(*specs)
+    backend.run(100.0 * len(specs))
+    return backend
 
 
-def opened(world: FleetWorld, specs: Sequence[PipelineSpec], target: int = LOTS) -> list[ev.FleetEvent]:
+def opened(backend: FleetWorld, specs: Sequence[PipelineSpec], target: int = LOTS) -> list[ev.FleetEvent]:
     return [ev.DemandOpened(one.pipeline_id, 0, target, 60.0) for one in specs]
 
 
-def gpus_of(world: FleetWorld) -> dict[str, int]:
-    return {name: one.serving_gpus.bit_count() for name, one in world.view.pipelines.items()}
+def gpus_of(backend: FleetWorld) -> dict[str, int]:
+    return {name: one.serving_gpus.bit_count() for name, one in backend.view.pipelines.items()}
 
 
 @given(pools(least=2), st.data())
 @settings(deadline=None)
 def test_it_comes_to_rest(specs, data) -> None:
     """As long as nothing happens, there are no more plans than ranks. Nobody sleeps for nothing."""
-    world = world_of(specs)
+    backend = world_of(specs)
     trained = data.draw(st.lists(st.sampled_from(specs), max_size=2, unique_by=lambda one: one.pipeline_id))
-    events = opened(world, data.draw(st.permutations(specs)))
+    events = opened(backend, data.draw(st.permutations(specs)))
     for event in events:
-        plans = world.send(event)
-        assert len(plans) <= sum(len(one.ranks) for one in world.view.pipelines.values())
-        world.run(data.draw(st.sampled_from([0.0, 40.0, 300.0])))
+        plans = backend.send(event)
+        assert len(plans) <= sum(len(one.ranks) for one in backend.view.pipelines.values())
+        backend.run(data.draw(st.sampled_from([0.0, 40.0, 300.0])))
     for one in trained:
-        world.train(one.pipeline_id, 100.0)
-    for plan in world.plans:
-        taken = [world.of(move.pipeline_id).ranks[move.rank].gpus for move in plan.wake]
+        backend.train(one.pipeline_id, 100.0)
+    for plan in backend.plans:
+        taken = [backend.of(move.pipeline_id).ranks[move.rank].gpus for move in plan.wake]
         taken += [specs_gpus(specs, grant.cluster_id) for grant in plan.grant]
         for move in plan.sleep:
-            assert any(world.of(move.pipeline_id).ranks[move.rank].gpus & gpus for gpus in taken), plan
+            assert any(backend.of(move.pipeline_id).ranks[move.rank].gpus & gpus for gpus in taken), plan
 
 
 def specs_gpus(specs: Sequence[PipelineSpec], cluster: str) -> int:
@@ -78,16 +78,18 @@ def specs_gpus(specs: Sequence[PipelineSpec], cluster: str) -> int:
 @settings(deadline=None, max_examples=examples(50))
 def test_no_gang_waits_for_ever(specs, delay_s, known) -> None:
     """All train again at once, 10 s each. Nobody passes who could make another wait longer."""
-    world = world_of(specs, lambda: delay_s)
-    world.send(*opened(world, specs))
+    backend = world_of(specs, lambda: delay_s)
+    backend.send(*opened(backend, specs))
     longest_s = 0.0
     for _ in range(150):
         for one in specs:
-            if f"{one.pipeline_id}_actor_train" not in world.view.gangs:
-                world.train(one.pipeline_id, 10.0, 10.0 if known else float("inf"))
-        world.run(2.0)
+            if f"{one.pipeline_id}_actor_train" not in backend.view.gangs:
+                backend.train(one.pipeline_id, 10.0, 10.0 if known else float("inf"))
+        backend.run(2.0)
         waits = [
-            world.now_s - gang.requested_s for gang in world.view.gangs.values() if gang.state == "waiting"
+            backend.now_s - gang.requested_s
+            for gang in backend.view.gangs.values()
+            if gang.state == "waiting"
         ]
         longest_s = max([longest_s, *waits])
     assert longest_s <= len(specs) * (10.0 + 2 * delay_s + 2.0)
@@ -97,11 +99,11 @@ def test_no_gang_waits_for_ever(specs, delay_s, known) -> None:
 @settings(deadline=None, max_examples=examples(50))
 def test_nobody_waits_for_ever(specs, rng) -> None:
     """Even where pipelines are more than ranks. A turn is at most 12 of those: 4 GPUs to 1 of weight 3."""
-    world = world_of(specs, lambda: rng.choice([0.0, 1.0, 10.0]))
-    world.send(*opened(world, specs))
+    backend = world_of(specs, lambda: rng.choice([0.0, 1.0, 10.0]))
+    backend.send(*opened(backend, specs))
     for _ in range(200):
-        world.run(100.0)
-        waits_s = [world.now_s - one.unserved_since_s for one in world.view.pipelines.values()]
+        backend.run(100.0)
+        waits_s = [backend.now_s - one.unserved_since_s for one in backend.view.pipelines.values()]
         assert max(waits_s) <= len(specs) * 12 * TURN_S
 
 
@@ -109,16 +111,16 @@ def test_nobody_waits_for_ever(specs, rng) -> None:
 @settings(deadline=None)
 def test_nothing_lies_idle_that_somebody_wants(specs, data) -> None:
     """Whatever has been opened, closed and trained before."""
-    world = world_of(specs)
-    world.send(*opened(world, specs))
+    backend = world_of(specs)
+    backend.send(*opened(backend, specs))
     for one in specs:
         if data.draw(st.booleans()):
-            world.send(ev.DemandClosed(one.pipeline_id, 0))
-            world.train(one.pipeline_id, data.draw(st.sampled_from([10.0, 1000.0])))
-        world.run(data.draw(st.sampled_from([0.0, 50.0])))
-    for one in world.view.pipelines.values():
+            backend.send(ev.DemandClosed(one.pipeline_id, 0))
+            backend.train(one.pipeline_id, data.draw(st.sampled_from([10.0, 1000.0])))
+        backend.run(data.draw(st.sampled_from([0.0, 50.0])))
+    for one in backend.view.pipelines.values():
         if one.demand.is_open:
-            assert pick(one, world.view.free & ~world.view.promised) is None
+            assert pick(one, backend.view.free & ~backend.view.promised) is None
 
 
 @given(pools(least=2), st.integers(1, 8), st.integers(1, 8))
@@ -136,11 +138,11 @@ def test_gpus_follow_demand_up_to_the_fair_share() -> None:
 
 def gpus_for_demand(specs: Sequence[PipelineSpec], target: int) -> int:
     """The GPUs that the first pipeline gets for `target` trajectories while the others want all they can get."""
-    world = world_of(specs)
-    world.switch.is_on = False
-    world.send(*opened(world, specs[1:]), *opened(world, specs[:1], target))
-    world.decide()
-    return gpus_of(world)[specs[0].pipeline_id]
+    backend = world_of(specs)
+    backend.switch.is_on = False
+    backend.send(*opened(backend, specs[1:]), *opened(backend, specs[:1], target))
+    backend.decide()
+    return gpus_of(backend)[specs[0].pipeline_id]
 
 
 @given(pools(least=2), st.permutations(["w", "x", "y", "z"]))
@@ -150,10 +152,10 @@ def test_names_do_not_matter(specs, names) -> None:
     renamed = [dataclasses.replace(one, pipeline_id=name) for one, name in zip(specs, names, strict=False)]
     ranks = []
     for some in (specs, renamed):
-        world = world_of(some)
-        world.send(*opened(world, some))
-        world.run(1000.0)
-        ranks.append([one.active for one in world.view.pipelines.values()])
+        backend = world_of(some)
+        backend.send(*opened(backend, some))
+        backend.run(1000.0)
+        ranks.append([one.active for one in backend.view.pipelines.values()])
     assert ranks[0] == ranks[1]
 
 
@@ -166,11 +168,11 @@ def test_order_does_not_matter(weights, nodes) -> None:
         PipelineSpec(f"p{number}", {Role.ACTOR_INFER: ClusterSpec(gpus)}, weight)
         for number, weight in enumerate(weights)
     ]
-    world = world_of(specs, num_gpus=len(gpus))
-    world.switch.is_on = False
-    world.send(*opened(world, specs))
-    world.decide()
-    assert [one.serving_gpus.bit_count() for one in world.view.pipelines.values()] == [
+    backend = world_of(specs, num_gpus=len(gpus))
+    backend.switch.is_on = False
+    backend.send(*opened(backend, specs))
+    backend.decide()
+    assert [one.serving_gpus.bit_count() for one in backend.view.pipelines.values()] == [
         round(weight) * nodes for weight in weights
     ]
 
@@ -181,11 +183,11 @@ def test_the_scale_of_demand_does_not_matter(specs, factor) -> None:
     """As long as there is work for all ranks."""
     ranks = []
     for target in (LOTS, LOTS * factor):
-        world = world_of(specs)
-        for event in opened(world, specs, target):
-            world.send(event)
-            world.run(300.0)
-        ranks.append([one.active for one in world.view.pipelines.values()])
+        backend = world_of(specs)
+        for event in opened(backend, specs, target):
+            backend.send(event)
+            backend.run(300.0)
+        ranks.append([one.active for one in backend.view.pipelines.values()])
     assert ranks[0] == ranks[1]
 
 
@@ -193,18 +195,18 @@ def test_the_scale_of_demand_does_not_matter(specs, factor) -> None:
 @settings(deadline=None)
 def test_pools_that_share_nothing_do_not_notice_each_other(one, other, data) -> None:
     """The first decides the same with and without the second beside it."""
-    world, alone = world_of([*one, *other], num_gpus=2 * NUM_GPUS), world_of(one)
-    world.now_s = alone.now_s = 1000.0
+    backend, alone = world_of([*one, *other], num_gpus=2 * NUM_GPUS), world_of(one)
+    backend.now_s = alone.now_s = 1000.0
     for spec in data.draw(st.permutations([*one, *other])):
         event = data.draw(st.sampled_from(["open", "train"]))
-        for some in (world, alone):
+        for some in (backend, alone):
             if spec.pipeline_id in some.view.pipelines:
                 some.send(*opened(some, [spec])) if event == "open" else some.train(spec.pipeline_id, 70.0)
         pause_s = data.draw(st.sampled_from([0.0, 20.0, 100.0, 400.0]))
-        for some in (world, alone):
+        for some in (backend, alone):
             some.run(pause_s)
         for name, pipeline in alone.view.pipelines.items():
-            assert world.of(name).active == pipeline.active
+            assert backend.of(name).active == pipeline.active
 
 
 @given(st.tuples(*[pipelines(f"p{number}", num_gpus=24) for number in range(8)]), st.integers(0, 2**32))
@@ -212,17 +214,19 @@ def test_pools_that_share_nothing_do_not_notice_each_other(one, other, data) -> 
 def test_what_is_kept_between_decisions_changes_no_plan(specs, seed) -> None:
     """On a crowded pool, where most refusals outlast a decision and a move withdraws some in mid round."""
     rng = random.Random(seed)
-    world = FleetWorld(24, CheckedFairShare(), lambda: rng.choice([0.0, 1.0, 7.0]))
-    world.add(*specs)
+    backend = FleetWorld(24, CheckedFairShare(), lambda: rng.choice([0.0, 1.0, 7.0]))
+    backend.add(*specs)
     for _ in range(80):
         name = rng.choice(specs).pipeline_id
-        demand = world.of(name).demand
+        demand = backend.of(name).demand
         if not demand.is_open:
-            world.send(ev.DemandOpened(name, demand.rollout_id + 1, 40, rng.choice([0.5, 60.0])))
+            backend.send(ev.DemandOpened(name, demand.rollout_id + 1, 40, rng.choice([0.5, 60.0])))
         elif demand.remaining > 1:
-            world.send(ev.RanksSampled(name, tuple(rng.randrange(3) for _ in world.of(name).ranks)))
-            world.send(ev.ProgressReported(name, demand.rollout_id, rng.randrange(demand.completed, 40), 40))
-        elif f"{name}_actor_train" not in world.view.gangs:
-            world.send(ev.DemandClosed(name, demand.rollout_id))
-            world.train(name, 40.0, 40.0)
-        world.run(rng.choice([0.0, 5.0, 40.0]))
+            backend.send(ev.RanksSampled(name, tuple(rng.randrange(3) for _ in backend.of(name).ranks)))
+            backend.send(
+                ev.ProgressReported(name, demand.rollout_id, rng.randrange(demand.completed, 40), 40)
+            )
+        elif f"{name}_actor_train" not in backend.view.gangs:
+            backend.send(ev.DemandClosed(name, demand.rollout_id))
+            backend.train(name, 40.0, 40.0)
+        backend.run(rng.choice([0.0, 5.0, 40.0]))

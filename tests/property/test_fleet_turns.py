@@ -25,17 +25,17 @@ MOVES = st.lists(st.tuples(st.integers(0, 3 * 64), st.integers(0, 3)), max_size=
 
 def plan_of(folder, small: Small) -> PipelinePlan:
     resolved = resolved_in(folder, small)
-    world = build_backend(resolved)
+    backend = build_backend(resolved)
     costs = MoveCosts(sleep_s=0.25, wake_s=0.25 + work_times(resolved.experiment, 1).load_s)
-    ranks = ClusterSpec(tuple(range(len(world.replicas))))
+    ranks = ClusterSpec(tuple(range(len(backend.replicas))))
     spec = PipelineSpec("one", {Role.ACTOR_INFER: ranks, Role.ACTOR_TRAIN: ClusterSpec((8,))}, costs=costs)
-    return PipelinePlan(spec, resolved, world, SimpleNamespace(yield_after_s=None, lease_s=0), None)
+    return PipelinePlan(spec, resolved, backend, SimpleNamespace(yield_after_s=None, lease_s=0), None)
 
 
 def play(folder, small: Small, moves: list[tuple[int, int]]) -> Host:
     """The whole run. After the last move every rank is woken that sleeps then."""
     host = Host(plan_of(folder, small))
-    num_ranks = len(host.plan.world.replicas)
+    num_ranks = len(host.plan.backend.replicas)
     host.build()
     at_s = 0.0
     for grains, rank in moves:

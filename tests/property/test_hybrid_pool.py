@@ -46,7 +46,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.core = placement.trainer
         self.pool = HybridPool(placement, config)
         self.token = self.pool.take_over("first")
-        self.world = GpuWorld.of(placement)
+        self.backend = GpuWorld.of(placement)
         self.now, self.step, self.version = 0.0, 0, 0
         self.orders: dict[int, Order] = {}  # the last of each generation
         self.asked: list[tuple[int, int]] = []  # members that have not done it yet
@@ -64,7 +64,7 @@ class PoolMachine(RuleBasedStateMachine):
             self.asked = [each for each in self.asked if each[0] != order.generation]
             if order.state is LoanState.RETURNED:
                 for replica in order.replicas:
-                    self.world.put(replica.gpus, f"engine {replica.replica_id}")
+                    self.backend.put(replica.gpus, f"engine {replica.replica_id}")
             elif order.state is not LoanState.ACTIVE:
                 self.asked += [(order.generation, gpu) for replica in order.replicas for gpu in replica.gpus]
         active = frozenset(g for g, order in self.orders.items() if order.state is LoanState.ACTIVE)
@@ -81,7 +81,7 @@ class PoolMachine(RuleBasedStateMachine):
         return [
             each.replica_id
             for each in self.pool.placement.replicas
-            if {self.world.running.get(gpu) for gpu in each.gpus} == {f"engine {each.replica_id}"}
+            if {self.backend.running.get(gpu) for gpu in each.gpus} == {f"engine {each.replica_id}"}
             and each.replica_id not in moving
         ]
 
@@ -136,10 +136,10 @@ class PoolMachine(RuleBasedStateMachine):
         self.asked.remove((generation, gpu))
         state = self.orders[generation].state
         if state is LoanState.REQUESTED:
-            self.world.running.pop(gpu)
-            self.world.put([gpu], f"rank of {generation}")
+            self.backend.running.pop(gpu)
+            self.backend.put([gpu], f"rank of {generation}")
         elif state is LoanState.RETURNING:
-            self.world.running.pop(gpu, None)
+            self.backend.running.pop(gpu, None)
         self.tell(Report(generation, state, frozenset({gpu}), version))
 
     @precondition(lambda self: self.pool.loans)
@@ -147,7 +147,7 @@ class PoolMachine(RuleBasedStateMachine):
     def a_rank_fails(self, data) -> None:
         generation = data.draw(st.sampled_from(sorted(self.pool.loans)))
         gpu = data.draw(st.sampled_from(sorted(self.pool.loans[generation].gpus)))
-        self.world.running.pop(gpu, None)
+        self.backend.running.pop(gpu, None)
         self.obey(self.pool.rank_failed(self.now, generation, gpu))
         assert generation not in self.pool.loans or not self.pool.loans[generation].is_lent
 
@@ -218,7 +218,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     def begin_steps(self, steps) -> None:
         for step in steps:
-            self.world.begin(step.change)
+            self.backend.begin(step.change)
             self.steps.append(step)
         if self.run.finished:
             self.pool.settle(self.token, self.run.placement)
@@ -233,7 +233,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     def end_step(self, step, done) -> None:
         self.steps.remove(step)
-        self.world.end(step.change, done=done)
+        self.backend.end(step.change, done=done)
         self.begin_steps(self.run.done(step) if done else self.run.failed(step))
 
     # What always holds
@@ -246,10 +246,10 @@ class PoolMachine(RuleBasedStateMachine):
         expected = GpuWorld.of(placement).running
         for generation, loan in self.pool.loans.items():
             for gpu in loan.gpus:
-                process = self.world.running.get(gpu)
+                process = self.backend.running.get(gpu)
                 assert process in (expected.pop(gpu), f"rank of {generation}", None)
         lent = {gpu for loan in self.pool.loans.values() for gpu in loan.gpus}
-        assert {gpu: each for gpu, each in self.world.running.items() if gpu not in lent} == expected
+        assert {gpu: each for gpu, each in self.backend.running.items() if gpu not in lent} == expected
 
     @invariant()
     def loans_leave_the_core_alone(self) -> None:
@@ -276,7 +276,7 @@ class PoolMachine(RuleBasedStateMachine):
                 self.end_step(self.steps[0], done=True)
         assert not self.pool.loans
         assert self.run is None
-        assert GpuWorld.of(self.pool.placement).running == self.world.running
+        assert GpuWorld.of(self.pool.placement).running == self.backend.running
 
 
 TestHybridPool = PoolMachine.TestCase

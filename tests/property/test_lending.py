@@ -39,60 +39,60 @@ class LendingMachine(RuleBasedStateMachine):
             runtime_rollout_reconfigure_strategy=strategy,
             elastic_hybrid_signal_ttl_steps=ttl,
         )
-        self.world = LendingWorld.begin(planner, tp=tp, total_steps=30, num_groups=40)
+        self.backend = LendingWorld.begin(planner, tp=tp, total_steps=30, num_groups=40)
 
     def over(self) -> bool:
-        return self.world.controller.end_reason() is not None
+        return self.backend.controller.end_reason() is not None
 
     @precondition(lambda self: not self.over())
     @rule(num=st.integers(0, 8))
     def so_many_are_wanted(self, num) -> None:
-        self.world.want(num)
+        self.backend.want(num)
 
     @precondition(lambda self: not self.over())
     @rule(num=st.integers(1, 3))
     def the_trainer_trains(self, num) -> None:
         """While the cluster stays as it is, if anybody serves."""
-        view = self.world.controller.view
+        view = self.backend.controller.view
         if any(replica.status is ReplicaStatus.READY for replica in view.replicas.values()):
-            self.world.train(min(num, 30 - self.world.version))
+            self.backend.train(min(num, 30 - self.backend.version))
 
-    @precondition(lambda self: self.world.able() and not self.over())
+    @precondition(lambda self: self.backend.able() and not self.over())
     @rule(data=st.data())
     def something_ends(self, data) -> None:
-        action_id = data.draw(st.sampled_from(sorted(self.world.able())))
-        if isinstance(self.world.pending[action_id], act.SolvePlan):
+        action_id = data.draw(st.sampled_from(sorted(self.backend.able())))
+        if isinstance(self.backend.pending[action_id], act.SolvePlan):
             trainer, replicas = data.draw(st.sampled_from(PLANS))
             found = (self.tp, 1, 1, max(1, trainer[3] // self.tp), *trainer[4:])
             times = (1.0, 1.0, 0.5, 2.0, 0.5, 0.1)
-            self.world.send(ev.PlanReady(action_id, found, replicas, *times))
+            self.backend.send(ev.PlanReady(action_id, found, replicas, *times))
         else:
-            self.world.end(action_id)
+            self.backend.end(action_id)
 
     @precondition(lambda self: not self.over())
     @rule(data=st.data(), refused=st.booleans())
     def a_change_fails(self, data, refused) -> None:
         """A trainer may refuse for good; replicas that nobody would start again would end the run."""
         kinds = (act.ResizeTrainer, act.DrainReplica, act.StartReplica)
-        able = [action_id for kind in kinds for action_id, _ in self.world.of(kind)]
+        able = [action_id for kind in kinds for action_id, _ in self.backend.of(kind)]
         if able:
             action_id = data.draw(st.sampled_from(able))
-            refused = refused and isinstance(self.world.pending[action_id], act.ResizeTrainer)
+            refused = refused and isinstance(self.backend.pending[action_id], act.ResizeTrainer)
             kind = FailureKind.REFUSED if refused else FailureKind.TIMEOUT
-            self.world.send(ev.ActionFailed(action_id, kind, "out of luck"))
+            self.backend.send(ev.ActionFailed(action_id, kind, "out of luck"))
 
     @precondition(lambda self: not self.over())
     @rule(data=st.data())
     def a_replica_is_lost(self, data) -> None:
-        up = sorted(self.world.controller.view.replicas.keys() - self.world.down)
+        up = sorted(self.backend.controller.view.replicas.keys() - self.backend.down)
         if up:
-            self.world.lose(data.draw(st.sampled_from(up)))
+            self.backend.lose(data.draw(st.sampled_from(up)))
 
     @precondition(lambda self: not self.over())
     @rule(later=st.sampled_from([1.0, 50.0, 100.0]))
     def time_passes(self, later) -> None:
-        self.world.now += later
-        self.world.send(ev.MetricsSampled((), (), (), ()))
+        self.backend.now += later
+        self.backend.send(ev.MetricsSampled((), (), (), ()))
 
     @rule()
     def wait(self) -> None:
@@ -102,17 +102,17 @@ class LendingMachine(RuleBasedStateMachine):
     def no_gpu_has_two_owners(self) -> None:
         """What is up, starting or asked for, against the size of a node."""
         if hasattr(self, "world"):
-            used = self.world.used_gpus()
-            assert [8 - count for count in used] == list(self.world.controller.view.free_gpus)
+            used = self.backend.used_gpus()
+            assert [8 - count for count in used] == list(self.backend.controller.view.free_gpus)
 
     @invariant()
     def loans_leave_the_core_alone(self) -> None:
         """The trainer has its own GPUs and those on loan, and nobody serves on these."""
-        if hasattr(self, "world") and self.world.planner._changes is not None:
-            lending, view = self.world.lending, self.world.controller.view
-            if not self.world.planner._changes.is_under_way:
+        if hasattr(self, "world") and self.backend.planner._changes is not None:
+            lending, view = self.backend.lending, self.backend.controller.view
+            if not self.backend.planner._changes.is_under_way:
                 lent = [r for n in lending._training for r in lending.pool.loans[n].replicas]
-                assert not {r.replica_id for r in lent} - self.world.down
+                assert not {r.replica_id for r in lent} - self.backend.down
                 core = sum(view.trainer.node_gpus) - sum(replica.tp for replica in lent)
                 assert core == len(lending.pool.placement.trainer)
 
@@ -120,8 +120,8 @@ class LendingMachine(RuleBasedStateMachine):
         """In a world that works again, the run ends, and nothing is missing when all loans are over."""
         if not hasattr(self, "world"):
             return
-        self.world.want(0)
-        reason = self.world.run_to_end()
+        self.backend.want(0)
+        reason = self.backend.run_to_end()
         assert reason in (EndReason.COMPLETED, EndReason.STEPS_DONE)
 
 

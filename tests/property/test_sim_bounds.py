@@ -52,9 +52,9 @@ def scheduled(draw):
 
 def world_without_handovers(resolved, **options):
     """Weight syncs, sleeping and waking take no time, as the bound assumes."""
-    world = build_backend(resolved, **options)
-    replicas = [dataclasses.replace(each, load_t=1, sleep_t=1, wake_t=1) for each in world.replicas]
-    return dataclasses.replace(world, replicas=replicas, publish_s=0.0)
+    backend = build_backend(resolved, **options)
+    replicas = [dataclasses.replace(each, load_t=1, sleep_t=1, wake_t=1) for each in backend.replicas]
+    return dataclasses.replace(backend, replicas=replicas, publish_s=0.0)
 
 
 @settings(max_examples=examples(400, in_ci=25), deadline=None, suppress_health_check=list(HealthCheck))

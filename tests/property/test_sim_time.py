@@ -76,25 +76,25 @@ def grained(seconds: float) -> float:
 def play(folder, small: Small, factor: int) -> tuple[EndReason, list[Step], SimulatedBackend]:
     """Every step of the run in a world that is `factor` times slower."""
     resolved = resolved_in(folder, slower(small, factor))
-    world = with_small_memory(small, lambda: build_backend(resolved))
-    step_s = world.train_step_s
-    world = dataclasses.replace(
-        world,
-        replicas=[slower_plan(plan, factor) for plan in world.replicas],
+    backend = with_small_memory(small, lambda: build_backend(resolved))
+    step_s = backend.train_step_s
+    backend = dataclasses.replace(
+        backend,
+        replicas=[slower_plan(plan, factor) for plan in backend.replicas],
         train_step_s=lambda tokens, number: factor * grained(step_s(tokens, number)),
-        publish_s=factor * grained(world.publish_s),
+        publish_s=factor * grained(backend.publish_s),
     )
-    price = world.kv_price
+    price = backend.kv_copy_cost
     if price is not None:
 
         def slower_price(tokens, source, target) -> tuple[int, int]:
             num_bytes, ticks = price(tokens, source, target)
             return num_bytes, factor * ticks
 
-        world = dataclasses.replace(world, kv_price=slower_price)
+        backend = dataclasses.replace(backend, kv_copy_cost=slower_price)
     steps: list[Step] = []
-    driver = make_driver(resolved, world, steps.append)
-    return driver.run(), steps, world
+    driver = make_driver(resolved, backend, steps.append)
+    return driver.run(), steps, backend
 
 
 def scaled(item, factor: int):
@@ -125,12 +125,12 @@ def test_a_world_twice_as_slow_gives_the_same_run_in_twice_the_time(base, small)
 @given(small=experiments(faulty=False, training=False))
 def test_nothing_is_faster_than_the_hardware(base, small):
     folder = base / str(next(counter))
-    reason, steps, world = play(folder, small, 1)
+    reason, steps, backend = play(folder, small, 1)
     if reason is not EndReason.COMPLETED:
         return
     # A step with prefill whose host began early lasts no less than reading all weights takes the GPU.
-    step_s = min(min(plan.cost.base[1], plan.cost.least) for plan in world.replicas) / TICKS_PER_S
-    slots = sum(plan.spec.max_num_seqs for plan in world.replicas)
+    step_s = min(min(plan.cost.base[1], plan.cost.least) for plan in backend.replicas) / TICKS_PER_S
+    slots = sum(plan.spec.max_num_seqs for plan in backend.replicas)
     begun: dict[int, float] = {}
     least: dict[int, float] = {}
     tokens = 0

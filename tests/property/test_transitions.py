@@ -55,20 +55,20 @@ def test_what_runs_is_adopted_as_it_is(data, cluster):
     assert adopted.plan == placed.plan
 
 
-def play(run: TransitionRun, world: GpuWorld, rng: random.Random, fails: Callable[[Step], bool]) -> None:
+def play(run: TransitionRun, backend: GpuWorld, rng: random.Random, fails: Callable[[Step], bool]) -> None:
     """Carry out a run, its steps ending in any order; `fails` is asked about each."""
     under_way: list[Step] = []
     begun = run.start()
     while begun or under_way:
         for step in begun:
-            world.begin(step.change)
+            backend.begin(step.change)
         under_way += begun
         step = under_way.pop(rng.randrange(len(under_way)))
         failed = fails(step)
-        world.end(step.change, done=not failed)
+        backend.end(step.change, done=not failed)
         begun = run.failed(step) if failed else run.done(step)
     assert run.finished
-    assert GpuWorld.of(run.placement).running == world.running
+    assert GpuWorld.of(run.placement).running == backend.running
 
 
 def transitions(cluster: ClusterConfig) -> st.SearchStrategy[Transition]:
@@ -131,14 +131,14 @@ def test_what_cannot_be_restored_is_mended_by_the_next_transition(data, cluster,
     run = TransitionRun(transition, ActivePlan(1, transition.before.plan), 2)
     stuck = data.draw(st.sampled_from(transition.before.replicas))
     last = len(transition.steps) - 1
-    world = GpuWorld.of(transition.before)
-    play(run, world, rng, lambda step: step.number == last or step.change == Start(stuck))
+    backend = GpuWorld.of(transition.before)
+    play(run, backend, rng, lambda step: step.number == last or step.change == Start(stuck))
     lacking = set(transition.before.replicas) - set(run.placement.replicas)
     assert lacking <= {stuck}
     assert run.outcome is (Outcome.BROKEN if lacking else Outcome.RESTORED)
     mended = plan_transition(run.placement, transition.before.plan, COSTS)
-    play(TransitionRun(mended, run.active, 3), world, rng, lambda step: False)
-    assert GpuWorld.of(mended.after).running == world.running
+    play(TransitionRun(mended, run.active, 3), backend, rng, lambda step: False)
+    assert GpuWorld.of(mended.after).running == backend.running
 
 
 class TransitionMachine(RuleBasedStateMachine):
@@ -148,7 +148,7 @@ class TransitionMachine(RuleBasedStateMachine):
     def begin(self, data, cluster) -> None:
         self.cluster = cluster
         placement = place(data.draw(plans(cluster)), cluster)
-        self.world = GpuWorld.of(placement)
+        self.backend = GpuWorld.of(placement)
         self.active = ActivePlan(0, placement.plan)
         self.placement = placement
         self.version = 0
@@ -163,7 +163,7 @@ class TransitionMachine(RuleBasedStateMachine):
 
     def begin_steps(self, steps) -> None:
         for step in steps:
-            self.world.begin(step.change)
+            self.backend.begin(step.change)
             self.under_way.append(step)
             if isinstance(step.change, Start):
                 self.dead.discard(step.change.replica)
@@ -180,7 +180,7 @@ class TransitionMachine(RuleBasedStateMachine):
             e.replica_id for e in run.placement.replicas
         }
         for replica in self.dead & set(run.placement.replicas):  # as whoever restarts replicas does
-            self.world.put(replica.gpus, f"engine {replica.replica_id}")
+            self.backend.put(replica.gpus, f"engine {replica.replica_id}")
         self.dead.clear()
         if run.outcome is Outcome.APPLIED:
             assert run.placement == run.transition.after
@@ -219,7 +219,7 @@ class TransitionMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def a_step_is_done(self, data) -> None:
         step = self.take_one(data)
-        self.world.end(step.change, done=True)
+        self.backend.end(step.change, done=True)
         self.begin_steps(self.run.done(step))
 
     @precondition(lambda self: self.busy())
@@ -227,7 +227,7 @@ class TransitionMachine(RuleBasedStateMachine):
     def a_step_fails(self, data) -> None:
         step = self.take_one(data)
         self.disturbed = True
-        self.world.end(step.change, done=False)
+        self.backend.end(step.change, done=False)
         self.begin_steps(self.run.failed(step))
 
     @precondition(lambda self: self.busy())
@@ -241,7 +241,7 @@ class TransitionMachine(RuleBasedStateMachine):
             return
         replica = data.draw(st.sampled_from(able))
         self.dead.add(replica)
-        self.world.take(replica.gpus, f"engine {replica.replica_id}")
+        self.backend.take(replica.gpus, f"engine {replica.replica_id}")
         self.run.replica_lost(replica.replica_id)
         for step in [each for each in self.under_way if getattr(each.change, "replica", None) == replica]:
             self.under_way.remove(step)
@@ -267,7 +267,7 @@ class TransitionMachine(RuleBasedStateMachine):
             placement = self.run.placement if self.run is not None else self.placement
             expected = GpuWorld.of(placement).running
             dead = {f"engine {replica.replica_id}" for replica in self.dead}
-            assert {gpu: each for gpu, each in expected.items() if each not in dead} == self.world.running
+            assert {gpu: each for gpu, each in expected.items() if each not in dead} == self.backend.running
 
     @invariant()
     def the_old_plan_is_active_until_the_new_one_is_applied(self) -> None:
@@ -278,7 +278,7 @@ class TransitionMachine(RuleBasedStateMachine):
         """Left alone, every run comes to its end."""
         while hasattr(self, "world") and self.run is not None:
             step = self.under_way.pop(0)
-            self.world.end(step.change, done=True)
+            self.backend.end(step.change, done=True)
             self.begin_steps(self.run.done(step))
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.kv_transfer import MigrationCost, MigrationCostConfig
-from libra.cost.serving.calibration import Calibration, EngineSettings, Stamp
+from libra.cost.serving.calibration import Calibration, EngineSettings, Provenance
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
 
@@ -51,7 +51,7 @@ SETTINGS = EngineSettings(
     max_num_seqs=128, max_num_batched_tokens=2048, block_size=16, kv_capacity_tokens=100_000
 )
 
-STAMP = Stamp(
+STAMP = Provenance(
     gpu="H200",
     model="Qwen3-4B",
     tp=1,

@@ -147,17 +147,17 @@ async def fake_rollout(
                 fail=rollout.fail,
             )
 
-        world = FakeRollout(Rollout(engines_of), launcher, weights, store)
+        backend = FakeRollout(Rollout(engines_of), launcher, weights, store)
         weights.publish(0)
         try:
             if boot:
-                await world.rollout.engines.boot()
-            yield world
+                await backend.rollout.engines.boot()
+            yield backend
         finally:
-            await world.rollout.engines.close()
+            await backend.rollout.engines.close()
             for _, _, running in launcher.launched:
                 await running.server.stop()
-    assert not world.rollout.errors, world.rollout.errors
+    assert not backend.rollout.errors, backend.rollout.errors
 
 
 def run(test: Awaitable[None]) -> None:

@@ -61,11 +61,11 @@ class GpuWorld:
     @classmethod
     def of(cls, placement: Placement) -> "GpuWorld":
         """What runs where everything is as placed."""
-        world = cls()
-        world.put(placement.trainer, "trainer")
+        backend = cls()
+        backend.put(placement.trainer, "trainer")
         for replica in placement.replicas:
-            world.put(replica.gpus, f"engine {replica.replica_id}")
-        return world
+            backend.put(replica.gpus, f"engine {replica.replica_id}")
+        return backend
 
     def begin(self, change: Change) -> None:
         """A driver begins a step: what comes is there from now on."""

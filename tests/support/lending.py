@@ -102,12 +102,12 @@ class LendingWorld(FakeWorld):
             recovery=RecoveryConfig(max_restarts=max_restarts),
         )
         core: Controller = controller(recovery, training, planner, *others, total_steps=total_steps)
-        world = cls(core, num_groups=num_groups, turns=1, planner=planner)
+        backend = cls(core, num_groups=num_groups, turns=1, planner=planner)
         trainer = layout(sum(TRAINER) // tp, tp)
-        world.send(ev.RunStarted(Supply.PULL, WeightVersion(0), len(TRAINER), 8, trainer, TRAINER))
+        backend.send(ev.RunStarted(Supply.PULL, WeightVersion(0), len(TRAINER), 8, trainer, TRAINER))
         for replica, degree in enumerate(REPLICAS):
-            world.send(ready(replica, degree))
-        return world
+            backend.send(ready(replica, degree))
+        return backend
 
     @property
     def lending(self) -> Lending:

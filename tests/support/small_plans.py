@@ -11,7 +11,7 @@ from libra.cost.hardware import find_gpu, find_model
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
 from libra.cost.training.layout import check_layout
-from libra.cost.training.layout_search import Degrees, TrainerLayoutConfig, layout_with
+from libra.cost.training.layout_search import ParallelSizes, TrainerLayoutConfig, layout_with
 from libra.cost.training.memory import feasibility
 from libra.cost.training.step_time import TrainCostConfig
 from libra.planner.history import TrajectorySizes
@@ -171,7 +171,7 @@ def _every_layout(problem):
                 micro_batch_tokens=tokens or trainer.micro_batch_tokens,
                 sequence_parallel=problem.abilities.transformer_engine,
             )
-            layout = layout_with(config, Degrees(tp, pp, cp, dp, 1), problem.longest_sequence_tokens)
+            layout = layout_with(config, ParallelSizes(tp, pp, cp, dp, 1), problem.longest_sequence_tokens)
             try:
                 check_layout(problem.model, layout)
             except UserError:

@@ -55,9 +55,9 @@ def _fill_up(disk: Path, left_bytes: int) -> dict:
                 ballast.write_bytes(bytes(shutil.disk_usage(disk).free - left_bytes))
             return await super().step(batch, version)
 
-    async def attempt(on_world):
+    async def attempt(on_backend):
         run = fake_run.FakeRun(plan, Filling(root=root), [], root=root)
-        await fake_run._attempt(run, folder, None, None, lambda _: None, lambda run: on_world(run.world))
+        await fake_run._attempt(run, folder, None, None, lambda _: None, lambda run: on_backend(run.backend))
         return run.outcome
 
     plan = fake_run.plan_of(root.parent, *SETS)

@@ -129,7 +129,7 @@ def _download_model(plan: RunPlan) -> None:
     source.download(fsdp=plan.trainer.fsdp)
 
 
-def check_pricing(plan: RunPlan) -> list[Verdict]:
+def check_cost_model(plan: RunPlan) -> list[Verdict]:
     """Check that the costs by which routers and reports work are those of the model being trained.
 
     A job for CPUs gets only a warning, since one tiny model stands in for all others. So does a resumed run
@@ -170,7 +170,7 @@ def check_settings(plan: RunPlan) -> list[Verdict]:
     on_cpus = device_mismatch(plan.resolved, plan.installed) if plan.on_slurm else ""
     return [
         *([Verdict("hardware_config", "warning", on_cpus)] if on_cpus else []),
-        *check_pricing(plan),
+        *check_cost_model(plan),
         *check_correction(plan),
         *check_loss(plan),
         *(Verdict("layout", "warning", line) for line in layout_warnings(plan.resolved)),

@@ -13,7 +13,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 from executor.tasks.repos.container_commands import NETWORK, NETWORK_FIX, needs_unpacking
-from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
+from executor.tasks.repos.containers import ContainerRuntime, ContainerWorkspace
 from executor.tasks.repos.images.folder import FILL_COMMAND
 from executor.tasks.repos.images.names import is_path, looks_damaged
 from executor.tasks.tools.result import EnvironmentFailed
@@ -65,7 +65,7 @@ class Exposure(NamedTuple):
     has_network: bool
 
 
-async def exposure_of(place: ContainerPlace, runtime: ContainerRuntime) -> Exposure:
+async def exposure_of(place: ContainerWorkspace, runtime: ContainerRuntime) -> Exposure:
     """Probe a running container for access to the host's folders, variables and network.
 
     Raises:
@@ -220,7 +220,7 @@ def _damaged(runtime: ContainerRuntime, images: Sequence[str]) -> list[str]:
 
 async def _probe_image(runtime: ContainerRuntime, image: str) -> tuple[list[str], Exposure | None]:
     """Start a trial container from `image`, and return any errors and what it can access on the host."""
-    place = ContainerPlace(runtime, image)
+    place = ContainerWorkspace(runtime, image)
     try:
         if problem := await place.open():
             return [problem], None

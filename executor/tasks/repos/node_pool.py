@@ -181,9 +181,9 @@ class Pool:
         """
         return self._groups.setdefault(key, Group())
 
-    def place(self, repair: RepairTask, group: Group) -> "RemotePlace":
+    def place(self, repair: RepairTask, group: Group) -> "RemoteWorkspace":
         """Create an unopened remote workspace for a repair task."""
-        return RemotePlace(self, next(self._numbers), repair, group)
+        return RemoteWorkspace(self, next(self._numbers), repair, group)
 
     async def link_of(self, group: Group, avoid: Collection[Node] = ()) -> Link | None:
         """Return the connection to the group's node, or None if no node outside `avoid` is usable.
@@ -293,7 +293,7 @@ class Pool:
         return link
 
 
-class RemotePlace:
+class RemoteWorkspace:
     """An episode's repository workspace (`Place`) on one of the job's nodes, accessed by RPC.
 
     `run` and `test` raise NodeLost if the node is lost, or has been excluded as faulty.

@@ -15,10 +15,10 @@ from dataclasses import asdict, replace
 from typing import Any, Final
 
 from executor.tasks.repos.container_checks import exposure_of, judge_exposure
-from executor.tasks.repos.containers import ContainerPlace
+from executor.tasks.repos.containers import ContainerWorkspace
 from executor.tasks.repos.tasks import Files
 from executor.tasks.repos.workspace_factory import Site
-from executor.tasks.repos.workspaces import Place
+from executor.tasks.repos.workspaces import RepoWorkspace
 from executor.tasks.tools.private import hide_all
 from executor.tasks.tools.sandbox import slots_by_cores
 from executor.tasks.workers import frames
@@ -40,7 +40,7 @@ class _Server:
         self._writer = writer
         self._site: Site | None = None
         self._is_confined = False
-        self._places: dict[int, Place] = {}
+        self._places: dict[int, RepoWorkspace] = {}
         self._answering: dict[int, asyncio.Task[dict[str, Any]]] = {}
         self._last_use: dict[int, asyncio.Task[dict[str, Any]]] = {}
 
@@ -114,7 +114,7 @@ class _Server:
         self._places[place] = made
         problem = await made.open()
         # Nodes may be configured differently from the one that ran the checks.
-        if not (problem or self._is_confined) and self._site.runtime and isinstance(made, ContainerPlace):
+        if not (problem or self._is_confined) and self._site.runtime and isinstance(made, ContainerWorkspace):
             judge_exposure(await exposure_of(made, self._site.runtime), self._site.runtime)
             self._is_confined = True
         return problem

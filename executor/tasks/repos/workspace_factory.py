@@ -3,9 +3,9 @@
 import asyncio
 import weakref
 
-from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
+from executor.tasks.repos.containers import ContainerRuntime, ContainerWorkspace
 from executor.tasks.repos.tasks import Files
-from executor.tasks.repos.workspaces import LocalPlace, Place
+from executor.tasks.repos.workspaces import LocalWorkspace, RepoWorkspace
 from executor.tasks.tools.sandbox import Sandbox
 from executor.tasks.tools.workspace import Workspaces
 from libra.config.tasks.coding import ContainerCommands
@@ -13,7 +13,7 @@ from libra.config.tasks.parts import SandboxConfig
 
 
 class Site:
-    """A factory for episodes' repository workspaces (`Place`) on this machine, reusable after `close`.
+    """A factory for episodes' repository workspaces (`RepoWorkspace`) on this machine, reusable after `close`.
 
     Attributes:
         runtime: The container runtime, or None for the `local` backend.
@@ -23,7 +23,7 @@ class Site:
         self.runtime = None if backend == "local" else ContainerRuntime(backend, container, sandbox)
         self._sandbox = Sandbox(sandbox)
         self._workspaces = Workspaces()
-        self._places: weakref.WeakSet[Place] = weakref.WeakSet()
+        self._places: weakref.WeakSet[RepoWorkspace] = weakref.WeakSet()
 
     async def isolation(self) -> str:
         """Return a description of the container runtime or sandbox that isolates commands.
@@ -33,13 +33,13 @@ class Site:
         """
         return await (self.runtime.preflight() if self.runtime else self._sandbox.isolation())
 
-    def place(self, image: str, repository: Files | None, tests: Files | None) -> Place:
+    def place(self, image: str, repository: Files | None, tests: Files | None) -> RepoWorkspace:
         """Create a workspace for a repair task's image, repository and hidden tests. The caller must open it."""
         if self.runtime is not None:
-            place: Place = ContainerPlace(self.runtime, image)
+            place: RepoWorkspace = ContainerWorkspace(self.runtime, image)
         else:
             assert repository is not None
-            place = LocalPlace(self._sandbox, self._workspaces.new(), repository)
+            place = LocalWorkspace(self._sandbox, self._workspaces.new(), repository)
         self._places.add(place)
         return place
 

@@ -34,7 +34,7 @@ _VARIABLES: Final = {
 }
 
 
-class Place(Protocol):
+class RepoWorkspace(Protocol):
     """A workspace that contains one episode's repository and runs commands in it.
 
     A command has finished when `run` returns. Hidden tests are present only while `test` runs them, and the
@@ -65,7 +65,7 @@ class Place(Protocol):
         ...
 
 
-class LocalPlace:
+class LocalWorkspace:
     """An episode's workspace that is a copy of `repository` in its own sandboxed folder."""
 
     def __init__(self, sandbox: Sandbox, workspace: Workspace, repository: Files) -> None:

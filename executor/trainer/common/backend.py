@@ -110,7 +110,7 @@ def add_sums(first: dict[str, float], second: dict[str, float]) -> dict[str, flo
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class RankPosition:
     """This rank's position in the parallel layout.
 
     Attributes:
@@ -214,7 +214,7 @@ class Backend(ABC):
         notes: Behavior that a user might not expect, one line each.
     """
 
-    place: Place
+    place: RankPosition
     packer: Packer
     weights: list[Any]
     notes: tuple[str, ...] = ()

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from executor.trainer.batch import RAW, Sample, Softmax
 from executor.trainer.checkpoint_metadata import check_resumable, fsdp_facts, read_facts, write_facts
-from executor.trainer.common.backend import Backend, Place
+from executor.trainer.common.backend import Backend, RankPosition
 from executor.trainer.common.blocks import writer
 from executor.trainer.common.loss import Tokens, micro_batch_loss, on_device, total_sums
 from executor.trainer.fsdp import attention
@@ -54,19 +54,21 @@ _RANDOM_ADAPTER_NORM: Final = 0.2
 """The norm of a random adapter, relative to that of the matrix that it adapts."""
 
 
-def init_ranks(config: TrainerConfig, timeout_s: float) -> Place:
+def init_ranks(config: TrainerConfig, timeout_s: float) -> RankPosition:
     """Create a CPU process group and return this rank's indices in a purely data-parallel layout.
 
     The default process group must exist.
     """
     rank, control = dist.get_rank(), dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s))
-    return Place(rank, 0, 1, rank, dist.get_world_size(), 0, 1, control)
+    return RankPosition(rank, 0, 1, rank, dist.get_world_size(), 0, 1, control)
 
 
 class FsdpBackend(Backend):
     """A trainer backend with this rank's FSDP shards of the policy and its adapter or reference model."""
 
-    def __init__(self, spec: TrainerSpec, place: Place, shape: ModelShape, adam: OptimizerConfig) -> None:
+    def __init__(
+        self, spec: TrainerSpec, place: RankPosition, shape: ModelShape, adam: OptimizerConfig
+    ) -> None:
         config, folder = spec.config, spec.model_path
         self.place, self.packer, self._settings = place, packer_of(config, shape), config.grpo
         self._spec, self._adam, self._facts = spec, adam, fsdp_facts(config, folder)

@@ -14,7 +14,7 @@ from executor.trainer.common.backend import Split, Work
 from executor.trainer.common.exchange import all_gather_json
 from executor.trainer.hybrid.link import FOREVER_S, Address, Link
 from executor.trainer.mcore.backend import MegatronBackend
-from executor.trainer.mcore.model import Place
+from executor.trainer.mcore.model import RankPosition
 from executor.trainer.models.shape import ModelShape, read_shape
 from executor.trainer.spec import TrainerSpec
 from libra.config.executor.trainer import TrainerConfig
@@ -32,7 +32,7 @@ class ShareWorker(MegatronBackend):
         self,
         shape: ModelShape,
         config: TrainerConfig,
-        place: Place,
+        place: RankPosition,
         folder: str | None,
         reference_folder: str | None,
     ) -> None:
@@ -45,7 +45,7 @@ class Joiner:
     For each loan of rollout GPUs, all ranks call `fetch` and then `follow` collectively.
     """
 
-    def __init__(self, spec: TrainerSpec, place: Place) -> None:
+    def __init__(self, spec: TrainerSpec, place: RankPosition) -> None:
         self._spec, self._place = spec, place
         self.worker = ShareWorker(read_shape(spec.model_path), spec.config, place, None, spec.model_path)
         self._offloader = Offloader(self.worker.model, self.worker.reference)

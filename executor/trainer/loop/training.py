@@ -38,7 +38,7 @@ from executor.trainer.batch import (
 )
 from executor.trainer.colocation.bucket_sender import BucketSender
 from executor.trainer.colocation.offload import host_tensor
-from executor.trainer.common.backend import Backend, Place, Split, Stream, Work, add_sums
+from executor.trainer.common.backend import Backend, RankPosition, Split, Stream, Work, add_sums
 from executor.trainer.common.exchange import all_gather_json
 from executor.trainer.common.loss import SUMS
 from executor.trainer.common.reload import score_written
@@ -66,7 +66,9 @@ class Trainer:
         random_shape: If given, train a random model of this shape instead, to benchmark Megatron.
     """
 
-    def __init__(self, spec: TrainerSpec, place: Place, random_shape: ModelShape | None = None) -> None:
+    def __init__(
+        self, spec: TrainerSpec, place: RankPosition, random_shape: ModelShape | None = None
+    ) -> None:
         self.spec = spec
         self.place = place
         self.version = spec.start_version
@@ -235,7 +237,7 @@ class Trainer:
         if plan.samples:
             self._prepare_device()
             metrics, grad_norm = self._update(plan, batch.softmax, rates)
-        num_streamed = plan.num_trajectories - self._streamed.rest_of(plan).num_trajectories
+        num_streamed = plan.num_trajectories - self._streamed.remaining_of(plan).num_trajectories
         self.discard()
         offload_s = self._offloader.elapsed_s if self._offloader and plan.samples else 0.0
         self.version = version
@@ -297,7 +299,7 @@ class Trainer:
             for gradient in self._backend.gradients:
                 gradient.mul_(scale)
             held = {k: v * scale if k in ("loss", "kl") else v for k, v in self._streamed_sums.items()}
-            rest = replace(work, plan=self._streamed.rest_of(work.plan))
+            rest = replace(work, plan=self._streamed.remaining_of(work.plan))
             sums = self.members.accumulate(rest) if rest.plan.samples else {}
             if sums is not None:
                 return add_sums(held, sums)
@@ -454,7 +456,7 @@ def _reserve_engine_memory(engine_gib: float) -> Generator[None]:
         torch.cuda.set_per_process_memory_fraction(1.0)
 
 
-def _backend_of(spec: TrainerSpec, place: Place, shape: ModelShape, folder: str | None) -> Backend:
+def _backend_of(spec: TrainerSpec, place: RankPosition, shape: ModelShape, folder: str | None) -> Backend:
     """Build the configured backend (FSDP or Megatron) without importing the other."""
     adam = spec.config.optimizer.as_run(colocated=spec.colocated)
     if spec.config.fsdp:

@@ -11,7 +11,7 @@ from torch import Tensor
 from executor.trainer.batch import Softmax
 from executor.trainer.checkpoint_metadata import read_facts
 from executor.trainer.colocation.offload import Offloader
-from executor.trainer.common.backend import Backend, Place
+from executor.trainer.common.backend import Backend, RankPosition
 from executor.trainer.common.blocks import write_gathered
 from executor.trainer.mcore import checkpoint, grpo
 from executor.trainer.mcore.export import WeightStream
@@ -34,7 +34,12 @@ class MegatronBackend(Backend):
     """
 
     def __init__(
-        self, spec: TrainerSpec, place: Place, shape: ModelShape, folder: str | None, adam: OptimizerConfig
+        self,
+        spec: TrainerSpec,
+        place: RankPosition,
+        shape: ModelShape,
+        folder: str | None,
+        adam: OptimizerConfig,
     ) -> None:
         self._spec, self._adam = spec, adam
         self._base = base_digest(Path(folder)) if folder else ""
@@ -44,7 +49,7 @@ class MegatronBackend(Backend):
         self,
         shape: ModelShape,
         config: TrainerConfig,
-        place: Place,
+        place: RankPosition,
         folder: str | None,
         reference_folder: str | None,
     ) -> None:

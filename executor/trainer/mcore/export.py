@@ -15,7 +15,7 @@ from torch import Tensor
 
 from executor.trainer.byte_stream import ALIGNMENT
 from executor.trainer.common.exchange import all_gather_json
-from executor.trainer.mcore.model import Place, unwrapped
+from executor.trainer.mcore.model import RankPosition, unwrapped
 from executor.trainer.mcore.shards import Shard, shards_of
 from executor.trainer.models import mapping
 from executor.trainer.models.shape import ModelShape
@@ -30,7 +30,7 @@ class WeightStream:
         described: A meta tensor for each weight, in the order of `read`.
     """
 
-    def __init__(self, model: Any, shape: ModelShape, place: Place) -> None:
+    def __init__(self, model: Any, shape: ModelShape, place: RankPosition) -> None:
         self._shape, self._place = shape, place
         self.shards = [shard for shard in shards_of(unwrapped(model)) if not shard.is_copy]
         own = [(shard.weight.shape, shard.layer, shard.name) for shard in self.shards]

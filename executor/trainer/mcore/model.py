@@ -29,7 +29,7 @@ from megatron.core.transformer.moe import moe_utils
 from safetensors import safe_open
 from torch import Tensor
 
-from executor.trainer.common.backend import Place
+from executor.trainer.common.backend import RankPosition
 from executor.trainer.mcore.layers import block_spec
 from executor.trainer.mcore.shards import shards_of
 from executor.trainer.models import mapping
@@ -38,7 +38,7 @@ from libra.config.executor.trainer import TrainerConfig
 from libra.core.errors import UserError
 
 
-def init_ranks(config: TrainerConfig, timeout_s: float) -> Place:
+def init_ranks(config: TrainerConfig, timeout_s: float) -> RankPosition:
     """Create Megatron's process groups and return this rank's position in them.
 
     The default process group must exist.
@@ -53,7 +53,7 @@ def init_ranks(config: TrainerConfig, timeout_s: float) -> Place:
         create_gloo_process_groups=False,
     )
     model_parallel_cuda_manual_seed(config.seed)
-    return Place(
+    return RankPosition(
         rank=dist.get_rank(),
         tp_rank=parallel_state.get_tensor_model_parallel_rank(),
         tp_size=config.train_tp_size,
@@ -90,7 +90,9 @@ class HiddenStateGPT(GPTModel):
         return functional.linear(copy_to_tensor_model_parallel_region(rows.to(weight.dtype)), weight)
 
 
-def build_model(shape: ModelShape, config: TrainerConfig, place: Place, folder: str | Path | None) -> Any:
+def build_model(
+    shape: ModelShape, config: TrainerConfig, place: RankPosition, folder: str | Path | None
+) -> Any:
     """Build this rank's shard of the Megatron model, with weights from `folder`, or random ones if None.
 
     The result is in the form that Megatron's pipeline schedules accept.
@@ -142,7 +144,7 @@ def unwrapped(model: Any) -> Any:
 
 
 @torch.no_grad()
-def load_hf(model: Any, shape: ModelShape, place: Place, folder: str | Path) -> None:
+def load_hf(model: Any, shape: ModelShape, place: RankPosition, folder: str | Path) -> None:
     """Load this rank's weight shards from a Hugging Face model directory.
 
     A missing or misshapen weight raises `UserError`.

@@ -62,18 +62,18 @@ class LoadIndex[K]:
         return next(iter(levels[floor])), floor
 
 
-def index_of[K](indexes: dict[int, LoadIndex[K]], degree: int) -> LoadIndex[K]:
-    """Return the load index for the TP size `degree`, creating it if needed."""
-    index = indexes.get(degree)
+def index_of[K](indexes: dict[int, LoadIndex[K]], tp_size: int) -> LoadIndex[K]:
+    """Return the load index for the TP size `tp_size`, creating it if needed."""
+    index = indexes.get(tp_size)
     if index is None:
-        index = indexes[degree] = LoadIndex()
+        index = indexes[tp_size] = LoadIndex()
     return index
 
 
-def least_of[K](indexes: dict[int, LoadIndex[K]], degree: int | None) -> tuple[K, int] | None:
-    """Return the least loaded key and its load for the TP size `degree`, or for all sizes if None."""
-    if degree is not None:
-        index = indexes.get(degree)
+def least_of[K](indexes: dict[int, LoadIndex[K]], tp_size: int | None) -> tuple[K, int] | None:
+    """Return the least loaded key and its load for the TP size `tp_size`, or for all sizes if None."""
+    if tp_size is not None:
+        index = indexes.get(tp_size)
         return None if index is None else index.least()
     best: tuple[K, int] | None = None
     for each in sorted(indexes) if len(indexes) > 1 else indexes:

@@ -131,7 +131,7 @@ _REQUIRED: Final = COEFFICIENTS[: COEFFICIENTS.index("experts_s")]
 
 
 @dataclass(frozen=True, slots=True)
-class Stamp:
+class Provenance:
     """The provenance of a calibration: the GPU, model, engine and data that it was fitted to.
 
     Attributes:
@@ -203,7 +203,7 @@ class Calibration:
         errors: The relative errors of the fit, as fractions, by name.
     """
 
-    stamp: Stamp
+    stamp: Provenance
     settings: EngineSettings
     cost: ReplicaCost
     fitted: tuple[str, ...]
@@ -299,7 +299,7 @@ def parse_calibration(content: Any, origin: str) -> Calibration:
         if key not in SECTIONS:
             raise UserError(f"{origin}: unknown section {key!r}; known: {', '.join(SECTIONS)}")
     reader = Sections(content, origin)
-    stamp = reader.section("stamp", Stamp)
+    stamp = reader.section("stamp", Provenance)
     settings = reader.section("settings", EngineSettings)
     fitted = reader.numbers("coefficients", COEFFICIENTS)
     derived = reader.numbers("derived", COEFFICIENTS)

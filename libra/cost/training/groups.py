@@ -33,10 +33,10 @@ def groups_s(
     factors = sharing_factors(cost, groups, num_ranks) if shares else (1.0, 1.0)
     if streamed:
         return part_s(cost, lengths, num_ranks, last=last, factors=factors)
-    return cost.step_s(factors[0] * sum(lengths), factors[1] * priced_length(lengths, cost.config))
+    return cost.step_s(factors[0] * sum(lengths), factors[1] * effective_length(lengths, cost.config))
 
 
-def priced_length(lengths: Sequence[int], config: TrainCostConfig) -> float:
+def effective_length(lengths: Sequence[int], config: TrainCostConfig) -> float:
     """Return the mean sequence length from which a batch's attention time is predicted.
 
     With `config.weighted_attention`, the mean is weighted by tokens, because attention cost is quadratic.

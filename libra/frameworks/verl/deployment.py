@@ -97,15 +97,15 @@ def _read_trainer(settings: Settings, strategy: str) -> Trainer:
     recompute = "full" if settings.flag(f"{MODEL}enable_gradient_checkpointing", True) else "none"
     if strategy in ("mlite", "mindspeed"):
         own = [(f"{ACTOR}engine.{name}", f"{ACTOR}{strategy}.{key}") for name, key in keys.SIZES.items()]
-        tp, pp, cp, ep = (max(map(settings.degree, pair)) for pair in own)
+        tp, pp, cp, ep = (max(map(settings.parallel_size, pair)) for pair in own)
         return Trainer(tp, pp, cp, ep, recompute, tokens)
-    cp = max(map(settings.degree, (*keys.ULYSSES, f"{ACTOR}{strategy}.ulysses_parallel_size")))
-    ep = settings.degree(f"{ACTOR}{strategy}.expert_parallel_size")
+    cp = max(map(settings.parallel_size, (*keys.ULYSSES, f"{ACTOR}{strategy}.ulysses_parallel_size")))
+    ep = settings.parallel_size(f"{ACTOR}{strategy}.expert_parallel_size")
     return Trainer(cp=cp, ep=ep, recompute=recompute, tokens_per_gpu=tokens)
 
 
 def _read_engines(settings: Settings) -> Engines:
-    dp, pp = (settings.degree(ROLLOUT + key) for key in ("data_parallel_size", keys.SIZES["pp"]))
+    dp, pp = (settings.parallel_size(ROLLOUT + key) for key in ("data_parallel_size", keys.SIZES["pp"]))
     minor = minor_of(settings)
     most = settings.count(keys.ENGINE_KEYS["max_num_seqs"], 1024 if minor < 9 else 256, 65_536)
     is_sglang = settings.setting(f"{ROLLOUT}name").startswith("sglang")

@@ -248,7 +248,7 @@ def _critic(settings: Settings, strategy: str, deployment: Deployment) -> Scorer
     is_needed = settings.text("algorithm.adv_estimator", "gae") == "gae"
     if not (settings.flag("critic.enable") if settings.peek("critic.enable") else is_needed):
         return None
-    cp = settings.degree("critic.ulysses_sequence_parallel_size")
+    cp = settings.parallel_size("critic.ulysses_sequence_parallel_size")
     if settings.flag("critic.use_dynamic_bsz", deployment.trainer.tokens_per_gpu > 0):
         tokens = settings.count("critic.ppo_max_token_len_per_gpu", 32_768, 10 * jobs.MAX_TOKENS)
         update = MicroBatch(tokens=tokens)

@@ -23,7 +23,7 @@ def _under(section: str, names: str) -> frozenset[str]:
     return frozenset(f"{section}.{name}" for name in names.split())
 
 
-PRICED: Final = (
+MODELLED: Final = (
     _under("executor", "model_path launcher playback tool_timeout_s")
     | _under("executor.sampling", "max_new_tokens")
     | _under("executor.engines", "kv_cache_memory_bytes endpoints sleeping_gib transport")

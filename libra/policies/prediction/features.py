@@ -67,7 +67,7 @@ _TYPICAL_LOG_PROMPT: Final = 7.0
 keeps the intercept small.
 """
 
-LEAST_REST: Final = 0.5
+LEAST_REMAINING: Final = 0.5
 """The smallest remaining length, in tokens, that counts as nonzero. It absorbs rounding errors in relative
 lengths.
 """
@@ -154,7 +154,7 @@ def _solve(matrix: Floats, right: Floats) -> Floats:
     return np.asarray(np.linalg.solve(matrix, right), dtype=np.float64)
 
 
-class PromptEvidence:
+class PromptStatistics:
     """Tables of the lengths of each prompt's finished samples, with one row (slot) per prompt.
 
     Attributes:

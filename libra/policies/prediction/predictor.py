@@ -15,13 +15,13 @@ from libra.policies.prediction.features import (
     BANDS,
     FAILURES_WEIGHT,
     FAR,
-    LEAST_REST,
+    LEAST_REMAINING,
     LOG_TURNS,
     MAX_TURNS,
     RATE_WEIGHT,
     SAMPLE_WEIGHT,
     TURNS_COLUMN,
-    PromptEvidence,
+    PromptStatistics,
     prompt_feature,
     so_far_feature,
 )
@@ -33,7 +33,7 @@ from libra.policies.prediction.history import (
     Signals,
     ToolReturn,
 )
-from libra.policies.prediction.remaining_length import Rest, Shape
+from libra.policies.prediction.remaining_length import RemainingLength, Shape
 from libra.policies.prediction.window import Estimates, Fit, Prior, Sample, known_class, no_estimates
 
 
@@ -111,7 +111,7 @@ class _OfPrompt(NamedTuple):
     sibling_weight: float
 
 
-class RestPredictor:
+class RemainingLengthPredictor:
     """Predicts a trajectory's remaining output length, learning online from finished trajectories.
 
     The prediction starts from the mean log remaining length at the current turn, or from a prior if there is
@@ -134,8 +134,18 @@ class RestPredictor:
     """
 
     __slots__ = (
-        "_answer", "_config", "_estimates", "_evidence", "_num_until_fit", "_outcome", "_prior", "_question",
-        "_signals", "_states", "_tools", "_window",
+        "_answer",
+        "_config",
+        "_estimates",
+        "_num_until_fit",
+        "_outcome",
+        "_prior",
+        "_question",
+        "_signals",
+        "_states",
+        "_statistics",
+        "_tools",
+        "_window",
     )  # fmt: skip
 
     def __init__(self, config: PredictorConfig | None = None, signals: SignalConfig | None = None) -> None:
@@ -158,7 +168,7 @@ class RestPredictor:
         self._outcome = signals.outcome and config.outcome
         self._tools: dict[str, int] = {ANY: 0}
         self._states: dict[CausalState, int] = {}
-        self._evidence = PromptEvidence(config.max_prompts, math.exp(-1 / config.horizon_samples))
+        self._statistics = PromptStatistics(config.max_prompts, math.exp(-1 / config.horizon_samples))
         self._window: deque[Sample] = deque()
         self._num_until_fit = 1
         self._prior = Prior(math.log(config.prior_median_tokens), config.prior_sigma)
@@ -170,7 +180,7 @@ class RestPredictor:
     @property
     def num_prompts(self) -> int:
         """The number of prompts with stored statistics."""
-        return len(self._evidence)
+        return len(self._statistics)
 
     def shift(self, excess: float, num: int) -> float:
         """Return the amount to add to all predicted log lengths because unfinished trajectories are running long.
@@ -181,7 +191,7 @@ class RestPredictor:
         """
         return excess / (len(self._window) + num + _SHIFT_WEIGHT)
 
-    def rest(
+    def remaining(
         self,
         prompt_id: PromptId,
         prompt_tokens: int,
@@ -191,7 +201,7 @@ class RestPredictor:
         group_excess: float = 0.0,
         group_num: int = 0,
         own_sums: ReturnSums | None = None,
-    ) -> Rest:
+    ) -> RemainingLength:
         """Predict the distribution of the remaining output tokens of a trajectory in flight.
 
         Args:
@@ -226,16 +236,16 @@ class RestPredictor:
             place += (c[9] + c[11] + c[12]) * group_excess / (group_num + SAMPLE_WEIGHT + num)
         for correction in corrections:
             place += correction
-        return Rest(place, shape, siblings, weight)
+        return RemainingLength(place, shape, siblings, weight)
 
     def _prompt_adjustment(self, prompt_id: PromptId, turn: int, so_far: int) -> _OfPrompt:
         estimates = self._estimates
         shapes, sibling_weights = estimates.spread
-        slot = self._evidence.slot(prompt_id)
+        slot = self._statistics.slot(prompt_id)
         if slot is None:
             return _OfPrompt(0.0, (), shapes[BANDS[turn]][0], (), 0.0)
         mean, c = estimates.mean_list[turn], estimates.coefficients[BANDS[turn]]
-        sums, counts = self._evidence.sums, self._evidence.counts
+        sums, counts = self._statistics.sums, self._statistics.counts
         num = counts.item(slot, TURNS_COLUMN)
         at_turn, num_turn = sums.item(slot, turn), counts.item(slot, turn)
         longer, over, siblings = self._sibling_total_features(slot, so_far, mean)
@@ -279,7 +289,7 @@ class RestPredictor:
         self._num_until_fit = min(_FIT_EVERY, len(self._window))
         self._estimates = Fit(
             self._window,
-            self._evidence,
+            self._statistics,
             self._prior,
             progress=self._config.progress,
             num_states=len(self._states),
@@ -290,14 +300,14 @@ class RestPredictor:
         self._question = None
         sample = self._sample(done)
         if self._config.prompt_id:
-            sample.slot, sample.place = self._evidence.add(
+            sample.slot, sample.place = self._statistics.add(
                 done.prompt_id, sample.columns, sample.distances, sample.share
             )
         self._window.append(sample)
         if len(self._window) > self._config.window:
             old = self._window.popleft()
             if old.slot >= 0:
-                self._evidence.settle(old.slot, old.columns, old.distances)
+                self._statistics.settle(old.slot, old.columns, old.distances)
 
     def _sample(self, done: CompletedTrajectory) -> Sample:
         returns = done.returns[: MAX_TURNS - 1]
@@ -313,14 +323,14 @@ class RestPredictor:
             sample.tool.append(self._tools.get(returned.tool, 0) if self._config.tool else 0)
             sample.state.append(self._states.setdefault(self._state(returned), len(self._states)))
         sample.total = float(done.output_tokens)
-        sample.log_rest = np.log(np.maximum(done.output_tokens - so_far, 1.0))
+        sample.log_remaining = np.log(np.maximum(done.output_tokens - so_far, 1.0))
         sample.log_tokens = np.log(np.maximum(so_far[1:] - so_far[:-1], 1.0))
         sample.log_prompt = prompt_feature(done.prompt_tokens)
         sample.log_turns = math.log1p(len(done.returns))
         sample.columns = np.arange(num + 2) if self._config.turn else np.zeros(num + 2, dtype=np.int64)
         sample.columns[-1] = TURNS_COLUMN
         sample.distances = distances = np.empty(num + 2)
-        distances[:-1], distances[-1] = sample.log_rest, sample.log_turns
+        distances[:-1], distances[-1] = sample.log_remaining, sample.log_turns
         distances -= self._estimates.means[sample.columns]
         sample.share = sample.total * math.exp(-self._estimates.mean_list[0])
         sample.slot = sample.place = -1
@@ -373,15 +383,15 @@ class RestPredictor:
         typical = self._estimates.mean_list[0]
         token = math.exp(-typical)  # One token, as a fraction of the typical total.
         share_so_far = so_far * token
-        shares = [share for share in self._evidence.totals[slot].tolist() if share]
-        least = share_so_far + LEAST_REST * token
+        shares = [share for share in self._statistics.totals[slot].tolist() if share]
+        least = share_so_far + LEAST_REMAINING * token
         rests = [share - share_so_far for share in shares if share > least]
         num, num_longer = len(shares), len(rests)
         logs = sum(map(math.log, rests)) + num_longer * (typical - mean)
         return (
             logs / (num_longer + SAMPLE_WEIGHT),
             (num - num_longer) / (num + SAMPLE_WEIGHT),
-            [(rest / token, 1.0) for rest in rests],
+            [(remaining / token, 1.0) for remaining in rests],
         )
 
 
@@ -396,7 +406,7 @@ class _Group:
     def __init__(self) -> None:
         self.excess = 0.0
         self.num = 0
-        self.first: Rest | None = None
+        self.first: RemainingLength | None = None
 
 
 class _Progress:
@@ -422,12 +432,12 @@ class GroupProgress:
     prompt, and also over all prompts, which matters early in a run and after lengths drift.
 
     A trajectory's own progress is excluded from its per-prompt correction, and progress never shortens a
-    prediction. Unlike in `RestPredictor`, a query changes state, since it records the trajectory's progress.
+    prediction. Unlike in `RemainingLengthPredictor`, a query changes state, since it records the trajectory's progress.
     """
 
     __slots__ = ("_excess", "_groups", "_known", "_predictor")
 
-    def __init__(self, predictor: RestPredictor) -> None:
+    def __init__(self, predictor: RemainingLengthPredictor) -> None:
         self._predictor = predictor
         # One record per live trajectory. Dropped ones are purged when a train step ends or a turn fails.
         self._known: dict[TrajectoryId, _Progress] = {}
@@ -437,7 +447,7 @@ class GroupProgress:
     def __len__(self) -> int:
         return len(self._known)
 
-    def rest(
+    def remaining(
         self,
         trajectory_id: TrajectoryId,
         prompt_id: PromptId,
@@ -445,7 +455,7 @@ class GroupProgress:
         output_tokens: int,
         returns: Sequence[ToolReturn],
         done_tokens: float = 0.0,
-    ) -> Rest:
+    ) -> RemainingLength:
         """Record a trajectory's progress, and predict its remaining length using all trajectories' progress.
 
         Args:
@@ -464,14 +474,14 @@ class GroupProgress:
         if tokens > 0:
             first = group.first
             if first is None:
-                first = group.first = predictor.rest(prompt_id, prompt_tokens, 0, ())
+                first = group.first = predictor.remaining(prompt_id, prompt_tokens, 0, ())
             # Include the global shift found so far, so that progress common to all trajectories is not a
             # surprise. The shift therefore settles somewhat below that of a full maximization.
             excess = first.excess(tokens, predictor.shift(self._excess, len(self._known)))
             self._excess += excess - known.excess
             group.excess += excess - known.excess
             known.excess = excess
-        return predictor.rest(
+        return predictor.remaining(
             prompt_id,
             prompt_tokens,
             output_tokens,

@@ -122,7 +122,7 @@ _QUANTILE_TOLERANCE: Final = 1e-6
 """The tolerance of the quantile search, in log tokens."""
 
 
-class Rest:
+class RemainingLength:
     """The predicted distribution of one trajectory's remaining output tokens."""
 
     __slots__ = ("_place", "_shape", "_siblings", "_weight")

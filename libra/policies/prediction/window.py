@@ -26,7 +26,7 @@ from libra.policies.prediction.features import (
     TURNS_COLUMN,
     Floats,
     Ints,
-    PromptEvidence,
+    PromptStatistics,
     banded_ridge,
 )
 from libra.policies.prediction.remaining_length import (
@@ -96,17 +96,17 @@ def no_spread(sigma: float) -> Spread:
     return Spread([[Shape(normal_mass(sigma))] * NUM_CLASSES for _ in BAND_STARTS], [0.0] * NUM_CLASSES)
 
 
-def sibling_density(log_rest: Floats, siblings: Floats, counts: Floats) -> Floats:
+def sibling_density(log_remaining: Floats, siblings: Floats, counts: Floats) -> Floats:
     """Return how likely each log remaining length is, judging by the prompt's other samples.
 
     This is a Gaussian kernel density estimate, or NaN for a row whose weights are all 0.
 
     Args:
-        log_rest: The log remaining lengths, [n].
+        log_remaining: The log remaining lengths, [n].
         siblings: The log remaining lengths of the other samples, [n, m].
         counts: The weights of the other samples, [n, m].
     """
-    far = np.square(log_rest[:, np.newaxis] - siblings) / (2 * SIBLING_SIGMA**2)
+    far = np.square(log_remaining[:, np.newaxis] - siblings) / (2 * SIBLING_SIGMA**2)
     total = counts.sum(axis=1)
     density = (counts * np.exp(-far)).sum(axis=1) / (SIBLING_SIGMA * math.sqrt(2 * math.pi))
     return np.where(total > 0, density / np.where(total > 0, total, 1.0), np.nan)
@@ -176,7 +176,7 @@ class Sample:
         "distances",
         "failed",
         "log_prompt",
-        "log_rest",
+        "log_remaining",
         "log_tokens",
         "log_turns",
         "place",
@@ -192,7 +192,7 @@ class Sample:
     distances: Floats
     failed: list[bool]
     log_prompt: float
-    log_rest: Floats
+    log_remaining: Floats
     log_tokens: Floats
     log_turns: float
     place: int
@@ -252,19 +252,19 @@ class Fit:
     """
 
     def __init__(
-        self, window: Collection[Sample], evidence: PromptEvidence, prior: Prior, *, progress: bool, num_states: int,
+        self, window: Collection[Sample], statistics: PromptStatistics, prior: Prior, *, progress: bool, num_states: int,
         num_tools: int,
     ) -> None:  # fmt: skip
         """Flatten the window into one regression row per turn.
 
         Args:
-            evidence: The per-prompt length statistics.
+            statistics: The per-prompt length statistics.
             progress: Whether to use a trajectory's tokens so far and tokens per turn as features.
             num_states: The number of distinct tool result categories.
             num_tools: The number of distinct tools.
         """
         self._window = window
-        self._evidence = evidence
+        self._statistics = statistics
         self._prior = prior
         self._progress = progress
         self._num_states = num_states
@@ -280,7 +280,7 @@ class Fit:
     def estimates(self) -> Estimates:
         """Fit and return all of the predictor's parameters."""
         values = np.concatenate(
-            [part for each in self._window for part in (each.log_rest, (each.log_turns,))]
+            [part for each in self._window for part in (each.log_remaining, (each.log_turns,))]
         )
         means = self._means(values)
         distances = self._recenter(values - means[self._columns], math.exp(-means[0]))
@@ -340,15 +340,15 @@ class Fit:
         old = np.concatenate([sample.distances for sample in self._window])
         if (self._slots >= 0).all():
             np.add.at(
-                self._evidence.sums, (np.repeat(self._slots, self._lengths), self._columns), distances - old
+                self._statistics.sums, (np.repeat(self._slots, self._lengths), self._columns), distances - old
             )
         for sample, start, num in zip(
             self._window, self._starts.tolist(), self._lengths.tolist(), strict=True
         ):
             sample.distances = distances[start : start + num]
             before, sample.share = sample.share, sample.total * scale
-            if sample.slot >= 0 and self._evidence.totals[sample.slot, sample.place] == before:
-                self._evidence.totals[sample.slot, sample.place] = sample.share
+            if sample.slot >= 0 and self._statistics.totals[sample.slot, sample.place] == before:
+                self._statistics.totals[sample.slot, sample.place] = sample.share
         return distances
 
     def _effects(self, state: Ints, y: Floats) -> Floats:
@@ -430,26 +430,26 @@ class Fit:
             For each row, the number of other samples, and the density of the row's remaining length under
                 theirs (`sibling_density`).
         """
-        evidence, sample_of_row, turn = self._evidence, self._who, self._turn
+        statistics, sample_of_row, turn = self._statistics, self._who, self._turn
         own_sums, own_counts = np.zeros((2, len(self._slots), MAX_TURNS + 1))
         owner = np.repeat(np.arange(len(self._slots)), self._lengths)
         np.add.at(own_sums, (owner, self._columns), distances)
         np.add.at(own_counts, (owner, self._columns), 1.0)
-        counts, sums = evidence.counts[self._slots] - own_counts, evidence.sums[self._slots] - own_sums
+        counts, sums = statistics.counts[self._slots] - own_counts, statistics.sums[self._slots] - own_sums
         shrunk = sums / (counts + ft.SAMPLE_WEIGHT)
         x[:, ft.PROMPT] = shrunk[sample_of_row, 0]
         x[:, ft.PROMPT_TURNS] = shrunk[sample_of_row, TURNS_COLUMN]
         x[:, ft.PROMPT_TURN] = shrunk[sample_of_row, turn]
-        totals = evidence.totals[self._slots]
+        totals = statistics.totals[self._slots]
         own = (np.arange(len(totals)), np.array([sample.place for sample in self._window]))
         mine = np.array([sample.share for sample in self._window])
         totals[own] = np.where(
             totals[own] == mine, 0.0, totals[own]
         )  # Exclude each sample's own total, unless a later sample has overwritten it.
-        rest = totals[sample_of_row] * math.exp(means[0]) - so_far[:, np.newaxis]
-        longer = rest > ft.LEAST_REST
+        remaining = totals[sample_of_row] * math.exp(means[0]) - so_far[:, np.newaxis]
+        longer = remaining > ft.LEAST_REMAINING
         num_longer = longer.sum(axis=1)
-        logs = np.where(longer, np.log(np.where(longer, rest, 1.0)) - means[turn][:, np.newaxis], 0.0)
+        logs = np.where(longer, np.log(np.where(longer, remaining, 1.0)) - means[turn][:, np.newaxis], 0.0)
         num = (totals > 0).sum(axis=1)[sample_of_row]
         x[:, ft.LONGER] = logs.sum(axis=1) / (num_longer + ft.SAMPLE_WEIGHT)
         x[:, ft.OVER] = (num - num_longer) / (num + ft.SAMPLE_WEIGHT)

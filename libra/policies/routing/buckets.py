@@ -69,25 +69,25 @@ def bucket_of(buckets: Sequence[Bucket], tokens: float) -> int:
     return len(buckets) - 1
 
 
-def least_resident_of(view: ClusterView, degrees: Iterable[int], cap: int) -> ReplicaId | None:
+def least_resident_of(view: ClusterView, tp_sizes: Iterable[int], cap: int) -> ReplicaId | None:
     """Return the ready replica of these TP sizes with the fewest trajectories, or None if none is below `cap`.
 
     Ties go to the first.
     """
     best: tuple[ReplicaId, int] | None = None
-    for tp in degrees:
+    for tp in tp_sizes:
         least = view.least_resident(tp)
         if least is not None and least[1] < cap and (best is None or least[1] < best[1]):
             best = least
     return None if best is None else best[0]
 
 
-def first_with_room(view: ClusterView, degrees: Iterable[int], cap: int) -> ReplicaId | None:
+def first_with_room(view: ClusterView, tp_sizes: Iterable[int], cap: int) -> ReplicaId | None:
     """Return a ready replica with fewer than `cap` in-flight turns, or None.
 
-    The TP sizes in `degrees` are tried in order, and within a size the replica with the fewest turns wins.
+    The TP sizes in `tp_sizes` are tried in order, and within a size the replica with the fewest turns wins.
     """
-    least = filter(None, map(view.least_turns, degrees))
+    least = filter(None, map(view.least_turns, tp_sizes))
     return next((replica_id for replica_id, turns in least if turns < cap), None)
 
 

@@ -30,7 +30,7 @@ from libra.core.ids import (
 )
 from libra.core.views import ClusterView, TrajectoryView
 from libra.cost.kv_transfer import MigrationCost
-from libra.policies.routing.finish_time import Chosen, CopyPrices, FinishTimes, Floats, Load, ReplicaLoads
+from libra.policies.routing.finish_time import Chosen, CopyTimes, FinishTimes, Floats, Load, ReplicaLoads
 
 Beyond: TypeAlias = Callable[[Floats], Floats]
 """A function from KV copy times, [replicas], to the part of each that is expected to delay the next turn."""
@@ -109,8 +109,8 @@ class CopyCosts:
         self._slowness: _Ratio | None = None  # None until the first copy, which means no correction.
         self._arriving: dict[tuple[int, int], _Ratio] = {}
         self._copies: dict[TrajectoryId, _Copy] = {}
-        self._degrees: list[int] = []
-        self._degree_at = np.zeros(0, dtype=np.int64)
+        self._tp_sizes: list[int] = []
+        self._tp_size_at = np.zeros(0, dtype=np.int64)
         self._versions = np.zeros(0, dtype=np.int64)
         self._per_token_s: dict[tuple[int, NodeId], Floats] = {}
 
@@ -148,7 +148,7 @@ class CopyCosts:
         copy = self._copies.get(trajectory_id)
         return copy is not None and copy.failed
 
-    def prices(self, home: ReplicaId, context_tokens: int, beyond: Beyond, view: ClusterView) -> CopyPrices:
+    def costs(self, home: ReplicaId, context_tokens: int, beyond: Beyond, view: ClusterView) -> CopyTimes:
         """Predict the cost of copying `context_tokens` of KV cache from the replica `home` to each replica.
 
         Args:
@@ -160,9 +160,9 @@ class CopyCosts:
         latency_s = self._cost.config.latency_s
         copy_s = self._slowness_now() * (latency_s + self._per_token(home, view) * context_tokens)
         visible_s = beyond(copy_s)
-        missing = np.array([1.0 - self._share((source.tp, tp)) for tp in self._degrees])[self._degree_at]
+        missing = np.array([1.0 - self._share((source.tp, tp)) for tp in self._tp_sizes])[self._tp_size_at]
         possible = (self._versions == source.weight_version) & (missing <= 1.0 - _MIN_DELIVERED_FRACTION)
-        return CopyPrices(np.where(possible, visible_s, np.inf), missing)
+        return CopyTimes(np.where(possible, visible_s, np.inf), missing)
 
     def begun(self, now: float, action: MigrateTrajectory, context_tokens: int, view: ClusterView) -> None:
         """Start tracking a KV copy that has just been requested."""
@@ -230,8 +230,8 @@ class CopyCosts:
         if len(self._versions) == len(loads.ids):
             return
         replicas = [view.replicas[replica_id] for replica_id in loads.ids]
-        self._degrees = sorted({replica.tp for replica in replicas})
-        self._degree_at = np.array([self._degrees.index(replica.tp) for replica in replicas])
+        self._tp_sizes = sorted({replica.tp for replica in replicas})
+        self._tp_size_at = np.array([self._tp_sizes.index(replica.tp) for replica in replicas])
         self._versions = np.array([replica.weight_version for replica in replicas])
         self._per_token_s.clear()
 
@@ -262,19 +262,19 @@ class CacheMoves:
     """Decides when to migrate a trajectory by copying its KV cache, and tracks the copies.
 
     Args:
-        rest_of: Predicts the remaining output tokens of a trajectory whose tool call has just started.
+        remaining_of: Predicts the remaining output tokens of a trajectory whose tool call has just started.
     """
 
     def __init__(
         self,
         finish: FinishTimes,
         cost: MigrationCost,
-        rest_of: Callable[[TrajectoryView], float],
+        remaining_of: Callable[[TrajectoryView], float],
         outlasting: Outlasting,
     ) -> None:
         self._finish = finish
         self._costs = CopyCosts(cost, finish.loads)
-        self._rest_of = rest_of
+        self._remaining_of = remaining_of
         self._outlasting = outlasting
         self._now = 0.0
         # The trajectory that this event made ready, unless the event was the end of a copy.
@@ -305,15 +305,15 @@ class CacheMoves:
         home = self._holder(trajectory, view)
         if booked is None or home is None or trajectory.migrating:
             return ()
-        prices = self._costs.prices(
+        costs = self._costs.costs(
             home, trajectory.prompt_tokens, lambda work_s: self._outlasting(event, work_s), view
         )
-        rest_tokens = self._rest_of(trajectory)
-        chosen = self._finish.choose(self._now, trajectory, rest_tokens, view, prices)
+        remaining_tokens = self._remaining_of(trajectory)
+        chosen = self._finish.choose(self._now, trajectory, remaining_tokens, view, costs)
         if chosen is not None and chosen.by_copy and self._can_copy(home, chosen.replica_id, view):
             return (
                 self._start_copy(
-                    trajectory, home, chosen, f"in its tool, about {rest_tokens:.0f} tokens left", view
+                    trajectory, home, chosen, f"in its tool, about {remaining_tokens:.0f} tokens left", view
                 ),
             )
         loads.forget(event.trajectory_id)
@@ -321,26 +321,26 @@ class CacheMoves:
         return ()
 
     def choose(
-        self, trajectory: TrajectoryView, rest_tokens: float, why: str, view: ClusterView
+        self, trajectory: TrajectoryView, remaining_tokens: float, why: str, view: ClusterView
     ) -> Chosen | MigrateTrajectory | None:
         """Return the best replica for a trajectory's next turn, or a KV cache migration to run first.
 
         The result is None if no replica is ready.
 
         Args:
-            rest_tokens: The predicted remaining output tokens.
+            remaining_tokens: The predicted remaining output tokens.
             why: The reason to record in a migration.
         """
         home = self._holder(trajectory, view)
-        prices: CopyPrices | None = None
+        costs: CopyTimes | None = None
         trajectory_id = trajectory.trajectory_id
         if home is not None and trajectory_id == self._ready and not self._costs.has_failed(trajectory_id):
-            prices = self._costs.prices(home, trajectory.prompt_tokens, lambda work_s: work_s, view)
-        chosen = self._finish.choose(self._now, trajectory, rest_tokens, view, prices)
+            costs = self._costs.costs(home, trajectory.prompt_tokens, lambda work_s: work_s, view)
+        chosen = self._finish.choose(self._now, trajectory, remaining_tokens, view, costs)
         if chosen is None or home is None or not chosen.by_copy:
             return chosen
         if not self._can_copy(home, chosen.replica_id, view):
-            return self._finish.choose(self._now, trajectory, rest_tokens, view)
+            return self._finish.choose(self._now, trajectory, remaining_tokens, view)
         return self._start_copy(trajectory, home, chosen, why, view)
 
     def _start_copy(
@@ -379,5 +379,5 @@ class CacheMoves:
             loads.forget(trajectory_id)
             loads.book(
                 trajectory_id,
-                Load(home, booked.rest_tokens, booked.context_tokens, booked.since_s),
+                Load(home, booked.remaining_tokens, booked.context_tokens, booked.since_s),
             )

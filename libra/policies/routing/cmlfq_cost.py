@@ -19,11 +19,11 @@ from libra.core.views import ClusterView, TrajectoryView
 from libra.cost.kv_transfer import MigrationCost
 from libra.cost.serving.step_time import ReplicaCost
 from libra.policies.prediction.history import CompletedTrajectory, Histories
-from libra.policies.prediction.predictor import GroupProgress, PredictorConfig, RestPredictor
+from libra.policies.prediction.predictor import GroupProgress, PredictorConfig, RemainingLengthPredictor
 from libra.policies.prediction.tool_waits import ToolWaits
 from libra.policies.routing.cache_moves import CacheMoves
 from libra.policies.routing.cmlfq import check_shared_load
-from libra.policies.routing.finish_time import Chosen, FinishTimes, Floats, RestOf
+from libra.policies.routing.finish_time import Chosen, FinishTimes, Floats, PredictRemaining
 from libra.policies.routing.placement import Placement
 
 
@@ -118,7 +118,7 @@ class CmlfqCost:
     ) -> None:
         self._config = config
         self._histories = Histories()
-        self._predictor = RestPredictor(
+        self._predictor = RemainingLengthPredictor(
             PredictorConfig(
                 prompt_id=config.cmlfq_use_prompt_id,
                 turn=config.cmlfq_use_turn,
@@ -183,7 +183,7 @@ class CmlfqCost:
         prompt_tokens = trajectory.prompt_tokens if live is None else live.prompt_tokens
         returns = () if live is None else live.returns
         if self._config.cmlfq_cost_use_unfinished:
-            rest = self._progress.rest(
+            remaining = self._progress.remaining(
                 trajectory.trajectory_id,
                 trajectory.prompt_id,
                 prompt_tokens,
@@ -192,11 +192,11 @@ class CmlfqCost:
                 done_tokens,
             )
         else:
-            rest = self._predictor.rest(trajectory.prompt_id, prompt_tokens, output_tokens, returns)
+            remaining = self._predictor.remaining(trajectory.prompt_id, prompt_tokens, output_tokens, returns)
         quantile = self._config.cmlfq_cost_quantile
         if quantile is not None:
-            return rest.quantile(quantile) - done_tokens
-        return rest.mean_beyond(done_tokens)
+            return remaining.quantile(quantile) - done_tokens
+        return remaining.mean_beyond(done_tokens)
 
     def _outlasting(self, event: ev.TurnFinished, work_s: Floats) -> Floats:
         return self._tool_waits.beyond(event.tool_name, work_s)
@@ -222,7 +222,7 @@ class SoonestFinish:
     at once, in proportion to its GPUs, because turns piled up on the others while it was down.
 
     Args:
-        rest_of: Predicts a trajectory's remaining output tokens.
+        remaining_of: Predicts a trajectory's remaining output tokens.
         moves: Starts KV cache migrations as tool calls begin, or None if engines cannot copy caches.
         about: Text before the token count in logged reasons, as in "about 500 tokens left".
     """
@@ -230,7 +230,7 @@ class SoonestFinish:
     def __init__(
         self,
         finish: FinishTimes,
-        rest_of: RestOf,
+        remaining_of: PredictRemaining,
         turn_moves: TurnMoves,
         *,
         moves: CacheMoves | None,
@@ -238,7 +238,7 @@ class SoonestFinish:
     ) -> None:
         self.finish = finish
         self.moves = moves
-        self._rest_of = rest_of
+        self._remaining_of = remaining_of
         self._turn_moves = turn_moves
         self._about = about
         self._placement = Placement(self._choose)
@@ -273,7 +273,7 @@ class SoonestFinish:
             num_gpus = sum(replica.tp for replica in view.replicas.values() if replica.wanted)
             limit = view.count(Place.GENERATING) * event.tp // max(event.tp, num_gpus)
         for trajectory, replica_id, gain in self.finish.moves(
-            self._now, view, self._rest_of, min_gain, limit
+            self._now, view, self._remaining_of, min_gain, limit
         ):
             why = f"replica {replica_id} is {gain:.0%} better"
             yield AbortTurn(trajectory.trajectory_id, trajectory.submit_id, why)
@@ -281,12 +281,12 @@ class SoonestFinish:
     def _choose(
         self, trajectory: TrajectoryView, view: ClusterView
     ) -> tuple[ReplicaId, str] | MigrateTrajectory | None:
-        rest_tokens = self._rest_of(trajectory, 0.0)
-        why = f"{self._about}{rest_tokens:.0f} tokens left"
+        remaining_tokens = self._remaining_of(trajectory, 0.0)
+        why = f"{self._about}{remaining_tokens:.0f} tokens left"
         if self.moves is None:
-            chosen = self.finish.choose(self._now, trajectory, rest_tokens, view)
+            chosen = self.finish.choose(self._now, trajectory, remaining_tokens, view)
         else:
-            chosen = self.moves.choose(trajectory, rest_tokens, why, view)
+            chosen = self.moves.choose(trajectory, remaining_tokens, why, view)
         if not isinstance(chosen, Chosen):
             return chosen
         return chosen.replica_id, f"{why}, moves for {chosen.gain:.0%}" if chosen.gain else why

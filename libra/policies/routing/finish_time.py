@@ -73,7 +73,7 @@ _MAX_FACTOR: Final = 50.0
 """The bound, in either direction, on a replica's ratio of measured to modelled decode time."""
 
 Bools: TypeAlias = npt.NDArray[np.bool_]
-RestOf: TypeAlias = Callable[[TrajectoryView, float], float]
+PredictRemaining: TypeAlias = Callable[[TrajectoryView, float], float]
 """A function that predicts a trajectory's remaining output tokens, given those generated in its current turn."""
 
 _MIN_REMAINING_TOKENS: Final = 1.0
@@ -90,11 +90,11 @@ class Load:
         since_s: When the trajectory was placed there.
     """
 
-    __slots__ = ("context_tokens", "index", "rest_tokens", "since_s", "weight")
+    __slots__ = ("context_tokens", "index", "remaining_tokens", "since_s", "weight")
 
-    def __init__(self, index: int, rest_tokens: float, context_tokens: float, since_s: float) -> None:
+    def __init__(self, index: int, remaining_tokens: float, context_tokens: float, since_s: float) -> None:
         self.index = index
-        self.rest_tokens = rest_tokens
+        self.remaining_tokens = remaining_tokens
         self.context_tokens = context_tokens
         self.since_s = since_s
         self.weight = 0.0  # Set to rest_tokens ** power by `ReplicaLoads.book`.
@@ -129,7 +129,7 @@ class ReplicaLoads:
     def book(self, trajectory_id: TrajectoryId, load: Load) -> None:
         """Add a trajectory's load to its replica. The trajectory must not already be tracked."""
         self.by_trajectory[trajectory_id] = load
-        load.weight = load.rest_tokens**self.power
+        load.weight = load.remaining_tokens**self.power
         self._add(load, 1.0)
 
     def forget(self, trajectory_id: TrajectoryId) -> None:
@@ -148,9 +148,9 @@ class ReplicaLoads:
         self.power = power
         self.weight[:] = self.weight_less[:] = 0.0
         for load in self.by_trajectory.values():
-            load.weight = load.rest_tokens**power
+            load.weight = load.remaining_tokens**power
             self.weight[load.index] += load.weight
-            self.weight_less[load.index] += load.weight / load.rest_tokens
+            self.weight_less[load.index] += load.weight / load.remaining_tokens
 
     def _add(self, load: Load, sign: float) -> None:
         index, weight = load.index, sign * load.weight
@@ -164,7 +164,7 @@ class ReplicaLoads:
         num[index] = num.item(index) + sign
         context_tokens[index] = context_tokens.item(index) + sign * load.context_tokens
         weights[index] = weights.item(index) + weight
-        weight_less[index] = weight_less.item(index) + weight / load.rest_tokens
+        weight_less[index] = weight_less.item(index) + weight / load.remaining_tokens
         self._stale.add(index)
 
     def now_s(self) -> Floats:
@@ -291,12 +291,12 @@ class ReplicaLoads:
             self._factor[index] += (ratio - self._factor[index]) / _AVERAGING_TURNS
             self._stale.add(index)
 
-    def _grow(self, ids: list[ReplicaId], degrees: list[int]) -> None:
+    def _grow(self, ids: list[ReplicaId], tp_sizes: list[int]) -> None:
         """Extend the arrays for new replicas, which start empty and unavailable until `see` checks them."""
         known = len(self.ids)
         self.ids = ids
         self.index = {replica_id: index for index, replica_id in enumerate(ids)}
-        costs = self._coefficients = [self._cost_of(tp) for tp in degrees]
+        costs = self._coefficients = [self._cost_of(tp) for tp in tp_sizes]
         self._base_s = np.array([cost.decode_base_s for cost in costs])
         self._per_seq_s = np.array([cost.decode_per_seq_s for cost in costs])
         self._per_context_s = np.array([cost.decode_per_context_token_s for cost in costs])
@@ -318,7 +318,7 @@ class ReplicaLoads:
         return self._costs[min(self._costs, key=lambda known: (abs(log(known / tp)), known))]
 
 
-class CopyPrices(NamedTuple):
+class CopyTimes(NamedTuple):
     """The predicted cost of copying a trajectory's KV cache to each replica, as arrays of shape [replicas].
 
     Attributes:
@@ -374,33 +374,35 @@ class FinishTimes:
         self,
         now: float,
         trajectory: TrajectoryView,
-        rest_tokens: float,
+        remaining_tokens: float,
         view: ClusterView,
-        copies: CopyPrices | None = None,
+        copies: CopyTimes | None = None,
     ) -> Chosen | None:
         """Choose the replica for a trajectory's next turn, or return None if no replica is ready.
 
         The trajectory's load counts against the chosen replica, if any, until its next choice.
 
         Args:
-            rest_tokens: The predicted output tokens until the trajectory ends.
+            remaining_tokens: The predicted output tokens until the trajectory ends.
             copies: The cost of copying its KV cache to each of `loads.ids`, or None if that is impossible.
         """
         loads = self._loads
         if len(loads.ids) != len(view.replicas):
             loads.see(view)
         loads.forget(trajectory.trajectory_id)
-        rest_tokens = max(_MIN_REMAINING_TOKENS, rest_tokens)
-        context_tokens = trajectory.prompt_tokens + rest_tokens / 2
+        remaining_tokens = max(_MIN_REMAINING_TOKENS, remaining_tokens)
+        context_tokens = trajectory.prompt_tokens + remaining_tokens / 2
         home = loads.index.get(trajectory.replica_id)
-        growth, by_copy = self._growth(rest_tokens, context_tokens, trajectory.prompt_tokens, home, copies)
+        growth, by_copy = self._growth(
+            remaining_tokens, context_tokens, trajectory.prompt_tokens, home, copies
+        )
         best = self._best(growth, home, view)
         if best is None:
             return None
         gain = 0.0
         if home is not None and best != home and growth.item(home) < inf:
             gain = 1.0 - growth.item(best) / growth.item(home)
-        loads.book(trajectory.trajectory_id, Load(best, rest_tokens, context_tokens, now))
+        loads.book(trajectory.trajectory_id, Load(best, remaining_tokens, context_tokens, now))
         return Chosen(loads.ids[best], gain, by_copy is not None and best != home and bool(by_copy[best]))
 
     def _best(self, growth: Floats, home: int | None, view: ClusterView) -> int | None:
@@ -419,16 +421,16 @@ class FinishTimes:
 
     def _growth(
         self,
-        rest: float,
+        remaining: float,
         context_tokens: float,
         prompt_tokens: int,
         home: int | None,
-        copies: CopyPrices | None,
+        copies: CopyTimes | None,
     ) -> tuple[Floats, Bools | None]:
         """Return how much a trajectory would add to the sum of all finish times ** power, on each replica.
 
         Args:
-            rest: Its predicted remaining tokens.
+            remaining: Its predicted remaining tokens.
             home: The index of its current replica.
 
         Returns:
@@ -439,17 +441,17 @@ class FinishTimes:
         num, now_s = loads.num, loads.now_s()
         then_s = loads.with_one_more_s(context_tokens)
         prefill_s = loads.prefill_s * prompt_tokens
-        own, others = rest**loads.power, loads.weight
+        own, others = remaining**loads.power, loads.weight
         if home is not None:
             prefill_s[home] = 0.0
             others = np.minimum(others, num * own)
         growth = self._decode_cost(then_s, now_s, own, others)
         if not loads.all_open:
             growth += loads.closed
-        waits = self._prefill_cost(then_s, prefill_s, rest)
+        waits = self._prefill_cost(then_s, prefill_s, remaining)
         by_copy = None
         if copies is not None:
-            waited = copies.missing * waits + self._own_wait(then_s, copies.visible_s, rest)
+            waited = copies.missing * waits + self._own_wait(then_s, copies.visible_s, remaining)
             by_copy = waited < waits
             np.minimum(waits, waited, out=waits)
         growth += waits
@@ -473,20 +475,22 @@ class FinishTimes:
             return delay
         return then_s**power * (own + others) - without_s**power * others
 
-    def _prefill_cost(self, then_s: Floats, prefill_s: Floats, rest: Floats | float) -> Floats:
+    def _prefill_cost(self, then_s: Floats, prefill_s: Floats, remaining: Floats | float) -> Floats:
         """Return what a prefill adds to the total finish time, by delaying every trajectory on the replica."""
         loads, power = self._loads, self._loads.power
         if power == 1.0:
             return prefill_s * (loads.num + 1.0)
-        return power * then_s ** (power - 1.0) * prefill_s * (rest ** (power - 1.0) + loads.weight_less)
+        return power * then_s ** (power - 1.0) * prefill_s * (remaining ** (power - 1.0) + loads.weight_less)
 
-    def _own_wait(self, then_s: Floats, wait_s: Floats, rest: float) -> Floats:
+    def _own_wait(self, then_s: Floats, wait_s: Floats, remaining: float) -> Floats:
         """Return what a wait that delays only one trajectory adds to the total finish time."""
         power = self._loads.power
-        return wait_s if power == 1.0 else power * then_s ** (power - 1.0) * rest ** (power - 1.0) * wait_s
+        return (
+            wait_s if power == 1.0 else power * then_s ** (power - 1.0) * remaining ** (power - 1.0) * wait_s
+        )
 
     def moves(
-        self, now: float, view: ClusterView, rest_of: RestOf, min_gain: float, limit: int
+        self, now: float, view: ClusterView, remaining_of: PredictRemaining, min_gain: float, limit: int
     ) -> Iterator[tuple[TrajectoryView, ReplicaId, float]]:
         """Yield up to `limit` mid-turn migrations as (trajectory, target replica, relative gain), best first.
 
@@ -505,7 +509,9 @@ class FinishTimes:
         )
         done = np.minimum(np.maximum(done, 0.0) / loads.now_s()[at], max_new_tokens)
         for trajectory, tokens in zip(turning, done.tolist(), strict=True):
-            self._update_load(trajectory, tokens, max(_MIN_REMAINING_TOKENS, rest_of(trajectory, tokens)))
+            self._update_load(
+                trajectory, tokens, max(_MIN_REMAINING_TOKENS, remaining_of(trajectory, tokens))
+            )
         prompt = np.array([t.prompt_tokens for t in turning]) + done
         yield from self._best_moves(now, turning, prompt, min_gain, limit)
 
@@ -516,11 +522,13 @@ class FinishTimes:
         loads = self._loads
         known = [loads.by_trajectory[t.trajectory_id] for t in turning]
         at = np.array([load.index for load in known])
-        rest = np.array([load.rest_tokens for load in known])
+        remaining = np.array([load.remaining_tokens for load in known])
         context = np.array([load.context_tokens for load in known])
         rows = np.arange(len(turning))  # The candidates that may still move.
         for _ in range(min(limit, len(turning), _SHORTLIST)):
-            stay, go = self._stay_and_move_costs(at[rows], rest[rows], context[rows], prompt_tokens[rows])
+            stay, go = self._stay_and_move_costs(
+                at[rows], remaining[rows], context[rows], prompt_tokens[rows]
+            )
             gain = np.where(go < stay[:, None] * (1.0 - min_gain), stay[:, None] - go, 0.0)
             which, to = divmod(int(gain.argmax()), len(loads.ids))
             if not gain[which, to] > 0.0:
@@ -528,7 +536,7 @@ class FinishTimes:
             row = int(rows[which])
             trajectory, old = turning[row], known[row]
             loads.forget(trajectory.trajectory_id)
-            loads.book(trajectory.trajectory_id, Load(to, old.rest_tokens, old.context_tokens, now))
+            loads.book(trajectory.trajectory_id, Load(to, old.remaining_tokens, old.context_tokens, now))
             if loads.ids[old.index] == trajectory.replica_id:  # Otherwise its abort is already in flight.
                 yield trajectory, loads.ids[to], float(gain[which, to] / stay[which])
             if len(rows) > _SHORTLIST:
@@ -546,7 +554,7 @@ class FinishTimes:
             if t.place is Place.GENERATING and loads.closed[loads.by_trajectory[t.trajectory_id].index] == 0.0
         ]
 
-    def _update_load(self, trajectory: TrajectoryView, done_tokens: float, rest_tokens: float) -> None:
+    def _update_load(self, trajectory: TrajectoryView, done_tokens: float, remaining_tokens: float) -> None:
         """Update a running trajectory's remaining tokens and context size in its replica's load.
 
         The turn's start time is kept, for the next estimate of its progress.
@@ -554,28 +562,28 @@ class FinishTimes:
         loads = self._loads
         old = loads.by_trajectory[trajectory.trajectory_id]
         loads.forget(trajectory.trajectory_id)
-        context_tokens = trajectory.prompt_tokens + done_tokens + rest_tokens / 2
+        context_tokens = trajectory.prompt_tokens + done_tokens + remaining_tokens / 2
         loads.book(
             trajectory.trajectory_id,
-            Load(old.index, rest_tokens, context_tokens, old.since_s),
+            Load(old.index, remaining_tokens, context_tokens, old.since_s),
         )
 
     def _stay_and_move_costs(
-        self, at: Ints, rest: Floats, context: Floats, prompt_tokens: Floats
+        self, at: Ints, remaining: Floats, context: Floats, prompt_tokens: Floats
     ) -> tuple[Floats, Floats]:
         """Return what each trajectory adds to the total finish time if it stays, and if it moves to each replica.
 
         The shapes are [trajectories] and [trajectories, replicas].
         """
         loads = self._loads
-        own, num, now_s = rest**loads.power, loads.num, loads.now_s()
+        own, num, now_s = remaining**loads.power, loads.num, loads.now_s()
         without_s = loads.step_s_at(at, num[at] - 1.0, loads.context_tokens[at] - context)
         beside = np.minimum(loads.weight[at] - own, (num[at] - 1.0) * own)
         stay = self._decode_cost(now_s[at], without_s, own, beside)
         then_s = loads.with_one_more_s(context[:, None])
         there = np.minimum(loads.weight, num * own[:, None])
         go = self._decode_cost(then_s, now_s, own[:, None], there)
-        go += self._prefill_cost(then_s, loads.prefill_s * prompt_tokens[:, None], rest[:, None])
+        go += self._prefill_cost(then_s, loads.prefill_s * prompt_tokens[:, None], remaining[:, None])
         go += loads.closed
         go[np.arange(len(at)), at] = np.inf
         return stay, go

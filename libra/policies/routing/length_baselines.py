@@ -157,11 +157,11 @@ class LengthAware:
             moved = least_resident_of(view, rule.preferred_tp, cap)
             return (moved, category) if moved is not None else (home.replica_id, f"{category}, no room")
         least_of = least_resident_of if is_sticky else first_with_room
-        for degrees in (rule.preferred_tp, rule.fallback_tp, view.tp_degrees()):
-            chosen = least_of(view, degrees, cap)
+        for tp_sizes in (rule.preferred_tp, rule.fallback_tp, view.tp_degrees()):
+            chosen = least_of(view, tp_sizes, cap)
             if chosen is not None:
                 return chosen, category
-            if not self._config.enable_fallback and any(tp in view.tp_degrees() for tp in degrees):
+            if not self._config.enable_fallback and any(tp in view.tp_degrees() for tp in tp_sizes):
                 return None
         return None
 

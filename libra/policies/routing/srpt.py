@@ -170,34 +170,34 @@ class Srpt:
         return self._placement.on_event(event, view)
 
     def _remaining_tokens(self, trajectory: TrajectoryView) -> float:
-        rest = self._lengths.remaining_tokens(trajectory)
-        return _UNKNOWN_TOKENS if rest is None else rest
+        remaining = self._lengths.remaining_tokens(trajectory)
+        return _UNKNOWN_TOKENS if remaining is None else remaining
 
     def _rank(self, trajectory: TrajectoryView) -> int:
         rank = min(_MAX_PRIORITY, int(self._remaining_tokens(trajectory)))
         return rank if self._config.order == "shortest" else -rank
 
     def _choose(self, trajectory: TrajectoryView, view: ClusterView) -> tuple[ReplicaId, str] | None:
-        rest = self._remaining_tokens(trajectory)
+        remaining = self._remaining_tokens(trajectory)
         work, cap = self._work, self._config.max_queue_length
         work.forget(trajectory.trajectory_id)
         home = view.replicas.get(trajectory.replica_id)
-        why = f"{rest:.0f} tokens to come"
+        why = f"{remaining:.0f} tokens to come"
         least: tuple[ReplicaId, float] | None = None
         if home is None or home.status is not ReplicaStatus.READY:
-            least = work.least(rest, view, cap)
+            least = work.least(remaining, view, cap)
             if least is None:
                 return None
-        elif self._config.rebalance_ratio and rest * _PREFILL_PER_DECODE >= trajectory.prompt_tokens:
-            least = work.least(rest, view, cap)
-            here = work.load(home.replica_id, view) + rest / self._weight(home.tp)
+        elif self._config.rebalance_ratio and remaining * _PREFILL_PER_DECODE >= trajectory.prompt_tokens:
+            least = work.least(remaining, view, cap)
+            here = work.load(home.replica_id, view) + remaining / self._weight(home.tp)
             if least is not None and here < least[1] * self._config.rebalance_ratio:
                 least = None
         if least is None:
             assert home is not None
-            work.book(trajectory.trajectory_id, home.replica_id, rest)
+            work.book(trajectory.trajectory_id, home.replica_id, remaining)
             return home.replica_id, f"{why}, sticky"
-        work.book(trajectory.trajectory_id, least[0], rest)
+        work.book(trajectory.trajectory_id, least[0], remaining)
         return least[0], why
 
     def _weight(self, tp: int) -> float:

@@ -277,7 +277,7 @@ class ClusterRows:
     """A builder for the `replicas`, `plans` and `pools` tables, fed with events and actions."""
 
     def __init__(self) -> None:
-        self.replicas = ReplicaLives()
+        self.replicas = ReplicaTable()
         self.pools = PoolRows()
         self.plans = PlanRows()
         self._asked: dict[int, Any] = {}
@@ -363,7 +363,7 @@ class ClusterRows:
                 if self.pools.has(action.replica_id):
                     self.pools.replica(action.replica_id, "transition", 0, now_s)
                 else:
-                    self.replicas.given_up(action.replica_id, now_s)
+                    self.replicas.abandoned(action.replica_id, now_s)
             case ac.ResizeTrainer():
                 self.pools.begin_resize(self._node_gpus, action.node_gpus, action.lent, now_s)
             case _:
@@ -387,7 +387,7 @@ class ReplicaUsage:
     prefill_s: float = nan
 
 
-class ReplicaLife:
+class ReplicaStats:
     """Time and token counters for one rollout replica, across all of its restarts.
 
     `down_s` is the time between restarts or after a failure. A failed replica's GPUs count as reserved, so
@@ -485,7 +485,7 @@ class ReplicaLife:
         self.end_s = now_s
         self.lost = lost
 
-    def given_up(self, now_s: float) -> None:
+    def abandoned(self, now_s: float) -> None:
         """Stop counting downtime for a failed replica that will not return and owns no GPUs."""
         if self.lost:
             self.down_s += now_s - self.end_s
@@ -515,26 +515,26 @@ def count_preempted(event: TurnFinished | TurnFailed, *where: Preempted) -> None
         each.recomputed_tokens += event.recomputed_tokens
 
 
-class ReplicaLives(dict[int, ReplicaLife]):
+class ReplicaTable(dict[int, ReplicaStats]):
     """The usage counters of all replicas in a run, by replica ID in order of first appearance."""
 
     def ready(self, event: ReplicaReady, now_s: float) -> None:
         """Record that a replica became ready, after its first start or a restart."""
-        self.setdefault(event.replica_id, ReplicaLife(event, now_s)).again(event, now_s)
+        self.setdefault(event.replica_id, ReplicaStats(event, now_s)).again(event, now_s)
 
     def gone(self, event: ReplicaStopped | ReplicaLost, now_s: float) -> None:
         """Record that a replica stopped or was lost, ignoring replicas that were never ready."""
         if event.replica_id in self:
             self[event.replica_id].end(now_s, lost=isinstance(event, ReplicaLost))
 
-    def given_up(self, replica_id: int, now_s: float) -> None:
+    def abandoned(self, replica_id: int, now_s: float) -> None:
         """Stop counting downtime for a failed replica that will not be restarted."""
         if replica_id in self:
-            self[replica_id].given_up(now_s)
+            self[replica_id].abandoned(now_s)
 
     def run_over(
         self, now_s: float, usage: Mapping[int, ReplicaUsage]
-    ) -> list[tuple[ReplicaLife, ReplicaUsage | None]]:
+    ) -> list[tuple[ReplicaStats, ReplicaUsage | None]]:
         """Finalize all replicas' counters at the end of the run.
 
         Returns:

@@ -11,9 +11,9 @@ import numpy as np
 
 from libra.core.events import Event, TurnFinished
 from libra.core.ids import Place
-from libra.record.derived.cluster import ReplicaLife, ReplicaUsage
+from libra.record.derived.cluster import ReplicaStats, ReplicaUsage
 from libra.record.derived.derive import Deriver
-from libra.record.derived.trajectories import DoneTurns, FailedRow, Life, StepLife
+from libra.record.derived.trajectories import DoneTurns, FailedRow, StepStats, TrajectoryStats
 from libra.record.rows import Numbers
 from libra.record.schema import DERIVED
 
@@ -156,18 +156,18 @@ _TRAJECTORY_NUMBERS = Numbers(
 )
 
 
-def trajectory_columns(lives: Sequence[Life]) -> Columns:
+def trajectory_columns(trajectories: Sequence[TrajectoryStats]) -> Columns:
     """Convert per-trajectory tracking state to the columns of the `trajectories` table."""
-    numbers = _TRAJECTORY_NUMBERS.read(lives)
+    numbers = _TRAJECTORY_NUMBERS.read(trajectories)
     columns: Columns = {name.removeprefix("arrived."): numbers[name] for name in _TRAJECTORY_NUMBERS.names}
     up_s = np.fmin(columns.pop("prepared_s"), columns["started_s"])
     columns["start_latency_s"] = up_s - columns.pop("requested_s") - columns.pop("start_wait_s")
     for position, name in enumerate(("staleness_min", "staleness_mean", "staleness_max")):
-        columns[name] = np.array([life.staleness[position] for life in lives], dtype=np.float64)
-    columns["place"] = _texts([life.place.value for life in lives])
-    columns["drop_reason"] = _texts([life.drop_reason for life in lives])
-    columns["ending"] = _texts([life.ending for life in lives])
-    columns["data_source"] = _texts([life.arrived.data_source or None for life in lives])
+        columns[name] = np.array([stats.staleness[position] for stats in trajectories], dtype=np.float64)
+    columns["place"] = _texts([stats.place.value for stats in trajectories])
+    columns["drop_reason"] = _texts([stats.drop_reason for stats in trajectories])
+    columns["ending"] = _texts([stats.ending for stats in trajectories])
+    columns["data_source"] = _texts([stats.arrived.data_source or None for stats in trajectories])
     return columns
 
 
@@ -176,13 +176,13 @@ def _rows_to_columns(name: str, rows: Sequence[dict[str, Any]]) -> Columns:
     return {c.name: np.array([row[c.name] for row in rows], dtype=kinds[c.python]) for c in DERIVED[name]}
 
 
-def train_step_columns(steps: Iterable[StepLife]) -> Columns:
+def train_step_columns(steps: Iterable[StepStats]) -> Columns:
     """Convert train step records to the columns of the `train_steps` table."""
     names = [column.name for column in DERIVED["train_steps"]]
     return _rows_to_columns("train_steps", [{name: getattr(step, name) for name in names} for step in steps])
 
 
-def replica_columns(replicas: Iterable[tuple[ReplicaLife, ReplicaUsage | None]]) -> Columns:
+def replica_columns(replicas: Iterable[tuple[ReplicaStats, ReplicaUsage | None]]) -> Columns:
     """Build the `replicas` table's columns, preferring engine-reported times to those derived from events."""
     counters = ("num_turns", "output_tokens", "num_preemptions", "recomputed_tokens", "num_loads")
     counters += ("prefill_tokens", "lost_prefix_tokens")
@@ -222,8 +222,8 @@ def take_migrations(deriver: Deriver) -> Columns:
 
 def take_trajectories(deriver: Deriver) -> Columns:
     """Remove and return the `trajectories` rows completed since the last call."""
-    lives, deriver.trajectories = deriver.trajectories, []
-    return trajectory_columns(lives) if lives else {}
+    trajectories, deriver.trajectories = deriver.trajectories, []
+    return trajectory_columns(trajectories) if trajectories else {}
 
 
 def consumed(trajectories: Columns) -> Any:

@@ -18,7 +18,7 @@ from libra.record.derived.cluster import (
     ACTIONS,
     EVENTS,
     ClusterRows,
-    ReplicaLife,
+    ReplicaStats,
     ReplicaUsage,
     count_preempted,
 )
@@ -26,10 +26,10 @@ from libra.record.derived.trajectories import (
     NO_VERSION,
     DoneTurns,
     FailedRow,
-    Life,
     MigrationRows,
     OpenTurn,
-    StepLife,
+    StepStats,
+    TrajectoryStats,
 )
 
 # Cached, because looking up an enum member costs as much as the rest of a handler's assignment.
@@ -53,8 +53,8 @@ class Deriver:
         self.turns = DoneTurns()
         self.num_kept_turns = 0
         self.failed: list[FailedRow] = []
-        self.trajectories: list[Life] = []
-        self.steps: dict[int, StepLife] = {}
+        self.trajectories: list[TrajectoryStats] = []
+        self.steps: dict[int, StepStats] = {}
         self.cluster = ClusterRows()
         self.replicas = self.cluster.replicas
         self.migrations = MigrationRows()
@@ -62,8 +62,8 @@ class Deriver:
         self._push = False
         self.now_s = 0.0
         self._seq = 0
-        self._lives: dict[int, Life] = {}
-        self._groups: dict[int, list[Life]] = {}
+        self._stats: dict[int, TrajectoryStats] = {}
+        self._groups: dict[int, list[TrajectoryStats]] = {}
         self._asked: dict[int, tuple[ac.StartTrainStep, float]] = {}
         self._last_step_end_s = self._streamed_s = 0.0
         # The trainer's DP size, and the fraction of its ranks in the current gradient accumulation.
@@ -115,12 +115,12 @@ class Deriver:
                         act(action_id, action)
                     action_id += 1
 
-    def end(self, usage: Mapping[int, ReplicaUsage]) -> list[tuple[ReplicaLife, ReplicaUsage | None]]:
+    def end(self, usage: Mapping[int, ReplicaUsage]) -> list[tuple[ReplicaStats, ReplicaUsage | None]]:
         """Finalize all open rows at the end of the run, and return the replicas in order of appearance."""
-        for life in self._lives.values():
-            self._close_turn(life, nan)
-            self.trajectories.append(life)
-        self._lives.clear()
+        for stats in self._stats.values():
+            self._close_turn(stats, nan)
+            self.trajectories.append(stats)
+        self._stats.clear()
         self._groups.clear()
         return self.replicas.run_over(self.now_s, usage)
 
@@ -134,12 +134,12 @@ class Deriver:
     def _submit(self, action_id: int, action: ac.SubmitTurn) -> None:
         replica = self.replicas[action.replica_id]
         replica.submitted(self.now_s)
-        life = self._lives[action.trajectory_id]
-        life.on_replica = action.replica_id
-        life.place = _GENERATING
+        stats = self._stats[action.trajectory_id]
+        stats.on_replica = action.replica_id
+        stats.place = _GENERATING
 
     def _migrate(self, action_id: int, action: ac.MigrateTrajectory) -> None:
-        self.migrations.ask(action_id, action, self._lives[action.trajectory_id], self.now_s)
+        self.migrations.ask(action_id, action, self._stats[action.trajectory_id], self.now_s)
 
     def _turn_finished(self, event: ev.TurnFinished) -> None:
         replica = self.replicas[event.replica_id]
@@ -147,74 +147,76 @@ class Deriver:
         replica.num_turns += 1
         replica.output_tokens += output
         replica.turn_ended(self.now_s)
-        life = self._lives[event.trajectory_id]
-        life.generated(event.version_first, event.version_last, event.version_token_sum, output)
-        life.num_turns += 1
-        life.turn_ended_s = event.finished_s
-        replica.prefilled(event, life.kv_tokens if life.attempt else life.prefix_tokens)
+        stats = self._stats[event.trajectory_id]
+        stats.generated(event.version_first, event.version_last, event.version_token_sum, output)
+        stats.num_turns += 1
+        stats.turn_ended_s = event.finished_s
+        replica.prefilled(event, stats.kv_tokens if stats.attempt else stats.prefix_tokens)
         if event.num_preemptions or event.recomputed_tokens:
-            count_preempted(event, replica, life)
+            count_preempted(event, replica, stats)
         if self._keep_turns:
-            life.hold(self.num_kept_turns, self._seq, replica.ready.tp, event)
+            stats.hold(self.num_kept_turns, self._seq, replica.ready.tp, event)
             self.num_kept_turns += 1
-        self._ready_s.append(life.ready_s)
-        life.attempt = 0
-        life.context_tokens = event.prompt_tokens + output
-        self.migrations.served(life, event)
-        life.on_replica = NO_VERSION
-        if life.drop_reason is None:
-            life.place = _IN_TOOL
+        self._ready_s.append(stats.ready_s)
+        stats.attempt = 0
+        stats.context_tokens = event.prompt_tokens + output
+        self.migrations.served(stats, event)
+        stats.on_replica = NO_VERSION
+        if stats.drop_reason is None:
+            stats.place = _IN_TOOL
         else:
-            self._finalize_trajectory(life)
+            self._finalize_trajectory(stats)
 
     def _turn_failed(self, event: ev.TurnFailed) -> None:
         replica = self.replicas[event.replica_id]
         replica.output_tokens += event.output_tokens
         replica.turn_ended(self.now_s)
-        life = self._lives[event.trajectory_id]
+        stats = self._stats[event.trajectory_id]
         tokens = event.output_tokens
         if tokens:
-            replica.prefilled(event, life.kv_tokens if life.attempt else life.prefix_tokens)
-        self.migrations.served(life, event)
-        life.generated(event.version_first, event.version_last, event.version_token_sum, tokens)
+            replica.prefilled(event, stats.kv_tokens if stats.attempt else stats.prefix_tokens)
+        self.migrations.served(stats, event)
+        stats.generated(event.version_first, event.version_last, event.version_token_sum, tokens)
         if event.kind is _ABORTED:
-            life.num_aborted_turns += 1
+            stats.num_aborted_turns += 1
         else:
-            life.num_failed_turns += 1
-        count_preempted(event, replica, life)
+            stats.num_failed_turns += 1
+        count_preempted(event, replica, stats)
         self.failed.append(
-            (event, self._seq, life.attempt, replica.ready.tp, life.prefix_tokens, life.ready_s)
+            (event, self._seq, stats.attempt, replica.ready.tp, stats.prefix_tokens, stats.ready_s)
         )
-        life.attempt += 1
-        life.on_replica = NO_VERSION
-        if life.drop_reason is None:
-            life.place = _READY
+        stats.attempt += 1
+        stats.on_replica = NO_VERSION
+        if stats.drop_reason is None:
+            stats.place = _READY
         else:
-            self._finalize_trajectory(life)
+            self._finalize_trajectory(stats)
 
     def _tool_returned(self, event: ev.ToolReturned) -> None:
-        life = self._lives.get(event.trajectory_id)
-        if life is None:
+        stats = self._stats.get(event.trajectory_id)
+        if stats is None:
             return  # The trajectory has been dropped.
-        turn, waited_s = life.open_turn, event.waited_s
+        turn, waited_s = stats.open_turn, event.waited_s
         own_s = event.latency_s - waited_s
-        life.in_tools_s += own_s
-        life.slot_wait_s += waited_s
+        stats.in_tools_s += own_s
+        stats.slot_wait_s += waited_s
         if turn is not None:
-            if life.is_agent:  # An external agent's next LLM call may be the first sign of which tool it ran.
+            if (
+                stats.is_agent
+            ):  # An external agent's next LLM call may be the first sign of which tool it ran.
                 turn = (*turn[:5], event.tool_name, turn[6])
             self.turns.add(turn, event.status._value_, event.payload_tokens, own_s, waited_s)
-            life.open_turn = None
+            stats.open_turn = None
         shared = event.prompt_tokens - event.payload_tokens
-        life.prefix_tokens = shared if shared == life.context_tokens or life.is_agent else NO_VERSION
-        life.ready_s = self.now_s
-        life.place = _READY
+        stats.prefix_tokens = shared if shared == stats.context_tokens or stats.is_agent else NO_VERSION
+        stats.ready_s = self.now_s
+        stats.place = _READY
 
-    def _close_turn(self, life: Life, latency_s: float, waited_s: float = 0.0) -> None:
+    def _close_turn(self, stats: TrajectoryStats, latency_s: float, waited_s: float = 0.0) -> None:
         """Complete the row of a trajectory's last turn without a tool result, because the episode is over."""
-        if life.open_turn is not None:
-            self.turns.add(life.open_turn, None, -1, latency_s - waited_s, waited_s)
-            life.open_turn = None
+        if stats.open_turn is not None:
+            self.turns.add(stats.open_turn, None, -1, latency_s - waited_s, waited_s)
+            stats.open_turn = None
 
     def take_ready_s(self) -> "array[float]":
         """Return the ready-to-submit times of the turns that have finished since the last call, in order."""
@@ -228,10 +230,10 @@ class Deriver:
         """
         done, self.turns = self.turns, DoneTurns()
         staying: list[int] = []
-        for life in self._lives.values():
-            if life.open_turn is not None:
-                number, *rest = life.open_turn
-                life.open_turn = cast(OpenTurn, (len(staying), *rest))
+        for stats in self._stats.values():
+            if stats.open_turn is not None:
+                number, *rest = stats.open_turn
+                stats.open_turn = cast(OpenTurn, (len(staying), *rest))
                 staying.append(number)
         self.num_kept_turns = len(staying)
         return done, staying
@@ -239,120 +241,123 @@ class Deriver:
     # Trajectories.
 
     def _arrived(self, event: ev.TrajectoryArrived) -> None:
-        life = self._lives[event.trajectory_id] = Life(event, self.now_s)
+        stats = self._stats[event.trajectory_id] = TrajectoryStats(event, self.now_s)
         # A pushed request's client waits from arrival, but nobody waits for a fetched prompt until it starts.
-        life.ready_s = self.now_s if self._push else nan
-        self._groups.setdefault(event.group_id, []).append(life)
+        stats.ready_s = self.now_s if self._push else nan
+        self._groups.setdefault(event.group_id, []).append(stats)
 
     def _start(self, action_id: int, action: ac.StartTrajectory) -> None:
-        life = self._lives[action.trajectory_id]
-        if life.requested_s != life.requested_s:  # It is nan unless the sandbox was prewarmed.
-            life.requested_s = self.now_s
-        life.asked_s = self.now_s
-        life.place = _STARTING
+        stats = self._stats[action.trajectory_id]
+        if stats.requested_s != stats.requested_s:  # It is nan unless the sandbox was prewarmed.
+            stats.requested_s = self.now_s
+        stats.asked_s = self.now_s
+        stats.place = _STARTING
 
     def _prepare(self, action_id: int, action: ac.PrepareEnvironment) -> None:
-        self._lives[action.trajectory_id].requested_s = self.now_s
+        self._stats[action.trajectory_id].requested_s = self.now_s
 
     def _prepared(self, event: ev.EnvironmentPrepared) -> None:
-        life = self._lives.get(event.trajectory_id)
-        if life is not None:
-            life.prepared_s = self.now_s
-            life.start_wait_s += event.waited_s
+        stats = self._stats.get(event.trajectory_id)
+        if stats is not None:
+            stats.prepared_s = self.now_s
+            stats.start_wait_s += event.waited_s
 
     def _started(self, event: ev.TrajectoryStarted) -> None:
-        life = self._lives.get(event.trajectory_id)
-        if life is not None:
-            life.started_s = self.now_s
-            if isnan(life.prepared_s):  # A prewarmed sandbox's start ended before this wait.
-                life.start_wait_s += event.waited_s
-            life.slot_wait_s += event.waited_s
-            life.starting_s = self.now_s - life.asked_s - event.waited_s
+        stats = self._stats.get(event.trajectory_id)
+        if stats is not None:
+            stats.started_s = self.now_s
+            if isnan(stats.prepared_s):  # A prewarmed sandbox's start ended before this wait.
+                stats.start_wait_s += event.waited_s
+            stats.slot_wait_s += event.waited_s
+            stats.starting_s = self.now_s - stats.asked_s - event.waited_s
             if event.prompt_tokens:
-                life.arrived, life.is_agent = replace(life.arrived, prompt_tokens=event.prompt_tokens), True
+                stats.arrived, stats.is_agent = (
+                    replace(stats.arrived, prompt_tokens=event.prompt_tokens),
+                    True,
+                )
             if not self._push:
-                life.ready_s = self.now_s
-            life.place = _READY
+                stats.ready_s = self.now_s
+            stats.place = _READY
 
     def _finished(self, event: ev.TrajectoryFinished) -> None:
-        life = self._lives.get(event.trajectory_id)
-        if life is None:
+        stats = self._stats.get(event.trajectory_id)
+        if stats is None:
             return  # The trajectory has been dropped.
-        if life.open_turn is not None:
-            self._close_turn(life, self.now_s - life.open_turn[6], event.waited_s)
-        life.rewarded(self.now_s, self.now_s - life.turn_ended_s, event.waited_s)
-        life.finished_s = self.now_s
-        life.reward = event.reward
-        life.forked_tokens = event.forked_tokens
-        life.after_action_tokens = event.after_action_tokens
-        life.ending = event.ending or None
-        life.place = _FINISHED
+        if stats.open_turn is not None:
+            self._close_turn(stats, self.now_s - stats.open_turn[6], event.waited_s)
+        stats.rewarded(self.now_s, self.now_s - stats.turn_ended_s, event.waited_s)
+        stats.finished_s = self.now_s
+        stats.reward = event.reward
+        stats.forked_tokens = event.forked_tokens
+        stats.after_action_tokens = event.after_action_tokens
+        stats.ending = event.ending or None
+        stats.place = _FINISHED
         if not (self.training or event.awaits_reward):
-            self._finalize_trajectory(life)
+            self._finalize_trajectory(stats)
 
     def _scored(self, event: ev.TrajectoryScored) -> None:
-        life = self._lives[event.trajectory_id]
+        stats = self._stats[event.trajectory_id]
         if event.ending:
-            life.ending = event.ending
-        elif event.error and life.ending:
-            life.ending = Ending.NO_VERDICT.value
-        life.reward = event.reward
-        life.rewarded(self.now_s, self.now_s - life.finished_s, event.waited_s)
+            stats.ending = event.ending
+        elif event.error and stats.ending:
+            stats.ending = Ending.NO_VERDICT.value
+        stats.reward = event.reward
+        stats.rewarded(self.now_s, self.now_s - stats.finished_s, event.waited_s)
         if not self.training:
-            self._finalize_trajectory(life)
+            self._finalize_trajectory(stats)
 
     def _drop(self, action_id: int, action: ac.DropTrajectory) -> None:
-        life = self._lives[action.trajectory_id]
-        self._close_turn(life, nan)
-        life.place = Place.SKIPPED if action.drop_reason is DropReason.SKIPPED else _DROPPED
-        life.drop_reason = action.drop_reason.value
+        stats = self._stats[action.trajectory_id]
+        self._close_turn(stats, nan)
+        stats.place = Place.SKIPPED if action.drop_reason is DropReason.SKIPPED else _DROPPED
+        stats.drop_reason = action.drop_reason.value
         # If a turn is in flight, its end event will still arrive and needs this trajectory.
-        if life.on_replica == NO_VERSION:
-            self._finalize_trajectory(life)
+        if stats.on_replica == NO_VERSION:
+            self._finalize_trajectory(stats)
 
-    def _finalize_trajectory(self, life: Life) -> None:
+    def _finalize_trajectory(self, stats: TrajectoryStats) -> None:
         """Queue a trajectory's row for writing and stop tracking the trajectory."""
-        self._close_turn(life, nan)
-        self.trajectories.append(life)
-        del self._lives[life.arrived.trajectory_id]
-        group = self._groups.get(life.arrived.group_id)
+        self._close_turn(stats, nan)
+        self.trajectories.append(stats)
+        del self._stats[stats.arrived.trajectory_id]
+        group = self._groups.get(stats.arrived.group_id)
         if group is not None:
-            group.remove(life)
+            group.remove(stats)
             if not group:
-                del self._groups[life.arrived.group_id]
+                del self._groups[stats.arrived.group_id]
 
     # Training and weights.
 
-    def _batch_trajectories(self, action: ac.StartTrainStep) -> list[Life]:
-        lives = [life for group_id in action.group_ids for life in self._groups.get(group_id, ())]
-        return [life for life in lives if life.drop_reason is None]
+    def _batch_trajectories(self, action: ac.StartTrainStep) -> list[TrajectoryStats]:
+        trajectories = [stats for group_id in action.group_ids for stats in self._groups.get(group_id, ())]
+        return [stats for stats in trajectories if stats.drop_reason is None]
 
     def _start_step(self, action_id: int, action: ac.StartTrainStep) -> None:
         self._asked[action_id] = (action, self.now_s)
-        for life in self._batch_trajectories(action):
-            life.place = _TRAINING
+        for stats in self._batch_trajectories(action):
+            stats.place = _TRAINING
 
     def _action_failed(self, event: ev.ActionFailed) -> None:
         self.migrations.failed(event, self.now_s)
         self.cluster.on_event(event, self.now_s)
         asked = self._asked.pop(event.closes, None)
         if asked is not None:
-            for life in self._batch_trajectories(asked[0]):
-                life.place = _FINISHED
+            for stats in self._batch_trajectories(asked[0]):
+                stats.place = _FINISHED
 
     def _step_finished(self, event: ev.TrainStepFinished) -> None:
         action, requested_s = self._asked.pop(event.closes)
         consumed = self._batch_trajectories(action)
-        for life in consumed:
-            life.set_trained(event.version)
+        for stats in consumed:
+            stats.set_trained(event.version)
         resize_s = self.cluster.take_resize_s()
-        step = StepLife.of(event, len(action.group_ids), requested_s, self._last_step_end_s, resize_s)
+        step = StepStats.of(event, len(action.group_ids), requested_s, self._last_step_end_s, resize_s)
         step.streamed_s, self._streamed_s = self._streamed_s, 0.0
         self.steps[event.version] = step
         self._last_step_end_s = event.finished_s
         step.consume(consumed)
-        for life in consumed:
-            self._finalize_trajectory(life)
+        for stats in consumed:
+            self._finalize_trajectory(stats)
 
     def _accumulate(self, action_id: int, action: ac.AccumulateGradients) -> None:
         self._rank_share = len(action.dp_ranks) / self._dp_size or 1.0

@@ -66,7 +66,7 @@ class DoneTurns:
         return len(self.numbers)
 
 
-class Life:
+class TrajectoryStats:
     """The timestamps and counters of one trajectory, accumulated for the run record.
 
     Timestamps are in seconds since the start of the run, and NaN until known.
@@ -222,7 +222,7 @@ class Life:
 
 
 @dataclass(slots=True)
-class StepLife:
+class StepStats:
     """The timing and staleness of one train step, including the weight sync that follows it."""
 
     version: int
@@ -252,7 +252,7 @@ class StepLife:
         requested_s: float,
         previous_end_s: float,
         resize_s: float,
-    ) -> "StepLife":
+    ) -> "StepStats":
         """Build the timing record of a finished train step.
 
         Args:
@@ -272,9 +272,9 @@ class StepLife:
             resize_s=resize_s,
         )
 
-    def consume(self, lives: Iterable[Life]) -> None:
+    def consume(self, trajectories: Iterable[TrajectoryStats]) -> None:
         """Compute the step's minimum, token-weighted mean and maximum staleness from its trajectories."""
-        dated = [(life.staleness, life.output_tokens) for life in lives if life.output_tokens]
+        dated = [(stats.staleness, stats.output_tokens) for stats in trajectories if stats.output_tokens]
         if dated:
             tokens = sum(count for _, count in dated)
             self.staleness_min = min(low for (low, _, _), _ in dated)
@@ -303,18 +303,18 @@ class MigrationRows:
 
     def __init__(self) -> None:
         self.rows: list[_Row] = []
-        self._asked: dict[int, tuple[ac.MigrateTrajectory, Life, float]] = {}
+        self._asked: dict[int, tuple[ac.MigrateTrajectory, TrajectoryStats, float]] = {}
 
-    def ask(self, action_id: int, action: ac.MigrateTrajectory, life: Life, now_s: float) -> None:
+    def ask(self, action_id: int, action: ac.MigrateTrajectory, stats: TrajectoryStats, now_s: float) -> None:
         """Record that a KV cache copy was requested."""
-        self._asked[action_id] = action, life, now_s
+        self._asked[action_id] = action, stats, now_s
 
     def copied(self, event: ev.TrajectoryMigrated, now_s: float) -> None:
         """Add the row for a KV cache copy that succeeded."""
-        action, life, asked_s = self._asked.pop(event.closes)
+        action, stats, asked_s = self._asked.pop(event.closes)
         if event.num_tokens:
-            life.served_by = event.target
-        row = _copy_row(action, "copy", life, "finished", asked_s, now_s)
+            stats.served_by = event.target
+        row = _copy_row(action, "copy", stats, "finished", asked_s, now_s)
         row |= {"num_tokens": event.num_tokens, "num_bytes": event.num_bytes}
         self.rows.append(row | {"started_s": event.started_s})
 
@@ -322,10 +322,10 @@ class MigrationRows:
         """Add a row if the failed action was a KV cache copy, and ignore any other action."""
         asked = self._asked.pop(event.closes, None)
         if asked is not None:
-            action, life, asked_s = asked
-            self.rows.append(_copy_row(action, "copy", life, event.kind.value, asked_s, now_s))
+            action, stats, asked_s = asked
+            self.rows.append(_copy_row(action, "copy", stats, event.kind.value, asked_s, now_s))
 
-    def served(self, life: Life, event: ev.TurnFinished | ev.TurnFailed) -> None:
+    def served(self, stats: TrajectoryStats, event: ev.TurnFinished | ev.TurnFailed) -> None:
         """Record a migration if a turn ran on a replica other than the one with the trajectory's KV cache.
 
         Turns without output are ignored, because only output proves that the replica has cached the whole
@@ -333,15 +333,15 @@ class MigrationRows:
         """
         if not event.output_tokens:
             return
-        if life.served_by not in (event.replica_id, NO_VERSION):
-            lost = min(life.kv_tokens, event.prompt_tokens) - event.cached_tokens
+        if stats.served_by not in (event.replica_id, NO_VERSION):
+            lost = min(stats.kv_tokens, event.prompt_tokens) - event.cached_tokens
             done = isinstance(event, ev.TurnFinished)
             self.rows.append(
                 {
                     "trajectory_id": event.trajectory_id,
                     "turn": event.turn,
                     "kind": "recompute",
-                    "source": life.served_by,
+                    "source": stats.served_by,
                     "target": event.replica_id,
                     "num_tokens": max(0, lost),
                     "num_bytes": 0,
@@ -353,22 +353,22 @@ class MigrationRows:
                     "status": "finished",
                 }
             )
-        life.served_by = event.replica_id
-        life.kv_tokens = event.prompt_tokens + event.output_tokens
+        stats.served_by = event.replica_id
+        stats.kv_tokens = event.prompt_tokens + event.output_tokens
 
 
 def _copy_row(
-    action: ac.MigrateTrajectory, kind: str, life: Life, status: str, asked_s: float, now_s: float
+    action: ac.MigrateTrajectory, kind: str, stats: TrajectoryStats, status: str, asked_s: float, now_s: float
 ) -> _Row:
     """Build the migration table's row for a KV cache copy between replicas.
 
     The copy's duration is split into `visible_s`, which delayed the trajectory's next turn, and `hidden_s`,
     which did not.
     """
-    visible_s = now_s - max(asked_s, life.ready_s) if life.place is Place.READY else 0.0
+    visible_s = now_s - max(asked_s, stats.ready_s) if stats.place is Place.READY else 0.0
     return {
         "trajectory_id": action.trajectory_id,
-        "turn": life.num_turns,
+        "turn": stats.num_turns,
         "kind": kind,
         "source": action.source,
         "target": action.target,

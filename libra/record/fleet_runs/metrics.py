@@ -95,7 +95,7 @@ class FleetRun:
 
 
 @dataclass(frozen=True, slots=True)
-class PipelineFigures:
+class PipelineMetrics:
     """Summary metrics of one RL pipeline in a run on a shared GPU pool.
 
     Attributes:
@@ -125,7 +125,7 @@ class PipelineFigures:
 
 
 @dataclass(frozen=True, slots=True)
-class FleetFigures:
+class FleetMetrics:
     """Summary metrics of a run in which several RL pipelines share a GPU pool.
 
     Attributes:
@@ -144,10 +144,10 @@ class FleetFigures:
     trajectories_per_gpu_h: float
     together_s: float
     together_steps_per_h: dict[str, float]
-    pipelines: tuple[PipelineFigures, ...]
+    pipelines: tuple[PipelineMetrics, ...]
 
 
-def fleet_figures(run: FleetRun) -> FleetFigures:
+def fleet_metrics(run: FleetRun) -> FleetMetrics:
     """Compute the pool-wide and per-pipeline summary metrics of a fleet run."""
     pool_gpu_s = run.num_gpus * run.end_s or nan
     uses = dict.fromkeys(Use, 0.0)
@@ -156,7 +156,7 @@ def fleet_figures(run: FleetRun) -> FleetFigures:
     pipelines = tuple(_pipeline_metrics(run, pipeline) for pipeline in run.pipelines.values())
     begin_s, end_s = _overlap_period(run.pipelines.values())
     hours = (end_s - begin_s) / 3600.0 or nan
-    return FleetFigures(
+    return FleetMetrics(
         exit_reason=run.reason.value,
         end_s=run.end_s,
         num_gpus=run.num_gpus,
@@ -171,12 +171,12 @@ def fleet_figures(run: FleetRun) -> FleetFigures:
     )
 
 
-def _pipeline_metrics(run: FleetRun, pipeline: PipelineRun) -> PipelineFigures:
+def _pipeline_metrics(run: FleetRun, pipeline: PipelineRun) -> PipelineMetrics:
     steps = _published_steps(pipeline)
     shares = [share for share in run.shares if share.pipeline_id == pipeline.name]
     due = sum(share.due_gpu_s for share in shares)
     gpu_s = sum(gpu_s for (name, _), gpu_s in run.timeline.gpu_s.items() if name == pipeline.name)
-    return PipelineFigures(
+    return PipelineMetrics(
         pipeline_id=pipeline.name,
         standing=pipeline.standing,
         reason=pipeline.reason,

@@ -30,7 +30,7 @@ from libra.fleet.events import Command, FleetEvent
 from libra.fleet.pipeline import GpuSet, gpu_ids, gpu_set
 from libra.migrations.config import config_version
 from libra.record.directory import RecordDraft, read_json
-from libra.record.fleet_runs.metrics import FleetFigures, FleetRun, fleet_figures
+from libra.record.fleet_runs.metrics import FleetMetrics, FleetRun, fleet_metrics
 from libra.record.fleet_runs.timeline import Slice, Use
 from libra.record.manifest import HostInfo, RunInfo, manifest
 from libra.record.versions import VERSION_KEY, stored_version
@@ -153,7 +153,7 @@ class FleetSteps:
             counts = {name: table.num_rows for name, table in tables.items()}
             hashes = draft.hashes(f"{name}.parquet" for name in tables)
             written = manifest(info, level="full", horizon_s=run.end_s, counts=counts, files=hashes)
-            summary = _without_nan(asdict(fleet_figures(run)))
+            summary = _without_nan(asdict(fleet_metrics(run)))
             draft.commit({"kind": KIND, **written, VERSION_KEY: FLEET_VERSION}, host_info, summary)
         finally:
             draft.discard()
@@ -168,11 +168,11 @@ def read_manifest(directory: Path) -> dict[str, Any]:
     return manifest
 
 
-def read_figures(directory: Path) -> FleetFigures:
+def read_figures(directory: Path) -> FleetMetrics:
     """Read the summary metrics of a fleet record, raising `UserError` if they are unreadable."""
     path = directory / "summary.json"
     try:
-        return _adapter(FleetFigures).validate_python(_with_nan(read_json(path)))
+        return _adapter(FleetMetrics).validate_python(_with_nan(read_json(path)))
     except ValueError as error:
         raise UserError(f"{path}: damaged ({str(error).splitlines()[0]}); run it again") from error
 

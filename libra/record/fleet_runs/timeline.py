@@ -232,7 +232,7 @@ class _Account:
         self.open_s += seconds * rates.is_open
         self.unserved_s += seconds * rates.is_unserved
         self.had_gpu_s += seconds * rates.had_gpus
-        self.due_gpu_s += seconds * rates.due_gpus
+        self.due_gpu_s += seconds * rates.fair_gpus
 
 
 class Shares:

@@ -70,7 +70,7 @@ def plan_changes(plans: Mapping[str, Any], steps: Mapping[str, Any], pools: Mapp
     return out | measured | {"saved_s": saved_s, "saved_share": saved_share}
 
 
-def change_figures(changes: Columns) -> dict[str, float]:
+def change_metrics(changes: Columns) -> dict[str, float]:
     """Return summary metrics of GPU allocation changes: their count, and the fraction of time saved.
 
     The saving is given as predicted and as measured. The latter is nan unless it is known for every change.

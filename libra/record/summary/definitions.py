@@ -6,7 +6,7 @@ values. Training metrics are nan for a run without a train step.
 
 from typing import Final, Literal, NamedTuple
 
-TP_DEGREES: Final = (1, 2, 4, 8)
+TP_SIZES: Final = (1, 2, 4, 8)
 
 
 class Metric(NamedTuple):
@@ -134,7 +134,7 @@ METRICS: Final[dict[str, Metric]] = {
     ),
     **{
         f"rollout_busy_share_tp{tp}": Metric("1", "higher", f"rollout_busy_share of replicas of TP {tp}.")
-        for tp in TP_DEGREES
+        for tp in TP_SIZES
     },
     "gpu_time_s": Metric("GPU-s", "lower", "The cluster's GPUs times the makespan."),
     "gpu_training_share": Metric("1", "neutral", "Share of the cluster's GPU time in train steps."),

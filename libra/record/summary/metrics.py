@@ -25,7 +25,7 @@ from libra.core.ids import REQUEUE_ID_STEP, FailureKind
 from libra.cost.hardware import GIB
 from libra.record.derived.columns import FINISHED_PLACES, SUMMARY_FIELDS
 from libra.record.derived.time_breakdown import Attempts, gpu_time, streamed_s
-from libra.record.summary.changes import NO_CHANGES, change_figures, plan_changes
+from libra.record.summary.changes import NO_CHANGES, change_metrics, plan_changes
 from libra.record.summary.definitions import (
     BOUNDS,
     METRICS,
@@ -34,7 +34,7 @@ from libra.record.summary.definitions import (
     OF_MIGRATIONS,
     OF_STEPS,
     RANKS,
-    TP_DEGREES,
+    TP_SIZES,
 )
 
 Floats = npt.NDArray[np.float64]
@@ -158,7 +158,7 @@ class SummaryBuilder:
         self._pools: Mapping[str, Any] = {}
         self._changes = NO_CHANGES
         self._data = TrainingData()
-        self._outside, self._sources = OutsideTimes(), SourceFigures()
+        self._outside, self._sources = OutsideTimes(), SourceMetrics()
 
     def add_finished_turns(self, turns: Any, ready_s: Floats) -> None:
         """Accumulate the latencies and token counts of finished turns.
@@ -241,7 +241,7 @@ class SummaryBuilder:
         self._steps, self._replicas, self._pools = (
             tables[name] for name in ("train_steps", "replicas", "pools")
         )
-        self._changes = change_figures(plan_changes(tables["plans"], self._steps, self._pools))
+        self._changes = change_metrics(plan_changes(tables["plans"], self._steps, self._pools))
 
     def add_migrations(self, migrations: Mapping[str, Any]) -> None:
         """Accumulate rows of the `migrations` table."""
@@ -322,7 +322,7 @@ class SummaryBuilder:
 
     def _rollout(self) -> dict[str, float]:
         out = {f"rollout_{part}_share": nan for part in ("busy", "paused", "idle", "down")}
-        out |= {f"rollout_busy_share_tp{tp}": nan for tp in TP_DEGREES}
+        out |= {f"rollout_busy_share_tp{tp}": nan for tp in TP_SIZES}
         finished = np.asarray(self._finished, dtype=np.float64)
         out["tail_share"] = tail_share(finished, 0.0)
         if self._replicas:
@@ -332,7 +332,7 @@ class SummaryBuilder:
             for part in ("busy", "paused", "idle"):
                 out[f"rollout_{part}_share"] = _share(float(gpu_s[part].sum()), float(up.sum()))
             out["rollout_down_share"] = _share(float(gpu_s["down"].sum()), float((up + gpu_s["down"]).sum()))
-            for tp_size in TP_DEGREES:
+            for tp_size in TP_SIZES:
                 mine = tp == tp_size
                 share = _share(float(gpu_s["busy"][mine].sum()), float(up[mine].sum()))
                 out[f"rollout_busy_share_tp{tp_size}"] = share
@@ -488,7 +488,7 @@ class TrainingData:
         }
 
 
-class SourceFigures:
+class SourceMetrics:
     """An accumulator that computes per-data-source metrics from batches of `trajectories` rows."""
 
     def __init__(self) -> None:

@@ -310,10 +310,10 @@ def _decorate(
     ax: Axes, sample: GanttSample, bases: dict[int, tuple[float, int]], height: float, trains: bool
 ) -> None:
     ticks, names = ([-3.1], ["trainer"]) if trains else ([], [])
-    degrees = dict(zip(sample.replicas["replica_id"], sample.replicas["tp"], strict=True))
+    tp_sizes = dict(zip(sample.replicas["replica_id"], sample.replicas["tp"], strict=True))
     for number, (replica_id, (low, lanes)) in enumerate(bases.items()):
         ticks.append(low + lanes / 2)
-        names.append(f"replica {replica_id}, TP {degrees[replica_id]}")
+        names.append(f"replica {replica_id}, TP {tp_sizes[replica_id]}")
         if number % 2 == 0:
             ax.axhspan(
                 low - _GAP / 2, low + lanes + _GAP / 2, color="grey", alpha=0.09, zorder=0, linewidth=0

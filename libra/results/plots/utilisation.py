@@ -164,18 +164,18 @@ def plot_utilisation(
 ) -> Figure:
     """Plot a row per TP size, with GPU utilisation on the left and running and waiting turns on the right."""
     frame = utilisation(turns, replicas, loads, down)
-    degrees = sorted(frame["tp"].unique()) if len(frame) else []
+    tp_sizes = sorted(frame["tp"].unique()) if len(frame) else []
     width = 9.5
-    if not degrees:
+    if not tp_sizes:
         figure, (only,) = panels(ax, [1.75], width)
         empty(only, "no replica was there")
         return figure
-    figure, flat = panels(ax, [1.75] * len(degrees), width, 2)
+    figure, flat = panels(ax, [1.75] * len(tp_sizes), width, 2)
     axes = list(zip(flat[::2], flat[1::2], strict=True))
     for each in flat[1:]:
         each.sharex(flat[0])
     handles: list[Artist] = []
-    for (left, right), tp in zip(axes, degrees, strict=True):
+    for (left, right), tp in zip(axes, tp_sizes, strict=True):
         part = frame[frame["tp"] == tp]
         handles = list(_panels(left, right, part))
         left.set_title(f"TP {tp}: {_replica_count_label(replicas[replicas['tp'] == tp], tp)}")

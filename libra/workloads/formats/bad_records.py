@@ -45,7 +45,7 @@ class Faults:
         return [f"{self.count:,} of {total:,} {what}; the first is {self._first}"]
 
 
-def without_spoilt(table: Table) -> tuple[Table, list[str], list[str]]:
+def without_bad_rows(table: Table) -> tuple[Table, list[str], list[str]]:
     """Drop trajectories with non-numeric token counts, and return the table, notes and warnings.
 
     Raises:

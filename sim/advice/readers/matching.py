@@ -15,7 +15,7 @@ from libra.frameworks.job import Job
 from libra.frameworks.settings import Settings
 from sim.advice.readers.logs import Log
 from sim.advice.readers.shell import ORIGIN_MARK
-from sim.advice.readers.source import Source, priced_job
+from sim.advice.readers.source import Source, simulated_job
 
 _FACTS: Final = ("zero_stage", "vllm_server_gpus", "logging_steps")
 """`--set` keys that supply facts from outside the job's file, rather than changing the job."""
@@ -121,7 +121,7 @@ def _differs(source: Source, logged: Settings, log: Log) -> bool:
 
 
 def _comparable_job(source: Source, settings: Settings) -> object:
-    job = priced_job(source.framework, settings)
+    job = simulated_job(source.framework, settings)
     return job and replace(job, total_steps=0, assumptions=(), fixed=frozenset())
 
 

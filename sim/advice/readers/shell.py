@@ -104,7 +104,7 @@ def follow(
         raise UserError(
             f"{path}: is nested too deeply, or a variable refers to itself; simplify it"
         ) from None
-    if lines := shell.code.mended_lines:
+    if lines := shell.code.repaired_lines:
         shell.reading.warnings.append(
             f"a shell ends the command at {path}:{lines[0]}, where a comment or a space follows a backslash; the "
             "lines after it were read as its arguments, so correct that line"

@@ -312,12 +312,12 @@ def _differs(source: Source, other: Source) -> bool:
 
     For TRL, all flags are compared, since its programs may take settings from any flag.
     """
-    if source.framework is trl or not (job := priced_job(source.framework, source.written)):
+    if source.framework is trl or not (job := simulated_job(source.framework, source.written)):
         return bool(source.written.differences(other.written))
-    return job != priced_job(other.framework, other.written)
+    return job != simulated_job(other.framework, other.written)
 
 
-def priced_job(framework: Framework, settings: Settings) -> Job | None:
+def simulated_job(framework: Framework, settings: Settings) -> Job | None:
     """Parse settings into a job for comparison, clearing the fields that do not affect speed.
 
     Return None if the settings are invalid.

@@ -15,7 +15,7 @@ from libra.cost.training.step_time import TrainCost
 from libra.workloads.shaping.groups import in_equal_groups
 from libra.workloads.table import Floats, WorkloadSource
 from sim.backend.bounds import makespan
-from sim.backend.bounds.work import Work, WorkColumns, best_prices
+from sim.backend.bounds.work import Work, WorkColumns, best_token_times
 from sim.backend.episodes import ChunkLists
 from sim.backend.plan import ReplicaPlan
 from sim.engine.clock import TICKS_PER_S
@@ -212,9 +212,13 @@ def _joint_costs(
         on_path: list[makespan.Pool] = []
         for pool in pools:
             fixed_s = share * min(pool.cost.least, *pool.cost.base[1:]) / TICKS_PER_S
-            prices = best_prices(pool.cost, pool.spec, pieces.amount, fixed_s)
-            joining.append(replace(pool, prices=prices))
-            on_path.append(replace(pool, prices=replace(prices, per_decode_s=prices.per_decode_s + fixed_s)))
+            token_times = best_token_times(pool.cost, pool.spec, pieces.amount, fixed_s)
+            joining.append(replace(pool, token_times=token_times))
+            on_path.append(
+                replace(
+                    pool, token_times=replace(token_times, per_decode_s=token_times.per_decode_s + fixed_s)
+                )
+            )
         for weight in PATH_WEIGHTS:
             off = (1 - weight) * gpu_shares
             values = pieces.values([*pools, *joining], np.concatenate([off, off + weight]))

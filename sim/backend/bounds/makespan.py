@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from libra.workloads.table import Floats, Ints
-from sim.backend.bounds.work import Amount, Prices, Work, best_prices, prefill_bases
+from sim.backend.bounds.work import Amount, TokenTimes, Work, best_token_times, prefill_bases
 from sim.backend.plan import ReplicaPlan
 from sim.engine.clock import TICKS_PER_S
 from sim.engine.cost import CostTable
@@ -129,13 +129,13 @@ class Pool:
     """A set of identical rollout replicas.
 
     Attributes:
-        prices: Per-token times whose sum over the workload is a lower bound on these replicas' busy time.
+        token_times: Per-token times whose sum over the workload is a lower bound on these replicas' busy time.
     """
 
     num_replicas: int
     cost: CostTable
     spec: EngineSpec
-    prices: Prices
+    token_times: TokenTimes
 
 
 def most_at_once(
@@ -287,16 +287,17 @@ class Pieces:
             return _elementwise_min(
                 weight
                 * (
-                    pool.prices.per_decode_s
-                    + pool.prices.per_unshared_s * (context - self.shared)
-                    + pool.prices.per_context_s * context
+                    pool.token_times.per_decode_s
+                    + pool.token_times.per_unshared_s * (context - self.shared)
+                    + pool.token_times.per_context_s * context
                 )
                 for pool, weight in zip(pools, weights, strict=True)
             )
 
         def prefill_s(position: npt.NDArray[Any]) -> Floats:
             return _elementwise_min(
-                weight * (pool.prices.per_prefill_s + pool.prices.per_attention_s * (position + 0.5))
+                weight
+                * (pool.token_times.per_prefill_s + pool.token_times.per_attention_s * (position + 0.5))
                 for pool, weight in zip(pools, weights, strict=True)
             )
 
@@ -324,7 +325,7 @@ def pools_of(plans: Sequence[ReplicaPlan], amount: Amount) -> list[Pool]:
     for plan in plans:
         alike.setdefault((plan.spec, tables[id(plan.cost)]), []).append(plan)
     return [
-        Pool(len(same), same[0].cost, same[0].spec, best_prices(same[0].cost, same[0].spec, amount))
+        Pool(len(same), same[0].cost, same[0].spec, best_token_times(same[0].cost, same[0].spec, amount))
         for same in alike.values()
     ]
 
@@ -340,7 +341,7 @@ def _search_pool_weights(pieces: Pieces, pools: Sequence[Pool], count: int) -> t
         The best weights found, the trajectories' costs under them, and the highest cost of a decoded token.
     """
     num = np.array([pool.num_replicas for pool in pools], dtype=np.float64)
-    weights = np.array([1.0 / max(pool.prices.work_s(pieces.amount), 1e-12) for pool in pools])
+    weights = np.array([1.0 / max(pool.token_times.work_s(pieces.amount), 1e-12) for pool in pools])
     weights /= (weights * num).sum()
     best = pieces.values(pools, weights)
     best_s = _sum_of_smallest(best.sum(axis=0), count)
@@ -357,7 +358,10 @@ def _search_pool_weights(pieces: Pieces, pools: Sequence[Pool], count: int) -> t
     longest = float(pieces.last_context.max())
     max_decode_s = max(
         weight
-        * (pool.prices.per_decode_s + (pool.prices.per_unshared_s + pool.prices.per_context_s) * longest)
+        * (
+            pool.token_times.per_decode_s
+            + (pool.token_times.per_unshared_s + pool.token_times.per_context_s) * longest
+        )
         for pool, weight in zip(pools, weights, strict=True)
     )
     return weights, best, float(max_decode_s)
@@ -394,7 +398,7 @@ def alone(work: Work, pieces: Pieces, pools: Sequence[Pool]) -> Floats:
     needs, and takes one step for each later token. Each term of a step's time is minimized over all replicas
     and batch sizes.
     """
-    context_s = min(pool.prices.per_context_s for pool in pools)
+    context_s = min(pool.token_times.per_context_s for pool in pools)
     mean_context = (pieces.first_context + pieces.last_context) / 2
     turns = _first_token_s(work, pieces, pools)
     turns += pieces.decodes * (_min_decode_step_s([pool.cost for pool in pools]) + context_s * mean_context)
@@ -408,7 +412,7 @@ def _first_token_s(work: Work, pieces: Pieces, pools: Sequence[Pool]) -> Floats:
     least_s = min(cost.least for cost in costs) / TICKS_PER_S
     base_s = min(float(prefill_bases(cost, np.ones(1, dtype=np.int64))[0]) for cost in costs)
     token_s = min(cost.prefill_token for cost in costs) / TICKS_PER_S
-    attention_s = min(pool.prices.per_attention_s for pool in pools)
+    attention_s = min(pool.token_times.per_attention_s for pool in pools)
     block = min(pool.spec.block_size for pool in pools)
     others = work.is_source[work.owner]
     cached = np.where(others, (work.prompt_tokens - 1) // block * block, pieces.cached)
@@ -436,5 +440,5 @@ def _max_token_s(work: Work, pools: Sequence[Pool]) -> float:
 
     This is the most that any decoded token adds to the finish times from `alone`.
     """
-    context_s = min(pool.prices.per_context_s for pool in pools)
+    context_s = min(pool.token_times.per_context_s for pool in pools)
     return _min_decode_step_s([pool.cost for pool in pools]) + context_s * float(work.longest_tokens.max())

@@ -22,7 +22,7 @@ Such charges, plus the c and a terms, bound the engine time of any workload. Seq
 time, so p falls as `max_num_seqs` grows. If the cache fills first, q dominates. Host time, admission and
 pauses are not charged.
 
-Choosing the charges is the dual of finding the best mix of batches. `best_prices` searches a grid of them.
+Choosing the charges is the dual of finding the best mix of batches. `best_token_times` searches a grid of them.
 """
 
 from collections import Counter
@@ -222,7 +222,7 @@ class WorkColumns:
 
 
 @dataclass(frozen=True, slots=True)
-class Prices:
+class TokenTimes:
     """Per-token times, in seconds, whose sum over a workload is a lower bound on its engine time.
 
     Attributes:
@@ -269,7 +269,7 @@ class Amount:
     attention: float
 
 
-def best_prices(cost: CostTable, spec: EngineSpec, amount: Amount, fixed_s: float = 0.0) -> Prices:
+def best_token_times(cost: CostTable, spec: EngineSpec, amount: Amount, fixed_s: float = 0.0) -> TokenTimes:
     """Grid-search for the per-token times that give the tightest lower bound on a workload's engine time.
 
     Args:
@@ -283,16 +283,16 @@ def best_prices(cost: CostTable, spec: EngineSpec, amount: Amount, fixed_s: floa
     kv_tokens = spec.num_blocks * spec.block_size
     mixed = _MixedSteps(cost, spec)
     mixed.seconds -= fixed_s
-    found: list[Prices] = []
+    found: list[TokenTimes] = []
     for kv_share in _KV_SHARES:
         held_s = kv_share * float(decode.min())  # The term q * KV.
         most_s = float(((decode - held_s) / batch).min())
         for decode_share in _DECODE_SHARES:
             per_decode_s = decode_share * most_s
-            prefill_s = mixed.prefill_price(per_decode_s, held_s)
+            prefill_s = mixed.prefill_cost(per_decode_s, held_s)
             if prefill_s >= 0.0:
-                found.append(Prices(per_decode_s, held_s / kv_tokens, prefill_s, context_s, attention_s))
-    return max(found, key=lambda prices: prices.work_s(amount))
+                found.append(TokenTimes(per_decode_s, held_s / kv_tokens, prefill_s, context_s, attention_s))
+    return max(found, key=lambda token_times: token_times.work_s(amount))
 
 
 class _MixedSteps:
@@ -310,7 +310,7 @@ class _MixedSteps:
         self.tokens = np.stack([np.ones(len(most)), np.floor(bend), np.ceil(bend), most.astype(np.float64)])
         self.seconds: Floats = np.maximum(least_s, fixed + token_s * self.tokens)
 
-    def prefill_price(self, per_decode_s: float, held_s: float) -> float:
+    def prefill_cost(self, per_decode_s: float, held_s: float) -> float:
         """Return the most seconds that can be attributed to each prompt token without overstating any step.
 
         The result is negative if the two given times alone exceed a step's duration.

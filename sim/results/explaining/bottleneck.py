@@ -19,7 +19,7 @@ from libra.config.tasks.registry import stored_task
 from libra.core.asynchrony import AHEAD, stored_batches_ahead
 from libra.job.deriving.episodes import SLOTS, slot_keys
 from libra.record.reader import Run
-from libra.record.summary.definitions import TP_DEGREES
+from libra.record.summary.definitions import TP_SIZES
 from libra.record.summary.text import percent
 from sim.results.data.conditions import setting
 
@@ -305,7 +305,7 @@ def _recompute(metrics: Mapping[str, float], run: Run, cause: str) -> Bottleneck
 
 
 def _imbalance(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck | None:
-    busy = [(tp, share) for tp in TP_DEGREES if (share := metrics[f"rollout_busy_share_tp{tp}"]) >= 0]
+    busy = [(tp, share) for tp in TP_SIZES if (share := metrics[f"rollout_busy_share_tp{tp}"]) >= 0]
     key = f"{_ROLLOUT}.scheduling"
     if (
         len(busy) < 2

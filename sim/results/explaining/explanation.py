@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from libra.core.averages import mean
 from libra.record.reader import Run
-from libra.record.summary.definitions import TP_DEGREES
+from libra.record.summary.definitions import TP_SIZES
 from libra.record.summary.text import Metrics, mean_of
 from libra.results.gpu_time import GPU_PARTS, gpu_time_unit, unit_for
 from sim.results.explaining.bottleneck import Bottleneck, find_bottleneck
@@ -24,7 +24,7 @@ _EXPLANATORY_METRICS: Final[dict[str, str | None]] = {
     **dict.fromkeys(("step_rollout_wait_s", "step_train_s", "step_publish_s", "step_resize_s"), "step_s"),
     "queue_mean_s": "turn_latency_p95_s",
     "turn_latency_p95_s": "turn_latency_p95_s",
-    **dict.fromkeys(f"rollout_busy_share_tp{tp}" for tp in TP_DEGREES),
+    **dict.fromkeys(f"rollout_busy_share_tp{tp}" for tp in TP_SIZES),
     **dict.fromkeys(("prefix_hit_rate", "gpu_recompute_share", "gpu_transition_share", "gpu_lent_share")),
     **dict.fromkeys(("gpu_trainer_wait_share", "gpu_rollout_wait_share", "wasted_share")),
 }

@@ -45,15 +45,15 @@ _SMALLEST_SPREAD: Final = 0.02
 class Generator:
     """The parameters of the synthetic workload generator that the Bayes-optimal predictor needs.
 
-    `mean_log_rest` and `var_log_rest` are the mean and variance of log(remaining tokens) over all tool
+    `mean_log_remaining` and `var_log_remaining` are the mean and variance of log(remaining tokens) over all tool
     results in a block of trajectories generated together. Tool failure odds depend on both.
     """
 
     preset: Preset
     group_correlation: float
     failure_lengthens: float
-    mean_log_rest: float
-    var_log_rest: float
+    mean_log_remaining: float
+    var_log_remaining: float
 
 
 class Sums:
@@ -225,37 +225,41 @@ class Posterior:
         self._precision += precision
         self._weighted += precision * (math.log(spec.output_median_weight) - math.log(tokens))
         spread = 1 / math.sqrt(self._precision)
-        rest = (self._output - so_far).astype(np.float64)
-        possible = (self._turns > k) & (rest > 0)
-        log_rest = np.log(np.where(possible, rest, 1.0))
-        self._log_outcomes += self._outcome(spec.failure + spec.timeout, status, log_rest)
+        remaining = (self._output - so_far).astype(np.float64)
+        possible = (self._turns > k) & (remaining > 0)
+        log_remaining = np.log(np.where(possible, remaining, 1.0))
+        self._log_outcomes += self._outcome(spec.failure + spec.timeout, status, log_remaining)
         folded = self._sums.smoothed(spread)
-        at = (self._weighted / self._precision + log_rest - self._sums.start) / _STEP + self._sums.pad(spread)
+        at = (self._weighted / self._precision + log_remaining - self._sums.start) / _STEP + self._sums.pad(
+            spread
+        )
         index = np.clip(np.rint(at), 0, folded.shape[1] - 1).astype(np.int64)
         inside = (at > -0.5) & (at < folded.shape[1] - 0.5)
         left = np.clip(self._turns - k, 0, len(folded) - 1)
-        prefix = np.where(inside, folded[left, index], 0.0) * self._output / np.maximum(rest, 1.0)
+        prefix = np.where(inside, folded[left, index], 0.0) * self._output / np.maximum(remaining, 1.0)
         largest = self._log_outcomes.max(where=possible, initial=-np.inf)
         outcomes = np.exp(np.minimum(self._log_outcomes - largest, 0.0))
         weight = np.where(possible, prefix * outcomes, 0.0)
         total = float(weight.sum())
         if total > 0:
-            return rest, weight / total
+            return remaining, weight / total
         if possible.any():  # All weights are zero, so weight the feasible particles equally.
-            return rest, possible / possible.sum()
+            return remaining, possible / possible.sum()
         return np.ones(2), np.full(2, 0.5)
 
-    def _outcome(self, bad: float, status: ToolStatus, log_rest: Floats) -> Floats | float:
+    def _outcome(self, bad: float, status: ToolStatus, log_remaining: Floats) -> Floats | float:
         """Return the log likelihood of a tool call's status. `bad` is the tool's failure plus timeout rate.
 
         The formula follows `synthetic_turns._statuses`.
         """
         generator = self._generator
-        if not generator.failure_lengthens or not generator.var_log_rest or bad in (0.0, 1.0):
+        if not generator.failure_lengthens or not generator.var_log_remaining or bad in (0.0, 1.0):
             return 0.0
-        slope = math.log1p(generator.failure_lengthens) / generator.var_log_rest
-        intercept = math.log(bad / (1 - bad)) * math.sqrt(1 + 0.346 * slope * slope * generator.var_log_rest)
-        logit = intercept + slope * (log_rest - generator.mean_log_rest)
+        slope = math.log1p(generator.failure_lengthens) / generator.var_log_remaining
+        intercept = math.log(bad / (1 - bad)) * math.sqrt(
+            1 + 0.346 * slope * slope * generator.var_log_remaining
+        )
+        logit = intercept + slope * (log_remaining - generator.mean_log_remaining)
         return -np.logaddexp(0.0, -logit) if status != ToolStatus.SUCCESS else -np.logaddexp(0.0, logit)
 
 
@@ -318,9 +322,11 @@ def optimal(
             before = 0
             for k, returned in enumerate(asked.trajectories[member].returns, start=1):
                 so_far = returned.output_tokens
-                rest, weight = posterior.after(returned.tool, returned.status, so_far - before, so_far, k)
+                remaining, weight = posterior.after(
+                    returned.tool, returned.status, so_far - before, so_far, k
+                )
                 before = so_far
-                bucket = bucket_of(rest, edges)
+                bucket = bucket_of(remaining, edges)
                 first, second = (np.bincount(bucket[i::2], weight[i::2], size) for i in (0, 1))
                 both = first + second
                 guess.append(int(both.argmax()))

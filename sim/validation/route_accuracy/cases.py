@@ -52,7 +52,7 @@ class Rows:
         turn: The number of tool returns so far, from 1.
         ok: Whether the call succeeded.
         payload: The tool result's size class (0, 1 or 2).
-        rest: The remaining output tokens.
+        remaining: The remaining output tokens.
     """
 
     who: Ints
@@ -61,7 +61,7 @@ class Rows:
     tool: Ints
     ok: Ints
     payload: Ints
-    rest: Floats
+    remaining: Floats
 
 
 def read_trace(path: Path, prompt_from: str | None) -> Asked:
@@ -124,7 +124,7 @@ def rows_of(asked: Asked, payload_limits: tuple[float, float]) -> Rows:
         for turn, returned in enumerate(each.returns, start=1)
     ]
     columns = np.array(table, dtype=np.int64).T
-    return Rows(*columns[:-1], rest=columns[-1].astype(np.float64))
+    return Rows(*columns[:-1], remaining=columns[-1].astype(np.float64))
 
 
 def _collect_trajectories(
@@ -224,10 +224,10 @@ def clustered_error(values: Floats, prompt: Ints) -> float:
     return float(np.sqrt((np.bincount(index, values - values.mean()) ** 2).sum()) / len(values))
 
 
-def terciles(rest: Floats) -> tuple[float, ...]:
+def terciles(remaining: Floats) -> tuple[float, ...]:
     """Return the terciles of the remaining lengths, to two significant digits and deduplicated.
 
     They are the edges of three buckets with a third of the test cases each, or of fewer if edges coincide.
     """
-    edges = [float(f"{np.quantile(rest, share):.2g}") for share in (1 / 3, 2 / 3)]
+    edges = [float(f"{np.quantile(remaining, share):.2g}") for share in (1 / 3, 2 / 3)]
     return tuple(sorted(set(edges)))

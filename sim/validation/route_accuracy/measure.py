@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 import numpy as np
 
 from libra.policies.prediction.history import SignalConfig
-from libra.policies.prediction.predictor import PredictorConfig, RestPredictor
+from libra.policies.prediction.predictor import PredictorConfig, RemainingLengthPredictor
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import Floats, Ints
@@ -53,7 +53,7 @@ _UPPER_QUANTILE = 0.9
 
 def majority(rows: Rows, edges: tuple[float, ...]) -> Answers:
     """Predict the most frequent remaining-length bucket of the other trajectories; the lowest on a tie."""
-    truth = bucket_of(rows.rest, edges)
+    truth = bucket_of(rows.remaining, edges)
     size = len(edges) + 1
     num = int(rows.who.max()) + 1
     own = np.bincount(rows.who * size + truth, minlength=num * size).reshape(num, size)
@@ -73,20 +73,20 @@ def keyed(rows: Rows, edges: tuple[float, ...], columns: Sequence[str]) -> Answe
     alone: list[Ints] = []
     for members in _by_value(group.reshape(-1)):
         for mine in _by_value(rows.who[members]):
-            others = np.delete(rows.rest[members], mine)
+            others = np.delete(rows.remaining[members], mine)
             if len(others):
                 mean[members[mine]], upper[members[mine]] = _mean_and_upper(others)
             else:
                 alone.append(members[mine])
     for mine in alone:
-        others = rows.rest[rows.who != rows.who[mine[0]]]
+        others = rows.remaining[rows.who != rows.who[mine[0]]]
         mean[mine], upper[mine] = _mean_and_upper(others) if len(others) else (0.0, 0.0)
     buckets = bucket_of(mean, edges)
     return Answers(buckets, buckets, bucket_of(upper, edges))
 
 
-def _mean_and_upper(rest: Floats) -> tuple[float, float]:
-    return float(rest.mean()), float(np.percentile(rest, _UPPER))
+def _mean_and_upper(remaining: Floats) -> tuple[float, float]:
+    return float(remaining.mean()), float(np.percentile(remaining, _UPPER))
 
 
 def _by_value(values: Ints) -> list[Ints]:
@@ -162,8 +162,8 @@ def table_of(
 ) -> Table:
     """Score all remaining-length predictors on the trajectories. Bucket `edges` default to terciles."""
     rows = rows_of(asked, payload_limits)
-    edges = edges or terciles(rows.rest)
-    truth = bucket_of(rows.rest, edges)
+    edges = edges or terciles(rows.remaining)
+    truth = bucket_of(rows.remaining, edges)
     variants = {"ours": PredictorConfig()}
     for switch in SWITCHES:
         variants[f"ours without {switch.replace('_', ' ')}"] = replace(PredictorConfig(), **{switch: False})
@@ -193,8 +193,8 @@ def curve_point(
     """
     preset = load_preset(workload.preset)
     rows = rows_of(asked, payload_limits)
-    edges = edges or terciles(rows.rest)
-    truth = bucket_of(rows.rest, edges)
+    edges = edges or terciles(rows.remaining)
+    truth = bucket_of(rows.remaining, edges)
     ours = learned(asked, edges, PredictorConfig(), SignalConfig(*payload_limits), bar.update)
     best = optimal(asked, workload, edges, seed=seed, on_prompt=bar.update)
     tables = {name: keyed(rows, edges, columns) for name, columns in KEYS.items() if "prompt" in columns}
@@ -235,7 +235,7 @@ def learned(
     signals: SignalConfig,
     on_prompt: Callable[[], object] = lambda: None,
 ) -> Answers:
-    """Predict the remaining-length bucket at each tool return with `RestPredictor`, leave-one-out.
+    """Predict the remaining-length bucket at each tool return with `RemainingLengthPredictor`, leave-one-out.
 
     Returns the most probable bucket, and the buckets of the mean and the P90. `on_prompt` is a progress
     callback.
@@ -245,22 +245,22 @@ def learned(
     guess = np.empty(num, dtype=np.int64)
     mean, upper = np.empty(num), np.empty(num)
     for members in asked.by_prompt().values():
-        base = RestPredictor(config, signals)
+        base = RemainingLengthPredictor(config, signals)
         of_prompt = set(members)
         base.learn_all(each for i, each in enumerate(asked.trajectories) if i not in of_prompt)
         state = pickle.dumps(base)
         for position in members:
-            predictor: RestPredictor = pickle.loads(state)
+            predictor: RemainingLengthPredictor = pickle.loads(state)
             for other in members:
                 if other != position:
                     predictor.learn(asked.trajectories[other])
             one = asked.trajectories[position]
             for k, returned in enumerate(one.returns, start=1):
-                rest = predictor.rest(
+                remaining = predictor.remaining(
                     one.prompt_id, one.prompt_tokens, returned.output_tokens, one.returns[:k]
                 )
                 row = starts[position] + k - 1
-                guess[row] = int(np.argmax(rest.bucket_probabilities(edges)))
-                mean[row], upper[row] = rest.mean_tokens, rest.quantile(_UPPER_QUANTILE)
+                guess[row] = int(np.argmax(remaining.bucket_probabilities(edges)))
+                mean[row], upper[row] = remaining.mean_tokens, remaining.quantile(_UPPER_QUANTILE)
         on_prompt()
     return Answers(guess, bucket_of(mean, edges), bucket_of(upper, edges))

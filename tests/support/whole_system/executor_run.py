@@ -173,13 +173,13 @@ class ExecutorRun:
                 functools.partial(self._attempt, plan, folder, say), self._cluster, state
             )
 
-    async def _attempt(self, plan, folder, say, on_world):
+    async def _attempt(self, plan, folder, say, on_backend):
         scene, cluster, books = self._scene, self._cluster, Books()
         scene.attempts.append(books)
 
-        def on_started(world):
+        def on_started(backend):
             books.zero_s = self._loop.time()
-            on_world(world)
+            on_backend(backend)
 
         outcome = await attempt.execute(
             plan, folder, cluster, host_of(plan), say, on_started, _parts(cluster)

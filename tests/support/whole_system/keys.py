@@ -89,7 +89,7 @@ def scheduling_keys():
     ):
         keys += [f"policies.{role}.{name}" for name in _keys_of(config) if name not in shared]
     return keys + sorted(
-        key for key in (*key_effects.PRICED, *key_effects.UNPRICED) if key.startswith("executor.")
+        key for key in (*key_effects.MODELLED, *key_effects.UNPRICED) if key.startswith("executor.")
     )
 
 

@@ -28,19 +28,19 @@ def simulate_at_mock_speed(file, out, jitter_seed=0):
     def jitter():
         return rng.uniform(-1, 1) if jitter_seed else 0.0
 
-    experiment, world = resolved.experiment, build_backend(resolved)
+    experiment, backend = resolved.experiment, build_backend(resolved)
     is_direct, num_publications = resolved.executor.weight_sync.mode == "direct", 1
     if experiment.colocate and is_direct:  # The handover needs no publication; only dedicated replicas do.
         num_publications = int(bool(experiment.dedicated_replicas))
-    world = replace(
-        world,
-        replicas=[_at_mock_speed(each, jitter) for each in world.replicas],
+    backend = replace(
+        backend,
+        replicas=[_at_mock_speed(each, jitter) for each in backend.replicas],
         train_step_s=lambda num_tokens, _: speeds.train_s(num_tokens, updates=True),
         train_part_s=lambda lengths, _, is_last: speeds.train_s(sum(lengths), updates=is_last),
         train_shared_s=None,
         publish_s=speeds.PUBLISH_S * num_publications,
     )
-    simulate(resolved, out, world=world, overwrite=True)
+    simulate(resolved, out, backend=backend, overwrite=True)
     return Run.open(out)
 
 

@@ -10,7 +10,7 @@ from benchmarks.studies.random_jobs.grid import placeholder
 from benchmarks.studies.random_jobs.jobs import draw_job
 from benchmarks.studies.random_jobs.simulating import resolved_of
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.training.groups import priced_length
+from libra.cost.training.groups import effective_length
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import ComputeConfig, TrainCostConfig, forward_time
 
@@ -30,9 +30,9 @@ def test_every_stored_measurement_is_met_within_a_tenth(part):
 
 
 def test_attention_is_priced_by_the_sum_of_squared_lengths():
-    assert priced_length([1000, 3000], TrainCostConfig()) == (1000**2 + 3000**2) / 4000
-    assert priced_length([1000, 3000], TrainCostConfig(weighted_attention=False)) == 2000
-    assert priced_length([], TrainCostConfig()) == 0
+    assert effective_length([1000, 3000], TrainCostConfig()) == (1000**2 + 3000**2) / 4000
+    assert effective_length([1000, 3000], TrainCostConfig(weighted_attention=False)) == 2000
+    assert effective_length([], TrainCostConfig()) == 0
 
 
 @pytest.mark.parametrize(

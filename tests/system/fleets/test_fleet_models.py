@@ -13,7 +13,7 @@ import pytest
 
 from libra.config.document import apply_overrides, load_document
 from libra.job.fleet import resolve_fleet
-from libra.record.fleet_runs.metrics import FleetRun, fleet_figures
+from libra.record.fleet_runs.metrics import FleetRun, fleet_metrics
 from sim.backend.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
@@ -47,7 +47,7 @@ ROUTERS = pytest.mark.parametrize(("router", "seed"), [("load_balance", 0), ("cm
 @ROUTERS
 def test_the_fluid_model_takes_as_long_as_engines_do(router, seed):
     runs = [run_of(rollouts, router, seed, staleness=1) for rollouts in ("fluid", "turns")]
-    fluid, turns = map(fleet_figures, runs)
+    fluid, turns = map(fleet_metrics, runs)
     assert fluid.end_s == pytest.approx(turns.end_s, rel=0.06)
     step_s = [sum(one.step_s for one in figures.pipelines) for figures in (fluid, turns)]
     assert step_s[0] == pytest.approx(step_s[1], rel=0.08)
@@ -61,7 +61,7 @@ def test_the_fluid_model_takes_as_long_as_engines_do(router, seed):
 def test_on_policy_rollouts_take_as_long_in_both(router, seed):
     """Off-policy, only the fluid model has one rollout for each step."""
     fluid, turns = (
-        fleet_figures(run_of(rollouts, router, seed, staleness=0)) for rollouts in ("fluid", "turns")
+        fleet_metrics(run_of(rollouts, router, seed, staleness=0)) for rollouts in ("fluid", "turns")
     )
     assert fluid.end_s == pytest.approx(turns.end_s, rel=0.06)
     rollout_s = [sum(one.rollout_s for one in figures.pipelines) for figures in (fluid, turns)]

@@ -13,7 +13,7 @@ CLUSTER = {"hardware_config": "H100", "cluster": {"num_nodes": 1, "gpus_per_node
 SMALL = CLUSTER | {"model": "Qwen/Qwen3-0.6B", "total_steps": 2, "batch_size": 8}
 LAYOUT = {"colocate": True, "train_gpus": 2, "heterogeneous_rollout.instances": [{"tp": 1, "count": 2}]}
 SPLIT = {"train_gpus": 1, "heterogeneous_rollout.instances": [{"tp": 1}]}
-PRICED = CLUSTER | {"model_arch_config": "Qwen3-0.6B"}
+MODELLED = CLUSTER | {"model_arch_config": "Qwen3-0.6B"}
 
 
 def task(kind, **settings):
@@ -67,7 +67,7 @@ def test_the_preset_follows_from_the_task_and_a_note_names_it(job, preset):
 def test_a_preset_grows_with_a_long_context_and_is_cut_without_an_executor_block():
     long = SMALL | LAYOUT | task("r2e_gym") | {"heterogeneous_rollout.max_model_len": 131072}
     assert experiment_of(long).workload.simulated.max_context_tokens == 131072
-    short = PRICED | LAYOUT | task("code_agent") | {"heterogeneous_rollout.max_model_len": 40960}
+    short = MODELLED | LAYOUT | task("code_agent") | {"heterogeneous_rollout.max_model_len": 40960}
     assert experiment_of(short).workload.limits.max_context_tokens == 40960
 
 
@@ -86,10 +86,10 @@ def test_a_job_has_the_same_defaults_in_every_placement(
 ):
     real = SMALL | task("gsm8k")
     job = {
-        "table": PRICED | {"workload": table},
+        "table": MODELLED | {"workload": table},
         "real": real,
         "real, synced every third step": real | {"sync_interval": 3},
-        "preset": PRICED | {"workload": {"kind": "preset", "preset": "polytrace_math"}},
+        "preset": MODELLED | {"workload": {"kind": "preset", "preset": "polytrace_math"}},
     }[form]
     found = experiment_of(job | placement)
     assert found.max_head_offpolicyness == staleness
@@ -98,7 +98,7 @@ def test_a_job_has_the_same_defaults_in_every_placement(
 
 
 def test_slots_beside_a_table_keep_the_job_on_policy_and_bind_as_those_of_a_task(table):
-    job = PRICED | LAYOUT | {"workload": table}
+    job = MODELLED | LAYOUT | {"workload": table}
     free, few = sim.run(job), sim.run(job, set={"workload.slots.calls": 2})
     assert few.summary["staleness_mean"] == free.summary["staleness_mean"] == 0
     assert few.summary["step_s"] > 2 * free.summary["step_s"]

@@ -19,13 +19,13 @@ from typing import Any, Final, NamedTuple
 from executor.tasks.datasets.loading import collect, read_rows
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.repos.container_commands import needs_unpacking, reason_of
-from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
+from executor.tasks.repos.containers import ContainerRuntime, ContainerWorkspace
 from executor.tasks.repos.images.folder import ImageFolder, data_folder, located
 from executor.tasks.repos.images.names import SIF, source_of
 from executor.tasks.repos.outcomes import credit, read_outcomes
 from executor.tasks.repos.startup_check import have_started, last_words
 from executor.tasks.repos.tasks import RepairTask, read_task
-from executor.tasks.repos.workspaces import Place
+from executor.tasks.repos.workspaces import RepoWorkspace
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.workspace import remove_tree
 from libra.core.errors import UserError
@@ -161,7 +161,9 @@ def _edits_of(commit: Any) -> Iterator[Edit]:
             yield Edit(f"mkdir -p -- {folder} && cat >{path}", text)
 
 
-async def _problem_of_fix(place: Place, task: RepairTask, fix: tuple[Edit, ...], limit_s: float) -> str:
+async def _problem_of_fix(
+    place: RepoWorkspace, task: RepairTask, fix: tuple[Edit, ...], limit_s: float
+) -> str:
     """Apply a fix in an open workspace, run the hidden tests and return why they fail, or "" for reward 1.
 
     Raises:
@@ -359,7 +361,7 @@ class Filling:
         known = self.folder.problem_of(row.task)
         if known == "" or (known and not self.options.again):
             return
-        place = ContainerPlace(self.runtime, path)
+        place = ContainerWorkspace(self.runtime, path)
         try:
             problem = await place.open()
             if not place.has_started:

@@ -88,7 +88,7 @@ def read(settings: Settings) -> Job:
     num_gpus = per_node * settings.count("trainer.nnodes", 1, jobs.MAX_GPUS)
     update, forward = _micro_batches(settings, _ACTOR, longest)
     trainer = Trainer(
-        cp=max(map(settings.degree, _ULYSSES)),
+        cp=max(map(settings.parallel_size, _ULYSSES)),
         recompute="full" if settings.flag(_ACTOR + _RECOMPUTE, True) else "none",
         tokens_per_gpu=update.tokens,
     )
@@ -159,7 +159,7 @@ def _critic(settings: Settings, longest: int) -> Scorer:
         update,
         not settings.flag(f"{_CRITIC}padding_free"),
         settings.flag(_CRITIC + _RECOMPUTE, True),
-        settings.degree(f"{_CRITIC}ulysses_size"),
+        settings.parallel_size(f"{_CRITIC}ulysses_size"),
         len(_offloaded(settings, _CRITIC)) == 2,
     )
 

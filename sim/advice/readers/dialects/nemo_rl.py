@@ -204,7 +204,7 @@ def _deployment(settings: Settings, trainer: Trainer) -> Deployment:
 
 def _trainer(settings: Settings, is_megatron: bool, default_tokens: int) -> Trainer:
     keys = _MEGATRON_SIZES if is_megatron else _DTENSOR_SIZES
-    sizes: dict[str, Any] = {name: settings.degree(key) for name, key in keys.items()}
+    sizes: dict[str, Any] = {name: settings.parallel_size(key) for name, key in keys.items()}
     granularity = settings.text(f"{_MEGATRON}recompute_granularity", "full") if is_megatron else "full"
     recomputes = settings.flag(f"{_MEGATRON if is_megatron else _DTENSOR}activation_checkpointing")
     key = _budget_key(settings)
@@ -216,14 +216,14 @@ def _trainer(settings: Settings, is_megatron: bool, default_tokens: int) -> Trai
 def _engines(settings: Settings, trainer: Trainer) -> Engines:
     if (backend := _backend(settings)) == "vllm":
         tp, key = settings.count(_ENGINE_KEYS["tp"], 1, jobs.MAX_GPUS), f"{_VLLM}expert_parallel_size"
-        ep = settings.degree(key)
+        ep = settings.parallel_size(key)
         if ep > 1 and ep % tp:
             raise settings.error(
                 key, f"NeMo RL needs a multiple of the engines' TP size, {tp}; give one, or 1"
             )
         dp = max(1, ep // tp)  # NeMo RL uses vLLM's data parallelism to spread experts beyond a TP group.
         return Engines(
-            tp * dp * settings.degree(f"{_VLLM}pipeline_parallel_size"),
+            tp * dp * settings.parallel_size(f"{_VLLM}pipeline_parallel_size"),
             settings.number(_ENGINE_KEYS["memory_share"], 0.6, 1),
             settings.count(_ENGINE_KEYS["max_num_seqs"], 1024, 65_536),
             settings.flag(_ENGINE_KEYS["eager"]),
@@ -239,7 +239,9 @@ def _engines(settings: Settings, trainer: Trainer) -> Engines:
     engines = Engines(settings.count(key, 1, jobs.MAX_GPUS), share, most, is_sglang=backend == "sglang")
     if not (engines.is_sglang and settings.flag(f"{_SGLANG}enable_dp_attention")):
         return engines
-    return jobs.with_ranks(engines, settings.degree(f"{_SGLANG}dp_size"), settings, f"{_SGLANG}dp_size")
+    return jobs.with_ranks(
+        engines, settings.parallel_size(f"{_SGLANG}dp_size"), settings, f"{_SGLANG}dp_size"
+    )
 
 
 def _has_fp8_cache(settings: Settings) -> bool:
@@ -286,7 +288,9 @@ def _cost_settings(settings: Settings, is_megatron: bool) -> dict[str, Any]:
     return priced | {
         "trainer.fp8": settings.flag(f"{_MEGATRON}fp8_cfg.enabled"),
         "trainer.grad_reduce_in_fp32": in_fp32,
-        "trainer.expert_tensor_parallel_size": settings.degree(f"{_MEGATRON}expert_tensor_parallel_size"),
+        "trainer.expert_tensor_parallel_size": settings.parallel_size(
+            f"{_MEGATRON}expert_tensor_parallel_size"
+        ),
         "trainer.optimizer.use_precision_aware_optimizer": settings.flag(
             f"{optimizer}use_precision_aware_optimizer"
         ),

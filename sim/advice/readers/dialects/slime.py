@@ -221,7 +221,7 @@ def _deployment(settings: Settings) -> Deployment:
         mode = Mode(False, max(2, interval) if is_continuous else interval, is_continuous, interval)
     train_gpus = settings.count("--actor-num-nodes", 1, jobs.MAX_GPUS)
     train_gpus *= settings.count("--actor-num-gpus-per-node", 8, jobs.MAX_GPUS)
-    tp, pp, cp, ep = (settings.degree(_TRAINER_KEYS[name]) for name in ("tp", "pp", "cp", "ep"))
+    tp, pp, cp, ep = (settings.parallel_size(_TRAINER_KEYS[name]) for name in ("tp", "pp", "cp", "ep"))
     is_dynamic = _has(settings, "--use-dynamic-batch-size")
     tokens = settings.count("--max-tokens-per-gpu", None, jobs.MAX_TOKENS) if is_dynamic else 0
     granularity = (
@@ -244,7 +244,7 @@ def _with_dp_attention(engines: Engines, settings: Settings) -> Engines:
         return engines
     key = "--sglang-data-parallel-size" if "--sglang-data-parallel-size" in settings else "--sglang-dp-size"
     jobs.use_all(settings, *_DP_ATTENTION_FLAGS)
-    return jobs.with_ranks(engines, settings.degree(key), settings, key)
+    return jobs.with_ranks(engines, settings.parallel_size(key), settings, key)
 
 
 def _fixed(settings: Settings) -> frozenset[str]:

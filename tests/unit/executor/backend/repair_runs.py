@@ -43,7 +43,7 @@ def run_until_signalled(folder, environment):
 
     async def report(run):
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, run.driver.stop, EndReason.INTERRUPTED)
-        while not run.trainer.calls or run.world.controller.view.num_pending > 1:
+        while not run.trainer.calls or run.backend.controller.view.num_pending > 1:
             await asyncio.sleep(0.01)
         print("waiting", flush=True)
 

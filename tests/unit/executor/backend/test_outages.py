@@ -70,7 +70,7 @@ def test_the_status_shows_the_wait_and_no_prompt_starts(tmp_path, monkeypatch):
 
     async def look(run):
         await asyncio.sleep(30)
-        seen.extend([run.world.status.line(30), run.world.status.waiting_for()])
+        seen.extend([run.backend.status.line(30), run.backend.status.waiting_for()])
 
     task, sets = quiz(tmp_path, down="score", down_s=[1.5, 60]), ["max_head_offpolicyness=3"]
     run = train_on(tmp_path, task, *[GROUP] * 4, sets=sets, during=look)

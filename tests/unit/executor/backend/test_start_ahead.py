@@ -96,7 +96,7 @@ def test_a_resumed_run_trains_the_prompts_that_were_waiting(tmp_path):
     async def stop(run):
         while not run.trainer.calls:
             await asyncio.sleep(0.001)
-        run.world.save_and_stop(EndReason.INTERRUPTED)
+        run.backend.save_and_stop(EndReason.INTERRUPTED)
 
     first = sandboxed(tmp_path, ON, "total_steps=20", during=stop)
     assert first.outcome.reason is EndReason.INTERRUPTED
@@ -178,9 +178,9 @@ def test_an_episode_that_calls_no_tool_scores_as_without_a_sandbox(tmp_path, mon
 def test_without_start_ahead_a_repositorys_start_is_recorded_apart_from_its_first_call(tmp_path, monkeypatch):
     open_now = r2e_gym._open
 
-    async def open_slowly(make_place):
+    async def open_slowly(make_workspace):
         await asyncio.sleep(1000)
-        return await open_now(make_place)
+        return await open_now(make_workspace)
 
     async def answer(self, place, call):
         return ToolResult(ToolStatus.SUCCESS, "", 0.0)

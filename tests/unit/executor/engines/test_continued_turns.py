@@ -16,9 +16,9 @@ from tests.support.fake_server import FakeConfig
 from tests.unit.executor.engines.test_engines_port import expected, generating, with_rollout
 
 
-def submit(world, max_tokens):
-    number = world.rollout.number()
-    world.rollout.engines.submit(number, act.SubmitTurn(0, 0, 0, 100, 0, "", max_tokens))
+def submit(backend, max_tokens):
+    number = backend.rollout.number()
+    backend.rollout.engines.submit(number, act.SubmitTurn(0, 0, 0, 100, 0, "", max_tokens))
     return number
 
 
@@ -42,22 +42,22 @@ def test_a_turn_ends_at_a_stop_string_that_a_chunk_has_split(tmp_path):
 
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_an_engine_does_not_run_on_after_a_split_stop_string(tmp_path, is_lost):
-    async def test(world):
-        store, server, said = world.store, world.launcher.server(0), expected([1] * 100, 300)
+    async def test(backend):
+        store, server, said = backend.store, backend.launcher.server(0), expected([1] * 100, 300)
         prompt_of, stop = store.prompt_of, (store.engine_text(said[18:23]),)
         store.prompt_of = lambda key: replace(
             prompt_of(key), stop=stop, num_generated=store.generated.get(key, 0)
         )
-        await world.rollout.end_of(submit(world, 20))
+        await backend.rollout.end_of(submit(backend, 20))
         if is_lost:
             server.faults.error_after_tokens = 11
             server.faults.failing.add("/inference/v1/abort_requests")
-            failed = await world.rollout.end_of(submit(world, 0))
+            failed = await backend.rollout.end_of(submit(backend, 0))
             assert (failed.kind, failed.output_tokens) == (FailureKind.ABORTED, 2)
             server.faults.error_after_tokens = None
             server.faults.failing.clear()
         server.engine.hold(31)  # Only an abort ends the request.
-        finished = await world.rollout.end_of(submit(world, 0))
+        finished = await backend.rollout.end_of(submit(backend, 0))
         assert (type(finished), finished.output_tokens) == (ev.TurnFinished, 1 if is_lost else 3)
         assert (store.contexts[0][100:], store.ended[0][2].finish_reason) == (said[:23], "stop")
 
@@ -65,13 +65,13 @@ def test_an_engine_does_not_run_on_after_a_split_stop_string(tmp_path, is_lost):
 
 
 def test_a_turn_does_not_end_without_the_routed_experts_that_an_abort_has_lost(tmp_path):
-    async def test(world):
-        store, said = world.store, expected([1] * 100, 3)
+    async def test(backend):
+        store, said = backend.store, expected([1] * 100, 3)
         prompt = replace(store.prompt_of(0), num_generated=1, routed_experts_from=0)
         store.prompt_of = lambda key: replace(prompt, stop=(store.engine_text([1, *said]),))
-        (submit_id,) = await generating(world, 0)
-        world.rollout.abort(0, submit_id)
-        failed = await world.rollout.end_of(submit_id)
+        (submit_id,) = await generating(backend, 0)
+        backend.rollout.abort(0, submit_id)
+        failed = await backend.rollout.end_of(submit_id)
         assert (type(failed), failed.kind, failed.output_tokens) == (ev.TurnFailed, FailureKind.ABORTED, 2)
 
     with_rollout(tmp_path, test)
@@ -92,14 +92,14 @@ def test_all_that_a_run_can_ask_of_an_engine_can_be_continued():
 
 @pytest.mark.parametrize("cause", ["--logits-processors", "frequency_penalty"])
 def test_a_turn_that_cannot_be_continued_stays_whole_with_one_warning(tmp_path, monkeypatch, cause):
-    async def test(world):
-        (submit_id,) = await generating(world, 0)
-        world.rollout.abort(0, submit_id)
-        assert (await world.rollout.end_of(submit_id)).output_tokens == 0
-        world.launcher.server(0).engine.hold(None)
-        finished = await world.rollout.end_of(submit(world, 20))
+    async def test(backend):
+        (submit_id,) = await generating(backend, 0)
+        backend.rollout.abort(0, submit_id)
+        assert (await backend.rollout.end_of(submit_id)).output_tokens == 0
+        backend.launcher.server(0).engine.hold(None)
+        finished = await backend.rollout.end_of(submit(backend, 20))
         assert (type(finished), finished.prompt_tokens, finished.output_tokens) == (ev.TurnFinished, 100, 300)
-        (note,) = world.rollout.notes
+        (note,) = backend.rollout.notes
         assert note.startswith(f"warning: a turn cannot be continued exactly with {cause}, so ")
 
     is_flag, sampling = cause.startswith("--"), wire._sampling

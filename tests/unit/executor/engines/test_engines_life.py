@@ -23,73 +23,73 @@ NO_VERSIONS = FakeConfig(max_model_len=1000, stream_interval_tokens=10, versions
 @pytest.mark.parametrize("fake", [None, NO_VERSIONS], ids=["stamped", "unstamped"])
 @pytest.mark.parametrize("direct", [False, True], ids=["disk", "direct"])
 def test_turns_under_way_go_on_under_the_new_weights(tmp_path, fake, direct):
-    async def test(world: FakeRollout) -> None:
-        rollout = world.rollout
-        world.weights.publish(1)
-        ids = await generating(world, 0, 1)
+    async def test(backend: FakeRollout) -> None:
+        rollout = backend.rollout
+        backend.weights.publish(1)
+        ids = await generating(backend, 0, 1)
         loaded = await rollout.end_of(rollout.load())
         assert (type(loaded), loaded.replica_id, loaded.version) == (ev.WeightsLoaded, 0, 1)
         assert loaded.started_s <= loaded.finished_s
-        world.launcher.server(0).engine.hold(None)
+        backend.launcher.server(0).engine.hold(None)
         for submit_id in ids:
             turn = await rollout.end_of(submit_id)
             assert (turn.version_first, turn.version_last, turn.version_token_sum) == (0, 1, 269)
             assert (turn.recomputed_tokens, turn.num_preemptions) == (131, 1)
-        assert world.store.ended[0][2].versions() == [0] * 31 + [1] * 269
+        assert backend.store.ended[0][2].versions() == [0] * 31 + [1] * 269
         after = await rollout.end_of(rollout.submit(2))
         assert (after.version_first, after.version_token_sum, after.num_preemptions) == (1, 300, 0)
         if direct:  # the group is joined once in an engine's life
-            world.weights.publish(2)
+            backend.weights.publish(2)
             await rollout.end_of(rollout.load(version=2))
-            assert world.weights.sent == ["join 0", "send 0", "send 0"]
+            assert backend.weights.sent == ["join 0", "send 0", "send 0"]
 
     with_rollout(tmp_path, test, fake=fake, direct=direct)
 
 
 def test_a_kept_prefix_cache_costs_no_recompute(tmp_path):
-    async def test(world: FakeRollout) -> None:
-        world.weights.publish(1)
-        (submit_id,) = await generating(world, 0)
-        await world.rollout.end_of(world.rollout.load())
-        assert "/reset_prefix_cache" not in world.launcher.server(0).calls
-        world.launcher.server(0).engine.hold(None)
-        turn = await world.rollout.end_of(submit_id)
+    async def test(backend: FakeRollout) -> None:
+        backend.weights.publish(1)
+        (submit_id,) = await generating(backend, 0)
+        await backend.rollout.end_of(backend.rollout.load())
+        assert "/reset_prefix_cache" not in backend.launcher.server(0).calls
+        backend.launcher.server(0).engine.hold(None)
+        turn = await backend.rollout.end_of(submit_id)
         assert (turn.recomputed_tokens, turn.num_preemptions, turn.version_last) == (0, 0, 1)
 
     with_rollout(tmp_path, test, engine=EngineConfig(keep_prefix_cache_on_load=True))
 
 
 def test_a_second_load_waits_for_the_first(tmp_path):
-    async def test(world: FakeRollout) -> None:
-        world.weights.publish(2)
-        world.weights.publish(1)
-        first, second = world.rollout.load(version=1), world.rollout.load(version=2)
-        assert (await world.rollout.end_of(second)).version == 2
-        assert world.rollout.closing(first)
-        assert world.launcher.server(0).engine.weights == 2
+    async def test(backend: FakeRollout) -> None:
+        backend.weights.publish(2)
+        backend.weights.publish(1)
+        first, second = backend.rollout.load(version=1), backend.rollout.load(version=2)
+        assert (await backend.rollout.end_of(second)).version == 2
+        assert backend.rollout.closing(first)
+        assert backend.launcher.server(0).engine.weights == 2
 
     with_rollout(tmp_path, test)
 
 
 def test_without_partial_rollout_a_load_is_refused_while_a_turn_is_in_flight(tmp_path):
-    async def test(world: FakeRollout) -> None:
-        world.weights.publish(1)
-        (submit_id,) = await generating(world, 0)
-        failed = await world.rollout.end_of(world.rollout.load())
+    async def test(backend: FakeRollout) -> None:
+        backend.weights.publish(1)
+        (submit_id,) = await generating(backend, 0)
+        failed = await backend.rollout.end_of(backend.rollout.load())
         assert (failed.kind, "1 turns in flight" in failed.message) == (FailureKind.REFUSED, True)
-        world.launcher.server(0).engine.hold(None)
-        assert (await world.rollout.end_of(submit_id)).version_token_sum == 0
-        assert type(await world.rollout.end_of(world.rollout.load())) is ev.WeightsLoaded
+        backend.launcher.server(0).engine.hold(None)
+        assert (await backend.rollout.end_of(submit_id)).version_token_sum == 0
+        assert type(await backend.rollout.end_of(backend.rollout.load())) is ev.WeightsLoaded
 
     with_rollout(tmp_path, test, partial_rollout=False)
 
 
 def test_without_partial_rollout_a_load_waits_for_a_turn_that_is_being_aborted(tmp_path):
-    async def test(world: FakeRollout) -> None:
-        world.weights.publish(1)
-        (submit_id,) = await generating(world, 0)
-        world.rollout.abort(0, submit_id)
-        assert type(await world.rollout.end_of(world.rollout.load())) is ev.WeightsLoaded
+    async def test(backend: FakeRollout) -> None:
+        backend.weights.publish(1)
+        (submit_id,) = await generating(backend, 0)
+        backend.rollout.abort(0, submit_id)
+        assert type(await backend.rollout.end_of(backend.rollout.load())) is ev.WeightsLoaded
 
     with_rollout(tmp_path, test, partial_rollout=False)
 
@@ -103,18 +103,18 @@ def test_without_partial_rollout_a_load_waits_for_a_turn_that_is_being_aborted(t
     ],
 )
 def test_a_load_that_fails_before_anything_changed_keeps_the_old_weights(tmp_path, setup, kind, text):
-    async def test(world: FakeRollout) -> None:
+    async def test(backend: FakeRollout) -> None:
         if setup == "gone":
-            world.weights.refuse = UserError("version 1 is gone")
+            backend.weights.refuse = UserError("version 1 is gone")
         if setup == "/pause":
-            world.weights.publish(1)
-            world.launcher.server(0).faults.failing.add("/pause")
-        failed = await world.rollout.end_of(world.rollout.load())
+            backend.weights.publish(1)
+            backend.launcher.server(0).faults.failing.add("/pause")
+        failed = await backend.rollout.end_of(backend.rollout.load())
         assert (type(failed), failed.kind) == (ev.ActionFailed, kind)
         assert text in failed.message
         assert failed.message.startswith("replica 0 (tp 1) at http://127.0.0.1:")
-        assert failed.message in world.rollout.notes
-        turn = await world.rollout.end_of(world.rollout.submit(0))
+        assert failed.message in backend.rollout.notes
+        turn = await backend.rollout.end_of(backend.rollout.submit(0))
         assert (type(turn), turn.version_token_sum) == (ev.TurnFinished, 0)
 
     with_rollout(tmp_path, test)
@@ -131,14 +131,14 @@ def test_a_load_that_fails_before_anything_changed_keeps_the_old_weights(tmp_pat
     ],
 )
 def test_a_replica_whose_weights_are_torn_is_lost_and_the_late_stage_named(tmp_path, fault, direct, text):
-    async def test(world: FakeRollout) -> None:
-        rollout = world.rollout
-        world.weights.publish(1)
+    async def test(backend: FakeRollout) -> None:
+        rollout = backend.rollout
+        backend.weights.publish(1)
         if fault == "verify":
-            world.weights.wrong = UserError("replica 0 serves other weights")
-        world.weights.send_stuck = fault == "send"
-        world.launcher.server(0).faults.stuck.add(fault)
-        (submit_id,) = await generating(world, 0)
+            backend.weights.wrong = UserError("replica 0 serves other weights")
+        backend.weights.send_stuck = fault == "send"
+        backend.launcher.server(0).faults.stuck.add(fault)
+        (submit_id,) = await generating(backend, 0)
         before = len(rollout.events)
         load_id = rollout.load()
         failed = await rollout.end_of(load_id)
@@ -159,11 +159,11 @@ def test_a_load_far_slower_than_the_earlier_ones_gets_a_warning(tmp_path, monkey
     durations_s, add = [60.0, 1.0, 1.0, 9.0, 20.0, 50.0], LoadTimes.add
     monkeypatch.setattr(LoadTimes, "add", lambda self, replica, _: add(self, replica, durations_s.pop(0)))
 
-    async def test(world: FakeRollout) -> None:
+    async def test(backend: FakeRollout) -> None:
         for version in range(1, 7):
-            world.weights.publish(version)
-            await world.rollout.end_of(world.rollout.load(version=version))
-        (note,) = world.rollout.notes
+            backend.weights.publish(version)
+            await backend.rollout.end_of(backend.rollout.load(version=version))
+        (note,) = backend.rollout.notes
         assert note.startswith("warning: replica 0 took 50.0 s to load weights, where its median is 9.0 s")
 
     with_rollout(tmp_path, test)
@@ -173,16 +173,16 @@ def test_a_load_far_slower_than_the_earlier_ones_gets_a_warning(tmp_path, monkey
 
 
 def test_a_drain_ends_when_the_last_turn_has(tmp_path):
-    async def test(world: FakeRollout) -> None:
-        rollout = world.rollout
+    async def test(backend: FakeRollout) -> None:
+        rollout = backend.rollout
         at_rest = rollout.drain(1)
         assert rollout.closing(at_rest) == [ev.ReplicaDrained(at_rest, 1)]
-        first, second = await generating(world, 0, 1)
+        first, second = await generating(backend, 0, 1)
         drain_id = rollout.drain()
         rollout.abort(0, first)
         await rollout.end_of(first)
         assert not rollout.closing(drain_id)
-        world.launcher.server(0).engine.hold(None)
+        backend.launcher.server(0).engine.hold(None)
         assert await rollout.end_of(drain_id) == ev.ReplicaDrained(drain_id, 0)
         assert rollout.events.index(rollout.closing(drain_id)[0]) > rollout.events.index(
             rollout.closing(second)[0]
@@ -193,11 +193,11 @@ def test_a_drain_ends_when_the_last_turn_has(tmp_path):
 
 @pytest.mark.parametrize("ending", ["stop", "loss"])
 def test_whatever_a_replica_was_about_ends_with_it(tmp_path, ending):
-    async def test(world: FakeRollout) -> None:
-        rollout = world.rollout
-        world.weights.publish(1)
-        ids = await generating(world, 0, 1)
-        world.launcher.server(0).faults.stuck.add("/pause")
+    async def test(backend: FakeRollout) -> None:
+        rollout = backend.rollout
+        backend.weights.publish(1)
+        ids = await generating(backend, 0, 1)
+        backend.launcher.server(0).faults.stuck.add("/pause")
         load_id, drain_id = rollout.load(), rollout.drain()
         await asyncio.sleep(0)
         before = len(rollout.events)
@@ -222,9 +222,9 @@ def test_whatever_a_replica_was_about_ends_with_it(tmp_path, ending):
 
 @pytest.mark.parametrize("death", ["process", "unhealthy", "connection"])
 def test_a_death_is_noticed_told_first_and_the_reason_noted(tmp_path, death):
-    async def test(world: FakeRollout) -> None:
-        rollout, running = world.rollout, world.launcher.of(0)
-        ids = await generating(world, 0, 1)
+    async def test(backend: FakeRollout) -> None:
+        rollout, running = backend.rollout, backend.launcher.of(0)
+        ids = await generating(backend, 0, 1)
         before = len(rollout.events)
         if death == "process":
             await running.die()
@@ -248,10 +248,10 @@ def test_a_death_is_noticed_told_first_and_the_reason_noted(tmp_path, death):
 
 @pytest.mark.parametrize("down", ["stopped", "lost"])
 def test_what_is_asked_of_a_replica_that_is_down_fails_until_it_is_started(tmp_path, down):
-    async def test(world: FakeRollout) -> None:
-        rollout = world.rollout
+    async def test(backend: FakeRollout) -> None:
+        rollout = backend.rollout
         await rollout.end_of(rollout.submit(0))
-        world.weights.publish(1)
+        backend.weights.publish(1)
         if down == "stopped":
             await rollout.end_of(rollout.stop())
         else:
@@ -265,66 +265,66 @@ def test_what_is_asked_of_a_replica_that_is_down_fails_until_it_is_started(tmp_p
         assert (type(ready), ready.weight_version) == (ev.ReplicaReady, 1)
         turn = await rollout.end_of(rollout.submit(0, turn=1))
         assert (turn.cached_tokens, turn.version_token_sum) == (0, 300)
-        assert list(world.store.ended[-1][2].token_ids) == expected(world.store.contexts[0][:400], 300, 1)
+        assert list(backend.store.ended[-1][2].token_ids) == expected(backend.store.contexts[0][:400], 300, 1)
 
     with_rollout(tmp_path, test)
 
 
 @pytest.mark.parametrize(("replica", "tp"), [(0, 1), (1, 2)])
 def test_a_start_of_what_runs_or_had_another_size_is_refused(tmp_path, replica, tp):
-    async def test(world: FakeRollout) -> None:
+    async def test(backend: FakeRollout) -> None:
         if tp == 2:
-            world.rollout.engines.lose(1)
-        failed = world.rollout.closing(world.rollout.start(replica, tp))
+            backend.rollout.engines.lose(1)
+        failed = backend.rollout.closing(backend.rollout.start(replica, tp))
         assert [event.kind for event in failed] == [FailureKind.REFUSED]
 
     with_rollout(tmp_path, test)
 
 
 def test_a_replica_is_started_in_answer_to_its_loss_and_lives_on(tmp_path):
-    async def test(world: FakeRollout) -> None:
-        rollout, started = world.rollout, []
+    async def test(backend: FakeRollout) -> None:
+        rollout, started = backend.rollout, []
         rollout.react = lambda event: started.append(rollout.start()) if type(event) is ev.ReplicaLost else 0
         for _ in range(3):
-            (submit_id,) = await generating(world, 0)
+            (submit_id,) = await generating(backend, 0)
             rollout.engines.lose(0)
             assert rollout.closing(submit_id)[0].output_tokens == 31
             assert type(await rollout.end_of(started[-1])) is ev.ReplicaReady
         turn = await rollout.end_of(rollout.submit(0))
         assert turn.output_tokens == 300 - 3 * 31
-        assert world.store.contexts[0] == [1] * 100 + expected([1] * 100, 300)
+        assert backend.store.contexts[0] == [1] * 100 + expected([1] * 100, 300)
 
     with_rollout(tmp_path, test)
 
 
 def test_a_restart_brings_weights_that_were_published_while_it_came_up(tmp_path):
-    async def test(world: FakeRollout) -> None:
-        rollout = world.rollout
+    async def test(backend: FakeRollout) -> None:
+        rollout = backend.rollout
         rollout.engines.lose(0)
         start_id = rollout.start()
-        await spin(lambda: len(world.launcher.launched) == 3)
-        world.weights.publish(1)
+        await spin(lambda: len(backend.launcher.launched) == 3)
+        backend.weights.publish(1)
         assert (await rollout.end_of(start_id)).weight_version == 1
-        assert world.weights.sent == ["join 0", "send 0"]
+        assert backend.weights.sent == ["join 0", "send 0"]
 
     with_rollout(tmp_path, test, direct=True)
 
 
 def test_an_engine_of_somebody_else_gets_the_weights_that_it_should_have(tmp_path):
-    async def test(world: FakeRollout) -> None:
-        world.launcher.loads_model = False
-        await world.rollout.engines.boot()
-        assert [world.launcher.server(i).engine.weights for i in range(2)] == [0, 0]
-        assert world.rollout.events[0].weight_version == 0
+    async def test(backend: FakeRollout) -> None:
+        backend.launcher.loads_model = False
+        await backend.rollout.engines.boot()
+        assert [backend.launcher.server(i).engine.weights for i in range(2)] == [0, 0]
+        assert backend.rollout.events[0].weight_version == 0
 
     with_rollout(tmp_path, test, boot=False)
 
 
 def test_a_start_that_fails_names_engine_and_log_and_may_be_tried_again(tmp_path):
-    async def test(world: FakeRollout) -> None:
-        rollout = world.rollout
+    async def test(backend: FakeRollout) -> None:
+        rollout = backend.rollout
         rollout.engines.lose(0)
-        world.launcher.fail_next = 1
+        backend.launcher.fail_next = 1
         failed = await rollout.end_of(rollout.start())
         assert (type(failed), failed.kind) == (ev.ActionFailed, FailureKind.ENGINE_ERROR)
         assert "its engine ended with status 1 before it was healthy" in failed.message
@@ -336,12 +336,12 @@ def test_a_start_that_fails_names_engine_and_log_and_may_be_tried_again(tmp_path
 
 
 def test_a_boot_that_fails_leaves_nothing_behind(tmp_path):
-    async def test(world: FakeRollout) -> None:
-        world.launcher.fail_next = 1
+    async def test(backend: FakeRollout) -> None:
+        backend.launcher.fail_next = 1
         with pytest.raises(EngineStartError, match="before it was healthy"):
-            await world.rollout.engines.boot()
-        assert world.rollout.events == []
-        for _, _, running in world.launcher.launched:
+            await backend.rollout.engines.boot()
+        assert backend.rollout.events == []
+        for _, _, running in backend.launcher.launched:
             with pytest.raises(ConnectionRefusedError):
                 await asyncio.open_connection("127.0.0.1", urlsplit(running.server.base_url).port)
 
@@ -349,17 +349,17 @@ def test_a_boot_that_fails_leaves_nothing_behind(tmp_path):
 
 
 def test_an_engine_that_never_becomes_healthy_is_given_up(tmp_path):
-    async def test(world: FakeRollout) -> None:
-        launch = world.launcher.launch
+    async def test(backend: FakeRollout) -> None:
+        launch = backend.launcher.launch
 
         async def sick(plan, model_path):
             running = await launch(plan, model_path)
             running.server.faults.unhealthy = True
             return running
 
-        world.launcher.launch = sick
+        backend.launcher.launch = sick
         with pytest.raises(EngineStartError, match=r"was not healthy after 0.05 s; last lines of engine.log"):
-            await world.rollout.engines.boot()
+            await backend.rollout.engines.boot()
 
     with_rollout(tmp_path, test, boot=False, num_replicas=1, startup_timeout_s=0.05)
 

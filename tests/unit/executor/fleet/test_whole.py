@@ -16,7 +16,7 @@ from libra.core.ids import EndReason
 from libra.fleet.allocators.fair_share import FairShare
 from libra.fleet.events import Tick
 from libra.fleet.view import FleetPlan, PlanRefused
-from libra.record.fleet_runs.metrics import fleet_figures
+from libra.record.fleet_runs.metrics import fleet_metrics
 from libra.record.reader import Run
 from sim.cli.main import main as sim_main
 from sim.validation.replay import replay, runs_below
@@ -212,7 +212,7 @@ def test_status_names_the_holders_and_stop_saves_every_pipeline(tmp_path, capsys
     sets = (*ON_POLICY, *for_both("total_steps=5000", "executor.checkpoint.interval_steps=0"))
     run = run_fake_fleet(tmp_path, "disjoint", *sets, during=during)
     assert_clean(run, Exit.STOPPED)
-    assert all(each.step_s > 0 for each in fleet_figures(run.ending.run).pipelines)
+    assert all(each.step_s > 0 for each in fleet_metrics(run.ending.run).pipelines)
     assert {row["pipeline"] for row in shown["gpus"]} >= {"a", "b"}
     assert all(row["gpus"][0] in {"a": "01", "b": "23", "": "0123"}[row["pipeline"]] for row in shown["gpus"])
     main(["status", str(run.root), "--json"])

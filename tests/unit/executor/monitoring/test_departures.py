@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from executor.monitoring import stage_watch
-from executor.monitoring.stage_times import CLOSE, GENERATION, ROUGH, TOOLS, Prices, Stage, TrainStep
+from executor.monitoring.stage_times import CLOSE, GENERATION, ROUGH, TOOLS, PredictedTimes, Stage, TrainStep
 from executor.monitoring.stage_watch import Departures
 from libra.config.executor.block import ExecutorConfig
 from libra.config.reading.tree import Document
@@ -63,8 +63,8 @@ def test_a_replica_is_compared_with_those_of_its_size_for_the_same_work():
 
 def test_late_in_a_run_a_delay_is_still_weighed_against_one_step(monkeypatch):
     timer = SimpleNamespace(stages_of=lambda steps, trained: {"the tool shell": calls(4, 3.0)})
-    monkeypatch.setattr(stage_watch, "Prices", lambda resolved: None)
-    monkeypatch.setattr(stage_watch, "StageTimer", lambda prices: timer)
+    monkeypatch.setattr(stage_watch, "PredictedTimes", lambda resolved: None)
+    monkeypatch.setattr(stage_watch, "StageTimer", lambda times: timer)
     comparison = stage_watch.Comparison(None)
     for version in range(1, 101):
         lines, _ = comparison.after([], TrainStep(version, 10.0 * version, 1.0, (), {}))
@@ -76,6 +76,6 @@ def test_late_in_a_run_a_delay_is_still_weighed_against_one_step(monkeypatch):
 
 def test_the_prices_of_a_tool_and_of_the_reward_are_the_means_of_the_jobs_table(tmp_path):
     given = job({"kind": "code_agent"}, table(tmp_path, calls=[2, 4, 9], reward_s=7, count=32))
-    prices = Prices(resolve(Document(given), {"executor": ExecutorConfig}))
-    assert (prices.tool("shell"), prices.reward_s) == ((5, CLOSE), 7)
-    assert prices.tool("absent") == (5, ROUGH)
+    times = PredictedTimes(resolve(Document(given), {"executor": ExecutorConfig}))
+    assert (times.tool("shell"), times.reward_s) == ((5, CLOSE), 7)
+    assert times.tool("absent") == (5, ROUGH)

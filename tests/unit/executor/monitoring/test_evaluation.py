@@ -106,14 +106,14 @@ def test_an_interrupted_evaluation_is_repeated_on_resume(probe, version):
 
 @pytest.mark.parametrize("version", soak_except([2, 3], 1))
 def test_the_time_limit_does_not_wait_for_an_evaluation(probe, version):
-    run = probe(EVERY_STEP, during=(version, lambda run: run.world.save_and_stop(EndReason.TIME_LIMIT)))
+    run = probe(EVERY_STEP, during=(version, lambda run: run.backend.save_and_stop(EndReason.TIME_LIMIT)))
     assert run.outcome.reason is EndReason.TIME_LIMIT
     assert evaluated(run) == list(range(version))
     assert evaluated(probe(EVERY_STEP))[-1] == 3
 
 
 def test_other_engines_take_over_from_a_lost_one(probe):
-    run = probe("executor.evaluation.enabled=true", during=(3, lambda run: run.world.engines.lose(0)))
+    run = probe("executor.evaluation.enabled=true", during=(3, lambda run: run.backend.engines.lose(0)))
     assert evaluated(run) == [0, 3]
 
 

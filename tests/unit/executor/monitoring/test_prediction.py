@@ -10,7 +10,7 @@ import yaml
 import sim
 from executor.cli.main import main
 from executor.monitoring import stage_watch
-from executor.monitoring.stage_times import GENERATION, Prices, StageTimer, TrainedGroup, TrainStep
+from executor.monitoring.stage_times import GENERATION, PredictedTimes, StageTimer, TrainedGroup, TrainStep
 from executor.storage.run_state import RunState
 from libra.config.reading.tree import Document
 from libra.core import events as ev
@@ -77,7 +77,7 @@ def named(log):
 @pytest.mark.parametrize("slow", soak_except(PLANTED, 0, 1))
 def test_a_stage_that_slows_down_is_named_within_five_steps(play, slow):
     run, log = play("total_steps=8", slow=slow, after=3)
-    assert named(log) == named("\n".join(run.world.monitors.prediction.lines)) == [slow]
+    assert named(log) == named("\n".join(run.backend.monitors.prediction.lines)) == [slow]
 
 
 @pytest.mark.soak
@@ -124,7 +124,7 @@ def test_no_step_waits_for_the_prediction_and_its_failure_ends_no_run(tmp_path, 
                 is_last_step.set()
             return await super().step(batch, version)
 
-    monkeypatch.setattr(stage_watch, "Prices", held)
+    monkeypatch.setattr(stage_watch, "PredictedTimes", held)
     assert run_fake(tmp_path, trainer=Trainer()).outcome.error is None
     assert capsys.readouterr().err.count("no prediction: was held until the last step: True") == 1
 
@@ -154,7 +154,7 @@ def test_the_prediction_is_the_simulators(preset, more):
     }
     record = sim.run(job | more).record
     experiment = resolve(Document(record.config, stored=True), {"sim": SimConfig})
-    timer = StageTimer(Prices(experiment))
+    timer = StageTimer(PredictedTimes(experiment))
     steps = list(record.steps())
     last = [step.event for step in steps if isinstance(step.event, ev.TrainStepFinished)][-1]
     turns = record.turns

@@ -162,7 +162,7 @@ def test_engines_lost_in_their_sleep_restart_after_the_step(tmp_path):
         async def killing(batch, version):
             if version == 1:
                 for replica_id, server in enumerate(run.servers):
-                    run.world.engines.lose(replica_id)
+                    run.backend.engines.lose(replica_id)
                     server.discarded = set()  # a new process at the same address
                 await asyncio.sleep(0.05)
             return await step(batch, version)

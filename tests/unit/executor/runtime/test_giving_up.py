@@ -1,6 +1,6 @@
 """A run that only gives up ends with the reason."""
 
-from executor.runtime.stall_detection import GivingUp
+from executor.runtime.stall_detection import StallDetector
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, Step
 from libra.core.ids import DropReason
@@ -17,7 +17,7 @@ def finished(number: int) -> Step:
 
 
 def test_it_ends_after_so_many_in_a_row_and_names_the_commonest_reason():
-    watch = GivingUp(3)
+    watch = StallDetector(3)
     assert [watch.on_step(dropped(0)), watch.on_step(dropped(1, "other"))] == ["", ""]
     message = watch.on_step(dropped(2))
     assert message.startswith(
@@ -26,6 +26,6 @@ def test_it_ends_after_so_many_in_a_row_and_names_the_commonest_reason():
 
 
 def test_one_that_finishes_starts_the_count_anew():
-    watch = GivingUp(2)
+    watch = StallDetector(2)
     for step in (dropped(0), finished(1), dropped(2)):
         assert watch.on_step(step) == ""

@@ -174,10 +174,10 @@ def test_a_run_that_is_stopped_before_it_began_has_a_record(tmp_path):
 def test_the_time_limit_saves_the_step_under_way(tmp_path, monkeypatch):
     trainer, save_after = FakeTrainer(step_s=0.05), RealBackend._save_after
 
-    async def in_the_first_step(world, limit_s):
+    async def in_the_first_step(backend, limit_s):
         while not any(call.startswith("step") for call in trainer.calls):
             await asyncio.sleep(0)
-        await save_after(world, limit_s)
+        await save_after(backend, limit_s)
 
     monkeypatch.setattr(RealBackend, "_save_after", in_the_first_step)
     sets = ("executor.max_run_s=0.001", "executor.checkpoint.interval_steps=0", "total_steps=1000")

@@ -95,7 +95,7 @@ def test_gradients_are_discarded_when_the_last_engine_awake_is_lost(tmp_path):
         async def losing(piece, version, dp_ranks):
             await accumulate(piece, version, dp_ranks)
             if len(run.trainer.pieces) == 1:
-                run.world.engines.lose(1 - dp_ranks[0])
+                run.backend.engines.lose(1 - dp_ranks[0])
                 await asyncio.sleep(0.02)
 
         run.trainer.accumulate = losing

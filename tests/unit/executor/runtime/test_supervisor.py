@@ -41,11 +41,11 @@ class Scene:
     def reaches(self, step: int | None, error: Exception | None = None, *, loses_node: bool = False):
         """An attempt. step: None where it does not begin."""
 
-        async def attempt(on_world) -> Outcome:
+        async def attempt(on_backend) -> Outcome:
             self.nodes = self.nodes[loses_node:]
             if step is None:
                 raise error
-            on_world(self)
+            on_backend(self)
             self.version = step
             return Outcome(EndReason.FAILED if error else EndReason.STEPS_DONE, {}, self.root, error)
 
@@ -63,7 +63,9 @@ class Scene:
             time_left_s=lambda: self.time_left_s,
         )
         ending = asyncio.run(
-            supervisor.run(lambda on_world: left.pop(0)(on_world), self, RunState(gpu_hours=1.0), save_memory)
+            supervisor.run(
+                lambda on_backend: left.pop(0)(on_backend), self, RunState(gpu_hours=1.0), save_memory
+            )
         )
         assert not left
         state = RunState.read(self.root)
@@ -127,8 +129,8 @@ def test_a_reward_model_that_runs_out_of_memory_does_not_change_the_trainers_pla
 
 
 def test_a_warning_is_an_incident_but_never_the_first_error(scene):
-    async def warns_and_fails(on_world):
-        on_world(scene)
+    async def warns_and_fails(on_backend):
+        on_backend(scene)
         scene.status.on_trouble("warning: the reward has not varied")
         return Outcome(EndReason.FAILED, {}, scene.root, TrainerLost("first"))
 
@@ -189,9 +191,9 @@ def test_signals_and_requests_end_a_run_in_order(scene, monkeypatch, is_up, asks
     """Also where the trainer dies meanwhile, as it does when Slurm signals all steps at once."""
     monkeypatch.setattr("executor.runtime.supervisor.BEAT_S", 0.0)
 
-    async def attempt(on_world) -> Outcome:
+    async def attempt(on_backend) -> Outcome:
         if is_up:
-            on_world(scene)
+            on_backend(scene)
         try:
             for asked in asks:
                 if asked == "notice":
@@ -219,8 +221,8 @@ def test_a_step_that_outlasts_the_allocation_is_given_up_in_time_to_requeue(scen
     scene.time_left_s, scene.version = 14.0, 3
     (scene.root / f"checkpoints/step-{saved:06d}").mkdir(parents=True)
 
-    async def attempt(on_world) -> Outcome:
-        on_world(scene)
+    async def attempt(on_backend) -> Outcome:
+        on_backend(scene)
         signal.raise_signal(signal.SIGUSR1)
         while len(scene.told) < 2:
             await asyncio.sleep(0)
@@ -232,8 +234,8 @@ def test_a_step_that_outlasts_the_allocation_is_given_up_in_time_to_requeue(scen
 
 
 def test_a_last_save_that_fails_is_reported(scene):
-    async def attempt(on_world) -> Outcome:
-        on_world(scene)
+    async def attempt(on_backend) -> Outcome:
+        on_backend(scene)
         scene.version = 3
         signal.raise_signal(signal.SIGINT)
         while not scene.told:

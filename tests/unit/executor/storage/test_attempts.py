@@ -117,7 +117,7 @@ def test_asked_to_save_it_finishes_the_step_under_way_and_no_other(tmp_path, ste
     class Asked(FakeTrainer):
         async def step(self, batch, version):
             if version == step:
-                runs[0].world.save_and_stop(EndReason.TIME_LIMIT)
+                runs[0].backend.save_and_stop(EndReason.TIME_LIMIT)
             return await super().step(batch, version)
 
     run = run_fake(tmp_path, *SIX_STEPS, trainer=Asked(), on_driver=runs.append)

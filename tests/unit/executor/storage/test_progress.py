@@ -16,9 +16,9 @@ from tests.support.virtual_time import use_virtual_time
 
 
 def supervised(plan, root, trainer, say):
-    async def attempt(on_world):
+    async def attempt(on_backend):
         run = fake_run.FakeRun(plan, trainer, [], root=root)
-        await fake_run._attempt(run, folder, None, None, lambda _: None, lambda run: on_world(run.world))
+        await fake_run._attempt(run, folder, None, None, lambda _: None, lambda run: on_backend(run.backend))
         return run.outcome
 
     supervisor = Supervisor(root, say, began_at=0, num_gpus=0, max_restarts=0, time_left_s=lambda: 1e9)

@@ -42,36 +42,36 @@ def world_of(*answers, **config):
 
 
 def test_i1_a_trajectory_arrives_once():
-    world = world_of()
-    world.send(arrival(0, 0, 2))
+    backend = world_of()
+    backend.send(arrival(0, 0, 2))
     with breaks(1):
-        world.send(arrival(0, 0, 2))
+        backend.send(arrival(0, 0, 2))
 
 
 def test_i2_only_listed_moves():
-    world = world_of(
+    backend = world_of(
         (), [act.StartTrajectory(TrajectoryId(0), "")], [act.StartTrajectory(TrajectoryId(0), "")]
     )
-    world.send(arrival(0, 0, 2))
-    world.send(arrival(1, 0, 2))
+    backend.send(arrival(0, 0, 2))
+    backend.send(arrival(1, 0, 2))
     with breaks(2):
-        world.send(ev.MetricsSampled((), (), (), ()))
+        backend.send(ev.MetricsSampled((), (), (), ()))
 
 
 def test_i3_time_does_not_go_back():
-    world = world_of()
-    world.now = 2.0
-    world.start()
-    world.now = 1.0
+    backend = world_of()
+    backend.now = 2.0
+    backend.start()
+    backend.now = 1.0
     with breaks(3):
-        world.send(ev.MetricsSampled((), (), (), ()))
+        backend.send(ev.MetricsSampled((), (), (), ()))
 
 
 def test_i4_nothing_unpublished_is_loaded():
-    world = world_of((), (), (), [act.LoadWeights(ReplicaId(0), WeightVersion(1), "")])
-    world.start((1, 1))
+    backend = world_of((), (), (), [act.LoadWeights(ReplicaId(0), WeightVersion(1), "")])
+    backend.start((1, 1))
     with breaks(4):
-        world.send(ev.MetricsSampled((), (), (), ()))
+        backend.send(ev.MetricsSampled((), (), (), ()))
 
 
 def test_i4_one_publication_at_a_time():
@@ -90,15 +90,15 @@ def test_i4_one_publication_at_a_time():
 
 
 def test_i4_the_trainer_counts_by_one():
-    world = FakeWorld(controller(), num_groups=16)
-    world.start()
-    while not world.of(act.StartTrainStep):
-        world.end(next(iter(world.pending))) if world.pending else world.return_tool(
-            next(iter(world.in_tool))
+    backend = FakeWorld(controller(), num_groups=16)
+    backend.start()
+    while not backend.of(act.StartTrainStep):
+        backend.end(next(iter(backend.pending))) if backend.pending else backend.return_tool(
+            next(iter(backend.in_tool))
         )
-    action_id, step = world.of(act.StartTrainStep)[0]
+    action_id, step = backend.of(act.StartTrainStep)[0]
     with breaks(4):
-        world.send(
+        backend.send(
             ev.TrainStepFinished(
                 action_id, WeightVersion(7), step.num_trajectories, step.num_tokens, 0.0, 0.0
             )
@@ -107,10 +107,10 @@ def test_i4_the_trainer_counts_by_one():
 
 def test_i5_too_old_a_group_is_not_trained_on():
     """The controller's bound is tighter than the policies': it does not rely on them."""
-    world = FakeWorld(controller(*policies(), bound=0), num_groups=64)
-    world.start()
+    backend = FakeWorld(controller(*policies(), bound=0), num_groups=64)
+    backend.start()
     with breaks(5):
-        world.run_to_end()
+        backend.run_to_end()
 
 
 def test_i5_counts_every_token_not_the_first_alone():
@@ -152,14 +152,14 @@ def test_i4_the_versions_of_a_turn_do_not_fall(ended):
 
 
 def test_i6_an_event_closes_what_is_pending_and_lists_it():
-    world = world_of()
-    world.start()
+    backend = world_of()
+    backend.start()
     with breaks(6):
-        world.send(ev.PromptsFetched(ActionId(5), 0, True))
-    world = world_of([act.FetchPrompts(1, "")])
+        backend.send(ev.PromptsFetched(ActionId(5), 0, True))
+    backend = world_of([act.FetchPrompts(1, "")])
     with breaks(6):
-        world.send(arrival(0, 0, 1))
-        world.send(ev.TrajectoryStarted(ActionId(0), TrajectoryId(0)))
+        backend.send(arrival(0, 0, 1))
+        backend.send(ev.TrajectoryStarted(ActionId(0), TrajectoryId(0)))
 
 
 def test_i6_a_start_ends_as_the_start_that_it_is():
@@ -191,59 +191,59 @@ def test_a_start_that_ends_after_its_trajectory_was_dropped_changes_nothing_else
 
 def test_i7_turns_go_to_ready_replicas_only():
     submit = act.SubmitTurn(TrajectoryId(0), 0, ReplicaId(0), 100, 0, "")
-    world = world_of((), (), [act.StartTrajectory(TrajectoryId(0), "")], (), (), [submit])
-    world.start((1,))
-    world.send(arrival(0, 0, 1))
-    world.end(ActionId(0))
-    world.send(ev.ReplicaLost(ReplicaId(0)))
+    backend = world_of((), (), [act.StartTrajectory(TrajectoryId(0), "")], (), (), [submit])
+    backend.start((1,))
+    backend.send(arrival(0, 0, 1))
+    backend.end(ActionId(0))
+    backend.send(ev.ReplicaLost(ReplicaId(0)))
     with breaks(7):
-        world.send(ev.MetricsSampled((), (), (), ()))
+        backend.send(ev.MetricsSampled((), (), (), ()))
 
 
 def test_i7_the_turn_is_the_next_one():
     submit = act.SubmitTurn(TrajectoryId(0), 1, ReplicaId(0), 100, 0, "")
-    world = world_of((), (), [act.StartTrajectory(TrajectoryId(0), "")], [submit])
-    world.start((1,))
-    world.send(arrival(0, 0, 1))
+    backend = world_of((), (), [act.StartTrajectory(TrajectoryId(0), "")], [submit])
+    backend.start((1,))
+    backend.send(arrival(0, 0, 1))
     with breaks(7):
-        world.end(ActionId(0))
+        backend.end(ActionId(0))
 
 
 def test_i8_a_turn_lies_in_the_past():
-    world = FakeWorld(controller())
-    world.start()
-    while not world.of(act.SubmitTurn):
-        world.end(next(iter(world.pending)))
-    action_id, action = world.of(act.SubmitTurn)[0]
-    world.finish_turn(action_id, action)
-    action_id, action = world.of(act.SubmitTurn)[0] if world.of(act.SubmitTurn) else (None, None)
+    backend = FakeWorld(controller())
+    backend.start()
+    while not backend.of(act.SubmitTurn):
+        backend.end(next(iter(backend.pending)))
+    action_id, action = backend.of(act.SubmitTurn)[0]
+    backend.finish_turn(action_id, action)
+    action_id, action = backend.of(act.SubmitTurn)[0] if backend.of(act.SubmitTurn) else (None, None)
     while action is None:
-        world.end(next(iter(world.pending)))
-        action_id, action = world.of(act.SubmitTurn)[0] if world.of(act.SubmitTurn) else (None, None)
-    good = next(s.event for s in world.steps if isinstance(s.event, ev.TurnFinished))
+        backend.end(next(iter(backend.pending)))
+        action_id, action = backend.of(act.SubmitTurn)[0] if backend.of(act.SubmitTurn) else (None, None)
+    good = next(s.event for s in backend.steps if isinstance(s.event, ev.TurnFinished))
     late = dataclasses.replace(
         good, closes=action_id, trajectory_id=action.trajectory_id, turn=action.turn, finished_s=1e9
     )
     with breaks(8):
-        world.send(late)
+        backend.send(late)
 
 
 def test_a_failed_step_gives_its_groups_back():
-    world = FakeWorld(controller(), num_groups=16)
-    world.start()
-    while not world.of(act.StartTrainStep):
-        world.end(next(iter(world.pending))) if world.pending else world.return_tool(
-            next(iter(world.in_tool))
+    backend = FakeWorld(controller(), num_groups=16)
+    backend.start()
+    while not backend.of(act.StartTrainStep):
+        backend.end(next(iter(backend.pending))) if backend.pending else backend.return_tool(
+            next(iter(backend.in_tool))
         )
-    action_id, step = world.of(act.StartTrainStep)[0]
+    action_id, step = backend.of(act.StartTrainStep)[0]
     assert isinstance(step, act.StartTrainStep)
-    again = world.send(ev.ActionFailed(action_id, FailureKind.TIMEOUT, "late"))
+    again = backend.send(ev.ActionFailed(action_id, FailureKind.TIMEOUT, "late"))
     assert [a.group_ids for a in again if isinstance(a, act.StartTrainStep)] == [step.group_ids]
-    assert world.controller.view.count(Place.TRAINING) == step.num_trajectories
+    assert backend.controller.view.count(Place.TRAINING) == step.num_trajectories
 
 
 def test_an_event_about_an_unknown_trajectory_is_refused():
-    world = world_of()
+    backend = world_of()
     with breaks(6):
-        world.send(ev.TrajectoryFinished(TrajectoryId(3), 1, 0.0))
-    assert GroupId(0) not in world.controller.view.groups
+        backend.send(ev.TrajectoryFinished(TrajectoryId(3), 1, 0.0))
+    assert GroupId(0) not in backend.controller.view.groups

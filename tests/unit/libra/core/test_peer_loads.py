@@ -126,21 +126,21 @@ def test_the_least_loaded_is_that_of_a_count_from_scratch(moves, asked_before):
 @pytest.mark.parametrize("router", sorted(ROUTERS.keys() - UNCAPPED))
 def test_room_that_others_take_is_waited_for_and_taken_when_it_is_given_back(router):
     """A run whose replicas are full of other routers' work has not stalled, whoever routes."""
-    world = FakeWorld(controller(*policies(ROUTERS[router]())))
-    world.start((1, 2, 4))
+    backend = FakeWorld(controller(*policies(ROUTERS[router]())))
+    backend.start((1, 2, 4))
     everywhere = peers(r0=(100, 100), r1=(100, 100), r2=(100, 100))
-    world.send(everywhere)
+    backend.send(everywhere)
     for _ in range(200):
-        waiting = [i for i, action in world.pending.items() if not isinstance(action, act.SetTimer)]
+        waiting = [i for i, action in backend.pending.items() if not isinstance(action, act.SetTimer)]
         if not waiting:
             break
-        assert not world.of(act.SubmitTurn)
-        world.end(waiting[0])
-    assert world.controller.view.count(Place.READY)
-    assert not world.controller.is_stalled()
-    taken = world.send(peers())
+        assert not backend.of(act.SubmitTurn)
+        backend.end(waiting[0])
+    assert backend.controller.view.count(Place.READY)
+    assert not backend.controller.is_stalled()
+    taken = backend.send(peers())
     assert act.SubmitTurn in {type(action) for action in taken}
-    assert world.run_to_end() is EndReason.COMPLETED
+    assert backend.run_to_end() is EndReason.COMPLETED
 
 
 def test_a_home_that_others_have_filled_is_left():

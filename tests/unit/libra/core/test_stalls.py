@@ -22,15 +22,15 @@ class Answers:
 
 
 def started(policy, supply=Supply.PULL):
-    world = FakeWorld(controller(policy))
-    world.start((1,), supply)
-    return world
+    backend = FakeWorld(controller(policy))
+    backend.start((1,), supply)
+    return backend
 
 
 def test_a_policy_that_asks_for_nothing_has_stalled_a_pulled_run_at_once():
-    world = started(Answers(ev.RunStarted))
-    assert world.controller.is_stalled()
-    assert world.controller.end_reason() is None
+    backend = started(Answers(ev.RunStarted))
+    assert backend.controller.is_stalled()
+    assert backend.controller.end_reason() is None
 
 
 @pytest.mark.parametrize("action", [act.FetchPrompts(1, ""), act.SetTimer("tea", 9.0, "")])
@@ -39,26 +39,26 @@ def test_not_while_something_is_under_way(action):
 
 
 def test_a_pushed_run_waits_for_its_arrivals_and_for_nothing_after_the_last():
-    world = started(Answers(ev.RunStarted), Supply.PUSH)
-    assert not world.controller.is_stalled()
-    world.send(arrival(0, 0, 1))
-    assert not world.controller.is_stalled()
-    world.send(ev.SourceExhausted())
-    assert world.controller.is_stalled()
+    backend = started(Answers(ev.RunStarted), Supply.PUSH)
+    assert not backend.controller.is_stalled()
+    backend.send(arrival(0, 0, 1))
+    assert not backend.controller.is_stalled()
+    backend.send(ev.SourceExhausted())
+    assert backend.controller.is_stalled()
 
 
 def test_a_pushed_run_is_not_stalled_after_its_last_arrival_while_work_is_under_way():
     start = act.StartTrajectory(TrajectoryId(0), "")
-    world = started(Answers(ev.TrajectoryArrived, start), Supply.PUSH)
-    world.send(arrival(0, 0, 1))
-    world.send(ev.SourceExhausted())
-    assert not world.controller.is_stalled()
-    world.end(next(iter(world.pending)))
-    assert world.controller.is_stalled()  # it is ready, and nobody serves it
+    backend = started(Answers(ev.TrajectoryArrived, start), Supply.PUSH)
+    backend.send(arrival(0, 0, 1))
+    backend.send(ev.SourceExhausted())
+    assert not backend.controller.is_stalled()
+    backend.end(next(iter(backend.pending)))
+    assert backend.controller.is_stalled()  # it is ready, and nobody serves it
 
 
 def test_a_run_that_is_over_is_not_stalled():
-    world = started(Answers(ev.RunStarted), Supply.PUSH)
-    world.send(ev.SourceExhausted())
-    assert not world.controller.is_stalled()
-    assert world.controller.end_reason() is not None
+    backend = started(Answers(ev.RunStarted), Supply.PUSH)
+    backend.send(ev.SourceExhausted())
+    assert not backend.controller.is_stalled()
+    assert backend.controller.end_reason() is not None

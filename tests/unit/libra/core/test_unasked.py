@@ -99,13 +99,13 @@ def test_a_replica_that_was_lost_is_not_started_again_when_others_have_its_gpus(
 
 
 def test_no_run_is_stalled_while_a_replica_sleeps():
-    world = FakeWorld(controller(Recovery(RecoveryConfig(), rng())))
-    world.start((1,), Supply.PULL)
-    assert world.controller.is_stalled()
-    world.send(asleep())
-    assert not world.controller.is_stalled()
-    world.send(ready(0, 1))
-    assert world.controller.is_stalled()
+    backend = FakeWorld(controller(Recovery(RecoveryConfig(), rng())))
+    backend.start((1,), Supply.PULL)
+    assert backend.controller.is_stalled()
+    backend.send(asleep())
+    assert not backend.controller.is_stalled()
+    backend.send(ready(0, 1))
+    assert backend.controller.is_stalled()
 
 
 def test_i6_only_a_replica_that_is_known_and_not_asleep_can_fall_asleep():

@@ -13,7 +13,7 @@ from libra.cost.serving.calibration import (
     MAX_COEFFICIENTS,
     Calibration,
     EngineSettings,
-    Stamp,
+    Provenance,
     load_calibration,
     parse_calibration,
     to_yaml,
@@ -30,7 +30,7 @@ COUNT = st.integers(1, 10**7)
 @st.composite
 def calibrations(draw) -> Calibration:
     """Any calibration that `calibrate` could make."""
-    stamp = Stamp(
+    stamp = Provenance(
         **{
             name: draw(TEXT)
             for name in ("gpu", "model", "dtype", "engine", "engine_version", "method", "date")

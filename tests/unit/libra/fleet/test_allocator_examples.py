@@ -7,87 +7,89 @@ from tests.support.fleet_world import FleetWorld, moved
 from tests.unit.libra.fleet.pools import spec
 
 
-def _world(kind: str, num_gpus: int, a_tp: int = 1) -> FleetWorld:
+def _backend(kind: str, num_gpus: int, a_tp: int = 1) -> FleetWorld:
     """Pipelines a and b reach all GPUs; the allocator is off."""
-    world = FleetWorld(num_gpus, make_allocator(kind))
+    backend = FleetWorld(num_gpus, make_allocator(kind))
     gpus = tuple(range(num_gpus))
-    world.add(spec("a", (), gpus, a_tp), spec("b", (), gpus))
-    world.switch.is_on = False
-    return world
+    backend.add(spec("a", (), gpus, a_tp), spec("b", (), gpus))
+    backend.switch.is_on = False
+    return backend
 
 
 def _e1(kind: str) -> tuple[FleetWorld, list[FleetPlan]]:
     """a: ranks of 2 GPUs, 3 of 4 serve, 40 of 100 done. b: 1 of 8 serves, 30 of 60 done. GPU 7 is idle."""
-    world = _world(kind, 8, a_tp=2)
-    world.send(ev.DemandOpened("a", 0, 100), ev.DemandOpened("b", 0, 60))
-    world.wake("a", 0, 1, 2)
-    world.wake("b", 6)
-    world.run(20)  # as long as ranks are held; later b would be owed a rank for a turn, and get it back first
-    world.send(ev.ProgressReported("a", 0, 40, 100), ev.ProgressReported("b", 0, 30, 60))
-    return world, world.decide()
+    backend = _backend(kind, 8, a_tp=2)
+    backend.send(ev.DemandOpened("a", 0, 100), ev.DemandOpened("b", 0, 60))
+    backend.wake("a", 0, 1, 2)
+    backend.wake("b", 6)
+    backend.run(
+        20
+    )  # as long as ranks are held; later b would be owed a rank for a turn, and get it back first
+    backend.send(ev.ProgressReported("a", 0, 40, 100), ev.ProgressReported("b", 0, 30, 60))
+    return backend, backend.decide()
 
 
 def _e2(kind: str, a_done: int) -> tuple[FleetWorld, list[FleetPlan]]:
     """a has all 4 GPUs and has done so many of 100; b opens a demand of 100."""
-    world = _world(kind, 4)
-    world.send(ev.DemandOpened("a", 0, 100))
-    world.wake("a", 0, 1, 2, 3)
-    world.run(60)
-    world.send(ev.ProgressReported("a", 0, a_done, 100))
-    world.send(ev.DemandOpened("b", 0, 100))
-    return world, world.decide()
+    backend = _backend(kind, 4)
+    backend.send(ev.DemandOpened("a", 0, 100))
+    backend.wake("a", 0, 1, 2, 3)
+    backend.run(60)
+    backend.send(ev.ProgressReported("a", 0, a_done, 100))
+    backend.send(ev.DemandOpened("b", 0, 100))
+    return backend, backend.decide()
 
 
 def test_e1_reference_gives_the_idle_gpu_and_is_content() -> None:
     """b is furthest below its share; a is at its goal."""
-    world, plans = _e1("gap_ratio")
+    backend, plans = _e1("gap_ratio")
     assert moved(plans) == [([], ["b7"])]
-    assert not world.send(ev.ProgressReported("a", 0, 40, 100))
+    assert not backend.send(ev.ProgressReported("a", 0, 40, 100))
 
 
 def test_e1_ours_evens_out_the_gpus() -> None:
     """Four each: how much is left to do does not count."""
-    world, plans = _e1("fair_share")
+    backend, plans = _e1("fair_share")
     assert moved(plans) == [(["a0"], ["b7", "b0", "b1"])]
-    assert not world.run(1000)
+    assert not backend.run(1000)
 
 
 def test_e2_reference_counts_who_has_not_been_served_twice() -> None:
     """30 against 100 + 100; and 30 against 100 when b has reported, which changes nothing."""
-    world, plans = _e2("gap_ratio", a_done=70)
+    backend, plans = _e2("gap_ratio", a_done=70)
     assert moved(plans) == [(["a0", "a1", "a2"], ["b0", "b1", "b2"])]
-    assert not world.send(ev.ProgressReported("b", 0, 0, 100))
+    assert not backend.send(ev.ProgressReported("b", 0, 0, 100))
 
 
 def test_e2_ours_gives_half() -> None:
     """Once."""
-    world, plans = _e2("fair_share", a_done=70)
+    backend, plans = _e2("fair_share", a_done=70)
     assert moved(plans) == [(["a0", "a1"], ["b0", "b1"])]
-    assert not world.send(ev.ProgressReported("b", 0, 0, 100))
-    assert not world.run(1000)
+    assert not backend.send(ev.ProgressReported("b", 0, 0, 100))
+    assert not backend.run(1000)
 
 
 def test_e3_reference_moves_one_rank_there_and_back() -> None:
     """Equal demand. An engine sleeps, wakes and sleeps for nothing."""
-    world, plans = _e2("gap_ratio", a_done=0)
+    backend, plans = _e2("gap_ratio", a_done=0)
     assert moved(plans) == [(["a0", "a1", "a2"], ["b0", "b1", "b2"])]
-    assert moved(world.send(ev.ProgressReported("b", 0, 0, 100))) == [(["b0"], ["a0"])]
-    assert not world.run(1000)
+    assert moved(backend.send(ev.ProgressReported("b", 0, 0, 100))) == [(["b0"], ["a0"])]
+    assert not backend.run(1000)
 
 
 def test_e3_ours_moves_once() -> None:
     """And no more, whatever is reported and however long it lasts."""
-    world, plans = _e2("fair_share", a_done=0)
+    backend, plans = _e2("fair_share", a_done=0)
     assert moved(plans) == [(["a0", "a1"], ["b0", "b1"])]
-    assert not world.send(ev.ProgressReported("b", 0, 0, 100), ev.ProgressReported("a", 0, 10, 100))
-    assert not world.run(1000)
+    assert not backend.send(ev.ProgressReported("b", 0, 0, 100), ev.ProgressReported("a", 0, 10, 100))
+    assert not backend.run(1000)
 
 
 def test_e4_both_deal_the_idle_gpus_in_one_cycle() -> None:
     """Both have opened demand while nobody serves: the state in which pools without lasting demand hang."""
     for kind in ("gap_ratio", "fair_share"):
-        world = _world(kind, 4)
-        world.send(ev.DemandOpened("a", 0, 4), ev.DemandOpened("b", 0, 4))
-        plans = world.decide()
+        backend = _backend(kind, 4)
+        backend.send(ev.DemandOpened("a", 0, 4), ev.DemandOpened("b", 0, 4))
+        plans = backend.decide()
         assert moved(plans) == [([], ["a0", "b1", "a2", "b3"])], kind
-        assert not world.run(1000), kind
+        assert not backend.run(1000), kind

@@ -77,54 +77,61 @@ class World:
 def test_two_rollouts_on_policy() -> None:
     """Demand before dispatch, sync before release, the next rollout after both."""
     member = Member("a", LoopConfig(num_rollouts=2, trajectories=8))
-    world = World()
-    world.run(member.rollouts(), member.training())
+    backend = World()
+    backend.run(member.rollouts(), member.training())
     step = ["get actor_train", "train {}", "publish {}", "sync {}", "GpusReleased"]
     rollout = ["DemandOpened", "dispatch {}", "rollout {}", "DemandClosed"]
-    assert world.log == [line.format(i) for i in range(2) for line in (*rollout, *step)]
-    assert world.errors == [None, None]
+    assert backend.log == [line.format(i) for i in range(2) for line in (*rollout, *step)]
+    assert backend.errors == [None, None]
 
 
 def test_a_rollout_may_be_ahead_by_the_lag() -> None:
     """With a lag of one the second rollout is dispatched while the first is under way, and the third is not."""
     member = Member("a", LoopConfig(num_rollouts=4, trajectories=8, max_lag=1))
-    world = World(lasts=Work.ROLLOUT)
-    world.run(*[member.rollouts() for _ in range(member.num_at_once)], member.training())
-    assert world.log == ["DemandOpened", "dispatch 0", "rollout 0", "DemandOpened", "dispatch 1", "rollout 1"]
-    assert world.targets == [8, 16]
-    world.end("rollout 1")
-    assert world.log[-1] == "rollout 1", "demand stays open, and steps keep their order"
-    world.end("rollout 0")
-    assert "DemandClosed" in world.log
-    assert world.log.index("train 0") < world.log.index("dispatch 2") < world.log.index("dispatch 3")
+    backend = World(lasts=Work.ROLLOUT)
+    backend.run(*[member.rollouts() for _ in range(member.num_at_once)], member.training())
+    assert backend.log == [
+        "DemandOpened",
+        "dispatch 0",
+        "rollout 0",
+        "DemandOpened",
+        "dispatch 1",
+        "rollout 1",
+    ]
+    assert backend.targets == [8, 16]
+    backend.end("rollout 1")
+    assert backend.log[-1] == "rollout 1", "demand stays open, and steps keep their order"
+    backend.end("rollout 0")
+    assert "DemandClosed" in backend.log
+    assert backend.log.index("train 0") < backend.log.index("dispatch 2") < backend.log.index("dispatch 3")
 
 
 def test_nothing_happens_without_rollouts() -> None:
     """From start to num, exclusive."""
     member = Member("a", LoopConfig(num_rollouts=3, trajectories=8, start_rollout=3))
-    world = World()
-    world.run(member.rollouts(), member.training())
-    assert world.log == []
+    backend = World()
+    backend.run(member.rollouts(), member.training())
+    assert backend.log == []
 
 
 @pytest.mark.parametrize("work", [Work.TRAIN, Work.SAVE, Work.PUBLISH, Work.SYNC])
 def test_a_failed_step_gives_its_gpus_back_once(work: Work) -> None:
     """And the error stays the one that it was."""
     member = Member("a", LoopConfig(num_rollouts=2, trajectories=8, save_interval=1))
-    world = World(lambda operation: isinstance(operation, Do) and operation.work is work)
-    world.run(member.rollouts(), member.training())
-    assert world.log.count("GpusReleased") == 1
-    assert isinstance(world.errors[0], OSError)
+    backend = World(lambda operation: isinstance(operation, Do) and operation.work is work)
+    backend.run(member.rollouts(), member.training())
+    assert backend.log.count("GpusReleased") == 1
+    assert isinstance(backend.errors[0], OSError)
     if work in (Work.TRAIN, Work.SAVE):
-        assert "publish 0" not in world.log
+        assert "publish 0" not in backend.log
 
 
 def test_a_request_that_is_refused_releases_nothing() -> None:
     """A39: there is nothing to release, and nothing is trained."""
     member = Member("a", LoopConfig(num_rollouts=1, trajectories=8))
-    world = World(lambda operation: isinstance(operation, Get))
-    world.run(member.rollouts(), member.training())
-    assert world.log[-1] == "get actor_train"
+    backend = World(lambda operation: isinstance(operation, Get))
+    backend.run(member.rollouts(), member.training())
+    assert backend.log[-1] == "get actor_train"
 
 
 def test_an_error_of_the_release_does_not_hide_the_first() -> None:
@@ -135,11 +142,11 @@ def test_an_error_of_the_release_does_not_hide_the_first() -> None:
         released = isinstance(operation, Tell) and isinstance(operation.event, ev.GpusReleased)
         return released or (isinstance(operation, Do) and operation.work is Work.TRAIN)
 
-    world = World(fails)
-    world.run(member.rollouts(), member.training())
-    assert [str(error) for error in world.errors if error] == ["broken: train 0"]
-    assert world.log.count("GpusReleased") == 1
-    assert world.log[-1] == "GpusReleased"
+    backend = World(fails)
+    backend.run(member.rollouts(), member.training())
+    assert [str(error) for error in backend.errors if error] == ["broken: train 0"]
+    assert backend.log.count("GpusReleased") == 1
+    assert backend.log[-1] == "GpusReleased"
 
 
 def test_cancelled_at_any_point_the_gpus_go_back_exactly_once() -> None:
@@ -173,6 +180,6 @@ def test_many_operations_that_end_at_once_do_not_nest() -> None:
         for _ in range(5000):
             yield Do(Work.TRAIN)
 
-    world = World()
-    world.run(many())
-    assert world.errors == [None]
+    backend = World()
+    backend.run(many())
+    assert backend.errors == [None]

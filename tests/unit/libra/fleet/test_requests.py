@@ -13,7 +13,7 @@ PAIR = (0, 1)
 
 
 @pytest.fixture
-def world() -> FleetWorld:
+def backend() -> FleetWorld:
     """a, ab and c on two GPUs, built and asleep; all answers take 5 s."""
     made = FleetWorld(2, FairShare(), lambda: 5.0)
     made.add(*(spec(name, PAIR, PAIR) for name in ("a", "ab", "c")))
@@ -37,77 +37,77 @@ def world() -> FleetWorld:
         ),
     ],
 )
-def test_a_wrong_request_is_named_and_changes_nothing(world, event, problem):
-    world.train("a", 50)
-    world.train("c", 50)
-    before = content(world.view)
-    step = world.fleet.handle(world.now_s, event)
+def test_a_wrong_request_is_named_and_changes_nothing(backend, event, problem):
+    backend.train("a", 50)
+    backend.train("c", 50)
+    before = content(backend.view)
+    step = backend.fleet.handle(backend.now_s, event)
     assert problem in step.refused
-    assert (step.commands, content(world.view)) == ((), before)
+    assert (step.commands, content(backend.view)) == ((), before)
 
 
 @pytest.mark.parametrize(
     "plan", [FleetPlan(wake=(Move("a", 0),)), FleetPlan(grant=(Grant("a_actor_train"),))]
 )
-def test_a_plan_for_one_that_has_gone_is_refused(world, plan):
+def test_a_plan_for_one_that_has_gone_is_refused(backend, plan):
     """A14, A15: its request has gone with it."""
-    world.switch.is_on = False
-    world.train("a", 50)
-    world.switch.forced = plan
+    backend.switch.is_on = False
+    backend.train("a", 50)
+    backend.switch.forced = plan
     with pytest.raises(PlanRefused, match="F2"):
-        world.send(ev.PipelineClosed("a"))
-    assert (world.view.free, world.view.gangs) == (0b11, {})
+        backend.send(ev.PipelineClosed("a"))
+    assert (backend.view.free, backend.view.gangs) == (0b11, {})
 
 
-def test_a_rank_is_woken_by_the_answer_of_the_one_that_it_replaces(world):
+def test_a_rank_is_woken_by_the_answer_of_the_one_that_it_replaces(backend):
     """A17. Progress is heard meanwhile."""
-    world.send(ev.DemandOpened("a", 0, 100))
-    world.run(60)
-    world.steps.clear()
-    world.send(ev.DemandOpened("c", 0, 100), ev.ProgressReported("a", 0, 30, 100))
-    assert (world.of("a").draining, world.of("a").demand.remaining) == (0b01, 70)
-    world.run(10)
-    causes = [step.event for step in world.steps for one in step.commands if isinstance(one, WakeRank)]
+    backend.send(ev.DemandOpened("a", 0, 100))
+    backend.run(60)
+    backend.steps.clear()
+    backend.send(ev.DemandOpened("c", 0, 100), ev.ProgressReported("a", 0, 30, 100))
+    assert (backend.of("a").draining, backend.of("a").demand.remaining) == (0b01, 70)
+    backend.run(10)
+    causes = [step.event for step in backend.steps for one in step.commands if isinstance(one, WakeRank)]
     assert [(type(one), one.pipeline_id, one.rank) for one in causes] == [(ev.RankAsleep, "a", 0)]
 
 
-def test_who_leaves_while_its_ranks_wake_keeps_nothing(world):
+def test_who_leaves_while_its_ranks_wake_keeps_nothing(backend):
     """B5: their answers come when it has stopped."""
-    world.send(ev.DemandOpened("a", 0, 100))
-    assert world.of("a").loading == 0b11
-    world.send(ev.PipelineClosed("a"), ev.PipelineStopped("a"))
-    world.run(10)
-    assert world.view.free == 0b11
+    backend.send(ev.DemandOpened("a", 0, 100))
+    assert backend.of("a").loading == 0b11
+    backend.send(ev.PipelineClosed("a"), ev.PipelineStopped("a"))
+    backend.run(10)
+    assert backend.view.free == 0b11
 
 
-def test_who_leaves_takes_back_no_promise_to_a_longer_name(world):
-    world.send(ev.DemandOpened("c", 0, 100))
-    world.run(60)
-    world.train("ab", 50)
-    world.switch.is_on = False
-    world.send(ev.PipelineClosed("a"))
-    assert world.view.gangs["ab_actor_train"].state is GangState.PROMISED
+def test_who_leaves_takes_back_no_promise_to_a_longer_name(backend):
+    backend.send(ev.DemandOpened("c", 0, 100))
+    backend.run(60)
+    backend.train("ab", 50)
+    backend.switch.is_on = False
+    backend.send(ev.PipelineClosed("a"))
+    assert backend.view.gangs["ab_actor_train"].state is GangState.PROMISED
 
 
 @pytest.mark.parametrize("answer", [ev.RankAsleep, ev.RankAwake])
-def test_an_answer_of_a_rank_that_does_not_exist_has_no_effect(world, answer):
+def test_an_answer_of_a_rank_that_does_not_exist_has_no_effect(backend, answer):
     """As of an earlier pipeline of that name, which had more."""
-    before = content(world.view)
-    world.send(answer("a", 7, 1))
-    assert content(world.view) == before
+    before = content(backend.view)
+    backend.send(answer("a", 7, 1))
+    assert content(backend.view) == before
 
 
-def test_ranks_that_move_on_a_heartbeat_count_at_once(world):
+def test_ranks_that_move_on_a_heartbeat_count_at_once(backend):
     """A decision that is due is taken on whichever event comes first."""
-    world.switch.forced = FleetPlan(wake=(Move("a", 0),), look_again_s=world.now_s + 1)
-    world.send(ev.DemandOpened("a", 0, 100, 60.0))
-    assert world.fleet.handle(world.now_s + 1, ev.Heartbeat("c")).commands
-    assert world.fleet.changed_rates["a"].had_gpus == 2
+    backend.switch.forced = FleetPlan(wake=(Move("a", 0),), look_again_s=backend.now_s + 1)
+    backend.send(ev.DemandOpened("a", 0, 100, 60.0))
+    assert backend.fleet.handle(backend.now_s + 1, ev.Heartbeat("c")).commands
+    assert backend.fleet.changed_rates["a"].had_gpus == 2
 
 
 def test_under_the_reference_rule_who_waits_counts_its_target_although_all_is_done():
     """A09."""
-    world = FleetWorld(2, make_allocator("gap_ratio"))
-    world.add(spec("a", (), PAIR))
-    world.send(ev.ProgressReported("a", 0, 100, 100))
-    assert world.of("a").active == 0b11
+    backend = FleetWorld(2, make_allocator("gap_ratio"))
+    backend.add(spec("a", (), PAIR))
+    backend.send(ev.ProgressReported("a", 0, 100, 100))
+    assert backend.of("a").active == 0b11

@@ -31,8 +31,8 @@ def tokens(resolved):
         (("heterogeneous_rollout.engine.num_gpu_blocks_override=10",), 320),
     ],
 )
-def test_both_worlds_and_the_planner_know_the_size(world, sets, expected):
-    resolved = world(JOB, *sets)
+def test_both_worlds_and_the_planner_know_the_size(backend, sets, expected):
+    resolved = backend(JOB, *sets)
     assert tokens(resolved) == expected
     problem = planning_problem(resolved.experiment, resolved.policies["routing"].config)
     assert problem.replica(1).kv_capacity_tokens == expected
@@ -59,9 +59,9 @@ def test_no_size_is_derived_where_the_bytes_of_a_token_are_unknown(change):
         ("cost.rollout.kv_cache_bytes=5", f"it follows from {SIZE}, which makes it 16777216; leave it out"),
     ],
 )
-def test_a_wrong_size_is_refused_in_one_line(world, change, said):
+def test_a_wrong_size_is_refused_in_one_line(backend, change, said):
     with pytest.raises(UserError, match=said) as caught:
-        world(JOB, change)
+        backend(JOB, change)
     assert "\n" not in str(caught.value)
 
 

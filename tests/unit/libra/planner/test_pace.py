@@ -61,7 +61,7 @@ def test_dropped_groups_cost_the_tokens_that_they_generated():
     """One in eight is far too long, and is dropped after K + 1/2 steps, since training is taken as half a step."""
     durations_s = np.tile([100.0] * 7 + [10_000.0], 64)
     dropping = pace(durations_s, max_head_offpolicyness=2, waits_for_old=False)
-    step_s = durations_s[0] / dropping.lives_in_steps[0]
+    step_s = durations_s[0] / dropping.durations_in_steps[0]
     assert dropping.started == pytest.approx((7 * 100 + 2.5 * step_s) / (7 * 100), rel=0.02)
 
 

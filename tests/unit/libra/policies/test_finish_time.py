@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import ActionId, DropReason, FailureKind, NextStep, ReplicaId, TrajectoryId, WeightVersion
-from libra.policies.routing.finish_time import CopyPrices, FinishTimes
+from libra.policies.routing.finish_time import CopyTimes, FinishTimes
 from tests.support.costs import ROUND
 from tests.support.examples import examples
 from tests.support.fake_world import ready
@@ -132,8 +132,8 @@ def test_a_replica_that_proves_slow_is_avoided():
     assert [put(board, times, rest=100) for _ in range(4)] == [1, 1, 1, 1]
 
 
-def mid_turn(board: Board, times: FinishTimes, rest_of, **limits) -> list[tuple[int, int]]:
-    found = times.moves(board.state.now, board.state, rest_of, **{"min_gain": 0.2, "limit": 4} | limits)
+def mid_turn(board: Board, times: FinishTimes, remaining_of, **limits) -> list[tuple[int, int]]:
+    found = times.moves(board.state.now, board.state, remaining_of, **{"min_gain": 0.2, "limit": 4} | limits)
     return [(trajectory.trajectory_id, replica) for trajectory, replica, _ in found]
 
 
@@ -143,10 +143,10 @@ def test_the_one_that_proves_long_moves_first_in_mid_turn_to_a_faster_replica():
     board.happens(ready(2, 4))
     times.on_event(ready(2, 4), board.state)
 
-    def rest_of(trajectory, done_tokens: float) -> float:
+    def remaining_of(trajectory, done_tokens: float) -> float:
         return 8000.0 if trajectory.trajectory_id == 2 else 10.0
 
-    assert mid_turn(board, times, rest_of, limit=1) == [(2, 2)]
+    assert mid_turn(board, times, remaining_of, limit=1) == [(2, 2)]
 
 
 def test_nobody_moves_in_mid_turn_for_too_small_a_gain_or_without_a_limit():
@@ -198,11 +198,11 @@ def test_nobody_has_generated_more_than_fits_into_its_context():
     put(board, times, rest=10)
     told: list[float] = []
 
-    def rest_of(trajectory, done_tokens: float) -> float:
+    def remaining_of(trajectory, done_tokens: float) -> float:
         told.append(done_tokens)
         return 10.0
 
-    list(times.moves(board.state.now + 1e9, board.state, rest_of, 0.2, 4))
+    list(times.moves(board.state.now + 1e9, board.state, remaining_of, 0.2, 4))
     (trajectory,) = board.state.trajectories.values()
     assert told == [board.state.replicas[trajectory.replica_id].max_model_len - trajectory.prompt_tokens]
 
@@ -256,7 +256,7 @@ def test_loads_are_those_of_the_live_trajectories(script):
     assert loads.num.tolist() == resident if live else not loads.num.any()
     booked = np.zeros((3, 3))
     for load in loads.by_trajectory.values():
-        booked[:, load.index] += load.context_tokens, load.rest_tokens, 1.0
+        booked[:, load.index] += load.context_tokens, load.remaining_tokens, 1.0
     assert np.allclose(booked, [loads.context_tokens, loads.weight, loads.weight_less], atol=1e-6)
 
 
@@ -298,7 +298,7 @@ def test_a_copy_that_keeps_the_turn_waiting_delays_nobody_else():
     for _ in range(4):
         put(board, times, rest=100)
     index = board.state.trajectories[TrajectoryId(0)].replica_id
-    prices = CopyPrices(np.array([0.25, 0.25]), np.array([0.5, 0.5]))
+    prices = CopyTimes(np.array([0.25, 0.25]), np.array([0.5, 0.5]))
     free, _ = times._growth(100.0, 150.0, 0, index, None)
     priced, by_copy = times._growth(100.0, 150.0, 100_000, index, prices)
     there = 1 - index
@@ -324,7 +324,7 @@ def test_nobody_is_copied_for_less_than_the_price(lengths, offered, power, min_g
         put(board, times, rest=rest, tokens=5000)
     board.finish_turn(TrajectoryId(0), last=False)
     trajectory = board.state.trajectories[TrajectoryId(0)]
-    prices = CopyPrices(*np.array(offered).T)
+    prices = CopyTimes(*np.array(offered).T)
     times.loads.forget(trajectory.trajectory_id)
     rest, home = float(lengths[-1]), int(trajectory.replica_id)
     context = trajectory.prompt_tokens + rest / 2

@@ -13,35 +13,37 @@ GIVEN_UP = 2
 
 def world_without_one(**settings) -> LendingWorld:
     """Planning has begun, and then a replica dies that nobody starts again."""
-    world = LendingWorld.begin(planning(**settings), max_restarts=0)
-    world.train()
-    while settings and not world.of(act.SolvePlan):  # the first look waits for all that the run began with
-        world.train()
+    backend = LendingWorld.begin(planning(**settings), max_restarts=0)
+    backend.train()
+    while settings and not backend.of(act.SolvePlan):  # the first look waits for all that the run began with
+        backend.train()
     if settings:
-        world.fail(act.SolvePlan, FailureKind.REFUSED)
-    world.lose(GIVEN_UP)
-    return world
+        backend.fail(act.SolvePlan, FailureKind.REFUSED)
+    backend.lose(GIVEN_UP)
+    return backend
 
 
 def test_the_next_look_is_for_those_that_are_left_and_at_once():
-    world = world_without_one(enabled=True, elastic_hybrid_planning_enabled=False, plan_interval=50)
-    world.train()
-    ((_, asked),) = world.of(act.SolvePlan)
+    backend = world_without_one(enabled=True, elastic_hybrid_planning_enabled=False, plan_interval=50)
+    backend.train()
+    ((_, asked),) = backend.of(act.SolvePlan)
     assert (asked.rollout_tp, asked.reason) == (REPLICAS[:GIVEN_UP], "given up")
-    placement = world.lending.pool.placement
+    placement = backend.lending.pool.placement
     assert [replica.replica_id for replica in placement.replicas] == [0, 1]
-    assert len(placement.idle) == sum(world.controller.view.free_gpus)
+    assert len(placement.idle) == sum(backend.controller.view.free_gpus)
 
 
 def test_the_next_plan_may_use_its_gpus():
-    world = world_without_one(enabled=True, elastic_hybrid_planning_enabled=False, reconfiguration_cost_s=0.0)
-    world.train()
+    backend = world_without_one(
+        enabled=True, elastic_hybrid_planning_enabled=False, reconfiguration_cost_s=0.0
+    )
+    backend.train()
     times = (1.0, 1.0, 0.5, 2.0, 0.5, 0.1)
-    world.send(ev.PlanReady(world.one(act.SolvePlan), layout(sum(TRAINER)), REPLICAS, *times))
-    ((_, start),) = world.of(act.StartReplica)
+    backend.send(ev.PlanReady(backend.one(act.SolvePlan), layout(sum(TRAINER)), REPLICAS, *times))
+    ((_, start),) = backend.of(act.StartReplica)
     assert start == act.StartReplica(len(REPLICAS), REPLICAS[GIVEN_UP], 0, "plan 1")
-    world.end(world.one(act.StartReplica))
-    assert sum(world.controller.view.free_gpus) == sum(TRAINER)
+    backend.end(backend.one(act.StartReplica))
+    assert sum(backend.controller.view.free_gpus) == sum(TRAINER)
 
 
 @pytest.mark.parametrize(
@@ -58,28 +60,28 @@ def test_the_next_plan_may_use_its_gpus():
     ],
 )
 def test_a_plan_is_declined_with_its_reason_and_nothing_else_happens(settings, reason):
-    world = world_without_one(enabled=True, elastic_hybrid_planning_enabled=False, **settings)
-    world.train()
+    backend = world_without_one(enabled=True, elastic_hybrid_planning_enabled=False, **settings)
+    backend.train()
     times = (1.0, 1.0, 0.5, 2.0, 0.5, 0.1)
     # With one TP size, the made-up turns' shares would add to the made-up gain.
     mixed = (6, 2) if "blue_green" in reason else (4, 2, 1)
-    (declined,) = world.send(ev.PlanReady(world.one(act.SolvePlan), layout(sum(TRAINER)), mixed, *times))
+    (declined,) = backend.send(ev.PlanReady(backend.one(act.SolvePlan), layout(sum(TRAINER)), mixed, *times))
     assert isinstance(declined, act.DeclinePlan)
     assert reason in declined.reason
 
 
 def test_replicas_are_lent_as_before():
-    world = world_without_one()
-    world.want(2)
-    world.train()
-    ((_, drain),) = world.of(act.DrainReplica)
+    backend = world_without_one()
+    backend.want(2)
+    backend.train()
+    ((_, drain),) = backend.of(act.DrainReplica)
     assert drain.replica_id == 1
 
 
 def test_where_none_is_left_the_placement_stays():
     """There is no plan without a replica; what is complete is still trained on."""
-    world = world_without_one()
+    backend = world_without_one()
     for replica_id in (0, 1):
-        world.lose(replica_id)
-    assert not world.lending.let_go(world.controller.view)
-    assert len(world.lending.pool.placement.replicas) == len(REPLICAS)
+        backend.lose(replica_id)
+    assert not backend.lending.let_go(backend.controller.view)
+    assert len(backend.lending.pool.placement.replicas) == len(REPLICAS)

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from libra.record.summary.changes import NO_CHANGES, change_figures, describe_changes, plan_changes
+from libra.record.summary.changes import NO_CHANGES, change_metrics, describe_changes, plan_changes
 
 POOLS = {
     "t_s": np.array([0.0, 45.0, 65.0]),
@@ -56,7 +56,7 @@ def test_steps_before_are_compared_with_steps_after_and_those_between_count_to_n
     assert {name: column.tolist() for name, column in changes.items()} == {
         k: [v] for k, v in expected.items()
     }
-    assert change_figures(changes) == {
+    assert change_metrics(changes) == {
         "num_plan_changes": 1.0,
         "plan_gain_predicted": pytest.approx(0.25),
         "plan_gain_realised": pytest.approx(8 / 93),
@@ -74,7 +74,7 @@ def test_a_step_belongs_to_one_side_of_one_change_and_only_the_nearest_count():
 def test_without_steps_on_both_sides_there_is_no_gain_to_tell():
     changes = plan_changes(plans(START, ("applied", 45.0, 65.0, 20.0, 15.0)), steps(10, 30), POOLS)
     expected = NO_CHANGES | {"num_plan_changes": 1.0, "plan_gain_predicted": 0.25}
-    assert change_figures(changes) == pytest.approx(expected, nan_ok=True)
+    assert change_metrics(changes) == pytest.approx(expected, nan_ok=True)
 
 
 def test_batches_that_piled_up_during_a_pause_are_no_gain():
@@ -82,17 +82,17 @@ def test_batches_that_piled_up_during_a_pause_are_no_gain():
     ends = [10, 20, 30, 40, 50, 60, 101, 102, 103, 113, 123, 133]
     changes = plan_changes(table, steps(*ends, staleness=2.0), POOLS)
     assert (changes["before_s"][0], changes["after_s"][0], changes["saved_s"][0]) == (10.0, 10.0, -13.0)
-    assert describe_changes(change_figures(changes)).startswith(
+    assert describe_changes(change_metrics(changes)).startswith(
         "1 change of plan cost about 10.8 % of the time"
     )
     too_short = plan_changes(table, steps(*ends[:-1], staleness=2.0), POOLS)
-    assert math.isnan(change_figures(too_short)["plan_gain_realised"])
+    assert math.isnan(change_metrics(too_short)["plan_gain_realised"])
 
 
 def test_a_loan_hides_what_a_plan_gained():
     table, ends = plans(START, ("applied", 40.0, 40.0, 10.0, 9.0)), steps(10, 20, 30, 40, 45, 50, 55)
     assert plan_changes(table, ends, POOLS)["saved_s"][0] == 15.0
-    figures = change_figures(plan_changes(table, ends, POOLS | {"lent_gpus": np.array([0, 0, 2])}))
+    figures = change_metrics(plan_changes(table, ends, POOLS | {"lent_gpus": np.array([0, 0, 2])}))
     assert math.isnan(figures["plan_gain_realised"])
     assert "cannot tell what its loans gained" in describe_changes(figures | {"gpu_lent_share": 0.1})
 
@@ -101,11 +101,11 @@ def test_smaller_batches_are_no_gain():
     table = plans(START, ("applied", 40.0, 40.0, 10.0, 9.0))
     changes = plan_changes(table, steps(10, 20, 30, 40, 45, 50, 55, tokens=[100] * 4 + [50] * 3), POOLS)
     assert changes["after_s"][0] == 5.0
-    assert math.isnan(change_figures(changes)["plan_gain_realised"])
+    assert math.isnan(change_metrics(changes)["plan_gain_realised"])
 
 
 def test_a_run_that_never_changed_has_nothing_new():
     nothing = {name: values[:0] for name, values in POOLS.items()}
     for table in (plans(), plans(START)):
-        figures = change_figures(plan_changes(table, steps(10, 30), nothing))
+        figures = change_metrics(plan_changes(table, steps(10, 30), nothing))
         assert figures == pytest.approx(NO_CHANGES, nan_ok=True)

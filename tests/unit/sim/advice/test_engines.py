@@ -144,9 +144,9 @@ def test_engines_count_beside_a_split_trainer_only_where_verl_starts_them(
         written(tmp_path, f"{command} {pools} A.rollout.gpu_memory_utilization=0.85 {option}"), **LONG
     )
     assert any("beside a trainer" in each for each in job.warnings) == is_warned
-    pricing = job.study.pricing
+    cost_model = job.study.cost_model
     assert all(
-        pricing.job.shares_gpus(mode) for mode in job.study.modes(2)
+        cost_model.job.shares_gpus(mode) for mode in job.study.modes(2)
     )  # `separate_async` does start them
 
 

@@ -145,7 +145,7 @@ def test_trl_counts_its_batch_over_the_gpus():
 
 def cost_of(script):
     study = prepared(script).study
-    given = study.pricing.job.deployment
+    given = study.cost_model.job.deployment
     return study.trainers.seconds(given.trainer, given.train_gpus, True), study.trainers.given_gib
 
 

@@ -115,7 +115,7 @@ def test_the_asynchronous_trainer_is_a_split_whose_batch_follows_its_token_budge
         job_of(launch)
     write(tmp_path, ASYNC.format(", token_budget=4000"))
     job = prepared(launch, gpus=2, mean_response_tokens=300, mean_prompt_tokens=100)
-    setup = job.study.pricing.job.deployment
+    setup = job.study.cost_model.job.deployment
     assert (setup.mode, setup.train_gpus, setup.rollout_gpus) == (Mode(False, 3, True), 1, 1)
     assert job.job["batch_size"] == 4 * 4000 / 400
     assert job.timer.times(job.study.given()).step_s > 0

@@ -6,7 +6,7 @@ import pytest
 
 import sim
 from sim.advice.readers.frameworks import FRAMEWORKS
-from sim.advice.wording import RATIO, STEP, Evidence
+from sim.advice.wording import RATIO, STEP, ErrorEstimates
 from tests.unit.sim.advice.jobs import log, prepared, script, step_s
 from tests.unit.sim.advice.test_engines import SLIME, VLLM, written
 
@@ -28,7 +28,7 @@ def test_the_table_prints_the_measured_deciles_around_a_step_and_a_ratio(tmp_pat
 
 
 def test_an_error_that_is_a_share_of_the_truth_reaches_further_up():
-    low_s, high_s = Evidence(25.0, "").step_range(60.0)
+    low_s, high_s = ErrorEstimates(25.0, "").step_range(60.0)
     assert (60 / low_s - 1, 60 / high_s - 1) == pytest.approx((0.25, -0.25))
 
 
@@ -55,7 +55,7 @@ def test_what_can_dominate_widens_the_range_and_a_flag_is_named(tmp_path, change
 
 def test_a_topic_widens_the_range_unless_it_is_known_to_be_minor():
     topics = sorted({topic for each in FRAMEWORKS for topic in each.NOT_MODELLED})
-    assert [each for each in topics if not Evidence(0.0, "").widened([each]).doubts] == [
+    assert [each for each in topics if not ErrorEstimates(0.0, "").widened([each]).doubts] == [
         "DeepEP",
         "LoRA in the critic",
         "checkpoints",

@@ -113,10 +113,10 @@ def test_each_priced_switch_is_found_where_it_helps(tmp_path, changes, version, 
 )
 def test_every_offered_switch_changes_what_is_priced(name, sets, tmp_path):
     trainers = prepared(FIXTURES / name, mean_response_tokens=200, sets=sets, scratch=tmp_path).study.trainers
-    plain = trainers.pricing(frozenset())
+    plain = trainers.cost_model(frozenset())
     assert DYNAMIC in plain.job.switches
     for switch in plain.job.switches:
-        other = trainers.pricing(frozenset({switch}))
+        other = trainers.cost_model(frozenset({switch}))
         assert (other.job, other.stages.buffers) != (plain.job, plain.stages.buffers), switch
 
 
@@ -184,7 +184,7 @@ def test_engines_count_beside_what_the_trainer_does_not_offload(tmp_path, change
 
 def test_ending_offloading_takes_more_memory_than_a_setup_that_offloads(tmp_path):
     study = prepared(script(tmp_path, OFFLOADING), mean_response_tokens=200).study
-    given = study.pricing.job.deployment
+    given = study.cost_model.job.deployment
     resident = replace(given, trainer=replace(given.trainer, switches=frozenset({RESIDENT})))
     more = [study.trainers.takes_more_memory(resident.trainer, 8, than) for than in (None, given, resident)]
     assert more == [True, True, False]

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from libra.config.reading.tree import Document
 from libra.job.resolve import resolve
 from sim.backend.bounds.makespan import Done, makespan_bounds
-from sim.backend.bounds.work import MAX_TURNS, Amount, WorkColumns, best_prices
+from sim.backend.bounds.work import MAX_TURNS, Amount, WorkColumns, best_token_times
 from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
 from sim.backend.episodes import ChunkLists
@@ -47,11 +47,11 @@ def figures_of(folder, turns, **changes):
 
 
 def work_and_plans(folder, turns, **changes):
-    world = build_backend(experiment(folder, turns, **changes))
+    backend = build_backend(experiment(folder, turns, **changes))
     columns = WorkColumns(600.0)
-    while (chunk := world.workload.next_chunk()) is not None:
+    while (chunk := backend.workload.next_chunk()) is not None:
         columns.add(chunk, ChunkLists(chunk))
-    return columns.work(), world.replicas
+    return columns.work(), backend.replicas
 
 
 def equal_trajectories(count, turn="0,400,300,shell,1.0"):
@@ -97,7 +97,7 @@ AMOUNTS = st.builds(Amount, *(st.sampled_from([0.0, 1.0, 1e3, 1e6]) for _ in ran
 @given(step=steps(), amount=AMOUNTS)
 def test_no_step_is_shorter_than_the_prices_of_its_tokens(step, amount):
     spec, table, unshared, shared, chunks = step
-    prices = best_prices(table, spec, amount)
+    prices = best_token_times(table, spec, amount)
     batch, context = len(unshared), sum(unshared) + sum(shared)
     if chunks:
         tokens = sum(chunk for _, chunk in chunks)

@@ -44,15 +44,15 @@ def test_trainer_and_replicas_share_the_nodes(tps, data):
     if left < 4:
         return
     train_gpus = data.draw(st.integers(1, left // 4)) * 4
-    world = world_of(
+    backend = world_of(
         cluster={"num_nodes": 4, "gpus_per_node": 8},
         train_gpus=train_gpus,
         trainer={"train_tp_size": 4},
         **instances(*tps),
     )
-    has = list(world.cluster.node_gpus)
+    has = list(backend.cluster.node_gpus)
     assert sum(has) == train_gpus
-    for plan in world.replicas:
+    for plan in backend.replicas:
         has[plan.node_id] += plan.tp
     assert max(has) <= 8
     assert len(has) == 4

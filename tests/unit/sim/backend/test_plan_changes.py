@@ -50,8 +50,8 @@ def experiment(folder: Path, **sim) -> Resolved:
 
 def simulated(folder: Path, name: str = "run", solve=twice_the_trainer, **sim) -> Run:
     resolved = experiment(folder, **sim)
-    world = dataclasses.replace(build_backend(resolved), solve=solve)
-    reason, figures = simulate(resolved, folder / name, world=world)
+    backend = dataclasses.replace(build_backend(resolved), solve=solve)
+    reason, figures = simulate(resolved, folder / name, backend=backend)
     assert reason is EndReason.STEPS_DONE
     run = Run.open(folder / name)
     assert summary(run) == pytest.approx(

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from sim.backend.bounds.makespan import Pieces
-from sim.backend.bounds.work import Prices, Work
+from sim.backend.bounds.work import TokenTimes, Work
 
 
 @pytest.mark.parametrize("shared", [0, 32])
@@ -19,7 +19,7 @@ def test_a_shared_prefix_is_not_priced_as_unshared_context(shared):
     columns |= {"prompt_tokens": prompt, "output_tokens": output}
     work = Work(**{name: np.array([value]) for name, value in columns.items()})
     pieces = Pieces(work, SimpleNamespace(block_size=16, enable_prefix_caching=True))
-    prices = Prices(
+    prices = TokenTimes(
         per_decode_s=1.0, per_unshared_s=0.1, per_prefill_s=0.0, per_context_s=0.01, per_attention_s=0.0
     )
     by_token = sum(

@@ -6,7 +6,7 @@ import pytest
 
 from libra.fleet.pipeline import gpu_ids
 from libra.fleet.view import FleetPlan, Grant
-from libra.record.fleet_runs.metrics import fleet_figures
+from libra.record.fleet_runs.metrics import fleet_metrics
 from libra.record.fleet_runs.timeline import Shares, Use
 from sim.fleet.pipeline_model import Breakage, Fault
 from tests.support.fleets import Played, cross_overlap, guest
@@ -31,7 +31,7 @@ def test_slices_and_idle_time_add_up_to_wall_time(faults):
         assert all(end <= begin for (_, end), (begin, _) in pairwise(slices))
         busy_s += sum(end - begin for begin, end in slices)
     assert busy_s + run.timeline.gpu_s["", Use.IDLE] == pytest.approx(4 * run.end_s)
-    assert sum(fleet_figures(run).uses.values()) == pytest.approx(1.0)
+    assert sum(fleet_metrics(run).uses.values()) == pytest.approx(1.0)
     assert {name for name, use in run.timeline.gpu_s if use is Use.UNHEALTHY} == set(faults)
 
 
@@ -86,5 +86,5 @@ def test_windows_add_up():
 
 def test_a_pipeline_is_charged_its_own_gpu_time_and_not_the_idle_time():
     run = Played([guest("a", (0, 1), (0, 1, 2, 3))], 4).run
-    (figures,) = fleet_figures(run).pipelines
+    (figures,) = fleet_metrics(run).pipelines
     assert 3600 * figures.gpu_h == pytest.approx(4 * run.end_s - run.timeline.gpu_s["", Use.IDLE])

@@ -95,7 +95,7 @@ def facts_of(run) -> dict:
         "last tps": set(sizes),
         "train gpus": sum(view.trainer.node_gpus),
         "proposed train gpus": set(plans.train_gpus[1:].dropna()),
-        "train tp": run.world.restarts.config.train_tp_size,
+        "train tp": run.backend.restarts.config.train_tp_size,
         "proposes another trainer": plans.train_gpus.nunique() > 1,
         "declined": declined[0],
         "order": " ".join(name for name, _ in groupby(names)),

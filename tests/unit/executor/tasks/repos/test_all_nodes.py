@@ -213,7 +213,7 @@ def test_a_run_samples_the_groups_of_a_lost_node_again(cluster, tmp_path, monkey
                               "executor.trainer.max_seq_length_tokens=512")  # fmt: skip
 
     async def lose_a_busy_node(run):
-        while not any(len(each.turns) == 1 and each.turn for each in run.world.store._episodes.values()):
+        while not any(len(each.turns) == 1 and each.turn for each in run.backend.store._episodes.values()):
             await asyncio.sleep(0)
         link = next(link for link in plan.environment._pool._links.values() if link.groups)
         cluster.lose(link.node)

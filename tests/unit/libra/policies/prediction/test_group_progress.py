@@ -11,8 +11,8 @@ from hypothesis import given
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ToolStatus
 from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
-from libra.policies.prediction.predictor import GroupProgress, RestPredictor
-from libra.policies.prediction.remaining_length import Rest, Shape, normal_mass
+from libra.policies.prediction.predictor import GroupProgress, RemainingLengthPredictor
+from libra.policies.prediction.remaining_length import RemainingLength, Shape, normal_mass
 
 PROMPT_TOKENS = 500
 
@@ -32,9 +32,9 @@ def aborted_turn() -> ev.TurnFailed:
 
 
 @pytest.fixture(scope="module")
-def predictor() -> RestPredictor:
+def predictor() -> RemainingLengthPredictor:
     """It knows 75 prompts whose samples have half of the variance in common."""
-    rng, predictor = np.random.default_rng(3), RestPredictor()
+    rng, predictor = np.random.default_rng(3), RemainingLengthPredictor()
     for prompt in range(75):
         log_mean = rng.normal(7.0, 0.7)
         for _ in range(4):
@@ -43,11 +43,11 @@ def predictor() -> RestPredictor:
 
 
 def at_start(progress: GroupProgress, trajectory: int = 0, prompt: int = 1000) -> float:
-    return progress.rest(trajectory, prompt, PROMPT_TOKENS, 0, ()).mean_tokens
+    return progress.remaining(trajectory, prompt, PROMPT_TOKENS, 0, ()).mean_tokens
 
 
 def go_on(progress: GroupProgress, trajectory: int, tokens: int, prompt: int = 1000) -> float:
-    return progress.rest(trajectory, prompt, PROMPT_TOKENS, tokens, returns(tokens)).mean_tokens
+    return progress.remaining(trajectory, prompt, PROMPT_TOKENS, tokens, returns(tokens)).mean_tokens
 
 
 def finish(progress: GroupProgress, trajectory: int) -> None:
@@ -56,7 +56,7 @@ def finish(progress: GroupProgress, trajectory: int) -> None:
 
 def test_where_nobody_has_made_progress_the_answer_is_the_predictors(predictor):
     progress = GroupProgress(predictor)
-    plain = predictor.rest(1000, PROMPT_TOKENS, 0, ()).mean_tokens
+    plain = predictor.remaining(1000, PROMPT_TOKENS, 0, ()).mean_tokens
     assert [at_start(progress, i) for i in range(3)] == [plain] * 3
 
 
@@ -82,15 +82,15 @@ def test_siblings_say_more_than_others(predictor):
 def test_its_own_progress_is_no_siblings(predictor):
     """Only all trajectories together are judged longer, by one in three hundred."""
     alone = GroupProgress(predictor)
-    plain = predictor.rest(1000, PROMPT_TOKENS, 9000, returns(9000)).mean_tokens
+    plain = predictor.remaining(1000, PROMPT_TOKENS, 9000, returns(9000)).mean_tokens
     assert go_on(alone, 0, 9000) == pytest.approx(plain, rel=0.02)
 
 
 def test_tokens_in_mid_turn_are_progress_as_well(predictor):
     whole, halves = GroupProgress(predictor), GroupProgress(predictor)
     for sibling in (1, 2, 3):
-        whole.rest(sibling, 1000, PROMPT_TOKENS, 9000, returns(9000))
-        halves.rest(sibling, 1000, PROMPT_TOKENS, 4000, returns(4000), 5000.0)
+        whole.remaining(sibling, 1000, PROMPT_TOKENS, 9000, returns(9000))
+        halves.remaining(sibling, 1000, PROMPT_TOKENS, 4000, returns(4000), 5000.0)
     assert at_start(whole) == at_start(halves)
 
 
@@ -102,7 +102,7 @@ def test_nothing_is_left_of_those_that_have_finished(predictor):
         finish(progress, sibling)
     assert len(progress) == 0
     assert not progress._groups
-    assert at_start(progress) == predictor.rest(1000, PROMPT_TOKENS, 0, ()).mean_tokens
+    assert at_start(progress) == predictor.remaining(1000, PROMPT_TOKENS, 0, ()).mean_tokens
     finish(progress, 77)  # one that was never asked about
 
 
@@ -124,15 +124,15 @@ def test_those_that_were_dropped_lengthen_nothing_after_the_next_step_or_abort(p
     )
 )
 def test_sums_are_those_of_the_records_and_nobody_gets_shorter(steps):
-    predictor = RestPredictor()
+    predictor = RemainingLengthPredictor()
     progress = GroupProgress(predictor)
     for trajectory, tokens, done, ends in steps:
         if ends:
             finish(progress, trajectory)
             continue
         prompt = trajectory // 4
-        found = progress.rest(trajectory, prompt, PROMPT_TOKENS, tokens, returns(tokens), done)
-        plain = predictor.rest(prompt, PROMPT_TOKENS, tokens, returns(tokens))
+        found = progress.remaining(trajectory, prompt, PROMPT_TOKENS, tokens, returns(tokens), done)
+        plain = predictor.remaining(prompt, PROMPT_TOKENS, tokens, returns(tokens))
         assert plain.mean_tokens * (1 - 1e-9) <= found.mean_tokens < math.inf
     known = progress._known.values()
     assert progress._excess == pytest.approx(sum(each.excess for each in known), abs=1e-6)
@@ -149,8 +149,8 @@ def test_of_a_normal_distribution_the_excess_is_that_of_the_text_books():
         density = math.exp(-z * z / 2) / math.sqrt(2 * math.pi)
         above = 0.5 * math.erfc(z / math.sqrt(2))
         assert shape.excess(0.8 * z) == pytest.approx(0.8 * density / above, abs=0.01)
-    assert Rest(3.0, shape).excess(math.exp(3.0)) == pytest.approx(shape.excess(0.0))
-    assert Rest(3.0, shape).excess(0) == 0.0
+    assert RemainingLength(3.0, shape).excess(math.exp(3.0)) == pytest.approx(shape.excess(0.0))
+    assert RemainingLength(3.0, shape).excess(0) == 0.0
     assert shape.excess(1e6) == pytest.approx(1e6)
 
 
@@ -164,9 +164,9 @@ def test_in_mid_group_the_guess_is_better_for_it(predictor):
         ]
         for _ in range(2):
             for number, sample in enumerate(under_way):
-                found = progress.rest(number, prompt, PROMPT_TOKENS, so_far, sample.returns[:4])
-                plain = predictor.rest(prompt, PROMPT_TOKENS, so_far, sample.returns[:4])
-                rest = sample.output_tokens - so_far
-                errors.append([abs(math.log(each.quantile(0.5) / rest)) for each in (found, plain)])
+                found = progress.remaining(number, prompt, PROMPT_TOKENS, so_far, sample.returns[:4])
+                plain = predictor.remaining(prompt, PROMPT_TOKENS, so_far, sample.returns[:4])
+                remaining = sample.output_tokens - so_far
+                errors.append([abs(math.log(each.quantile(0.5) / remaining)) for each in (found, plain)])
     with_others, without = np.mean(errors, axis=0)
     assert with_others < 0.98 * without

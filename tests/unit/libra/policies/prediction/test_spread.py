@@ -36,9 +36,11 @@ def test_the_weight_is_the_share_of_copies(copies: float):
     rng = np.random.default_rng(5)
     sibling = rng.standard_normal(NUM)
     is_copy = rng.random(NUM) < copies
-    log_rest = np.where(is_copy, sibling + SIBLING_SIGMA * rng.standard_normal(NUM), rng.standard_normal(NUM))
-    density = sibling_density(log_rest, sibling[:, np.newaxis], np.ones((NUM, 1)))
-    spread = fitted(log_rest, density)
+    log_remaining = np.where(
+        is_copy, sibling + SIBLING_SIGMA * rng.standard_normal(NUM), rng.standard_normal(NUM)
+    )
+    density = sibling_density(log_remaining, sibling[:, np.newaxis], np.ones((NUM, 1)))
+    spread = fitted(log_remaining, density)
     weight = spread.sibling_weights[known_class(8)]
     assert weight == pytest.approx(copies, abs=0.07)
     # The shape is of those that are no copies: as wide as they were drawn.

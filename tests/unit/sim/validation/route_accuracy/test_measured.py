@@ -29,8 +29,8 @@ def test_ours_is_not_below_prompt_and_turn(name: str):
     asked = read_trace(DATA / name, pattern)
     rows = rows_of(asked, LIMITS)
     for choice in choices:
-        edges = choice or terciles(rows.rest)
-        truth = bucket_of(rows.rest, edges)
+        edges = choice or terciles(rows.remaining)
+        truth = bucket_of(rows.remaining, edges)
         ours = learned(asked, edges, PredictorConfig(), SignalConfig(*LIMITS)).guess == truth
         plain = keyed(rows, edges, KEYS["id_turn (prompt id + turn)"]).guess == truth
         most = majority(rows, edges).guess == truth

@@ -90,8 +90,8 @@ def test_the_optimum_is_what_counting_says(lengthens: float):
                 ]
                 if len(alike) < 200:
                     continue
-                rest = np.array([each.output_tokens - each.returns[0].output_tokens for each in alike])
-                counted = np.bincount(bucket_of(rest.astype(float), EDGES), minlength=3) / len(alike)
+                remaining = np.array([each.output_tokens - each.returns[0].output_tokens for each in alike])
+                counted = np.bincount(bucket_of(remaining.astype(float), EDGES), minlength=3) / len(alike)
                 middle = int(np.median([each.returns[0].output_tokens for each in alike]))
                 posterior = Posterior(generator, sums, turns[0], output[0])
                 of_particles, weight = posterior.after(tool, status, middle, middle, 1)

@@ -11,12 +11,13 @@ from sim.validation.route_accuracy.bayes import Generator, Posterior
 
 def test_a_failure_lengthens_the_rest_by_the_stated_factor():
     mean, variance, lengthens = 6.0, 2.5, 1.0
-    log_rest = np.random.default_rng(0).normal(mean, variance**0.5, 200_000)
+    log_remaining = np.random.default_rng(0).normal(mean, variance**0.5, 200_000)
     generator = Generator(SimpleNamespace(tools=()), 0.0, lengthens, mean, variance)
     posterior = Posterior(generator, None, np.zeros(0), np.zeros(0))
     failed, fine = (
-        np.exp(posterior._outcome(0.2, each, log_rest)) for each in (ToolStatus.FAILURE, ToolStatus.SUCCESS)
+        np.exp(posterior._outcome(0.2, each, log_remaining))
+        for each in (ToolStatus.FAILURE, ToolStatus.SUCCESS)
     )
     assert failed.mean() == pytest.approx(0.2, abs=0.01)
-    longer = np.average(log_rest, weights=failed) - np.average(log_rest, weights=fine)
+    longer = np.average(log_remaining, weights=failed) - np.average(log_remaining, weights=fine)
     assert np.exp(longer) == pytest.approx(1 + lengthens, rel=0.05)

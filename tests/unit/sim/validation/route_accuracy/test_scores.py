@@ -11,9 +11,9 @@ EDGES = (100.0, 1000.0)
 
 def rows(*table: tuple[int, int, int, float]) -> Rows:
     """(who, prompt, turn, rest) of each."""
-    who, prompt, turn, rest = (np.array(column) for column in zip(*table, strict=True))
+    who, prompt, turn, remaining = (np.array(column) for column in zip(*table, strict=True))
     same = np.zeros(len(who), dtype=np.int64)
-    return Rows(who, prompt, turn, same, same, same, rest.astype(float))
+    return Rows(who, prompt, turn, same, same, same, remaining.astype(float))
 
 
 def test_an_edge_belongs_to_the_bucket_below():

@@ -52,7 +52,7 @@ def _no_estimate(view: ClusterView) -> float | None:
     return None
 
 
-class TakeBack:
+class RolloutShrinker:
     """Decides when a colocated trainer takes GPUs from rollout to train on part of an unfinished batch.
 
     Data-parallel ranks accumulate gradients independently, so their GPUs are reclaimed one rank at a time.
