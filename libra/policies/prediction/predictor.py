@@ -432,7 +432,7 @@ class GroupProgress:
     prompt, and also over all prompts, which matters early in a run and after lengths drift.
 
     A trajectory's own progress is excluded from its per-prompt correction, and progress never shortens a
-    prediction. Unlike in `RemainingLengthPredictor`, a query changes state, since it records the trajectory's progress.
+    prediction. Unlike in `RemainingLengthPredictor`, a query changes state: it records the trajectory's progress.
     """
 
     __slots__ = ("_excess", "_groups", "_known", "_predictor")
