@@ -7,7 +7,7 @@ from typing import Final
 
 from libra.config.reading.tree import Document
 from libra.config.unchecked import origin_at
-from libra.core.errors import Function, Key, Part, Place, Subject, UserError, in_python
+from libra.core.errors import Function, Key, Location, Part, Subject, UserError, in_python
 
 _TASKS: Final = "workload.environment."
 ARGUMENT_OF: Final = {
@@ -59,7 +59,11 @@ class JobWording:
         if isinstance(part, Function):
             file, _, function = part.name.rpartition(":")
             return function if Path(file).parent == self.folder else part.name
-        if isinstance(part, Place) and isinstance(part.name, str) and Path(part.name).parent == self.folder:
+        if (
+            isinstance(part, Location)
+            and isinstance(part.name, str)
+            and Path(part.name).parent == self.folder
+        ):
             file, _, line = Path(part.name).name.partition(":")
             if file == "job.yaml":
                 return ""

@@ -48,7 +48,7 @@ from executor.tasks.tools.private import RUN_FOLDER, hide
 from executor.trainer.spec import running_layout
 from libra.config.install_paths import install_executor
 from libra.config.launchers import abilities_of
-from libra.core.errors import Place, UserError, changed
+from libra.core.errors import Location, UserError, changed
 from libra.core.layouts import layout_name
 from libra.cost.hardware import GIB
 from libra.job.findings.statement import job_lines, stated
@@ -298,7 +298,7 @@ def _check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Call
         log = job_log(folder, job_id)
         lines = log.read_text(errors="replace").splitlines() if log.exists() else []
         if error := handed_over(folder / ERROR_FILE):
-            raise changed(error, lambda part: Place(str(root)) if part == Place(str(folder)) else part)
+            raise changed(error, lambda part: Location(str(root)) if part == Location(str(folder)) else part)
         if job is None or job.state != "COMPLETED":
             raise UserError(not_started(job_id, job, log, root, names_log=False))
         print(*lines, sep="\n")

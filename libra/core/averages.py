@@ -16,3 +16,8 @@ def mean(values: npt.NDArray[Any] | Sequence[float], otherwise: float = nan) -> 
 def percentile(values: npt.NDArray[Any], percent: float) -> float:
     """Return the linearly interpolated percentile, or nan if there are no values."""
     return float(np.percentile(values, percent)) if len(values) else nan
+
+
+def expectation(chances: npt.NDArray[Any], values: npt.NDArray[Any]) -> float:
+    """Return `chances @ values` without BLAS, whose threads cost more time than they save on one vector."""
+    return float(np.einsum("i,i", chances, values))

@@ -42,7 +42,7 @@ class Option:
 
 
 @dataclass(frozen=True)
-class Place:
+class Location:
     """The source of an invalid value in an error message: a file, `file:line` or an option."""
 
     name: str | Option
@@ -75,7 +75,7 @@ class Function:
         return self.name
 
 
-Part: TypeAlias = str | Option | Place | Key | Function
+Part: TypeAlias = str | Option | Location | Key | Function
 
 
 def option(name: str, value: object = None) -> Option:
@@ -92,7 +92,7 @@ def option(name: str, value: object = None) -> Option:
 
 def in_python(part: Part) -> str:
     """Render part of an error message for Python callers, with arguments instead of CLI flags."""
-    if isinstance(part, Place):
+    if isinstance(part, Location):
         return f"{in_python(part.name)}: "
     return part.argument if isinstance(part, Option) else str(part)
 
@@ -198,7 +198,7 @@ class UserError(ShownBriefly):
             return
         if isinstance(problem, UserError) and not fix:
             problem, fix, also = problem.statement, problem.fix, (*problem.also, *also)
-        where = Place(place if isinstance(place, Option) else str(place)) if place else ""
+        where = Location(place if isinstance(place, Option) else str(place)) if place else ""
         self._statement = parts_of((where, (Subject(key), ": ") if key else "", problem))
         self.fix, self.also = parts_of(fix), tuple(map(UserError, also))
         super().__init__("".join(map(str, self.parts)), *args)
@@ -217,7 +217,7 @@ class UserError(ShownBriefly):
     @property
     def place(self) -> str | Option:
         """The most specific location (file, `file:line` or option) in the message, or ""."""
-        return next((each.name for each in reversed(self.statement) if isinstance(each, Place)), "")
+        return next((each.name for each in reversed(self.statement) if isinstance(each, Location)), "")
 
     @property
     def key(self) -> str:
@@ -254,7 +254,7 @@ def changed(error: UserError, change: Callable[[Part], Text]) -> UserError:
 
 def without_place(error: UserError, place: str) -> UserError:
     """Return a copy of the error whose message omits the location prefix `place`, such as a file name."""
-    return changed(error, lambda part: "" if part == Place(place) else part)
+    return changed(error, lambda part: "" if part == Location(place) else part)
 
 
 def _python_line(error: UserError) -> str:

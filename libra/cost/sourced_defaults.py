@@ -15,7 +15,7 @@ def sourced(default: Any, source: str) -> Any:
 
 
 @dataclass(frozen=True, slots=True)
-class SourcedValue:
+class StampedValue:
     """A cost model setting's dotted name, its value, and the source of that value."""
 
     name: str
@@ -23,12 +23,12 @@ class SourcedValue:
     source: str
 
 
-def stamped_values(config: Any, prefix: str = "") -> list[SourcedValue]:
+def stamped_values(config: Any, prefix: str = "") -> list[StampedValue]:
     """List the name, value and source of each setting in a cost config that records its source.
 
     Nested dataclasses are included, in field order. Fields not declared with `sourced` are skipped.
     """
-    found: list[SourcedValue] = []
+    found: list[StampedValue] = []
     for field in dataclasses.fields(config):
         name, value = f"{prefix}{field.name}", getattr(config, field.name)
         if dataclasses.is_dataclass(value):
@@ -37,5 +37,5 @@ def stamped_values(config: Any, prefix: str = "") -> list[SourcedValue]:
             source = str(field.metadata["source"])
             if value != field.default:
                 source = f"set by the experiment; the default is {field.default} ({source})"
-            found.append(SourcedValue(name, value, source))
+            found.append(StampedValue(name, value, source))
     return found

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 from libra.config.reading.tree import Document, KeyPath, Origin, Rank, dotted, leaves, typed
 from libra.config.unchecked import origin_at, value_at
-from libra.core.errors import Place, Text, UserError, changed
+from libra.core.errors import Location, Text, UserError, changed
 
 CHOSEN: Final = Origin("chosen for the job", Rank.CHOSEN)
 PLANNED: Final = Origin("planned", Rank.CHOSEN)
@@ -112,8 +112,8 @@ def with_choices_named(error: UserError, chosen: Mapping[str, tuple[Any, Origin]
     ]
     if not remarks:
         return error
-    ours = [Place(origin) for origin in _ORIGIN_PHRASES]
-    placed = changed(error, lambda part: Place(source) if part in ours else part)
+    ours = [Location(origin) for origin in _ORIGIN_PHRASES]
+    placed = changed(error, lambda part: Location(source) if part in ours else part)
     return _with_remark(placed, f" (Libra chose {' and '.join(remarks)}; set what differs in your job)")
 
 
@@ -124,7 +124,7 @@ def with_variables_named(error: UserError, document: Document) -> UserError:
     """
     exported = {path: document.origin(path) for path in document.origins}
     exported = {path: origin for path, origin in exported.items() if origin.rank is Rank.VARIABLE}
-    is_about_one = any(Place(origin.label) in error.statement for origin in exported.values())
+    is_about_one = any(Location(origin.label) in error.statement for origin in exported.values())
     words = set(re.findall(r"[\w.]+", "".join(map(str, error.statement)))) - {error.key}
     names = [origin.label for path, origin in exported.items() if words & {dotted(path), path[-1]}]
     if not (is_about_one and names) or _UNSET in error.parts:

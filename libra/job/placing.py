@@ -18,7 +18,7 @@ from typing import Any, Final
 from libra.config.schema import ClusterConfig, EngineConfig, ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.core.asynchrony import describe_limits
-from libra.core.errors import Key, Place, Subject, UserError
+from libra.core.errors import Key, Location, Subject, UserError
 from libra.core.layouts import gpus_of, instances_of
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.layers import LoraConfig
@@ -364,7 +364,7 @@ def _no_fit_error(spec: Spec, refused: Sequence[tuple[Settings, UserError]]) -> 
     ways = " or ".join(_fit_suggestions(spec, cluster))
     if error.key == SEQUENCES:
         return UserError(error.statement, fix=f"the job would fit {ways}" if ways else error.fix)
-    cause = "".join(str(part) for part in error.statement if not isinstance(part, Place | Subject))
+    cause = "".join(str(part) for part in error.statement if not isinstance(part, Location | Subject))
     cause, _, advice = cause.removeprefix(": ").partition("; ")
     advice = advice or "".join(map(str, error.fix))
     if advice.startswith("use a larger tp"):  # No larger TP size is left to try.

@@ -134,7 +134,7 @@ libra.policies.routing.replica_loads: Load ReplicaLoads
 libra.policies.routing.soonest_finish: SoonestFinish TurnMoves
 libra.policies.routing.srpt: Srpt SrptConfig WorkLedger
 libra.policies.tail_batching: TailBatching TailBatchingConfig
-libra.policies.rollout_shrinking: TakeBack
+libra.policies.take_back: TakeBack
 libra.policies.train_loop: TrainLoop TrainLoopConfig
 libra.ports: ClockPort EnvironmentPort Foresight PlannerPort Ports PromptSource RolloutEngines Solution
   TrainerPort

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from libra.core.averages import expectation
 from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
 from libra.planner.problem import Problem
@@ -191,7 +192,7 @@ def chance_of_longest(values: Floats, num_draws: float) -> Floats:
 
 def expected_longest(values: Floats, num_draws: float) -> float:
     """Return the expected maximum of `num_draws` draws from `values`, such as a batch's longest trajectory."""
-    return float(chance_of_longest(values, num_draws) @ values)
+    return expectation(chance_of_longest(values, num_draws), values)
 
 
 class Tokens(NamedTuple):

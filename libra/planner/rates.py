@@ -36,6 +36,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from libra.core.asynchrony import NO_AGE_LIMIT
+from libra.core.averages import expectation
 from libra.planner.history import (
     GOLDEN,
     Contexts,
@@ -367,7 +368,7 @@ class SteadyState:
             # Other batches do not delay the longest trajectory while it waits for a tool:
             #     concurrent trajectories = its own batch + its fraction of time generating * the others
             chance = chance_of_longest(durations_s, num_draws)
-            generating = 1 - float(chance @ sizes.waits_s) / float(chance @ durations_s)
+            generating = 1 - expectation(chance, sizes.waits_s) / expectation(chance, durations_s)
             own = problem.cycle.num_beginning
             others = max(0.0, pace.batches_in_a_cycle * problem.batch_size - own)
             load = ConcurrentLoad.of(problem, sizes, own + generating * others, num_draws)

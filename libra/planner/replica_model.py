@@ -17,6 +17,7 @@ from typing import Any, Final, Self
 
 import numpy as np
 
+from libra.core.averages import expectation
 from libra.cost.serving.step_time import ReplicaCost
 from libra.planner.history import (
     GOLDEN,
@@ -329,7 +330,7 @@ class ReplicaModel:
             queue_s = (steps_s + float(sizes.waits_s.mean())) * rounds * company.queueing
             durations_s, overlap = (durations_s + queue_s).ravel(), np.tile(overlap, len(queue_s))
         chance = chance_of_longest(durations_s + overlap * self._others_s(company), company.num_draws)
-        return float(chance @ durations_s), float(chance @ overlap)
+        return expectation(chance, durations_s), expectation(chance, overlap)
 
     def _durations_s(self, company: ConcurrentLoad) -> Floats:
         """Return each trajectory's decoding time plus environment waits, without delays from other sequences.

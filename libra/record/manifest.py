@@ -48,7 +48,7 @@ class RunInfo:
         config_version: The version of `config`, which a record rebuilt from a journal takes from there.
     """
 
-    backend: BackendName
+    world: BackendName
     config: Mapping[str, Any]
     seed: int
     exit_reason: EndReason
@@ -141,7 +141,7 @@ def manifest(
     return {
         "schema_version": SCHEMA_VERSION,
         "level": level,
-        "world": info.backend,
+        "world": info.world,
         "seed": info.seed,
         "exit_reason": info.exit_reason.value,
         "horizon_s": horizon_s,

@@ -32,7 +32,7 @@ import numpy as np
 
 from libra.config.reading.tree import Document
 from libra.config.validate import validate
-from libra.core.errors import Part, Place, UserError, changed
+from libra.core.errors import Location, Part, UserError, changed
 from libra.core.events import LAYOUT
 from libra.job.planning import SCHEMA_VERSION
 from libra.job.resolve import resolve
@@ -163,6 +163,9 @@ def _error_location(source: str, *entry: str) -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        inner: dict[Part, Part] = {Place(source): "", Place(f"{source}: experiment"): Place("experiment")}
+        inner: dict[Part, Part] = {
+            Location(source): "",
+            Location(f"{source}: experiment"): Location("experiment"),
+        }
         within = changed(error, lambda part: inner.get(part, part))
         raise UserError(within, place=source, key="".join(entry)) from None

@@ -268,7 +268,7 @@ def _run_info(
 
     def info(reason: EndReason, notes: Sequence[str]) -> RunInfo:
         return RunInfo(
-            backend="sim",
+            world="sim",
             config=tree,
             seed=resolved.experiment.seed,
             exit_reason=reason,

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 
 from libra.config.launchers import abilities_of
 from libra.config.unchecked import origin_at
-from libra.core.errors import Key, Place, UserError, changed
+from libra.core.errors import Key, Location, UserError, changed
 from libra.cost.hardware import Model, find_model
 from libra.cost.training.layout import TrainLayout
 from libra.job.deriving.executor_block import lacks_sync_waiver
@@ -211,7 +211,7 @@ def refusal_warnings(errors: list[UserError]) -> list[str]:
     The warnings are saved with the run. They omit file locations, so that identical jobs save identical text.
     """
     return [
-        f"{_REJECTION_PREFIX}: {changed(each, lambda part: '' if isinstance(part, Place) else part)}"
+        f"{_REJECTION_PREFIX}: {changed(each, lambda part: '' if isinstance(part, Location) else part)}"
         for each in errors
     ]
 

@@ -252,8 +252,13 @@ class Fit:
     """
 
     def __init__(
-        self, window: Collection[Sample], statistics: PromptStatistics, prior: Prior,
-        *, progress: bool, num_states: int,
+        self,
+        window: Collection[Sample],
+        statistics: PromptStatistics,
+        prior: Prior,
+        *,
+        progress: bool,
+        num_states: int,
         num_tools: int,
     ) -> None:  # fmt: skip
         """Flatten the window into one regression row per turn.

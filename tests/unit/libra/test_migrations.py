@@ -4,6 +4,7 @@ import ast
 import json
 import pickle
 import re
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from executor.storage.run_folder import RunFolder, stored_config
 from libra.core import events
 from libra.job.resolve import REAL_RUN, resolve
 from libra.migrations import config
+from libra.migrations.hashes import module_label
 from libra.migrations.tree import OldDefault, Step
 from libra.usercode.digest import code_of
 from tests.support.fake_run import document, write_model
@@ -88,6 +90,20 @@ def test_every_name_that_a_stored_snapshot_can_have_still_loads():
         module, *names = line.split()
         for name in names:
             assert callable(pickle.loads(f"c{module}\n{name}\n.".encode())), (module, name)
+
+
+def test_a_module_keeps_its_label_when_it_gains_or_renames_a_class():
+    stored = dict(map(str.split, (FIXTURES / "module_labels.txt").read_text().splitlines()[1:]))
+    assert {name: module_label(import_module(name)) for name in stored} == stored
+
+
+@pytest.mark.parametrize("script", sorted(FIXTURES.glob("write_*.py")), ids=lambda path: path.stem)
+def test_the_writers_of_fixtures_import_only_what_exists(script):
+    imports = [each for each in ast.parse(script.read_bytes()).body if isinstance(each, ast.ImportFrom)]
+    ours = [each for each in imports if each.module.partition(".")[0] in ("libra", "sim", "executor")]
+    assert ours
+    for each in ours:
+        exec(ast.unparse(each), {})
 
 
 def test_a_hash_does_not_change_when_libras_modules_move(monkeypatch):

@@ -78,7 +78,7 @@ def script(speed: float, seed: int) -> list[Step]:
 def write_run(directory: Path, speed=1.0, seed=0, level="full", cell=None, name="story") -> Path:
     """A finished run directory."""
     info = RunInfo(
-        backend="sim",
+        world="sim",
         config={"name": name, "seed": seed},
         seed=seed,
         exit_reason=EndReason.STEPS_DONE,

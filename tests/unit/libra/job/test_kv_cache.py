@@ -20,7 +20,7 @@ def tokens(resolved):
     return resolved.experiment.rollout_costs()[1].kv_capacity_tokens
 
 
-@pytest.mark.parametrize("world", [for_simulator, for_executor])
+@pytest.mark.parametrize("backend", [for_simulator, for_executor])
 @pytest.mark.parametrize(
     ("sets", "expected"),
     [
@@ -51,7 +51,7 @@ def test_no_size_is_derived_where_the_bytes_of_a_token_are_unknown(change):
     assert tokens(for_simulator(JOB, change)) > FREE_MEMORY
 
 
-@pytest.mark.parametrize("world", [for_simulator, for_executor])
+@pytest.mark.parametrize("backend", [for_simulator, for_executor])
 @pytest.mark.parametrize(
     ("change", "said"),
     [

@@ -176,7 +176,7 @@ def story():
 def info():
     """What a driver would tell about the run."""
     return RunInfo(
-        backend="sim",
+        world="sim",
         config={"seed": 3, "name": "story"},
         seed=3,
         exit_reason=EndReason.COMPLETED,
