@@ -97,9 +97,9 @@ def test_a_module_keeps_its_label_when_it_gains_or_renames_a_class():
     assert {name: module_label(import_module(name)) for name in stored} == stored
 
 
-@pytest.mark.parametrize("script", sorted(FIXTURES.glob("write_*.py")), ids=lambda path: path.stem)
-def test_the_writers_of_fixtures_import_only_what_exists(script):
-    imports = [each for each in ast.parse(script.read_bytes()).body if isinstance(each, ast.ImportFrom)]
+def test_the_writers_of_fixtures_import_only_what_exists():
+    statements = [each for path in FIXTURES.glob("write_*.py") for each in ast.parse(path.read_bytes()).body]
+    imports = [each for each in statements if isinstance(each, ast.ImportFrom)]
     ours = [each for each in imports if each.module.partition(".")[0] in ("libra", "sim", "executor")]
     assert ours
     for each in ours:
