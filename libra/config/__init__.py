@@ -1,1 +1,1 @@
-"""Reads config files, and validates them against the schema. `libra.job` then fills in what they leave out."""
+"""Reads config files, and validates them against the schema. `libra.job` then fills in the unset keys."""

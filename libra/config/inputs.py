@@ -19,7 +19,7 @@ _MAX_ENTRIES: Final = 10_000
 
 
 def named_files(document: Document) -> set[Path]:
-    """Return a job's config files, and each existing file, folder or pattern that one of its values names.
+    """Return a job's config files, and every existing path or glob pattern that a config value mentions.
 
     Every string counts, because users' own settings and commands can name files too.
     """
@@ -33,9 +33,9 @@ def named_files(document: Document) -> set[Path]:
 
 
 def refuse_to_delete(doomed: Iterable[Path], inputs: Iterable[Path]) -> None:
-    """Raise UserError if deleting the files and folders `doomed` would take away one of a job's `inputs`.
+    """Raise UserError if deleting the files and folders `doomed` would destroy one of a job's input files.
 
-    An input is also lost if it is reached through a deleted link, or is a folder with links to deleted files.
+    An input is also lost if its path uses a deleted symlink, or if it is a folder with symlinks to deleted files.
     """
     entries = {path.parent.resolve() / path.name for path in doomed}
     for path in sorted(set(inputs)) if entries else ():
@@ -49,14 +49,14 @@ def refuse_to_delete(doomed: Iterable[Path], inputs: Iterable[Path]) -> None:
 
 
 def _links_in(folder: Path) -> list[Path]:
-    """Return the links in a folder, as a model that shares another's weights has them."""
+    """Return the symlinks in a folder, such as a model folder that links to another model's weights."""
     with suppress(OSError), os.scandir(folder) as entries:
         return [Path(each.path) for each in islice(entries, _MAX_ENTRIES) if each.is_symlink()]
     return []
 
 
 def _entries_on_the_way(path: Path, depth: int = 0) -> Iterator[Path]:
-    """Yield the real location of each folder, link and file through which `path` is opened."""
+    """Yield the real location of each folder, symlink and file that opening `path` passes through."""
     path = path.absolute()
     for each in (path, *path.parents):
         entry = Path(os.path.realpath(each.parent), each.name)

@@ -50,7 +50,7 @@ def cached_snapshot(repo_id: str, revision: str | None) -> Path | None:
 
 
 def model_folder(name: str, base: Path) -> Path | None:
-    """Return a model's folder. For a hub id, that is its cached snapshot, unless the catalogue has the model."""
+    """Return a model's local folder, or None for a hub model that is uncached or in Libra's model catalogue."""
     if not is_hub_id(name, base):
         return (base / name).resolve()
     repo_id, _, revision = name.partition("@")

@@ -569,7 +569,6 @@ def _ignored_reason(name: str) -> str:
 
 
 def _suggest_fix(name: str) -> str:
-    """Return the suggested fix for an unknown keyword argument."""
     keys = (each.key for each in SETTINGS.values() if name in (each.key, each.key.rpartition(".")[2]))
     if key := next(keys, ""):
         return f"give Libra's key in set={{{key!r}: ...}}"

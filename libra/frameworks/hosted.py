@@ -112,8 +112,8 @@ def by_key_path(tree: dict[str, Any]) -> dict[str, Any]:
 def stored_job(record: Path) -> HostedJob | dict[str, Any] | None:
     """Load a run record's `job.json`, or return None if it has none.
 
-    A file without verl's config is returned as Libra's settings by dotted key. An unreadable or newer one
-    raises `UserError`.
+    A version 1 file lacks verl's config, and gives Libra's settings by dotted key. A file that is unreadable or too
+    new raises `UserError`.
     """
     path = record / HOST_JOB_FILE
     if not path.is_file():

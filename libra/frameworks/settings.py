@@ -408,7 +408,7 @@ def _flattened(document: Document, tree: dict[str, Any]) -> Iterator[tuple[str, 
 
 
 class Routine(str):
-    """A note on a reading that needs no attention, which a report lists but the terminal does not."""
+    """A low-priority note on how a config was interpreted, shown in reports but not in the terminal."""
 
     __slots__ = ()
 

@@ -1,1 +1,1 @@
-"""Turns a config into a complete job: what Libra chooses for it, and what cannot run."""
+"""Turns a config into a complete job, by deriving its unset keys and checking that it can run."""

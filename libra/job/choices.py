@@ -2,7 +2,7 @@
 
 There are three kinds of choice:
 
-- `job`: Sizes such as the context length, which say what the job is.
+- `job`: Sizes that define the job, such as the batch size and the context length.
 - `placement`: The GPUs of the trainer and the replicas.
 - `out_of_memory`: The lowest-memory settings, which a run takes after it has run out of memory.
 """
@@ -63,19 +63,19 @@ def is_left_to_plan(document: Document, key: str) -> bool:
 
 
 def recorded_choices(document: Document) -> dict[str, Kind]:
-    """Return the kind of each key whose value Libra chose. A run saves these in order to resume."""
+    """Return the kind of choice, such as `placement`, for each key that Libra set. A run saves this to resume."""
     chosen = ((path, typed(origin)) for path, origin in document.origins.items())
     return {dotted(path): _KINDS.get(origin, "job") for path, origin in chosen if origin in _ORIGIN_PHRASES}
 
 
 def choices_of(document: Document) -> dict[str, tuple[Any, Origin]]:
-    """Return each chosen value that the config tree keeps, with its origin, by key."""
+    """Return (value, origin) by dotted key for each value in the config tree that Libra chose automatically."""
     values = {key: value_at(document, key) for key in recorded_choices(document)}
     return {key: (value, origin_at(document, key)) for key, value in values.items() if value is not None}
 
 
 def without_choices(document: Document, keeps: Collection[Kind] = ()) -> Document:
-    """Return a copy of the config without Libra's choices, except for the kinds in `keeps`.
+    """Return a copy of the config without the values that Libra chose, except the kinds of choice in `keeps`.
 
     A resumed run always keeps the sizes that it began with.
     """

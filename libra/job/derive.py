@@ -1,4 +1,4 @@
-"""Derives a job from its spec. Each step reads only what the user set and what earlier steps derived."""
+"""Derives a job's unset keys. Each step reads only what the user set and what earlier steps derived."""
 
 from dataclasses import replace
 from functools import partial
@@ -25,10 +25,10 @@ from libra.job.spec import Spec
 
 
 def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
-    """Give every unset key its value, in place, and return the job. No value that the user set changes.
+    """Fill in every unset key of `spec`, in place, and return the resolved job. The user's values never change.
 
     Args:
-        has_lengths: Whether the caller has trajectory lengths of its own, so that no note about a preset applies.
+        has_lengths: Whether the caller supplies trajectory lengths, which omits the note on assumed lengths.
 
     Raises:
         UserError: If the job is incomplete or invalid.
@@ -54,7 +54,7 @@ def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
 
 
 def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
-    """Derive what the job is, whatever its placement, and return notes on its table and on its task."""
+    """Derive the model, batch sizes and lengths, and return (notes on the rollout table, notes on the task)."""
     derive_hardware(spec)
     derive_model(spec)
     derive_profile(spec)

@@ -1,7 +1,7 @@
-"""Chooses the part of a job's GPU placement that it leaves open.
+"""Chooses the unset parts of a job's GPU placement: its rollout replicas, trainer GPUs and colocation.
 
-The planner chooses only the replicas. The trainer's GPUs then follow from them, and its layout from its GPUs, by
-the same rules as if the user had written those down.
+The planner chooses only the replicas. The trainer's GPU count and parallel layout are then derived by the same
+rules as if the user had configured those replicas.
 
 If no placement fits, the error is phrased in terms of the user's config, since the user never saw the candidates.
 """
@@ -85,7 +85,7 @@ def _colocations(spec: Spec, kinds: Sequence[tuple[int, ...]]) -> Iterator[Setti
 
 
 def _trainers_beside(spec: Spec, rollout_gpus: int) -> Iterator[Settings]:
-    """Yield trainer placements for replicas that use `rollout_gpus`: first on the free GPUs, then colocated.
+    """Yield trainer placements next to replicas on `rollout_gpus` GPUs: first on free GPUs, then colocated.
 
     A disaggregated trainer takes all the free GPUs if it can, and otherwise only some of them.
     """
@@ -101,7 +101,7 @@ def _trainers_beside(spec: Spec, rollout_gpus: int) -> Iterator[Settings]:
 
 
 def _pinned_size(spec: Spec) -> int:
-    """Return the trainer's GPU count if the job or its planner fixes one, or else 0."""
+    """Return the trainer's GPU count if `train_gpus` or the planner's `fixed_train_gpus` sets it, otherwise 0."""
     return spec.train_gpus or spec.experiment.global_resource_planner.fixed_train_gpus or 0
 
 
@@ -130,14 +130,14 @@ def _replicas(kinds: Iterable[tuple[int, ...]], num_gpus: int) -> Iterator[list[
 
 
 def placed(spec: Spec, settings: Mapping[str, Any]) -> Spec:
-    """Return a copy of the spec with `settings` applied to its unset keys."""
+    """Return a copy of the job's settings with the GPU placement in `settings` applied to the unset keys."""
     spec = spec.copy()
     spec.choose(settings, PLANNED)
     return spec
 
 
 def fitting(spec: Spec, settings: Mapping[str, Any]) -> Resolved:
-    """Return the job with this placement. Raises UserError if it is invalid or does not fit in memory."""
+    """Build the job with the GPU placement in `settings`. Raises UserError if it is invalid or does not fit."""
     job = assemble(placed(spec, settings))
     job.experiment.require_trainer_fits()
     if spec.instances is None:
@@ -170,7 +170,7 @@ def _check_engines(experiment: ExperimentConfig) -> None:
 
 
 def cache_blocks(experiment: ExperimentConfig) -> int | None:
-    """Return the fewest cache blocks that an engine has, if vLLM needs one for each sequence of this model."""
+    """Return the fewest KV cache blocks of any engine, or None unless vLLM needs a block per running sequence."""
     if experiment.hardware_config == "CPU":
         return None
     model, engine = experiment.model, experiment.heterogeneous_rollout.engine
@@ -182,7 +182,7 @@ def cache_blocks(experiment: ExperimentConfig) -> int | None:
 
 
 def has_room_for(spec: Spec, context_tokens: int) -> bool:
-    """Return whether some placement on the job's cluster holds this context, whichever one the job names."""
+    """Return whether this context length fits in GPU memory under any placement, not only the configured one."""
     spec = spec.copy()
     spec.unset(*PLACEMENT_KEYS, "colocated_engines", "stream_training", "trainer.train_dp_size")
     spec.experiment.global_resource_planner = type(spec.experiment.global_resource_planner)()
@@ -199,7 +199,7 @@ def has_room_for(spec: Spec, context_tokens: int) -> bool:
 
 
 def on_cluster(spec: Spec, cluster: ClusterConfig) -> Spec:
-    """Return a copy of the spec with another cluster."""
+    """Return a copy of the job's settings with the size of `cluster`."""
     spec = spec.copy()
     spec.experiment.cluster.num_nodes, spec.experiment.cluster.gpus_per_node = (
         cluster.num_nodes,
@@ -209,7 +209,7 @@ def on_cluster(spec: Spec, cluster: ClusterConfig) -> Spec:
 
 
 def derive_placement(spec: Spec) -> None:
-    """Set the unset ones of `colocate`, `train_gpus` and the replicas. Raises UserError if no placement fits."""
+    """Choose `colocate`, `train_gpus` and the rollout replicas where unset. Raises UserError if nothing fits."""
     instances, train_gpus = spec.instances, spec.train_gpus
     if instances is None:
         spec.choose(_best_placement(spec), PLANNED)
@@ -376,7 +376,7 @@ def _no_fit_error(spec: Spec, refused: Sequence[tuple[Settings, UserError]]) -> 
 
 
 def _roominess(settings: Settings, error: UserError) -> tuple[int, bool, int]:
-    """Return a refused placement's trainer GPU count, whether its replicas were accepted, and their least TP size."""
+    """Return a sort key for a rejected placement: (trainer GPUs, whether its replicas passed, smallest TP size)."""
     least_tp = min((each["tp"] for each in settings.get(INSTANCES, ())), default=0)
     return settings["train_gpus"], error.key != INSTANCES, least_tp
 

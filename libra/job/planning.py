@@ -111,7 +111,6 @@ def _user_trainer_config(resolved: Resolved) -> TrainerLayoutConfig:
 
 
 def _is_user_set(name: str, resolved: Resolved) -> bool:
-    """Return whether the user set this trainer setting, rather than leaving it to the planner."""
     trainer = resolved.experiment.trainer
     is_given = getattr(trainer, name) != getattr(TrainerLayoutConfig(), name)
     return is_given and resolved.document.origin(("trainer", name)) not in (
@@ -195,7 +194,7 @@ def request_of(
 
 
 def least_trajectory_s(job: Resolved, problem: Problem) -> float:
-    """Return the fewest seconds per trajectory of the whole mix that its sources' limits allow, or 0."""
+    """Return a lower bound on the job's seconds per trajectory from its data sources' concurrency limits, or 0."""
     mix = job.experiment.workload
     if not isinstance(mix, MixWorkload):
         return 0.0

@@ -1,4 +1,4 @@
-"""Turns a config tree into a job. Every command and Python call of both programs goes through `resolve`.
+"""Turns a config tree into a job. Every command and Python call of the simulator and executor uses `resolve`.
 
 The caller first merges all user input (files, environment variables, overrides, policies and sweep values) into
 one tree. That tree is loaded, validated once into a typed spec, and only then are defaults derived. So the job
@@ -37,9 +37,9 @@ def resolve(
     """Return the job that a config describes, ignoring its `sweep:` block. The config is not changed.
 
     Args:
-        blocks: The caller's own blocks, such as `sim:`, each with the dataclass that validates it.
-        has_lengths: Whether the caller has trajectory lengths of its own, so that no note about a preset applies.
-        stored: The config of the run being resumed, whose chosen values are kept.
+        blocks: The extra config sections to read, such as `sim:`, each with the dataclass that validates it.
+        has_lengths: Whether the caller supplies trajectory lengths, which omits the note on assumed lengths.
+        stored: The config of the run being resumed, whose automatically chosen values are kept.
 
     Raises:
         UserError: If the config is incomplete or invalid.
@@ -54,7 +54,7 @@ def resolve(
 
 
 def spec_of(given: Document, blocks: Mapping[str, type[Any]]) -> Spec:
-    """Return what a config sets, validated but without any default. It may still be incomplete.
+    """Validate the keys that a config sets, without deriving any defaults. The result may be incomplete.
 
     Raises:
         UserError: If a key is unknown or a value has the wrong type.

@@ -1,4 +1,4 @@
-"""A job with every key derived: its experiment, its policies and the source of each setting."""
+"""A job with every key derived: its experiment config, its scheduling policies and each setting's origin."""
 
 import dataclasses
 import hashlib
@@ -46,7 +46,7 @@ from libra.workloads.shaping.prompt_columns import workload_columns
 
 @dataclass(frozen=True, slots=True)
 class ChosenPolicy:
-    """A policy and its validated config."""
+    """A scheduling policy and its validated config."""
 
     entry: PolicyEntry
     config: Any
@@ -54,14 +54,15 @@ class ChosenPolicy:
 
 @dataclass(frozen=True, slots=True)
 class Resolved:
-    """A validated experiment config and its selected policies.
+    """A validated experiment config and its selected scheduling policies.
 
     Attributes:
         private: The extra config sections that the caller asked to validate, such as `sim`, by name.
-        document: The config tree with Libra's choices from the table and the planner, and each value's origin.
+        document: The config tree with the values chosen from the rollout table or by the planner, and each value's
+            origin.
         spec: The validated values of that tree, in which `None` means unset.
         notes: Messages for the user about what was chosen and assumed.
-        resolve_again: Resolves another config tree for the same program.
+        resolve_again: Resolves another config tree with the same extra sections.
     """
 
     experiment: ExperimentConfig
@@ -78,11 +79,11 @@ class Resolved:
     def vary(
         self, changes: Mapping[str, Any], origin: str = SET, *, keeps: Collection[Kind] = ()
     ) -> "Resolved":
-        """Return the job that the user would get by setting these dotted keys, with its defaults derived again.
+        """Return a new job with `changes` applied by dotted key, and with its defaults derived again.
 
         Args:
             origin: The source that errors and `--show-config` give for the changed values.
-            keeps: The kinds of Libra's earlier choices that stay as they are.
+            keeps: The kinds of automatically chosen values to keep, such as "placement".
 
         Raises:
             UserError: If the changed job is invalid.
@@ -109,9 +110,9 @@ class Resolved:
         return self.document.folder_of(("workload", *inner, "path"))
 
     def sources(self) -> "dict[str, Resolved]":
-        """Return the job once for each source of its mix, with that as its only workload.
+        """Return a copy of the job for each of its data sources, by name, with that source as the only workload.
 
-        A job without a mix is returned as it is, under the name "".
+        A job with a single workload is returned unchanged, under the name "".
         """
         mix = self.experiment.workload
         if not isinstance(mix, MixWorkload):
@@ -160,11 +161,11 @@ class Resolved:
         return "\n".join(f"{path} = {value!r}  # {origin}" for path, value, origin in self.origins())
 
     def policy_hashes(self) -> dict[str, str]:
-        """Return the SHA-256 of each policy's code, by role."""
+        """Return the SHA-256 of each scheduling policy's code, by role."""
         return {role: policy_hash(chosen.entry) for role, chosen in self.policies.items()}
 
     def changed_policies(self, recorded: Mapping[str, str]) -> list[str]:
-        """Return the roles whose policy code no longer matches the hash in `recorded`."""
+        """Return the roles whose scheduling policy's code differs from the hash in `recorded`."""
         entries: dict[str, PolicyEntry] = {role: chosen.entry for role, chosen in self.policies.items()}
         return [
             role
@@ -173,12 +174,12 @@ class Resolved:
         ]
 
     def edited_policies(self, recorded: Mapping[str, str]) -> list[str]:
-        """Return the `changed_policies` that are the user's own. A built-in one changes with Libra."""
+        """Return the roles whose user-defined policy differs from its `recorded` hash, ignoring built-in ones."""
         own = [role for role, chosen in self.policies.items() if chosen.entry.is_own]
         return self.changed_policies({role: recorded[role] for role in own if role in recorded})
 
     def build_policies(self, given: Mapping[str, object] | None = None) -> list[Policy]:
-        """Instantiate the policies, each with its own random number generator.
+        """Instantiate the scheduling policies, each with its own random number generator.
 
         Args:
             given: Constructor arguments that policies may request, by name (`libra.policies.base.GIVEN`). The
@@ -227,7 +228,7 @@ class Resolved:
                 )
 
     def check_effects(self) -> None:
-        """Raise UserError, with the key's place, if another setting leaves one of the planner's without effect."""
+        """Raise UserError, citing the file and line, if one planner setting makes another ineffective."""
         try:
             self.experiment.global_resource_planner.check_effects()
         except UserError as error:
@@ -298,12 +299,12 @@ class Resolved:
         return workload_columns(experiment.workload, names, experiment.seed, self.workload_folder)
 
     def policies_of(self, controller: Controller) -> dict[str, object]:
-        """Return the policy instances of a controller from `build_controller`, by role."""
+        """Return the scheduling policy instances of a controller from `build_controller`, by role."""
         return dict(zip(self.policies, controller.policies, strict=False))
 
 
 def policy_hash(entry: PolicyEntry) -> str:
-    """Return the SHA-256 of a built-in policy's module, or of a user-defined policy's loaded code."""
+    """Return the SHA-256 of a scheduling policy: its module if built in, or its loaded code if user-defined."""
     return entry.digest or (code_of(entry.policy).digest if entry.is_own else _source_hash(entry))
 
 

@@ -1,7 +1,7 @@
 """Restores Libra's automatic choices when a run resumes, so that only user changes take effect.
 
-A run's sizes are always kept. Its placement is kept while it is valid, and its lowest-memory settings until it
-moves to other GPUs.
+Sizes, such as the batch size, are always kept. The GPU placement is kept while it is valid. Settings chosen after
+running out of memory are kept until the run moves to other GPUs.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -67,7 +67,7 @@ def placement_change(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
 def resumed(
     document: Document, stored: Mapping[str, Any], derive: Callable[[Document], Resolved]
 ) -> Resolved:
-    """Return the job with the values that Libra chose for the run being resumed, as far as they still suit it.
+    """Resolve a resumed job, keeping the values that Libra chose for the earlier run wherever they still apply.
 
     Args:
         document: The user's loaded config, which is modified in place.
@@ -107,7 +107,7 @@ def resumed(
 
 
 def _keep_defaults(document: Document, stored: Mapping[str, Any]) -> None:
-    """Set the keys whose defaults have changed since the run began, unless the job sets them."""
+    """Restore the run's original values for unset keys whose defaults have changed since the run began."""
     keys = stored.kept_defaults if isinstance(stored, StoredJob) else ()
     # A policy's kind comes first, because it decides whether its other keys apply.
     for key in sorted(keys, key=lambda key: key not in _POLICY_KINDS):
@@ -146,7 +146,7 @@ def kept_defaults_note(document: Document) -> list[str]:
 
 
 def _has_same_policy(document: Document, stored: Mapping[str, Any], key: str) -> bool:
-    """Return false if `key` is a setting of a policy that the job has replaced with another."""
+    """Return False only if `key` configures a scheduling policy that the job has replaced since it was stored."""
     for kind, default in _POLICY_KINDS.items():
         if key != kind and key.startswith(kind.rpartition(".")[0] + "."):
             now, was = (

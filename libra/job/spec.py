@@ -1,4 +1,4 @@
-"""A job as its user wrote it, validated once."""
+"""The typed settings of a job as its user wrote them, validated but without defaults."""
 
 import dataclasses
 from collections.abc import Mapping
@@ -61,13 +61,13 @@ SEQUENCES: Final = "heterogeneous_rollout.engine.max_num_seqs"
 
 
 class Section[C]:
-    """The keys of the config class `C` that are set, without that class's defaults and range checks.
+    """A mutable, partial version of the config class `C`, without that class's defaults and range checks.
 
-    A subclass accepts every key of `C`, with its type there. It declares only the keys that Libra derives or
-    derives others from, and these read as `None` while they are unset.
+    A subclass accepts every key of `C`, with the same type. It declares only the keys that are inputs or outputs of
+    deriving defaults, and these read as `None` while they are unset.
 
     Args:
-        wider: The keys that accept more than they do in `C`, with their types.
+        wider: The types of the keys that accept more values here than in `C`.
     """
 
     _config: ClassVar[type[Any]]
@@ -102,7 +102,7 @@ class Section[C]:
         return other
 
     def built(self, document: Document, path: KeyPath) -> C:
-        """Return the config class's instance, in which the keys that are still unset have its defaults.
+        """Build an instance of the config class, using that class's defaults for the keys that are still unset.
 
         Args:
             path: The section's key path in `document`, for error messages.
@@ -131,7 +131,7 @@ def default_of(config: type[Any], name: str) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class InstanceSpec:
-    """An entry of `heterogeneous_rollout.instances`, whose count may depend on the free GPUs."""
+    """A group of identical rollout replicas as configured, whose count may depend on the free GPUs."""
 
     tp: int
     count: int | None = None
@@ -144,7 +144,7 @@ class InstanceSpec:
             raise ValueError("has both count and max_count; give one of them")
 
     def counted(self, count: int = 0) -> InstanceConfig:
-        """Return the entry with `count` replicas, or else with its own count."""
+        """Return the config of this replica group with `count` replicas. With 0, use the configured count, or 1."""
         return InstanceConfig(self.tp, count or self.count or 1, self.dp)
 
 
@@ -318,7 +318,7 @@ class GrpoSpec(Section[GrpoConfig]):
 
 
 class RealTrainerSpec(Section[TrainerConfig]):
-    """The `executor.trainer` section, without the aliases that loading has moved to `trainer`."""
+    """The `executor.trainer` section, without the alias keys that were moved to the top-level `trainer`."""
 
     micro_batch_size: int | None
     dtype: str | None
@@ -350,15 +350,15 @@ class ExecutorSpec(Section[ExecutorConfig]):
 
 @dataclass(slots=True)
 class Spec:
-    """A job's validated settings, in which `None` means unset. Derivation sets the rest on a copy.
+    """A job's validated settings, in which `None` means unset. Defaults are later derived on a copy.
 
     Attributes:
         task: The settings of a built-in task, or None for any other workload.
-        private: The caller's own blocks, such as `sim`, by name.
+        private: The extra config sections that the caller asked to validate, such as `sim`, by name.
         document: The config tree, which has each value's origin.
-        runs: Whether the job is for the executor.
+        runs: Whether the executor will really run the job.
         chosen: The value and origin of each key that Libra has chosen so far.
-        validated: The policies' configs by their settings, which all copies of the spec share.
+        validated: A cache of validated scheduling policy configs, shared by all copies of the spec.
     """
 
     experiment: ExperimentSpec
@@ -377,9 +377,9 @@ class Spec:
         return replace(self, **sections, document=self.document.copy(), chosen=dict(self.chosen))
 
     def choose(self, settings: Mapping[str, Any], origin: Origin) -> dict[str, Any]:
-        """Set the unset ones of these dotted keys, also in the config tree, and return those.
+        """Apply `settings` to the dotted keys that are still unset, and return the settings that were applied.
 
-        The tree keeps such a choice, so that resolving it again needs neither the table nor the planner.
+        They are also written to the config tree, so that resolving it again needs no rollout table or planner.
         """
         missing = {key: value for key, value in settings.items() if getattr(*self._holder(key)) is None}
         for key, value in missing.items():
@@ -390,14 +390,14 @@ class Spec:
         return missing
 
     def unset(self, *keys: str) -> None:
-        """Forget the values of these dotted keys."""
+        """Remove the values of these dotted keys, here and in the config tree."""
         for key in keys:
             holder, name = self._holder(key)
             vars(holder).pop(name, None)
             self.document.remove(key)
 
     def credit(self, key: str, value: Any, origin: Origin) -> None:
-        """Record where a derived value comes from, without storing it in the config tree."""
+        """Record the origin of a derived value, without storing the value in the config tree."""
         self.document.origins[tuple(key.split("."))] = origin
         self.chosen[key] = value, origin
 
@@ -417,12 +417,12 @@ class Spec:
 
     @property
     def mix(self) -> MixWorkload | None:
-        """The workload, if it is a mix."""
+        """The workload if it has several data sources, otherwise None."""
         workload = self.experiment.workload
         return workload if isinstance(workload, MixWorkload) else None
 
     def source(self, name: str) -> "Spec":
-        """Return a copy of the job in which a source of its mix is the only workload. May raise UserError."""
+        """Return a copy of the job with the data source `name` as its only workload. May raise UserError."""
         assert self.mix is not None
         own = replace(self.copy(), document=source_document(self.document, name))
         own.experiment.workload = self.mix.sources[name].workload
@@ -442,7 +442,7 @@ class Spec:
 
     @property
     def instances(self) -> tuple[InstanceConfig, ...] | None:
-        """The rollout replicas. An entry whose count is still open counts as one replica."""
+        """The groups of rollout replicas, or None if unset. A group without a count has one replica."""
         listed = self.experiment.heterogeneous_rollout.instances
         if listed is None:
             return None
@@ -450,31 +450,32 @@ class Spec:
 
     @property
     def train_gpus(self) -> int | None:
-        """The trainer's GPU count, or the lowest one if it is given as `{at_least: N}`."""
+        """The trainer's GPU count, or N if it is given as `{at_least: N}`."""
         given = self.experiment.train_gpus
         return given["at_least"] if isinstance(given, dict) else given
 
     @property
     def is_placed(self) -> bool:
-        """Whether the job names both its replicas and its trainer's GPUs."""
+        """Whether both the rollout replicas and the trainer's GPU count are set."""
         return self.instances is not None and self.train_gpus is not None
 
     @property
     def needs_data(self) -> bool:
-        """Whether a real run would train on generated tasks, although the job does not ask for them."""
+        """Whether the task lacks its dataset, and the job does not ask for generated toy problems instead."""
         is_asked = self.environment is not None and asks_for_generated_tasks(self.environment.environment)
         return lacks_data(self.task) and not is_asked and not self.executor.playback
 
     def size(self, name: str) -> int:
-        """Return a top-level count such as `batch_size`, or its constant default while it is unset."""
+        """Return a top-level count such as `batch_size`, or the schema's default if it is unset."""
         return getattr(self.experiment, name) or default_of(ExperimentConfig, name)
 
 
 def parse(document: Document, blocks: Mapping[str, type[Any]], tree: Tree) -> Spec:
-    """Validate each block of a loaded config, including those that only the other program reads.
+    """Validate the keys and types of a loaded config, and return them as a `Spec`.
 
     Args:
-        blocks: The caller's own blocks, such as `sim`, each with the dataclass that validates it.
+        blocks: The extra sections to read, such as `sim`, with their dataclasses. `executor` and `slurm` are always
+            read.
         tree: The values to validate, from `tree_to_validate`.
 
     Raises:

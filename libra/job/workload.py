@@ -43,7 +43,7 @@ def workload_of(
     """Open the experiment's workload, or `config` if given, raising `UserError` if it is invalid.
 
     Args:
-        redraws: Draw a workload that is too small for the job's steps again, as a run needs.
+        redraws: Whether to repeat a workload that has too few groups for the job's train steps, as a run must.
     """
     trained_groups = experiment.total_steps * (experiment.batch_size // experiment.n_samples)
     needed_groups = trained_groups * (1 if trains_every_group(experiment) else SUPPLY_FACTOR)
@@ -59,7 +59,7 @@ def workload_of(
 
 
 def trains_every_group(experiment: ExperimentConfig) -> bool:
-    """Return whether the job's policies are known to train on every group that they fetch."""
+    """Return whether the job's scheduling policies are known to train on every group and never drop one."""
     admission, training = experiment.policies.admission, experiment.policies.training
     kinds = {admission.get("kind"), training.get("kind")} - {None, "kv_aware", *DEFAULT_KINDS.values()}
     return not (kinds or filters_groups(experiment) or training.get("on_stale", "wait") != "wait")
@@ -77,7 +77,7 @@ def own_preset(kind: Any) -> str | None:
 
 
 def assumed_preset(resolved: Resolved) -> str | None:
-    """Return the name of the preset whose lengths Libra has chosen for the job's task, or None."""
+    """Return the synthetic workload preset that Libra chose to simulate the job's task, or None."""
     simulated = getattr(resolved.experiment.workload, "simulated", None)
     is_assumed = is_chosen(resolved.document, "workload.simulated")
     return simulated.preset if is_assumed and isinstance(simulated, PresetWorkload) else None
@@ -173,7 +173,7 @@ def with_mean_skipping(resolved: Resolved, source: WorkloadSource | None = None)
 
 
 def mixer_of(job: Resolved, view: ClusterView, trained_before: Sequence[int] = ()) -> Mixer | None:
-    """Return the rule that chooses the sources of a run's prompts, or None if the job has no mix."""
+    """Return the `Mixer` that picks each prompt's data source, or None if the job has a single workload."""
     experiment = job.experiment
     if not isinstance(experiment.workload, MixWorkload):
         return None

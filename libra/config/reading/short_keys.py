@@ -1,6 +1,6 @@
-"""Expands the shorthand keys `model`, `data` and `reward`, and gives each source of a mix as a job of its own.
+"""Expands the shorthand keys `model`, `data` and `reward`, and workloads that are given as just a path.
 
-It also expands a workload that is given as just the path of a rollout table or run record.
+For a job with several data sources (`workload.kind: mix`), it also extracts a config for each data source.
 """
 
 import os
@@ -57,7 +57,7 @@ def _expand_table(document: Document) -> None:
 
 
 def _expand_source_slots(document: Document) -> None:
-    """Move the `slots` beside a source's workload into that workload."""
+    """Move each data source's concurrency limits (`slots`) into that source's `workload` section."""
     for place in source_places(document).values():
         source = _section(document, ".".join(map(str, place[:-1])))
         if isinstance(source.get("slots"), dict) and isinstance(source.get("workload"), dict):
@@ -112,7 +112,7 @@ def expand_short_keys(document: Document) -> None:
 
 
 def names_task(document: Document) -> bool:
-    """Return whether the job's workload, or that of any of its sources, is an environment."""
+    """Return whether any of the job's workloads runs real tasks (`kind: environment`)."""
     return any(_section(document, key).get("kind") == "environment" for key in workload_keys(document))
 
 
@@ -136,7 +136,7 @@ def _section(document: Document, dotted: str) -> dict[str, Any]:
 
 
 def source_places(document: Document) -> dict[str, KeyPath]:
-    """Return the key path of each source's workload by the source's name, or {} if the job has no mix."""
+    """Return the key path of each data source's workload by name, or {} unless the workload's kind is `mix`."""
     mix = document.section(("workload",)).tree
     sources: Any = mix.get("sources")
     if mix.get("kind") != "mix" or not isinstance(sources, dict):
@@ -150,12 +150,12 @@ def source_places(document: Document) -> dict[str, KeyPath]:
 
 
 def workload_keys(document: Document) -> list[str]:
-    """Return the dotted key of the job's workload, or those of its sources' workloads."""
+    """Return the dotted key of each data source's workload, or `["workload"]` for a job with one workload."""
     return [".".join(map(str, place)) for place in source_places(document).values()] or ["workload"]
 
 
 def source_document(document: Document, name: str) -> Document:
-    """Return a copy of the config whose workload is that of one source, with the same origins."""
+    """Return a copy of the config with the data source `name` as its only workload, keeping value origins."""
     place = source_places(document)[name]
     own = document.section(place)
     origins = {path: origin for path, origin in document.origins.items() if path[:1] != ("workload",)}
@@ -165,7 +165,7 @@ def source_document(document: Document, name: str) -> Document:
 
 
 def take_back(document: Document, name: str, own: Document) -> None:
-    """Put the workload of a `source_document` back into the mix, with what has changed in it."""
+    """Write the workload of `own`, a modified `source_document`, back to the data source `name` in `document`."""
     place = source_places(document)[name]
     document.tree["workload"]["sources"][name]["workload"] = own.tree["workload"]
     document.origins |= {

@@ -109,7 +109,7 @@ def variable(name: str) -> Origin:
 def assignment(label: str) -> Origin:
     """Return the origin for a `--set` or `set=` override.
 
-    Its relative paths resolve in the current directory, or else in the experiment's folder.
+    A relative path is looked up first in the current directory, and then in the experiment's folder.
     """
     return Origin(label, Rank.ASSIGNMENT, (Path(), None))
 
@@ -146,8 +146,8 @@ class Document:
         policies: Already loaded policy classes (`PolicyEntry`) by role and kind, which need no import.
         stored: Whether this is a complete config that a run saved. If so, no defaults are filled in, and the
             files that it refers to may no longer exist.
-        is_settled: Whether the tree has what Libra chose from the job's table and record, so that resolving it
-            again need not read them.
+        is_settled: Whether the tree already has the values derived from the job's rollout table or run record, so
+            that resolving it again need not read those files.
     """
 
     tree: Tree = field(default_factory=dict[str, Any])

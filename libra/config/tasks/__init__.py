@@ -1,1 +1,1 @@
-"""The settings of the built-in tasks, which the simulator reads and `executor.tasks` carries out."""
+"""The settings of the built-in tasks. The simulator reads them, and `executor.tasks` implements the tasks."""

@@ -56,7 +56,7 @@ PLACE: Final[KeyPath] = ("workload", "environment")
 def task_config(settings: Mapping[str, Any], document: Document, place: KeyPath = PLACE) -> TaskConfig:
     """Validate the settings of the built-in task that `settings["kind"]` names.
 
-    A nested section such as `sandbox` takes its omitted keys from the task's defaults, not from its class's.
+    A nested section such as `sandbox` takes omitted keys from this task's defaults, not from the section's class.
 
     Raises:
         UserError: If a key is unknown or a value is invalid.
@@ -72,7 +72,7 @@ def task_config(settings: Mapping[str, Any], document: Document, place: KeyPath 
 
 
 def merged(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a task's settings with those of its evaluation in their place, at any depth."""
+    """Return a task's settings with `overrides`, such as those for evaluation, merged in recursively."""
     found = dict(base)
     for key, value in overrides.items():
         is_nested = isinstance(value, dict) and isinstance(base.get(key), dict)
@@ -81,7 +81,7 @@ def merged(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, A
 
 
 def stored_task(config: Mapping[str, Any]) -> TaskConfig | None:
-    """Return the built-in task of a stored config, or None if it has none that is valid today."""
+    """Return the built-in task settings in a run's saved config, or None if they are absent or invalid."""
     settings: Mapping[str, Any] = config["workload"].get("environment") or {}
     with suppress(UserError):
         return task_config(settings, Document()) if settings.get("kind") in TASK_CONFIGS else None
@@ -89,7 +89,7 @@ def stored_task(config: Mapping[str, Any]) -> TaskConfig | None:
 
 
 def missing_input(task: TaskConfig) -> tuple[str, str] | None:
-    """Return a key that a real run of the task needs but a simulation does not, and the reason."""
+    """Return (key, reason) for an unset task setting that only a real run needs, or None if none is missing."""
     match task:
         case AgentConfig(function="", command=""):
             return "function", "set either function (such as agent.py:run) or command"
@@ -104,7 +104,7 @@ def missing_input(task: TaskConfig) -> tuple[str, str] | None:
 
 
 def lacks_data(task: TaskConfig | None) -> bool:
-    """Return whether a task that is meant for a data set has none, so that it would generate toy tasks."""
+    """Return whether a task that expects a dataset has no `data_path`, and so would generate toy problems."""
     has_data_set = isinstance(
         task, CodeAgentConfig | DapoMathConfig | Gsm8kConfig | R2EGymConfig | SearchR1Config
     )
@@ -112,5 +112,5 @@ def lacks_data(task: TaskConfig | None) -> bool:
 
 
 def asks_for_generated_tasks(settings: Mapping[str, Any]) -> bool:
-    """Return whether a task's section has a key that only applies to generated tasks."""
+    """Return whether a task's settings ask for generated toy problems, with a key such as `num_tasks`."""
     return not settings.keys().isdisjoint(("num_tasks", "made", "task_seed"))

@@ -1,5 +1,5 @@
-"""The rules that give a job's unset keys their values. `libra.job.derive` applies them in order.
+"""The rules that derive a job's unset config keys. `libra.job.derive` applies them in order.
 
-A default may follow from the job's task, table, model and batch. It never follows from which other keys are
-written, or from the command, so writing down a derived value leaves the job unchanged.
+A default may depend on the job's task, rollout table, model and batch size. It never depends on the command, or on
+whether another key is explicit or derived. So writing a derived value into the config changes nothing.
 """

@@ -1,4 +1,4 @@
-"""Builds a job's frozen configs from a spec that has its sizes and its placement."""
+"""Builds a job's frozen configs and scheduling policies, once its sizes and GPU placement are known."""
 
 import dataclasses
 import json
@@ -46,7 +46,7 @@ _QUEUE: Final = "max_queue_length"
 
 
 def assemble(spec: Spec) -> Resolved:
-    """Return the job with its policies. The spec is not changed. Raises UserError if the job is invalid."""
+    """Build the resolved job with its scheduling policies, without modifying `spec`. May raise UserError."""
     spec = spec.copy()
     experiment, executor = configs_of(spec)
     policies = _choose_policies(experiment, spec)
@@ -60,7 +60,7 @@ def assemble(spec: Spec) -> Resolved:
 
 
 def configs_of(spec: Spec) -> tuple[ExperimentConfig, ExecutorConfig]:
-    """Set the defaults that follow from the sizes and the placement, and build both configs. May raise UserError."""
+    """Derive the defaults that depend on sizes and GPU placement, and build the configs. May raise UserError."""
     executor, is_stored = executor_of(spec), spec.document.stored
     if runs_as_libra(spec):
         derive_training_costs(spec, executor)
@@ -119,7 +119,7 @@ def _with_plans_as_applied(experiment: ExperimentConfig, spec: Spec) -> Experime
 
 
 def _derive_planner(spec: Spec) -> None:
-    """Enable planning if the job names a planner of its own. Raises UserError if the job has no trainer."""
+    """Enable planning if the job names a custom planner. Raises UserError if such a job has no trainer."""
     experiment = spec.experiment
     if ":" not in str((experiment.policies.planning or {}).get("kind")):
         return
@@ -136,7 +136,7 @@ def _derive_planner(spec: Spec) -> None:
 
 
 def _choose_policies(experiment: ExperimentConfig, spec: Spec) -> dict[Role, ChosenPolicy]:
-    """Return each role's policy with its config. Raises UserError if one is unknown or rejects the job."""
+    """Return the scheduling policy and config for each role. Raises UserError if either is invalid."""
     policies: dict[Role, ChosenPolicy] = {}
     for role, section in SECTIONS.items():
         if role == "planning" and not experiment.global_resource_planner.changes_runs:
@@ -224,7 +224,7 @@ def _entry(role: Role, kind: object, document: Document) -> PolicyEntry:
 
 
 def _check_keys(own: dict[str, Any], entry: PolicyEntry, document: Document) -> None:
-    """Raise UserError if the policy's section has a key that its config lacks, or that every policy shares."""
+    """Raise UserError if a scheduling policy's settings (`own`) have an unknown key or a top-level one."""
     section, key = SECTIONS[entry.role], kind_key(entry.role)
     declared = {field.name for field in dataclasses.fields(entry.config)}
     for name in own:

@@ -18,7 +18,7 @@ _WITHIN_WINDOW: Final = (DEFAULT_KINDS["admission"], "kv_aware", "verl_refill", 
 
 
 def _staleness_bound(spec: Spec) -> int:
-    """Return the given staleness bound, or else the lowest that the job's other keys permit."""
+    """Return the configured staleness bound or, if it is unset, the lowest that the job's other keys permit."""
     experiment = spec.experiment
     if experiment.max_head_offpolicyness is not None:
         return experiment.max_head_offpolicyness
@@ -34,7 +34,7 @@ def batches_ahead(spec: Spec) -> float:
 
 
 def derive_limits(spec: Spec) -> None:
-    """Set the staleness bound, and a limit on the trajectories in flight that holds none of them back."""
+    """Set an unset staleness bound, and default `max_concurrent_rollouts` to a value that never throttles."""
     experiment = spec.experiment
     if experiment.max_head_offpolicyness is None:
         experiment.max_head_offpolicyness = _staleness_bound(spec)
@@ -45,7 +45,7 @@ def derive_limits(spec: Spec) -> None:
 
 
 def _window(spec: Spec) -> int:
-    """Return the most trajectories that the bound lets a training job have in flight."""
+    """Return the most trajectories that the staleness bound lets a training job have in flight."""
     admission = spec.experiment.policies.admission or {}
     batches = batches_ahead(spec) + 1
     if admission.get("kind", DEFAULT_KINDS["admission"]) not in _WITHIN_WINDOW:
@@ -76,7 +76,7 @@ def check_work_ahead(experiment: ExperimentConfig, training: Any, document: Docu
 def check_starts_ahead(
     experiment: ExperimentConfig, admission: PolicyEntry, config: Any, document: Document
 ) -> None:
-    """Raise UserError if rollout would not run ahead of training by the given `max_batches_ahead`.
+    """Raise UserError if the admission policy cannot honor `max_batches_ahead`, or that is under one group.
 
     Args:
         config: The admission policy's config.

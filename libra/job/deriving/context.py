@@ -1,4 +1,4 @@
-"""Derives a job's context length and its limit on new tokens, from its task, its table and its model."""
+"""Derives a job's context length and `max_new_tokens` from its task, its rollout table and its model."""
 
 import re
 from collections.abc import Callable
@@ -75,7 +75,7 @@ _SHORT_AGENT_PRESET: Final = "polytrace_search"
 
 
 class Turns(NamedTuple):
-    """The most turns of an episode, and the tokens of a tool's longest result.
+    """An episode's maximum number of turns (`most`), and the maximum tokens of a tool result.
 
     Attributes:
         is_known: Whether the numbers come from a built-in task, and are not assumed.
@@ -86,18 +86,18 @@ class Turns(NamedTuple):
     is_known: bool = False
 
     def roomy_tokens(self, turn_tokens: int) -> int:
-        """Return a context with room for the prompt, every turn at its limit, and most tool results."""
+        """Return a context length that fits the prompt, `turn_tokens` for every turn, and most tool results."""
         results = min((self.most - 1) * self.result_tokens, _ALL_RESULTS_TOKENS)
         return PROMPT_TOKENS + self.most * turn_tokens + results
 
     def least_tokens(self, turn_tokens: int) -> int:
-        """Return a minimal context, which assumes short turns and only one tool result of maximum length."""
+        """Return a minimal context length, assuming short turns and only one tool result of maximum length."""
         turns = self.most * min(turn_tokens, _SHORT_TURN_TOKENS)
         return turns + self.result_tokens + (self.most - 2) * min(self.result_tokens, _SHORT_RESULT_TOKENS)
 
 
 def turns_of(spec: Spec) -> Turns:
-    """Return the turns that the job's task allows. A task counts as single-turn unless it says otherwise."""
+    """Return the turn and tool result limits of the job's task. A task without a turn limit is single-turn."""
     task = spec.task
     # An agent's call limit is only a safeguard, and its calls need not share a context.
     if isinstance(task, AgentConfig):
@@ -116,11 +116,11 @@ def turns_of(spec: Spec) -> Turns:
 
 
 def derive_lengths(spec: Spec, table: RecordedSizes | None, fits: Callable[[int], bool]) -> None:
-    """Set `max_model_len`, and for a task `max_new_tokens`, within what the model allows.
+    """Derive `max_model_len`, and `max_new_tokens` if the job has a real task, within the model's context limit.
 
     Args:
-        table: The sizes of the rollouts that the job plays or is simulated with.
-        fits: Whether any placement on the job's cluster has room for a context of this length.
+        table: The statistics of the recorded rollouts that the job replays, if any.
+        fits: Returns whether a context length fits in GPU memory under some placement on the job's cluster.
 
     Raises:
         UserError: If the given context exceeds what the model's `config.json` allows.
@@ -145,7 +145,7 @@ def derive_lengths(spec: Spec, table: RecordedSizes | None, fits: Callable[[int]
 
 
 def cut_at_model_limit(spec: Spec) -> None:
-    """End a preset's trajectories where the model's context does, as a real run would, and not refuse them."""
+    """Truncate a synthetic workload at the model's context limit, as a real run would, instead of rejecting it."""
     workload, context = spec.experiment.workload, spec.experiment.heterogeneous_rollout.max_model_len or 0
     if isinstance(workload, PresetWorkload) and workload.max_context_tokens is None:
         limit = max(context, longest_context(spec))
@@ -183,7 +183,7 @@ def _derive_for_task(spec: Spec, table: RecordedSizes | None, fits: Callable[[in
 
 
 def _wanted_new_tokens(spec: Spec, table: RecordedSizes | None) -> int:
-    """Return a limit on a turn's tokens that cuts few turns of this task and model."""
+    """Return a `max_new_tokens` that truncates few turns of this task and model."""
     task = spec.task
     if task and (own := task_limits(task).max_turn_tokens):
         return max(own, _PLAIN_TURN_TOKENS)
@@ -199,7 +199,7 @@ def _wanted_new_tokens(spec: Spec, table: RecordedSizes | None) -> int:
 
 
 def _simulated_turn_tokens(spec: Spec, table: RecordedSizes | None) -> int:
-    """Return the longest turn of the lengths that the user gave for the task, rounded up, or 0."""
+    """Return the tokens of the longest turn in a user-chosen `workload.simulated`, rounded up, or 0."""
     simulated = spec.environment and spec.environment.simulated
     longest = table.longest_turn_tokens if table else 0
     if isinstance(simulated, PresetWorkload) and simulated.preset not in _task_presets(
@@ -210,7 +210,7 @@ def _simulated_turn_tokens(spec: Spec, table: RecordedSizes | None) -> int:
 
 
 def _task_contexts(spec: Spec, table: RecordedSizes | None, new_tokens: int) -> list[int]:
-    """Return the contexts to try, longest first: what the task can use, and then the powers of two below it."""
+    """Return the context lengths to try, longest first: the most that the task can use, then powers of two."""
     limits = task_limits(spec.task)
     turn_tokens = min(new_tokens, limits.max_turn_tokens or new_tokens)
     least = PROMPT_TOKENS + (spec.executor.sampling.max_new_tokens or _PLAIN_TURN_TOKENS)
@@ -240,7 +240,7 @@ def short_context_warnings(spec: Spec) -> list[str]:
 
 
 def _stated_context(spec: Spec) -> int:
-    """Return the longest context that the model's `config.json` allows, or 0 if that file is not at hand."""
+    """Return the longest context that the model's `config.json` allows, or 0 if that file is unavailable."""
     simulated = spec.experiment.model_arch_config
     with suppress(UserError):
         if folder := trained_folder(spec):
@@ -254,7 +254,7 @@ def _stated_context(spec: Spec) -> int:
 
 
 def longest_context(spec: Spec) -> int:
-    """Return the model's longest context, from its `config.json` or else from its family."""
+    """Return the model's maximum context length, from its `config.json` if possible, or from its model family."""
     known = (
         tokens for name in _names(spec) for pattern, tokens in _CONTEXTS.items() if re.search(pattern, name)
     )
@@ -273,7 +273,7 @@ def thinks(spec: Spec) -> bool:
 
 
 def _names(spec: Spec) -> list[str]:
-    """Return the trained model's name, and the catalogue's name for its shape."""
+    """Return the trained model's name, and the name of its architecture in Libra's model catalogue."""
     names = [Path(spec.executor.model_path or "").name]
     for reference in filter(None, (str(trained_folder(spec) or ""), spec.experiment.model_arch_config)):
         if isinstance(reference, str) and not is_model_path(reference):
@@ -285,7 +285,7 @@ def _names(spec: Spec) -> list[str]:
 
 
 def _task_presets(spec: Spec, num_turns: int) -> list[str]:
-    """Return the presets that can stand for the job's task, best first."""
+    """Return the synthetic workload presets that can simulate the job's task, best first."""
     kind = spec.environment and spec.environment.environment.get("kind")
     names = [own] if (own := own_preset(kind)) else []
     if num_turns > 1 and kind != _ONE_TURN_PRESET:
@@ -295,7 +295,7 @@ def _task_presets(spec: Spec, num_turns: int) -> list[str]:
 
 
 def derive_preset(spec: Spec, num_turns: int) -> list[str]:
-    """Simulate a task with the first suitable preset whose prompts fit, unless `workload.simulated` is set.
+    """Default `workload.simulated` to the first synthetic preset that suits the task and whose prompts fit.
 
     Returns notes on what the preset assumes. The key stays unset if no preset fits.
     """

@@ -1,4 +1,4 @@
-"""Derives the simulator's episode limits, tool slots and evaluation load from a job's task."""
+"""Derives the simulator's episode limits, tool concurrency limits and evaluation load from a job's task."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -42,7 +42,7 @@ has 128. Some other nodes have 96 or fewer.
 
 
 def task_limits(task: TaskConfig | None) -> EpisodeLimits:
-    """Return the limits that a built-in task sets on its episodes. A user's own task has them in its code."""
+    """Return a built-in task's turn and token limits. A custom task (None) gets none: they are in its code."""
     turns, turn_tokens, prompt_tokens = 1, 0, 0
     match task:
         case None:
@@ -69,9 +69,10 @@ def task_limits(task: TaskConfig | None) -> EpisodeLimits:
 
 
 def derive_episodes(spec: Spec, executor: ExecutorConfig) -> None:
-    """Set `workload.limits`, `workload.slots` and `workload.evaluation` to what a real run would have.
+    """Derive the simulated episode limits, tool concurrency limits and evaluation load from the real job.
 
-    The user may give them for a job that has no `executor` block, and the slots for a task of their own.
+    These are `workload.limits`, `workload.slots` and `workload.evaluation`. The user may set the first and last if
+    the job has no `executor.model_path`, and `workload.slots` for a custom task or agent.
 
     Raises:
         UserError: If the user set a value that contradicts the task or the executor.
@@ -191,7 +192,7 @@ def _evaluation_load(spec: Spec, executor: ExecutorConfig) -> EvaluationLoad | N
 
 
 def _generated_test_tasks(task: TaskConfig | None, overrides: Mapping[str, Any]) -> int:
-    """Return the number of held-out tasks that a task with its own test split generates, or 0."""
+    """Return how many held-out problems a toy task generates for evaluation, or 0 if it generates none."""
     if not isinstance(task, CompareConfig | LookupConfig):
         return 0
     count = overrides.get("num_test_tasks", task.num_test_tasks)

@@ -35,7 +35,7 @@ takes a fifth of it in `python -m benchmarks.gpu --phases host`.
 
 
 def executor_of(spec: Spec) -> ExecutorConfig:
-    """Return the `executor` block, before the trainer's layout is copied in. May raise UserError."""
+    """Build the `executor` config, still without the trainer's parallel layout. May raise UserError."""
     block, shared = spec.executor.copy(), spec.experiment
     if shared.trainer.dtype is not None:
         block.trainer.dtype = shared.trainer.dtype

@@ -1,4 +1,4 @@
-"""The keys that a job must have: its model, its hardware, and the counts that scale with the cluster.
+"""Checks a job's required keys, and derives its model, hardware and the counts that scale with the cluster.
 
 `max_count` in `heterogeneous_rollout.instances` becomes as many replicas as fit beside the trainer. `train_gpus:
 {at_least: N}` becomes the GPUs that the replicas leave free.
@@ -47,7 +47,7 @@ _TRAINED: Final = "executor.model_path"
 
 
 def require_inputs(spec: Spec) -> None:
-    """Raise one UserError that names every key that the job lacks and that Libra must not guess."""
+    """Raise one UserError that lists every missing required key, such as the workload or the model."""
     if errors := list(_missing(spec)):
         raise all_of(errors)
 
@@ -89,7 +89,7 @@ def _has_cluster(spec: Spec) -> bool:
 
 
 def derive_hardware(spec: Spec) -> None:
-    """Take the unset hardware keys from this machine's GPUs, or from its CPU if it has none."""
+    """Default the GPU type and cluster size to this machine's GPUs, or to its CPU if it has no GPU."""
     experiment = spec.experiment
     if experiment.hardware_config is None or not _has_cluster(spec):
         gpus = [] if spec.is_on_cpu else this_machine.find_gpus() or []
@@ -109,10 +109,10 @@ def derive_hardware(spec: Spec) -> None:
 
 
 def expand_max_counts(spec: Spec) -> None:
-    """Give each entry of the replicas its count, and a trainer sized with `at_least` the remaining GPUs.
+    """Turn each replica group's `max_count` into a count, and give an `at_least` trainer the remaining GPUs.
 
-    Earlier entries get GPUs first. Each entry keeps at least one replica, so that the job's checks reject a
-    cluster that is too small.
+    Earlier groups get GPUs first. Each group keeps at least one replica, so that the job's checks reject a cluster
+    that is too small.
     """
     experiment, rollout = spec.experiment, spec.experiment.heterogeneous_rollout
     entries = [each for each in rollout.instances or () if isinstance(each, InstanceSpec)]
@@ -146,15 +146,15 @@ def _grown_trainer(spec: Spec, least: int, free_gpus: int) -> int:
 
 
 def trained_folder(spec: Spec) -> Path | None:
-    """Return the folder that `executor.model_path` names, or None if it is unset or not at hand."""
+    """Return the local folder of `executor.model_path`, or None if it is unset or not available locally."""
     name, base = spec.executor.model_path, spec.document.folder_of(("executor", "model_path"))
     return model_folder(name, base) if name else None
 
 
 def derive_model(spec: Spec) -> None:
-    """Simulate the model that the job trains.
+    """Default the simulated model (`model_arch_config`) to the trained one, or check that the two match.
 
-    A job for CPUs may name another, because only one tiny model has CPU costs.
+    A CPU job may simulate a different model, because only one tiny model has a CPU cost model.
 
     Raises:
         UserError: If the trained model cannot be read, or the job names a different one to simulate.
@@ -205,9 +205,9 @@ def _closest_hub_id(name: str) -> str | None:
 
 
 def other_model(spec: Spec) -> str:
-    """Return how the simulated model differs from the trained one, or "".
+    """Return an error message if the simulated model is not the trained model, or "".
 
-    A model that is not at hand is taken to be the one named, and a real run checks it once it has the files.
+    A trained model that is not available locally is assumed to match. A real run checks once it has the files.
     """
     name, simulated = spec.executor.model_path, spec.experiment.model_arch_config
     path = name and str(trained_folder(spec) or catalogue_name_of_hub_id(name) or "")
@@ -218,7 +218,7 @@ def other_model(spec: Spec) -> str:
 
 
 def model_mismatch(simulated: str | Mapping[str, Any], trained: Model, path: str) -> str:
-    """Return the problem with `model_arch_config` if its shape is not the trained model's, or else ""."""
+    """Return an error message if the simulated and trained models differ in architecture, or ""."""
     model = find_model(simulated)
     if model.same_shape(replace(trained, weight_dtype=model.weight_dtype, kv_dtype=model.kv_dtype)):
         return ""

@@ -1,4 +1,4 @@
-"""Derives the sizes of a job with a mix. Each source is derived as a job of its own, and the largest sizes hold."""
+"""Derives the sizes of a job with several data sources, as the largest that any source needs on its own."""
 
 import os
 from collections.abc import Callable, Generator
@@ -27,7 +27,7 @@ from libra.workloads.turn_table import TurnTableWorkload
 
 @contextmanager
 def _as_job(spec: Spec, name: str) -> Generator[Spec]:
-    """Yield a source as the only workload of a copy of the job. What the block changes in that workload stays."""
+    """Yield a copy of the job with only the data source `name`, and afterwards copy workload changes back."""
     mix, own = spec.mix, spec.source(name)
     assert mix is not None
     with in_source(name):
@@ -38,16 +38,16 @@ def _as_job(spec: Spec, name: str) -> Generator[Spec]:
 
 
 def derive_mix(spec: Spec, mix: MixWorkload, fits: Callable[[int], bool]) -> tuple[list[str], list[str]]:
-    """Set the job's sizes and each source's simulated lengths.
+    """Derive the batch size and length limits of a job with several data sources, and each source's lengths.
 
     Args:
-        fits: Whether any placement on the job's cluster has room for a context of this length.
+        fits: Returns whether a context length fits in GPU memory under some placement on the job's cluster.
 
     Returns:
-        Notes on what was chosen, and notes on the presets that stand for tasks.
+        Notes on the chosen sizes, and notes on the synthetic presets that simulate real tasks.
 
     Raises:
-        UserError: If a source has no data, or does not fit the others.
+        UserError: If a source's data is unreadable, or its group size or settings conflict with the job's.
     """
     _check_mix(spec, mix)
     tables: dict[str, RecordedSizes | None] = {}
@@ -71,7 +71,7 @@ def derive_mix(spec: Spec, mix: MixWorkload, fits: Callable[[int], bool]) -> tup
 
 
 def derive_mix_episodes(spec: Spec, mix: MixWorkload, executor: ExecutorConfig) -> None:
-    """Set each source's limits, slots and evaluation load, as `derive_episodes` does for a job's only task."""
+    """Derive the simulated episode limits, tool concurrency limits and evaluation load of each data source."""
     for name, source in mix.sources.items():
         if source.workload.kind == "environment":
             with _as_job(spec, name) as own:
@@ -95,7 +95,7 @@ def _check_mix(spec: Spec, mix: MixWorkload) -> None:
 
 
 def _locate_table(own: Spec, spec: Spec) -> None:
-    """Make a source's paths absolute if they are not relative to the folder of the mix."""
+    """Make a data source's file paths absolute if they are relative to another folder than the job's workload."""
     config, place = played_table(own)
     folder = own.document.folder_of((*place, "path"))
     if config is None or folder == spec.document.folder_of(("workload", "kind")):
@@ -120,7 +120,7 @@ def _derive_group_size(spec: Spec, tables: dict[str, RecordedSizes | None]) -> d
 
 
 def _choose_largest(spec: Spec, keys: tuple[str, ...], derive: Callable[[Spec, str], None]) -> dict[str, int]:
-    """Give each unset key the largest value that `derive` chooses for any source, and return those keys."""
+    """Set each unset key to the largest value that `derive` chooses for any data source, and return those set."""
     largest: dict[str, int] = {}
     for name in spec.mix.sources if spec.mix else ():
         with _as_job(spec, name) as own:

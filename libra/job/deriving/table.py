@@ -84,7 +84,7 @@ class RecordedSizes:
 
 
 def played_table(spec: Spec) -> tuple[TurnTableWorkload | RunWorkload | None, tuple[str, ...]]:
-    """Return the table or record that the job plays or is simulated with, if any, and its key path."""
+    """Return the config of the rollout table or run record that the job replays, or None, and its key path."""
     config, place = spec.experiment.workload, ("workload",)
     if isinstance(config, EnvironmentWorkload):
         config, place = config.simulated, ("workload", "simulated")
@@ -92,9 +92,9 @@ def played_table(spec: Spec) -> tuple[TurnTableWorkload | RunWorkload | None, tu
 
 
 def read_table(spec: Spec) -> RecordedSizes | None:
-    """Return the sizes of the job's rollouts, if an unset key follows from them. A large table is slow to read.
+    """Return the statistics of the replayed rollouts, but only if an unset key needs them, as reading is slow.
 
-    A record of requests with their own arrival times has no sizes. Raises UserError if the table is unreadable.
+    A record of requests with fixed arrival times gives None. Raises UserError if the table is unreadable.
     """
     experiment = spec.experiment
     follow = [experiment.n_samples, experiment.heterogeneous_rollout.max_model_len]
@@ -104,7 +104,7 @@ def read_table(spec: Spec) -> RecordedSizes | None:
 
 
 def table_of(spec: Spec) -> RecordedSizes | None:
-    """Return the sizes of the job's rollouts, if it has any. Raises UserError if the table is unreadable."""
+    """Return the statistics of the rollouts that the job replays, or None. Raises UserError if unreadable."""
     config, place = played_table(spec)
     if config is None:
         return None
@@ -124,7 +124,7 @@ def _sizes(config: TurnTableWorkload | RunWorkload, folder: Path) -> RecordedSiz
 
 
 def derive_sizes(spec: Spec, table: RecordedSizes | None) -> None:
-    """Set the group size, and for a job that trains the batch size and steps, to those of its rollouts."""
+    """Default the group size, and a training job's batch size and step count, to those of the replayed rollouts."""
     config, experiment = played_table(spec)[0], spec.experiment
     if table is None or config is None:
         _derive_steps_of_preset(spec)
@@ -148,7 +148,7 @@ def derive_sizes(spec: Spec, table: RecordedSizes | None) -> None:
 
 
 def _derive_steps_of_preset(spec: Spec) -> None:
-    """End the job where the prompts of its preset do, if the user has limited them."""
+    """Limit the default `total_steps` to what a synthetic workload's `num_prompts` can supply, if that is set."""
     workload = spec.experiment.workload
     if isinstance(workload, PresetWorkload) and workload.num_prompts and spec.train_gpus != 0:
         steps = (
@@ -161,7 +161,7 @@ def _derive_steps_of_preset(spec: Spec) -> None:
 
 
 def table_notes(spec: Spec, table: RecordedSizes | None) -> list[str]:
-    """Return notes that describe the table and list what Libra chose from it."""
+    """Return notes that describe the replayed rollout table and list the settings derived from it."""
     chosen = {key: value for key, (value, origin) in spec.chosen.items() if origin == FROM_TABLE}
     if table is None or not chosen:
         return []
@@ -304,7 +304,7 @@ def derive_tokenizer(spec: Spec) -> None:
 
 
 def _has_token_counts(path: Path) -> bool:
-    """Return whether a CSV file's header names Libra's token columns, which spares reading its rows."""
+    """Return whether a CSV file's header has Libra's token count columns, without reading its rows."""
     if not path.is_file() or (stream := open_stream(path)).container != "delimited":
         return False
     return set(TOKEN_COLUMNS) <= set(re.findall(r"\w+", stream.sample.partition("\n")[0]))

@@ -1,4 +1,4 @@
-"""The defaults of the trainer and the weight sync, which are those of the executor unless a profile is named.
+"""The defaults of the trainer and weight sync: the executor's, unless `cost.profile` names another framework.
 
 A job's advantage estimator and loss imply further defaults and constraints. A custom estimator declares its
 properties in lines such as `my_estimator.skips_equal_rewards = True`. Its source is parsed but never run here,
@@ -55,12 +55,12 @@ _CLIP_RANGES: Final = {"gspo": (3e-4, 4e-4), "cispo": (1.0, 4.0)}
 
 
 def runs_as_libra(spec: Spec) -> bool:
-    """Return whether the job gets the executor's defaults. A job that only simulates another framework does not."""
+    """Return whether the job runs on or simulates Libra's executor, rather than simulating another framework."""
     return spec.runs or spec.experiment.cost.profile == "libra" or is_real_job(spec.document)
 
 
 def derive_profile(spec: Spec) -> None:
-    """Simulate Libra itself unless the job names a profile, and set the trainer and sync that this implies."""
+    """Default the simulated framework (`cost.profile`) to Libra, and derive the trainer and weight sync mode."""
     experiment = spec.experiment
     trainer, optimizer = experiment.trainer, experiment.trainer.optimizer
     if experiment.cost.profile is None and not spec.document.stored:
@@ -83,7 +83,7 @@ def derive_profile(spec: Spec) -> None:
 
 
 def _needs_fsdp(spec: Spec) -> str:
-    """Return the key that only the FSDP backend can train with, or "".
+    """Return the config key, such as `trainer.lora`, whose value requires the FSDP backend, or "".
 
     A model that neither backend supports keeps its settings, and is simulated with a warning.
     """
@@ -108,7 +108,7 @@ def _needs_fsdp(spec: Spec) -> str:
 
 
 def derive_training_costs(spec: Spec, executor: ExecutorConfig) -> None:
-    """Set what the loss, the estimator and the micro-batch size imply for the simulated trainer.
+    """Derive the simulated trainer's settings from the loss, the advantage estimator and the micro-batch size.
 
     Raises:
         UserError: If the job sets a value that contradicts them.
@@ -213,7 +213,7 @@ def derive_memory(spec: Spec, executor: ExecutorConfig) -> None:
 
 
 def derive_trainer_costs(spec: Spec) -> None:
-    """Set the cost model's unset keys whose defaults differ for Libra's trainer."""
+    """Set the cost model defaults that are specific to Libra's trainer, such as its kernel launch time."""
     cost = spec.experiment.cost
     cost.rollout.dispersed_kv = cost.rollout.dispersed_kv or "multi_turn"
     if cost.train.compute.launch_s is None and not (spec.is_on_cpu or spec.experiment.trainer.fsdp):
@@ -351,7 +351,7 @@ def _checked_estimator(spec: Spec) -> Traits:
 
 
 def _derive_loss_defaults(grpo: GrpoSpec) -> None:
-    """Set the unset settings that the job's advantage estimator and loss imply."""
+    """Derive the default loss aggregation and clip range from the advantage estimator and the loss."""
     if grpo.loss == "cispo" or (grpo.advantage == "dr_grpo" and grpo.loss != "gspo"):
         usual = "sequence_mean" if grpo.fixed_length_tokens else "token_mean"
         grpo.loss_aggregation = grpo.loss_aggregation or usual

@@ -1,4 +1,4 @@
-"""The cost model's expected error, its uncertain costs, and the margin needed to call one setup faster.
+"""The cost model's expected error, its uncertain costs, and the margin needed to call one config faster.
 
 A sensitivity analysis perturbs the uncertain cost estimates. Each comes with the factor by which it may be off, and
 with config overrides that apply that factor.
@@ -97,7 +97,7 @@ def describe_error(error: Mapping[str, Any], *, training: bool) -> str:
 
 
 def margin_percent(manifests: Sequence[Mapping[str, Any]], error: Mapping[str, Any]) -> float:
-    """Return the minimum time difference, in percent, for calling one of two simulated setups faster.
+    """Return the minimum time difference, in percent, for calling one of two simulated configs faster.
 
     It is 0 if they differ only in policies, workload or number of replicas, since both then use the same cost
     estimates.

@@ -26,7 +26,7 @@ _MAX_ALTERNATIVES: Final = 3
 def marks_of(resolved: Resolved, simulated_only: Sequence[str] = ()) -> dict[str, Any]:
     """Return which of a job's main settings Libra chose automatically, for the run's manifest.
 
-    `derived` lists the keys that would follow a change of the job's other settings.
+    The result's `derived` lists the keys that would be derived again if the job's other settings changed.
 
     Args:
         simulated_only: Any reasons why the job cannot run for real, which are included in the result.

@@ -4,7 +4,7 @@ The planner may miss the best plan if the job uses features that it does not mod
 sizes.
 
 The executor rejects or ignores some speculative decoding and FP8 settings. The simulator accepts such settings, so
-a search for the fastest setup reports these warnings.
+a search for the fastest config reports these warnings.
 """
 
 from collections.abc import Iterator

@@ -1,1 +1,1 @@
-"""The steps that bring a config tree into one spelling, and add what other files say about the job."""
+"""The steps that expand a config's shorthands and aliases, and add settings from the files that it refers to."""

@@ -46,7 +46,7 @@ def rename_aliases(document: Document) -> None:
 
 
 def merge_mirrored(document: Document) -> None:
-    """Also move the keys that both sections keep to their canonical keys, raising UserError on a conflict."""
+    """Move the `executor` keys in `MIRRORED` to their canonical keys, raising UserError on a conflict."""
     for alias, key in MIRRORED.items():
         _merge_alias(document, alias, key)
 

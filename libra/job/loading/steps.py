@@ -17,7 +17,7 @@ from libra.job.sizes import check_sizes
 
 
 def load(document: Document) -> None:
-    """Expand short keys and aliases in place, and add the settings of a recorded job or a saved adapter.
+    """Expand shorthand keys and aliases in place, and add settings from a recorded job or a saved LoRA adapter.
 
     Raises:
         UserError: If two spellings of a key conflict, or a file that the job names cannot be read.
@@ -43,9 +43,9 @@ def _refuse_impossible_paths(document: Document) -> None:
 
 
 def tree_to_validate(document: Document) -> Tree:
-    """Return a loaded config's values, with its profile's and with every key under its one name.
+    """Return the config's values under their canonical keys, with the defaults of its `cost.profile` added.
 
-    The document gets only the origins of the added values, so that they follow a later change of the profile.
+    `document` gets only the origins of the added values, so that changing the profile later changes the values.
     """
     full = with_full_policy_names(with_profile(document))
     merge_mirrored(full)
@@ -54,7 +54,7 @@ def tree_to_validate(document: Document) -> Tree:
 
 
 def is_real_job(document: Document) -> bool:
-    """Return whether the config describes a job for the executor: it has a task, or a model or trainer for one."""
+    """Return whether the config is for real training: it has a task, or executor model, trainer or sync keys."""
     block = document.section(("executor",)).tree
     return names_task(document) or any(
         block.get(key) is not None for key in ("model_path", "trainer", "weight_sync")
@@ -71,7 +71,7 @@ def name_of(document: Document) -> str:
 
 
 def read_age_limit(document: Document) -> None:
-    """Replace a staleness bound of `none` or null, which switches it off, with `NO_AGE_LIMIT`."""
+    """Replace a staleness bound of `none` or null, meaning unlimited staleness, with `NO_AGE_LIMIT`."""
     bound = document.tree.get(AGE, 0)
     if str(bound).lower() != "none":
         return

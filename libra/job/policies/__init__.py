@@ -1,1 +1,1 @@
-"""The config sections that select policies, and the snapshots of the code that those policies run."""
+"""The config sections that select scheduling policies, and snapshots of those policies' code."""

@@ -1,4 +1,4 @@
-"""Checks that a job's policies support sandbox prewarming (`start_ahead`), or running inside a verl job."""
+"""Checks that a job's scheduling policies support sandbox prewarming (`start_ahead`), or running inside verl."""
 
 from collections.abc import Iterator
 from types import FunctionType

@@ -1,4 +1,4 @@
-"""Each policy role's config section: which policy it names, whether that fits the role, and what it inherits."""
+"""Reads and checks the config section of each scheduling policy role, such as routing or admission."""
 
 from collections.abc import Iterator
 from dataclasses import Field
@@ -44,17 +44,17 @@ _ESSENTIAL: Final[dict[Role, str]] = {
 
 
 def section_key(role: Role) -> str:
-    """Return the dotted key of a policy role's config section."""
+    """Return the dotted key of the config section for a scheduling policy role, such as routing."""
     return ".".join(map(str, SECTIONS[role]))
 
 
 def kind_key(role: Role) -> str:
-    """Return the key that selects the policy within a role's config section."""
+    """Return the key that names the scheduling policy within a role's config section, such as `kind`."""
     return "scheduler_type" if role == "routing" else "kind"
 
 
 def own_kinds(document: Document) -> Iterator[tuple[Role, str]]:
-    """Yield the role and name of each user-defined policy in the config, with file paths made absolute."""
+    """Yield the role and name of each user-defined scheduling policy in the config, with absolute file paths."""
     for role in SECTIONS:
         kind = value_at(document, f"{section_key(role)}.{kind_key(role)}")
         if isinstance(kind, str) and ":" in kind:
@@ -96,7 +96,7 @@ def _router_alias_overrides(document: Document) -> dict[str, tuple[Any, str]]:
 
 
 def check_built_in_role(role: Role, kind: str) -> None:
-    """Raise UserError if `kind` is the name of a built-in policy of another role."""
+    """Raise UserError if `kind` names a built-in scheduling policy of another role, such as a router as planner."""
     roles: list[Role] = (
         ["routing"] if kind in ROUTER_ALIASES else [of for of, name in BUILT_IN if name == kind]
     )
@@ -105,7 +105,7 @@ def check_built_in_role(role: Role, kind: str) -> None:
 
 
 def check_role(entry: PolicyEntry) -> None:
-    """Raise UserError if a custom policy appears to be written for a different role.
+    """Raise UserError if a custom scheduling policy appears to be written for a different role.
 
     That is, its code references another role's classes or actions, and none of its own role's.
     """

@@ -1,4 +1,4 @@
-"""Snapshots of user-defined policy classes, for use by sweep workers, training jobs and replays."""
+"""Snapshots of user-defined scheduling policy classes, for use by sweep workers, training jobs and replays."""
 
 import hashlib
 import pickle
@@ -27,7 +27,7 @@ Key: TypeAlias = tuple[Role, str]
 
 
 class CapturedPolicies(Mapping[Any, PolicyEntry]):
-    """A picklable mapping of user-defined policies, keyed by (role, name).
+    """A picklable mapping of user-defined scheduling policies, keyed by (role, name).
 
     Another process restores the policy classes on first lookup.
     """
@@ -81,7 +81,7 @@ def is_from_main(kind: str) -> bool:
 
 
 def own_policies(document: Document) -> dict[Key, PolicyEntry]:
-    """Load the user-defined policies that a config specifies.
+    """Load the user-defined scheduling policies that a config specifies.
 
     Files that fail to load are skipped here and reported when the config is resolved.
 
@@ -179,7 +179,7 @@ def _environment(document: Document, key: str) -> Snapshot | None:
 
 
 def store(entries: Iterable[PolicyEntry], folder: Path) -> list[str]:
-    """Pickle the policies defined in `__main__` into a run's folder, and return a note for each failure.
+    """Pickle the scheduling policies defined in `__main__` into a run's folder, and return a note per failure.
 
     A later replay could not import such policies. The pickle's bytes vary between processes, so the run's
     manifest records the policies' hashes instead of the file's.
@@ -201,7 +201,7 @@ def store(entries: Iterable[PolicyEntry], folder: Path) -> list[str]:
 
 
 def load_stored(folder: Path) -> list[PolicyEntry]:
-    """Load the policies that `store` saved, raising UserError on failure. This runs code from the folder."""
+    """Unpickle the scheduling policies saved in a run's folder, which runs their code. May raise UserError."""
     return load_saved(
         folder / POLICIES_FILE, lambda saved: [with_hints(*pickle.loads(each)) for each in saved]
     )

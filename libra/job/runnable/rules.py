@@ -1,7 +1,7 @@
 """The validation rules that decide whether the real executor can run a job.
 
-The executor rejects a job at the first violation. A simulation continues and lists all violations in its
-result. The planner and the config search never recommend a setup with an avoidable violation.
+The executor rejects a job at the first violation. A simulation continues and lists all violations in its result.
+The planner and the config search never recommend a config with an avoidable violation.
 
 The executor alone checks what needs its machine or code: model files, task data and combinations of task
 settings, vLLM's version and command line, and node memory.
@@ -282,7 +282,7 @@ def _check_task(resolved: Resolved) -> None:
 
 
 def require_data(resolved: Resolved) -> None:
-    """Raise UserError if a new run would train on generated tasks that the job does not ask for."""
+    """Raise UserError if a task lacks its dataset, unless the job explicitly asks for generated toy problems."""
     for name, job in resolved.sources().items():
         if job.spec.needs_data:
             with in_source(name):
@@ -294,7 +294,6 @@ def require_data(resolved: Resolved) -> None:
 
 
 def _check_has_trainer(resolved: Resolved) -> None:
-    """Raise UserError if the job is rollout-only, with no training GPUs."""
     if not resolved.experiment.training:
         raise UserError(
             "0; a real run trains, so give the trainer at least one GPU (or CPU process)", key="train_gpus"

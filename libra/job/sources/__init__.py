@@ -1,1 +1,1 @@
-"""Config sources other than the user's file: Python arguments, environment variables and bundled examples."""
+"""Config sources other than the user's file: Python arguments and environment variables."""

@@ -1,8 +1,8 @@
 # pyright: standard
-"""Conversion of Python API arguments into a config tree, mirroring the command line.
+"""Converts Python API arguments into a config tree as the command line does, and finds a sweep's config files.
 
 A *method* is a named preset of config overrides, which a user can specify in place of a router. Methods are the
-setups that Libra's benchmark compares and the optional features that its config search tries.
+configs that Libra's benchmark compares and the optional features that its config search tries.
 """
 
 import dataclasses
@@ -155,7 +155,7 @@ def plain(value: Any, argument: str, keys: tuple[str, ...] = ()) -> Any:
 
 
 def put_policies(document: Document, roles: Mapping[Role, Policy | None], config: Any) -> None:
-    """Write the policies passed to `run` into the config tree.
+    """Write the scheduling policies passed to `run` into the config tree.
 
     Args:
         config: The settings of the router, or of the only policy given.
@@ -316,7 +316,7 @@ def _first_of(arms: Arms) -> object:
 
 
 def _is_method(arm: object) -> bool:
-    """Return whether an arm gives policies by role, as in `{"admission": A, "training": B}`."""
+    """Return whether a sweep variant maps roles to scheduling policies, as in `{"admission": A, "training": B}`."""
     return isinstance(arm, Mapping) and kind_key("routing") not in arm and bool(arm.keys() & _ROLES)
 
 
@@ -511,7 +511,7 @@ def method_settings(name: object) -> dict[str, Any] | None:
 
 @cache
 def named_methods() -> dict[str, dict[str, Any]]:
-    """Return the config overrides of every preset (benchmark setup or optional feature), by name.
+    """Return the config overrides of every preset (benchmark config or optional feature), by name.
 
     Presets that share a name with a built-in router are omitted.
     """
