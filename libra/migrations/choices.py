@@ -1,4 +1,4 @@
-"""Reads what Libra chose for a stored training run. Up to release 0.7, `run.json` has no `choices`.
+"""Recovers the settings that Libra chose for a saved training run, which `run.json` lacks up to release 0.7.
 
 The functions take two config trees: the user's `job`, and the run's `stored` config.
 """
@@ -36,7 +36,7 @@ _REMEDIES: Final = {_OFFLOAD: True, "trainer.logits_chunk_tokens": 1024}
 def stored_choices(
     job: Tree, stored: Tree, recorded: Mapping[str, str] | None, *, is_placed: bool
 ) -> dict[str, Tree]:
-    """Return the values that Libra chose for the run, by kind of choice and key.
+    """Return the values that Libra chose for a saved run, by kind of choice (such as `placement`) and key.
 
     Args:
         recorded: The kind of each chosen key, or None if the run did not record them.
@@ -61,7 +61,7 @@ def stored_choices(
 
 
 def kept_value(stored: Tree, key: str) -> Any:
-    """Return the value with which a key that the job leaves out must resume."""
+    """Return the value that a resumed run takes from its `stored` config for a key that the job leaves unset."""
     # Once a run has planned its first split, it stores `configured` in place of the default that it began with.
     return "grp" if key == FIRST_SPLIT else deepcopy(value_of(stored, key))
 
@@ -69,7 +69,7 @@ def kept_value(stored: Tree, key: str) -> Any:
 def _unrecorded_choices(
     stored: Tree, *, is_placed: bool, has_table: bool
 ) -> dict[str, Literal["job", "placement"]]:
-    """Return the config keys that Libra may have chosen, each with its kind of choice.
+    """Guess which keys Libra chose for a run that did not record this, and each key's kind of choice.
 
     Args:
         is_placed: Whether the job fully specifies its GPU placement.
@@ -88,7 +88,7 @@ def _unrecorded_choices(
 
 
 def _unrecorded_memory_choices(job: Tree, stored: Tree) -> dict[str, Any]:
-    """Return the memory settings that the resumed run keeps, where the job does not set its own.
+    """Return the stored memory settings that a resumed run keeps, except those that the user's job sets.
 
     The memory plan itself is not stored, but it is deterministic, so these keys and the job's sizes reproduce
     it.
@@ -116,6 +116,6 @@ def _unrecorded_memory_choices(job: Tree, stored: Tree) -> dict[str, Any]:
 
 
 def lacks_inheritance(stored: Tree) -> bool:
-    """Return whether the run began before a sweep's variants inherited the policy settings of its base."""
+    """Return whether a run is from a release whose sweep variants did not inherit the base's policy settings."""
     # The release that introduced inheritance was also the first to store `plan_memory`.
     return value_of(stored, _PLANS_MEMORY) is None

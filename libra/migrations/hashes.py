@@ -1,7 +1,7 @@
 """Keeps the hashes of the user's code comparable with those that runs have stored.
 
-A hash includes a label for each of Libra's classes that the code uses. The labels were once module paths, and
-`labels.yaml` fixes those by class name. Any other class is labelled with its package. So no hash changes when a
+A hash includes a label for each of Libra's classes that the code uses. `labels.yaml` freezes the module paths that
+earlier releases used as labels. Any other class is labelled with its top-level package. So no hash changes when a
 module moves, and the file never needs an edit.
 """
 
@@ -18,13 +18,13 @@ _PREFIX: Final = "snapshot:"
 
 
 def class_label(cls: type[Any]) -> str:
-    """Return the label under which one of Libra's classes is hashed, together with its name."""
+    """Return the stable label that replaces a Libra class's module path in hashes of user code."""
     package = cls.__module__.partition(".")[0]
     return _labels().get((package, cls.__qualname__), package)
 
 
 def module_label(module: ModuleType) -> str:
-    """Return the label under which one of Libra's modules is hashed, which is that of the classes it defines."""
+    """Return the stable label of a Libra module in hashes of user code, normally that of the module's classes."""
     name, package = module.__name__, module.__name__.partition(".")[0]
     if (package, name) in _labels():
         return _labels()[package, name]
@@ -34,7 +34,7 @@ def module_label(module: ModuleType) -> str:
 
 @cache
 def _labels() -> dict[tuple[str, str], str]:
-    """Return each label by package and by the name of a class, or of a public module that defines none."""
+    """Return the labels by (package, class name). A public module without classes is listed by module name."""
     stored: dict[str, str] = yaml.safe_load(Path(__file__).with_name("labels.yaml").read_bytes())
     return {
         (label.partition(".")[0], name): label for label, names in stored.items() for name in names.split()
@@ -42,28 +42,28 @@ def _labels() -> dict[tuple[str, str], str]:
 
 
 def stored_forms(code_of: Callable[..., Any]) -> list[str]:
-    """Return the hash that `code_of` computes, followed by that of releases up to 0.5 if it is another.
+    """Return the code hash from `code_of`, followed by the hash that releases up to 0.5 used if it may differ.
 
-    Those hashed all functions of a module that calls `eval`.
+    Those releases hashed all functions of a module that calls `eval`.
     """
     code = code_of()
     return [code.digest, code_of(isolates_eval=False).digest] if code.has_isolated_eval else [code.digest]
 
 
 def joined_forms(digests: Sequence[str]) -> str:
-    """Return the `stored_forms` of a function's hash as the one string that a run stores."""
+    """Join the current and legacy hashes of a function into the single prefixed string that a run stores."""
     return " ".join(_PREFIX + each for each in digests)
 
 
 def is_comparable(stored: object) -> bool:
-    """Return whether a stored value is a result of `joined_forms`."""
+    """Return whether a stored value is a function hash in the format used after release 0.4."""
     return str(stored).startswith(_PREFIX)
 
 
 def differs(stored: object, current: object) -> bool:
     """Return whether a setting or code hash that a run stored differs from its current value.
 
-    A function's hash that is not comparable counts as unchanged.
+    A function hash from a release up to 0.4 cannot be compared, and counts as unchanged.
     """
     if not is_comparable(current):
         return stored != current

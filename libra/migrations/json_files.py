@@ -1,4 +1,4 @@
-"""Converts a stored `search.json`, and version 1 of a verl job's `job.json`.
+"""Upgrades a config search's stored result (`search.json`), and version 1 of a verl job's `job.json`.
 
 Earlier releases stored no alternatives, changes or launch command with a search, and these cannot be recomputed.
 Readers leave out what a result lacks.
@@ -17,14 +17,14 @@ _ALLOWED_KEY_PREFIXES: Final = (
 
 
 def migrated_confirmation(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return a search's `confirmation` with its sentence under `comparison`, which was once its `verdict`."""
+    """Return a config search's stored `confirmation`, with the legacy key `verdict` copied to `comparison`."""
     if "comparison" in stored or "verdict" not in stored:
         return stored
     return stored | {"comparison": stored["verdict"]}
 
 
 def stored_settings(stored: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the settings in a `job.json` of version 1, or None for a later one, which has verl's own config."""
+    """Return Libra's settings from a version 1 `job.json`, or None for later versions, which hold verl's config."""
     if stored.get("schema_version", 1) != 1:
         return None
     return {key: value for key, value in stored.items() if key.startswith(_ALLOWED_KEY_PREFIXES)}

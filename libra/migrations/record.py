@@ -71,9 +71,9 @@ _NUMBERS: Final = {("numpy", "dtype"), ("numpy", "scalar")}
 def with_missing_metrics(
     stored: dict[str, float], names: Collection[str], from_tables: Callable[[], Mapping[str, float]]
 ) -> dict[str, float]:
-    """Return a summary with every metric in `names`, and with its stored values unchanged.
+    """Return a run's stored summary, completed with any metrics in `names` that it lacks.
 
-    A metric that was added since is computed by `from_tables`, or is nan if the tables cannot be read.
+    A missing metric is computed by `from_tables`, or is nan if the tables cannot be read.
     """
     if all(name in stored for name in names):
         return stored
@@ -111,7 +111,7 @@ def cost_methods_of(manifest: Mapping[str, Any]) -> Mapping[str, str]:
 
 
 def unindexed_report(directory: Path) -> list[str]:
-    """Return the file names of a report of release 0.1, which wrote no index, or [] if there is no report."""
+    """Return the file names of an HTML report from release 0.1, which has no index file, or [] if there is none."""
     page = directory / "report.html"
     if not page.is_file() or _REPORT_MARK not in page.read_bytes():
         return []
@@ -119,16 +119,16 @@ def unindexed_report(directory: Path) -> list[str]:
 
 
 def unmodified_files(files: Collection[Path], index: Path) -> list[Path]:
-    """Return the files of a report that did not change after its index, which had no hashes up to release 0.7.
+    """Return the files of an HTML report that are no newer than its index file, or all if it has no index.
 
-    Without an index, that is all of them.
+    Modification times are needed because the index has no hashes up to release 0.7.
     """
     written_ns = index.stat().st_mtime_ns if index.is_file() else inf
     return [path for path in files if path.stat().st_mtime_ns <= written_ns]
 
 
 def commit_of(manifest: Mapping[str, Any]) -> str:
-    """Return the commit whose unchanged code wrote a record, or "" if that is not known."""
+    """Return the git commit of the code that wrote a run record, or "" if it is unknown or had local changes."""
     if manifest.get("commit") and not manifest.get("dirty"):
         return f"{manifest['commit']:.12}"
     recorded = str(manifest.get("code_hash"))
@@ -195,7 +195,7 @@ def _default(type_name: str, field: dataclasses.Field[Any]) -> Any:
 
 
 class _Pickled(dict[str, Any]):
-    """A dict that replaces a Libra object when a journal is unpickled.
+    """A dict that replaces a Libra object when a version 1 event journal is unpickled.
 
     It collects the class name and fields, as the current JSON format stores them.
     """
@@ -231,7 +231,7 @@ class _Unpickler(pickle.Unpickler):
 
 
 def pickled_entries(file: BufferedReader) -> Iterator[Any]:
-    """Yield the header and the steps, as version 2 stores them."""
+    """Yield the header and controller steps of a pickled (version 1) event journal, as JSON-style dicts."""
     with contextlib.suppress(EOFError, pickle.UnpicklingError):  # The last entry may be truncated.
         info, files = _Unpickler(file).load()
         yield {"info": info, "files": {name: b64encode(each).decode() for name, each in files.items()}}
@@ -240,5 +240,5 @@ def pickled_entries(file: BufferedReader) -> Iterator[Any]:
 
 
 def is_pickled(file: BufferedReader) -> bool:
-    """Return whether a journal has version 1, without consuming any of it."""
+    """Return whether a run's event journal is in the old pickle format, without advancing the file position."""
     return file.peek(1).startswith(pickle.PROTO)

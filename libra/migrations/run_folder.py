@@ -1,4 +1,4 @@
-"""Converts a training run's `run.json`, and reads the rows that earlier releases logged beside it."""
+"""Upgrades a training run's `run.json`, and reads the step and evaluation logs of earlier releases."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -25,13 +25,13 @@ _PRUNES_HELD_OUT: Final = "prunes_held_out"
 
 @dataclass(frozen=True, slots=True)
 class Sampling:
-    """How a run draws its problems and held-out tasks. No config key sets this, and a run keeps it for good.
+    """How a run samples training and held-out tasks. The release that started the run fixes this, not the config.
 
     Attributes:
-        shares_problems: Whether a group's episodes share the random stream of `reset`.
+        shares_problems: Whether a group's episodes get the same random numbers in the environment's `reset`.
         separates_evaluation: Whether evaluation has random streams of its own.
         samples_held_out: Whether `max_tasks` takes a random sample, instead of the first tasks.
-        evaluates_repeats: Whether each row of a repeated evaluation question is a task.
+        evaluates_repeats: Whether duplicate rows of an evaluation question count as separate tasks.
         prunes_held_out: Whether evaluation leaves out training tasks, and repeated rows at temperature 0.
     """
 
@@ -43,7 +43,7 @@ class Sampling:
 
 
 def sampling_of(known: Mapping[str, Any]) -> Sampling:
-    """Return the sampling of the run whose `run.json` has this content."""
+    """Return how a run samples its tasks, given the content of its `run.json`."""
     if (known.get(_VERSION) or 1) == 1:
         return Sampling(False, False, False, False, False)
     return Sampling(
@@ -53,11 +53,11 @@ def sampling_of(known: Mapping[str, Any]) -> Sampling:
 
 
 def format_fields(known: Mapping[str, Any] | None, newest: int) -> dict[str, Any]:
-    """Return the `run.json` fields that say which format a run has. It keeps the one with which it began.
+    """Return the format version fields of `run.json`. A resumed run keeps the format that it began with.
 
     Args:
-        known: The result of `migrated_run`, or None for a new run.
-        newest: The version of a new run's folder.
+        known: The upgraded content of the existing `run.json`, or None for a new run.
+        newest: The format version to give a new run.
     """
     if known is None:
         return {
@@ -75,7 +75,7 @@ def format_fields(known: Mapping[str, Any] | None, newest: int) -> dict[str, Any
 
 
 def migrated_run(stored: Mapping[str, Any], path: Path) -> dict[str, Any]:
-    """Return the content of the `run.json` at `path`, with today's config version.
+    """Upgrade `stored`, the content of the `run.json` at `path`, to the current config version.
 
     Raises:
         UserError: If a newer Libra wrote its config.
@@ -96,7 +96,7 @@ def changed_weights(metrics: Mapping[str, Any]) -> bool:
 
 
 def scored_failures(evaluation: Mapping[str, Any]) -> tuple[int, float]:
-    """Return a logged evaluation's number of episodes, and the reward with which its failed ones count.
+    """Return a logged evaluation's episode count, including failures, and the reward given to failed episodes.
 
     Releases up to 0.7 left failed episodes out of the mean, which equals scoring them with that mean.
     """
@@ -123,5 +123,5 @@ def without_stored_secrets(known: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _of_settings(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Remove secrets from the values of config keys. The other names are phrases, and their values digests."""
+    """Remove secrets from config values. Names with spaces are not config keys, and hold only hashes."""
     return {**values, **without_secrets({key: value for key, value in values.items() if " " not in key})}

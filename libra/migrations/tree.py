@@ -1,4 +1,4 @@
-"""Access to a plain config tree by dotted key, and the form of a step between two config versions."""
+"""Access to a plain config dict by dotted key, and the types that describe an upgrade between config versions."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ def value_of(config: Any, key: str) -> Any:
 
 
 def section_of(config: Tree, key: str) -> tuple[Tree, str]:
-    """Return the section that holds a dotted key, and the key's last name.
+    """Return the section that holds a dotted key, and the key's last component.
 
     If the config has no such section, the result is an empty one that is not part of the config.
     """
@@ -41,18 +41,18 @@ def put(config: Tree, key: str, value: Any) -> None:
 
 @dataclass(frozen=True, slots=True)
 class OldDefault:
-    """The value that a key had by default, or in effect before it existed.
+    """A config key's default in an earlier release, or the value that matches behavior before the key existed.
 
     It is written into a stored config that lacks the key.
 
     Attributes:
-        use: Where the old value counts. A replay uses all three kinds.
+        use: Where the old value is used. A replay uses all three kinds.
 
             - `kept`: It decides what a run learns, so a resumed run keeps its stored value unless the job sets
               the key.
-            - `replayed`: It changes only speed or safety, so a resumed run gets today's default.
-            - `estimate`: It belongs to the cost model, so calibration and validation get today's default too.
-        applies: Whether a stored config is concerned, for a key of one policy or task.
+            - `replayed`: It changes only speed or safety, so a resumed run gets the current default.
+            - `estimate`: It belongs to the cost model, so calibration and validation also get the current default.
+        applies: Returns whether the default applies to a stored config, for a key of only one policy or task.
     """
 
     key: str
@@ -63,7 +63,7 @@ class OldDefault:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What changed between two config versions.
+    """The changes that upgrade a stored config by one version.
 
     Attributes:
         retired: The keys that no longer exist.

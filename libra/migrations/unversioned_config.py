@@ -1,4 +1,4 @@
-"""The step from config version 1, which all releases up to commit 79c1cf1a wrote.
+"""The upgrade from config version 1, which all releases up to commit 79c1cf1a wrote.
 
 Those releases are told apart by the keys that their configs lack.
 """
@@ -87,7 +87,7 @@ def _convert(config: Tree) -> None:
 
 
 def _merge_trainers(config: Tree) -> None:
-    """Describe a real run's trainer under `trainer`, which in release 0.1 only the simulator read."""
+    """Move a release 0.1 run's `executor.trainer` settings to `trainer`, which then only the simulator read."""
     for name, default in _FIRST_TRAINER.items():
         if (value := drop(config, f"executor.trainer.{name}")) not in (None, default):
             put(config, f"trainer.{name}", value)
@@ -99,7 +99,7 @@ def _merge_trainers(config: Tree) -> None:
 
 
 def _keep_workload(workload: dict[str, Any]) -> None:
-    """Keep a workload's prompt groups, rows and drift as they were before these could be chosen."""
+    """Set `regroup`, `tidy` and `drift.over_groups` to match the behavior before these workload keys existed."""
     if workload.get("kind") in ("turns", "run"):
         workload.setdefault("regroup", False)
     if workload.get("kind") == "turns":

@@ -1,1 +1,1 @@
-"""System utilities shared by the simulator and executor: files, locks, tables, Slurm and code loading."""
+"""System utilities shared by the simulator and executor: files, locks, secrets, tables, Slurm and CLI help."""

@@ -1,7 +1,7 @@
 """The help pages and usage errors that the simulator's and the executor's command lines share.
 
-The help, the manual's navigation and the status page mark the same features as experimental. The mark says that a
-feature lacks evidence. What the manual shows of it stays compatible all the same.
+The help, the manual's navigation and the status page mark the same features as experimental. The mark means that a
+feature is not yet proven. Its documented interface still stays compatible.
 """
 
 import argparse
@@ -52,7 +52,7 @@ def command_list(groups: Mapping[str, Sequence[Command]], *, show_all: bool) -> 
 
 
 def unknown(what: str, given: str, known: Iterable[str], otherwise: str) -> str:
-    """Return the error for an unknown command or option, with the closest known name or else `otherwise`."""
+    """Return the error for an unknown command or option, suggesting a similar name or adding `otherwise`."""
     close = difflib.get_close_matches(given, list(known), n=1, cutoff=0.7)
     return f"unknown {what} {given[:40]!r}. {f'Did you mean {close[0]!r}?' if close else otherwise}"
 
@@ -73,7 +73,7 @@ class Parser(argparse.ArgumentParser):
         self.exit(2, f"error: {message}; see `{self.prog} --help`\n")
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
-        """Reject an unknown command or choice with the closest known one."""
+        """Reject an unknown command or choice, and suggest the most similar known one."""
         if action.choices is not None and value not in action.choices:
             what = (
                 "command" if action.nargs == argparse.PARSER else " ".join([*action.option_strings, "value"])
@@ -83,7 +83,7 @@ class Parser(argparse.ArgumentParser):
             self.exit(2, f"error: {unknown(what, str(value), choices, otherwise)}\n")
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Parse the arguments, and reject a command's unknown option with the closest of that command's own."""
+        """Parse the arguments, and exit on an unknown option, suggesting the command's most similar option."""
         parsed, extra = super().parse_known_args(args, namespace)
         if self.command and (options := [word.partition("=")[0] for word in extra if word.startswith("--")]):
             otherwise = f"`{self.prog} --help` lists the options."
@@ -99,7 +99,7 @@ class Parser(argparse.ArgumentParser):
         return parsed, extra
 
     def format_help(self) -> str:
-        """Return what the command does, an example, the common options, and then the others in groups."""
+        """Return the help text: a description, an example, the common options, and the other options in groups."""
         if self.command is None:
             return self.page or super().format_help()
         command = self.command
@@ -137,10 +137,10 @@ class Parser(argparse.ArgumentParser):
 
 
 class HelpAll(argparse.Action):
-    """The action of `--help-all`, which prints the page that it was given as `const`."""
+    """The argparse action of `--help-all`, which prints the help text passed as `const`."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> None:
-        """Print the page, and exit."""
+        """Print the full help text, and exit."""
         sys.stdout.write(self.const)
         parser.exit()
 
@@ -151,7 +151,7 @@ class Feature(NamedTuple):
     Attributes:
         link: The section of the manual that describes it, relative to `docs/`. If the link has no anchor, the
             whole page is marked.
-        promoting_run: The run that would remove the mark.
+        promoting_run: The result that would end its experimental status.
         names: The commands and built-in policies that belong to it.
     """
 
@@ -187,10 +187,9 @@ EXPERIMENTAL: Final = (
 
 
 def _experimental_feature(name: str) -> Feature | None:
-    """Return the experimental feature to which a command or a built-in policy belongs, if there is one."""
     return next((feature for feature in EXPERIMENTAL if name in feature.names), None)
 
 
 def marked(name: str, summary: str) -> str:
-    """Return the summary of a command or a built-in policy, with a mark if it is experimental."""
+    """Return the summary of a command or built-in scheduling policy, with "(experimental)" added if it applies."""
     return f"{summary} (experimental)" if _experimental_feature(name) else summary

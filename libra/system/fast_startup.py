@@ -1,4 +1,4 @@
-"""Settings that speed up imports. Only the commands keep them for the whole process."""
+"""Garbage collector and OpenBLAS settings that speed up imports. Only CLI commands keep them process-wide."""
 
 import gc
 import os
@@ -18,7 +18,7 @@ def start_quickly() -> None:
 
 
 def imported_quickly(name: str) -> ModuleType:
-    """Import a module with rare garbage collections, and restore the caller's thresholds."""
+    """Import a module with less frequent garbage collection, for speed, and then restore the GC thresholds."""
     if name in sys.modules:
         return import_module(name)
     before = gc.get_threshold()

@@ -1,4 +1,4 @@
-"""Repeats requests that the Hugging Face Hub refuses for the moment."""
+"""Retries Hugging Face Hub requests after rate limits and temporary server errors."""
 
 import time
 from collections.abc import Callable
@@ -10,7 +10,7 @@ _LONGEST_PAUSE_S: Final = 300.0
 
 
 def retried[ResultT](request: Callable[[], ResultT]) -> ResultT:
-    """Return the result of `request`, which is repeated after a 429 or a 5xx. Its last error propagates."""
+    """Call `request`, retrying with backoff after HTTP 429 or 5xx. Other errors and the final failure propagate."""
     for pause_s in _PAUSES_S:
         try:
             return request()

@@ -1,7 +1,7 @@
-"""The rule for every file that Libra writes for its user: no input, foreign file or edit is lost.
+"""Writes output files without destroying inputs, user edits or files that Libra did not write (foreign files).
 
-An input or a foreign file is refused. An earlier output is replaced, or kept under a number if the user may have
-edited it. Libra recognizes unedited outputs by hashes in its cache, so without those it only keeps more files.
+Overwriting an input or a foreign file is an error. An earlier output is replaced, or renamed with a number if the
+user may have edited it. Cached hashes identify unedited outputs, so losing the cache only keeps more files.
 """
 
 import hashlib
@@ -22,14 +22,14 @@ _MARK_WITHIN_BYTES: Final = 1 << 20
 
 
 class Output:
-    """A file that a command will write. Create it before the work, so that a refusal comes early.
+    """An output file of a command. Create this object before the work, so that a bad path fails early.
 
     Args:
-        mark: Bytes that every output of this kind contains. A file without them is foreign.
+        mark: Bytes that every output of this kind contains. A file without them is never overwritten.
         inputs: The files that the command reads.
 
     Raises:
-        UserError: If the file cannot be written, or is an input or a foreign file.
+        UserError: If the file cannot be written, is an input, or exists without `mark`.
     """
 
     def __init__(self, path: Path, mark: bytes, inputs: Iterable[Path | None] = ()) -> None:
@@ -71,9 +71,9 @@ def refuse_inputs(outputs: Iterable[Path], inputs: Iterable[Path]) -> None:
 
 
 def refuse_foreign(files: Mapping[Path, bytes]) -> None:
-    """Raise `UserError` if writing `files` would replace anything but unedited outputs.
+    """Raise `UserError` if writing `files` would overwrite anything other than Libra's own unedited output.
 
-    This is for data sets, whose content has no mark, and whose numbered copies would be trained on.
+    This is for datasets, which have no identifying bytes, and whose numbered backups would be trained on.
     """
     for path, content in files.items():
         if path.exists() and not is_unedited(path) and path.read_bytes() != content:
@@ -98,7 +98,7 @@ def is_unedited(path: Path) -> bool:
 
 
 def remember(path: Path) -> None:
-    """Record that Libra wrote this file, for `is_unedited`."""
+    """Store the hash of a file that Libra wrote in the cache, so that later edits can be detected."""
     with suppress(OSError, RuntimeError):
         receipt = _receipt(path)
         receipt.parent.mkdir(parents=True, exist_ok=True)
@@ -110,7 +110,7 @@ def _receipt(path: Path) -> Path:
 
 
 def write_own_file(path: Path, content: str | bytes, is_known: Callable[[Path], bool] | None = None) -> None:
-    """Write an output atomically, and keep the earlier one under a number if it may have been edited.
+    """Write an output file atomically, first renaming the existing file with a number if it may have been edited.
 
     Args:
         is_known: Tells whether a file is unedited, for a caller that stores its own hashes.
@@ -135,7 +135,7 @@ def write_own_file(path: Path, content: str | bytes, is_known: Callable[[Path], 
 
 
 def keep_numbered(path: Path, folder: Path | None = None, why: str = "may have been edited") -> None:
-    """Rename a file to an unused name such as `plan.1.yaml`, in `folder` or its own, and tell the user."""
+    """Rename a file to an unused name such as `plan.1.yaml`, moving it to any `folder`, and tell the user why."""
     names = ((folder or path.parent) / f"{path.stem}.{number}{path.suffix}" for number in count(1))
     kept = path.rename(next(name for name in names if not os.path.lexists(name)))
     sys.stderr.write(f"note: the earlier {path.name} {why}, and is kept as {kept}\n")

@@ -63,8 +63,8 @@ def without_secrets[ValueT](
 ) -> ValueT:
     """Return a config or a text with each secret replaced by `REMOVED`. `value` itself is not changed.
 
-    A config loses the values that `finding` recognizes, wherever it repeats them. A text loses those of the
-    jobs that `remember_secrets` has seen. Both lose the environment's secrets and well-known forms of keys.
+    A config loses the secrets that `secrets_in` finds, wherever it repeats them. A text loses the secrets passed to
+    `remember_secrets`. Both lose secret environment values and API keys in well-known formats.
 
     Args:
         also: Further strings to remove.
@@ -90,7 +90,7 @@ def without_secrets[ValueT](
 
 
 def secrets_in(config: Any) -> set[str]:
-    """Return the secrets that a config's settings hold."""
+    """Return the passwords, API keys and other secrets in a config, recognized by key name or by value format."""
     found: set[str] = set()
     _mapped(config, (), lambda path, each: found.update(_secrets_at(path, each)))
     return found
@@ -103,9 +103,9 @@ def remember_secrets(config: Any) -> None:
 
 
 def holds_secret(content: bytes) -> bool:
-    """Return whether a file's content has a secret of a remembered job or of the environment.
+    """Return whether file content contains a secret from `remember_secrets` or from an environment variable.
 
-    A small file, such as a config or a snapshot of code, is also searched for well-known forms of keys.
+    A small file, such as a config or a snapshot of code, is also searched for API keys in well-known formats.
     """
     known = _of_jobs | secrets_in_environment()
     # YAML, JSON and shells escape quotes and wrap lines, but leave a run of plain characters whole.
@@ -119,7 +119,7 @@ def holds_secret(content: bytes) -> bool:
 
 
 def is_same_but_for_secrets(first: str, second: str) -> bool:
-    """Return whether two texts are equal, if `REMOVED` in either stands for any text in the other."""
+    """Return whether two texts are equal, treating the redaction marker `REMOVED` in either as a wildcard."""
     return any(
         re.fullmatch(".+".join(map(re.escape, one.split(REMOVED))), other, re.DOTALL)
         for one, other in ((first, second), (second, first))
@@ -162,7 +162,7 @@ def _without(text: str, secrets: frozenset[str]) -> str:
 
 @lru_cache(maxsize=64)
 def _pattern(secrets: frozenset[str]) -> re.Pattern[str]:
-    """Match the longest secret first, a short one only as a whole word, and what is removed already."""
+    """Compile a regex for `secrets` and `REMOVED`, longest first. A short secret matches only as a whole word."""
     longest_first = sorted(filter(None, {*secrets, REMOVED}), key=len, reverse=True)
     return re.compile(
         "|".join(
@@ -174,7 +174,7 @@ def _pattern(secrets: frozenset[str]) -> re.Pattern[str]:
 
 @lru_cache(maxsize=4096)
 def _secrets_in_setting(parent: str, name: str, value: str) -> tuple[str, ...]:
-    """Return the secrets in a setting's text: the whole text, parts of it such as a command's, or none.
+    """Return the secrets in a setting's value, which may be the whole value or parts such as command arguments.
 
     Args:
         parent: The name of the section that holds the setting.
@@ -192,7 +192,7 @@ def _is_secret_number(name: str, value: int) -> bool:
 
 
 def is_flag(word: object) -> bool:
-    """Return whether a list's item is a flag, such as `--api-key`, which then names the next item."""
+    """Return whether a list item is a long command-line flag such as `--api-key`, whose value is the next item."""
     return isinstance(word, str) and bool(_FLAG.fullmatch(word))
 
 
@@ -205,20 +205,19 @@ def secrets_in_environment() -> set[str]:
 
 @lru_cache(maxsize=1024)
 def _is_secret_variable(name: str) -> bool:
-    """Return whether the name of an environment variable suggests a secret."""
     words = _words(name)
     is_key = _KEY_NAME.search(words) and not _ORDINARY_NAME.search(words)
     return words not in ("pwd", "oldpwd") and bool(is_key or _SECRET_NAME.search(words))
 
 
 def is_distinctive(secret: str) -> bool:
-    """Return whether a secret can be sought in any text, without finding an ordinary word or number."""
+    """Return whether a secret is unusual enough to search for in any text without matching ordinary words."""
     is_word = ((secret.isalpha() and secret.islower()) or secret.isdecimal()) and len(secret) <= 12
     return len(secret) >= SHORTEST_SECRET and not is_word
 
 
 def _assigned_secrets(text: str) -> Iterator[str]:
-    """Yield the secrets that follow their names in a command, a URL or JSON."""
+    """Yield the secrets in a command, URL or JSON text that follow a telling name, as in `api_key=VALUE`."""
     yield from filter(_is_literal, _LOGIN.findall(text))
     for found in _ASSIGNMENT.finditer(text):
         value = found["double"] or found["single"] or found["bare"] or ""
@@ -246,7 +245,7 @@ def _is_secret(name: str, value: str) -> bool:
 
 
 def _is_literal(value: str) -> bool:
-    """Return whether a value is given as it is, and is not empty, a switch, a flag or a reference to a variable."""
+    """Return whether a value could be a secret: it is not empty, a boolean, a flag or a variable reference."""
     return bool(value) and not re.fullmatch(
         r"\$[A-Z_][A-Z\d_]*|(\$[({]|`|--[a-z]).*|<removed>|[Nn]one|true|false", value
     )

@@ -1,4 +1,4 @@
-"""Imports a user's policy or environment class by name, with one-line error messages."""
+"""Imports a user's scheduling policy or environment class by name, with one-line error messages."""
 
 import re
 import sys
@@ -109,7 +109,7 @@ def described(error: BaseException, module: str, otherwise: str = "") -> str:
 
 @contextmanager
 def without_user_code() -> Generator[None, None, None]:
-    """Within this context, loading a class that Libra does not ship raises UserError."""
+    """Forbid loading user code within this context, so that loading any non-Libra class raises UserError."""
     token = _is_allowed.set(False)
     try:
         yield
@@ -118,6 +118,6 @@ def without_user_code() -> Generator[None, None, None]:
 
 
 def check_may_load(name: str) -> None:
-    """Raise UserError if the class or pickle `name` is user code, and that may not run now."""
+    """Raise UserError if the class or pickle `name` is user code and a `without_user_code` block is active."""
     if not (_is_allowed.get() or _SHIPPED.fullmatch(name)):
         raise UserError(f"{name} is not loaded, because reading a result runs no user code")

@@ -106,7 +106,7 @@ def code_of(root: Any, *, isolates_eval: bool = True) -> Code:
 
 
 def digests_of(root: Any) -> list[str]:
-    """Return the hash of a loaded object, followed by any other under which a run may have stored it."""
+    """Return the code hash of a loaded object, followed by any legacy hash that an older run may have stored."""
     return stored_forms(partial(code_of, root))
 
 

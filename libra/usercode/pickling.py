@@ -212,7 +212,7 @@ class _Unpickler(pickle.Unpickler):
 
 
 def is_shared(value: Any) -> bool:
-    """Return whether copies of user code share this global, because it cannot be copied itself."""
+    """Return whether a global variable's value cannot be copied, so that all copies of the user's code share it."""
     return not isinstance(value, FunctionType | type | ModuleType | _CACHED_FUNCTION) and not can_copy(value)
 
 

@@ -1,8 +1,8 @@
 """Detects user code that may have inputs besides the files that `reads.py` sees it open.
 
-Native libraries, other processes and other threads open files without raising an audit event in the watched
-thread. Environment variables and directory listings are no files at all. The analysis is static and cautious:
-a library counts as such an input unless it is known to be none.
+Native libraries, other processes and other threads open files without raising an audit event in the watched thread.
+Reading environment variables or listing directories opens no file. The analysis is static and cautious: any library
+counts as an untracked input unless it is known to be safe.
 """
 
 import re
@@ -49,7 +49,7 @@ _UNTRACKED_IN_OS: Final = frozenset(
 
 
 def untracked_in_code(root: Any) -> str:
-    """Return a library, function or global through which a class may have untracked inputs, or ""."""
+    """Return a library, function or global by which a class may read inputs that Libra cannot track, or ""."""
     code = code_of(root)
     modules = {module for module, _ in code.externals}
     # An object that outlives a simulation, such as an open file, may hold data that an earlier one read.
@@ -58,7 +58,7 @@ def untracked_in_code(root: Any) -> str:
 
 
 def untracked_in_script(path: Path) -> str:
-    """Return the same as `untracked_in_code`, for a Python file that is run by its path.
+    """Return a library or function by which a Python script may read inputs that Libra cannot track, or "".
 
     Its imports of the user's own modules count too, since nothing hashes those.
     """

@@ -81,7 +81,7 @@ def ask(
 
 
 def _reason(program: str, output: str) -> str:
-    """Join a failed command's output into one line, without prefixes, frames and repeated lines.
+    """Join a failed command's output into one line, without prefixes, decorative borders and repeated lines.
 
     A site's submit plugin prints its notices and its own reason first, and Slurm's reason comes last. So a
     long message keeps its end.

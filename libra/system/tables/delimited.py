@@ -115,7 +115,7 @@ class Delimited:
 
 
 class _Lines:
-    """The lines below a CSV file's header, which raise `UserError` if a row exceeds a limit.
+    """An iterator over the lines below a CSV header, which raises `UserError` if a row exceeds a size limit.
 
     Attributes:
         row_ended_at: The last line of the latest row, which the reader sets.

@@ -438,7 +438,7 @@ class _Buffer:
         return f"{self._path}, line {line}"
 
     def _extend(self) -> bool:
-        """Read more of an incomplete value, up to its limits, and return whether the file had more."""
+        """Read more of an incomplete JSON value, within the record size limits, and return False at EOF."""
         pieces, size = [self._text[self._at :]], streams.Size()
         size.add(pieces[0])
         if size.excess:

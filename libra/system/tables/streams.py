@@ -1,4 +1,4 @@
-"""Opens a data file and detects its format and compression from its first bytes."""
+"""Opens a data file, detects its format and compression from its first bytes, and limits its records' sizes."""
 
 import gzip
 import json
@@ -107,7 +107,7 @@ def data_suffix(path: Path) -> str:
 
 
 def is_table(path: Path) -> bool:
-    """Return whether a folder's entry is a visible file that is named like a table, in whatever format."""
+    """Return whether a path is a non-hidden file with the suffix of a table format, even an unsupported one."""
     is_hidden = path.name.startswith((".", "~$"))
     return not is_hidden and data_suffix(path) in (*SUFFIXES, *_OTHER_SUFFIXES) and not path.is_dir()
 
@@ -236,12 +236,12 @@ def not_utf8(text: str) -> str:
 
 
 def beyond_limit(place: str, problem: str) -> UserError:
-    """Return the error for a record that exceeds a limit."""
+    """Return the error for a record in a data file that exceeds a size limit."""
     return UserError(f"{problem}, which is the limit", place=place, fix="shorten, split or remove it")
 
 
 class Size:
-    """The size of a record that is read in pieces."""
+    """A running count of the bytes and values in one record of a data file, for enforcing size limits."""
 
     def __init__(self, max_bytes: int = MAX_RECORD_BYTES, separator: str = ",") -> None:
         self._max_bytes, self._separator = max_bytes, separator
@@ -254,7 +254,7 @@ class Size:
 
     @property
     def excess(self) -> str:
-        """The limit that the record exceeds, or ""."""
+        """A phrase for the size limit that the record exceeds, such as "has more than N MB", or ""."""
         if self._bytes > self._max_bytes:
             return f"has more than {self._max_bytes // 10**6} MB"
         return f"has more than {MAX_VALUES:,} values" if self._values > MAX_VALUES else ""
@@ -263,7 +263,7 @@ class Size:
 def bounded_lines(
     file: TextIO, path: Path, max_bytes: int = MAX_RECORD_BYTES, separator: str = ","
 ) -> Generator[str]:
-    """Yield a file's lines, and raise `UserError` as soon as one exceeds a limit."""
+    """Yield a file's lines, and raise `UserError` as soon as a line has too many bytes or values."""
     number = 0
     while line := file.readline(PIECE_CHARACTERS):
         number += 1
@@ -281,7 +281,7 @@ def bounded_lines(
 
 
 def check_depth(value: Any) -> None:
-    """Raise `RecursionError`, as the JSON parser does further down, if a value is nested beyond `MAX_DEPTH`."""
+    """Raise `RecursionError`, like the JSON parser at its own limit, if a value nests deeper than `MAX_DEPTH`."""
     level: list[Any] = [[value]]
     for _ in range(MAX_DEPTH + 1):
         parts = (each.values() if hasattr(each, "values") else each for each in level)
@@ -291,7 +291,7 @@ def check_depth(value: Any) -> None:
 
 
 def bounded_json(text: str) -> Any:
-    """Parse JSON like `json.loads`, with the limit of `check_depth`."""
+    """Parse JSON like `json.loads`, but raise `RecursionError` if it nests deeper than `MAX_DEPTH`."""
     value = json.loads(text)
     if text.count("[") + text.count("{") > MAX_DEPTH:
         check_depth(value)

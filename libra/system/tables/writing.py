@@ -20,9 +20,9 @@ FOLDER: Final = Path("runs", "tables")
 
 
 def csv_bytes(header: Iterable[object], rows: Iterable[Iterable[object]]) -> bytes:
-    """Encode a table as CSV, so that a spreadsheet shows its text as text.
+    """Encode a table as CSV that a spreadsheet opens without running formulas or garbling characters.
 
-    Text that looks like a formula gets a leading apostrophe, and text beyond ASCII a byte order mark.
+    A cell that looks like a formula gets a leading apostrophe. A file with non-ASCII text gets a byte order mark.
     """
     out = io.StringIO()
     csv.writer(out).writerows(map(_cell, row) for row in chain([header], rows))
@@ -31,7 +31,7 @@ def csv_bytes(header: Iterable[object], rows: Iterable[Iterable[object]]) -> byt
 
 
 def frame_csv_bytes(frame: Any) -> bytes:
-    """Encode a DataFrame without its index, as `csv_bytes` does."""
+    """Encode a DataFrame as spreadsheet-safe CSV, without its index."""
     return csv_bytes(frame.columns, frame.itertuples(index=False, name=None))
 
 
