@@ -146,14 +146,14 @@ def report_files(directory: Path) -> list[Path]:
 
 
 def report_hashes(directory: Path) -> set[str]:
-    """Return the SHA-256 of each file of the report in `directory`, as it was written."""
+    """Return the SHA-256 hashes that the files of the HTML report in `directory` had when Libra wrote them."""
     with suppress(OSError, ValueError, KeyError, TypeError):
         return set(json.loads((directory / REPORT_INDEX).read_bytes())["sha256"])
     return set(map(file_sha256, unmodified_files(report_files(directory), directory / REPORT_INDEX)))
 
 
 def keep_edited_reports(files: Iterable[Path]) -> None:
-    """Keep the edited files of each report whose index is among `files`, under a number."""
+    """Preserve user-edited HTML report files by renaming them with a number, for each report index in `files`."""
     for index in [path for path in files if path.name == REPORT_INDEX]:
         hashes = report_hashes(index.parent)
         for path in report_files(index.parent):
@@ -170,7 +170,7 @@ def _is_history(path: Path) -> bool:
 def remove(files: Iterable[Path], root: Path) -> None:
     """Delete the files, and any directories below `root` that become empty as a result.
 
-    A report's edited files are kept under a number.
+    HTML report files that the user has edited are renamed with a number instead.
     """
     keep_edited_reports(files := list(files))
     folders: set[Path] = set()

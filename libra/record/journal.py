@@ -1,4 +1,4 @@
-"""The format of a run attempt's write-ahead journal, and recovery of the run record from it.
+"""The format of a run's write-ahead event log (journal), and recovery of the run record from it.
 
 It is JSON Lines: a header, then one line per controller step. Steps are read by class and field name, so
 classes may move and gain fields with defaults. The last entry may be truncated.
@@ -38,7 +38,7 @@ _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), default=np.generic.ite
 
 @dataclasses.dataclass(frozen=True)
 class Journal:
-    """The contents of a write-ahead journal. `steps` reads lazily from the open file."""
+    """The contents of a run's write-ahead event log. `steps` reads lazily from the open file."""
 
     info: RunInfo
     files: Mapping[str, bytes]
@@ -46,7 +46,7 @@ class Journal:
 
 
 def header_line(info: RunInfo, files: Mapping[str, bytes]) -> bytes:
-    """Encode the journal's first line, with the manifest and the extra files to store in the record."""
+    """Encode the first line of a run's event journal, with the manifest and the extra files for the record."""
     return _line({VERSION_KEY: JOURNAL_VERSION, "info": dataclasses.asdict(info), "files": _base64(files)})
 
 
@@ -65,7 +65,7 @@ def step_line(step: Step) -> bytes:
 
 
 def read_journal(file: BufferedReader) -> Journal | None:
-    """Read a journal of any supported version, or return None if its header is incomplete.
+    """Read a run's write-ahead event log in any supported version, or return None if its header is incomplete.
 
     Raises:
         UserError: If the journal is damaged or too new.
@@ -164,7 +164,7 @@ _STEP_ENDS: Final = (b'"type":"TrainStepFinished"', b'"type":"WeightsPublished",
 
 
 def last_train_step(path: Path) -> tuple[int, bytes]:
-    """Return the sequence number and raw line of a journal's last finished train step.
+    """Return the sequence number and raw line of the last finished train step in a run's event journal.
 
     Return (-1, b"") if there is none. Only that line is parsed.
     """

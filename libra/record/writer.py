@@ -81,7 +81,6 @@ class _Table:
         self.num_rows += batch.num_rows
 
     def close(self) -> None:
-        """Write the Parquet footer and close the file."""
         try:
             self._writer.close()
         # pyarrow leaves the file open if the disk is full, and a deleted file keeps its space while open.

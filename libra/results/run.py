@@ -125,14 +125,14 @@ class RecordedRun:
     def sources(self) -> Frame:
         """A table of each data source's intended and trained share, staleness, drops, length and reward.
 
-        It is empty if the run has only one data source. Only a mix has intended shares.
+        It is empty if the run has only one data source. Only a `kind: mix` workload has intended shares.
         """
         import pandas as pd
 
         return pd.DataFrame(source_columns(self.record), dtype="float64").rename_axis("data_source")
 
     def plot_sources(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
-        """Plot the columns of `sources` as bars."""
+        """Plot each data source's trained share, staleness, drops, length and reward as bars."""
         from libra.results.plots.sources import plot_sources
 
         return plot_sources(self.sources, ax=ax)

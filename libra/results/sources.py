@@ -1,4 +1,4 @@
-"""The table of a run's data sources. It needs no pandas, which `libra run` does not load."""
+"""Tabulates a run's metrics by data source, without pandas, which `libra run` does not load."""
 
 from collections import Counter
 from math import isfinite, nan
@@ -19,7 +19,7 @@ COLUMNS: Final = {
 
 
 def source_columns(run: Run) -> dict[str, dict[str, float]]:
-    """Return each figure by data source. Only a mix has intended shares."""
+    """Return each metric's values by data source. Only a `kind: mix` workload has intended shares."""
     workload: dict[str, Any] = run.config.get("workload") or {}
     sources: dict[str, Any] = workload["sources"] if workload.get("kind") == "mix" else {}
     total = sum(each["share"] for each in sources.values())
@@ -35,7 +35,7 @@ def source_columns(run: Run) -> dict[str, dict[str, float]]:
 
 
 def source_rows(run: Run) -> list[list[str]]:
-    """Return the table as text, header first and without unknown columns, or [] if no source was trained."""
+    """Format the metrics by data source as a header and rows, omitting empty columns, or [] if none was trained."""
     columns = source_columns(run)
     shown = {key: each for key, each in COLUMNS.items() if any(map(isfinite, columns[key].values()))}
     rows = [["source", *(heading for heading, _, _ in shown.values())]]

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Finds the straggler of each train step, the replicas' downtime and the counts of a run's decisions."""
+"""Extracts each train step's straggler, the replicas' weight loads and downtime, and counts of decisions."""
 
 import numpy as np
 

@@ -36,7 +36,7 @@ _PERCENTILES = (10, 50, 90, 95, 99)
 
 
 def overview(parts: Sequence[Chunk | TurnData]) -> list[str]:
-    """Return lines on a trace's group sizes, turns and token lengths, and on any further sequences and sources."""
+    """Return summary lines on a trace's group sizes, turns, token lengths, training sequences and data sources."""
     parts = [part for part in parts if len(part.group_id)]
     if not parts:
         return []

@@ -1,12 +1,12 @@
-"""A job that trains on several sources: its config, the opened sources, and the choice of each prompt's source.
+"""Workloads with several data sources: their config, their readers, and the choice of each prompt's source.
 
-Of `count` sources, the one at `index` has the group ids `index`, `index + count` and so on. Every policy therefore
-sees the same groups under the same ids, and a resumed run knows each source's place.
+With `count` sources, the source at `index` has the group ids `index`, `index + count` and so on. Every scheduling
+policy therefore sees the same groups under the same ids, and a resumed run knows its position in each source.
 
-The simulator and the executor choose sources by the same rule. Under `kept`, the rule steers how many groups of
-each source are *live*: fetched, and not yet trained on or dropped. By Little's law, a source needs its share times
-the live time that one trained group costs it, which is long if it is slow or often dropped. It needs more while its
-trained groups are behind its share. The next prompt comes from the source that is furthest below that number.
+The simulator and the executor choose sources by the same rule. With `shares: kept`, the rule steers how many groups
+of each source are *live*: fetched, and not yet trained on or dropped. By Little's law, a source's target is its
+share times the live time per trained group, which is long if the source is slow or often dropped. The target rises
+while the source lags its share of trained groups. The next prompt comes from the source furthest below target.
 """
 
 import re
@@ -88,32 +88,32 @@ class MixWorkload:
 
     @property
     def fractions(self) -> dict[str, float]:
-        """Each source's share over the sum of all shares."""
+        """Each data source's share of the groups, normalized to sum to 1."""
         total = sum(each.share for each in self.sources.values())
         return {name: each.share / total for name, each in self.sources.items()}
 
     @property
     def limits(self) -> tuple[tuple[str, float, int | None], ...]:
-        """The sources as `ControllerConfig` lists them."""
+        """Each data source's (name, normalized share, `max_in_flight`), for `ControllerConfig`."""
         return tuple(
             (name, share, self.sources[name].max_in_flight) for name, share in self.fractions.items()
         )
 
 
 def has_tasks(workload: object) -> bool:
-    """Return whether the executor can train on a workload: it is an environment, or a mix of them."""
+    """Return whether the executor can train on a workload, which needs a real environment for every data source."""
     if isinstance(workload, MixWorkload):
         return all(has_tasks(each.workload) for each in workload.sources.values())
     return isinstance(workload, EnvironmentWorkload)
 
 
 def source_seed(seed: int, name: str) -> int:
-    """Return a source's own seed, so that two sources with the same data draw different prompts."""
+    """Derive the seed of one data source, so that two sources with the same data draw different prompts."""
     return int(stream(seed, f"{SOURCES}.{name}").integers(1, 2**31))
 
 
 def under_source(message: str, name: str) -> str:
-    """Rewrite the keys in a message about a job's only workload for that workload as the source `name`."""
+    """Rewrite `workload.<key>` in a message as `workload.sources.<name>.workload.<key>`, unless `name` is empty."""
     if not name:
         return message
     return re.sub(
@@ -122,14 +122,14 @@ def under_source(message: str, name: str) -> str:
 
 
 def about_source(message: str, name: str) -> str:
-    """Return a note or warning about one source, which names it. Without a name, return the message."""
+    """Add a data source's name to a note or warning. If `name` is empty, return the message unchanged."""
     label, rest = re.split(r"(?<=^warning: )|(?<=^note: )|^(?!warning: |note: )", message, maxsplit=1)
     return f"{label}source {name}: {under_source(rest, name)}" if name else message
 
 
 @contextmanager
 def in_source(name: str) -> Generator[None]:
-    """Make any `UserError` of the block name the source, unless `name` is empty."""
+    """Rewrite any `UserError` raised in this context to refer to the data source `name`, unless that is empty."""
 
     def renamed(part: Part) -> Part:
         if isinstance(part, Key):
@@ -147,7 +147,7 @@ def in_source(name: str) -> Generator[None]:
 
 
 class MixPart:
-    """One source of a mix, as a workload source whose trajectories have the mix's ids and the source's name."""
+    """A reader for one of a job's data sources, which gives its trajectories job-wide ids and the source's name."""
 
     supply = Supply.PULL
 
@@ -156,7 +156,7 @@ class MixPart:
         self._index, self._n_samples = index, n_samples
 
     def next_chunk(self) -> Chunk | None:
-        """Return the source's next chunk, or None at its end."""
+        """Return this data source's next batch of trajectories, or None at the end."""
         chunk = self.source.next_chunk()
         return None if chunk is None else self._renumbered(chunk)
 
@@ -181,9 +181,9 @@ class MixPart:
 
 
 class MixedSource:
-    """A mix as one workload source, whose groups come evenly spaced in their shares, until a source ends.
+    """A reader that interleaves several data sources in proportion to their shares, until any source ends.
 
-    Estimates read it so. A run instead draws from `parts`, as `libra.workloads.mix` decides.
+    Only estimates read this order. A run instead draws from `parts`, with a `Mixer` choosing each source.
     """
 
     supply = Supply.PULL
@@ -211,11 +211,11 @@ def _groups_of(source: WorkloadSource) -> Iterator[Chunk]:
 
 
 class Mixer:
-    """Draws the sources of a run's prompts.
+    """Chooses the data source of each prompt in a run, so that the sources get their configured shares.
 
     Args:
-        total_groups: The groups that the job trains on, if it starts none beyond them. No source then gets more
-            than its share of those, so the last steps make up for any lead.
+        total_groups: The number of groups that the job trains on, or infinity if it may start more. No source gets
+            more than its share of these, so the last steps correct any imbalance.
         trained_before: The groups of each source that earlier attempts of a resumed run have trained on.
     """
 
@@ -236,7 +236,7 @@ class Mixer:
         self._live_sums = np.zeros(len(self.names))  # Over all draws so far, which serve as the clock.
 
     def draws(self, source: str = "") -> Iterator[int]:
-        """Yield the source's index for each group of one `FetchPrompts`, which may name the `source`."""
+        """Yield a data source index for each group that one `FetchPrompts` requests. `source` forces the choice."""
         views = [self._view.sources[name] for name in self.names]
         live, trained, dropped = np.array(
             [(each.num_groups, each.num_groups_trained, each.num_groups_discarded) for each in views],
@@ -266,7 +266,7 @@ class Mixer:
 
 
 def exhausted_sources(view: ClusterView) -> list[str]:
-    """Return a warning for the source of a mix that has run out of prompts, if any has."""
+    """Return a warning for each data source that has run out of prompts."""
     return [
         f"the source {name} ran out of prompts, and no other takes its place; give it more, or lower its share"
         for name, each in view.sources.items()

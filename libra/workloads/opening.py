@@ -76,7 +76,7 @@ def open_workload(
         trained_groups: The number of groups that the run trains on. If None, traces and earlier runs keep
             their recorded groups.
         episode: The episode limits of the training job being simulated.
-        needed_groups: A workload with fewer groups is drawn again, unless it sets `num_epochs`.
+        needed_groups: A workload with fewer groups is repeated, unless it sets `num_epochs`.
 
     Raises:
         UserError: If a file cannot be used as a workload.
@@ -163,13 +163,13 @@ def _open_mix(
 
 
 def sources_of(source: WorkloadSource) -> dict[str, WorkloadSource]:
-    """Return the sources of an opened mix by name, with their own ids, or any other workload under the name ""."""
+    """Return a workload's data sources by name, with their original ids. A single workload has the name ""."""
     parts = source.parts if isinstance(source, MixedSource) else {"": source}
     return {name: each.source if isinstance(each, MixPart) else each for name, each in parts.items()}
 
 
 def mix_parts(source: WorkloadSource) -> list[WorkloadSource]:
-    """Return the sources of an opened mix, from which a run draws, or [] for any other workload."""
+    """Return a reader with job-wide ids for each data source of a `kind: mix` workload, or [] for other kinds."""
     if isinstance(source, NamingSource):
         return [source.around(each) for each in mix_parts(source.source)]
     return list(source.parts.values()) if isinstance(source, MixedSource) else []
@@ -291,7 +291,7 @@ class NamingSource:
         return self.named(chunk)
 
     def around(self, source: WorkloadSource) -> "NamingSource":
-        """Return a wrapper that reports another source to the same callbacks."""
+        """Wrap another workload source so that it reports to the same callbacks."""
         return NamingSource(source, self._on_names, self._on_chunk, self._on_lengths)
 
     def named(self, chunk: Chunk) -> Chunk:

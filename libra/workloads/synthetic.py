@@ -573,7 +573,7 @@ class SyntheticSource:
 def _size(config: PresetWorkload, trained_groups: int | None) -> tuple[int, int]:
     """Return the number of prompts per epoch, and the number of epochs that the source can supply.
 
-    Without `num_prompts`, the trained groups fill the job's epochs, and more follow to replace dropped ones.
+    Without `num_prompts`, the epochs are sized to cover `trained_groups`, plus spares to replace dropped groups.
     """
     num_epochs = config.num_epochs or 1
     if config.num_prompts or not trained_groups:

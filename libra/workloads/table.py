@@ -105,7 +105,7 @@ class Chunk:
 
 
 def agent_columns(turns: Any, rows: Any) -> dict[str, Any]:
-    """Return the `AGENT_COLUMNS` that `turns` has, at these rows, as arguments for `Chunk`."""
+    """Return the multi-agent columns (`turns_back`, `overlap_s`) that `turns` has, at `rows`, by name."""
     return {name: column[rows] for name in AGENT_COLUMNS if (column := getattr(turns, name)) is not None}
 
 

@@ -1,6 +1,6 @@
-"""Reads the columns of a turn table, and the tasks and rewards of its trajectories.
+"""Parses a table with one row per turn into arrays, along with each trajectory's prompt id and reward.
 
-`turn_table` gives the rules for missing values.
+`libra.workloads.turn_table` documents the rules for missing values.
 """
 
 from collections.abc import Sequence
@@ -206,7 +206,7 @@ def _payloads(
 
 
 def optional_floats(table: Table, name: str, rows: Ints) -> Floats:
-    """Return a column's values in `rows`, which are NaN if the table lacks it."""
+    """Return a column's values at `rows` as floats, or all NaN if the table has no such column."""
     if name not in table.columns:
         return np.full(len(rows), np.nan)
     return table.floats(name, required=False)[rows]
@@ -388,7 +388,7 @@ GROUPS_PER_CHUNK = 64
 
 
 def _call_times(table: Table, rows: Ints, first_turn: Ints) -> tuple[Floats, Floats] | None:
-    """Return when each turn's call began and ended, with NaN for all of a trajectory that lacks any such time."""
+    """Return the start and end times of each turn's LLM call. A trajectory missing any time gets NaN starts."""
     if not any(map(table.has, _CALL_TIMES)):
         return None
     table.require(*_CALL_TIMES)
@@ -409,7 +409,7 @@ def _in_call_order(table: Table, rows: Ints, first_turn: Ints) -> Ints:
 
 
 def _turns_back_of(table: Table, rows: Ints, first_turn: Ints) -> Ints | None:
-    """Return `Chunk.turns_back`, or None if each trajectory has one agent."""
+    """Return how many turns ago each turn's agent made its previous call, or None if no episode has two agents."""
     if not table.has(AGENT):
         return None
     owner = np.repeat(np.arange(len(first_turn) - 1), np.diff(first_turn))
@@ -423,12 +423,12 @@ def _turns_back_of(table: Table, rows: Ints, first_turn: Ints) -> Ints | None:
 def _timed_waits(
     table: Table, rows: Ints, first_turn: Ints, turns_back: Ints | None, latency_s: Floats
 ) -> tuple[Floats, Floats | None]:
-    """Return the wait after each turn, and `Chunk.overlap_s`, from the times of the calls if the table has them.
+    """Derive the wait after each turn, and `Chunk.overlap_s`, from the LLM call times if the table has them.
 
-    A wait is the time in which none of the episode's calls runs, so waits of several agents overlap too.
+    A wait is the time in which none of the episode's calls runs, so simultaneous waits of agents count once.
 
     Args:
-        latency_s: The stated tool times, or NaN. They hold after last turns, and in episodes of one agent.
+        latency_s: The recorded tool latencies, or NaN. They are kept for last turns and single-agent episodes.
     """
     if (times := _call_times(table, rows, first_turn)) is None:
         return latency_s, None

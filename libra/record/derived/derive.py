@@ -316,7 +316,6 @@ class Deriver:
             self._finalize_trajectory(stats)
 
     def _finalize_trajectory(self, stats: TrajectoryStats) -> None:
-        """Queue a trajectory's row for writing and stop tracking the trajectory."""
         self._close_turn(stats, nan)
         self.trajectories.append(stats)
         del self._stats[stats.arrived.trajectory_id]

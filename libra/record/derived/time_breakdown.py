@@ -144,7 +144,7 @@ def waits_of(table: Any) -> Waits:
 def streamed_s(steps: Mapping[str, Any]) -> Any:
     """Return the seconds spent on each step's gradients before the step began (streaming training).
 
-    It is 0 where the record lacks it.
+    The value is 0 for steps that did not record it.
     """
     return np.nan_to_num(np.asarray(steps.get("streamed_s", 0.0), np.float64))
 

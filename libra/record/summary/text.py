@@ -75,7 +75,7 @@ def is_estimate(metrics: Metrics) -> bool:
 
 
 def describe_duration(runs: Sequence[Metrics], work: str) -> str:
-    """Say how long a job takes, averaged over its runs. An estimate gets its interval, and is called one.
+    """Describe a job's duration and GPU-hours, averaged over runs, with a 95 % interval if it is an estimate.
 
     Args:
         work: What the job does, such as "500 train steps".
@@ -92,7 +92,7 @@ def describe_duration(runs: Sequence[Metrics], work: str) -> str:
 
 
 def describe_hours(hours: float, beside: float | None = None) -> str:
-    """Format a duration, such as "40 s" or "2.46 hours". `beside` a shorter one, it takes the unit of that."""
+    """Format a duration, such as "40 s" or "2.46 hours". If `beside` (hours) is shorter, it decides the unit."""
     scale, unit = _unit(hours if beside is None else min(hours, beside))
     return f"{_rounded(hours * scale)} {unit}"
 

@@ -244,7 +244,6 @@ class Labels(Artist):
         return fits
 
     def _hide_overlapping(self, texts: Sequence[Text], renderer: Any) -> None:
-        """Hide each text that overlaps an earlier visible one."""
         shown: list[Bbox] = []
         gap = renderer.points_to_pixels(1.5)
         for text in texts:

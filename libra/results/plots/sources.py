@@ -16,7 +16,7 @@ _PANEL_IN: Final = 3.0
 
 @styled
 def plot_sources(sources: Frame, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
-    """Plot a panel of bars for each known column of `sources`, and mark the intended shares."""
+    """Plot one bar chart per metric, with a bar for each data source, and mark the sources' intended shares."""
     shown = [each for each in COLUMNS if each != "intended_share" and sources[each].count()]
     if not shown:
         figure, only = place(ax[0] if isinstance(ax, Sequence) else ax, 9.0, 2.0)

@@ -84,7 +84,7 @@ class Marks:
         return first
 
     def all_in(self, text: str) -> Iterator[re.Match[str]]:
-        """Return every marker in the text, in order, in one pass for each initial."""
+        """Yield every marker's match in text order, scanning the text once per distinct first character."""
         found = [pattern.finditer(text) for initial, pattern in self._patterns.items() if initial in text]
         return heapq.merge(*found, key=re.Match[str].start)
 
@@ -296,7 +296,7 @@ def parse_rollout(prompt: str, response: str) -> list[Message]:
 
 
 def _results_in(response: str) -> Iterator[re.Match[str]]:
-    """Yield the matches of `_RESULTS` in linear time, by trying it only at openings that are closed later."""
+    """Yield the tool results in a response in linear time, by matching only at opening tags that are closed."""
     last = cache(response.rfind)
     done = 0
     for mark in _RESULT_MARKS.all_in(response):

@@ -1,4 +1,4 @@
-"""Plays a trace over several epochs, truncated to the workload's token limits."""
+"""Replays a trace over several epochs, truncated to the workload's token limits."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -13,12 +13,12 @@ from libra.workloads.table import Chunk, WorkloadSource
 
 @dataclass(frozen=True, slots=True)
 class Epochs:
-    """How often a trace is played, and in which order.
+    """How many times a trace is replayed, and in which order.
 
     Attributes:
         count: The number of epochs that the user has set. They are passes over the same prompts.
-        needed_groups: A trace with fewer groups is drawn again, until it has supplied `most_groups`. It then
-            stands for a larger dataset, so each draw has new prompt ids.
+        needed_groups: A trace with fewer groups is repeated until it has supplied `most_groups`. It then represents
+            a larger dataset, so each repeat has new prompt ids.
         seed: The seed for the order of later epochs, or None to repeat the first epoch's order.
     """
 

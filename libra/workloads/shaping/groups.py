@@ -1,4 +1,4 @@
-"""Sampling of a trace's recorded groups, and resizing them to the trainer's group size."""
+"""Samples a trace's recorded groups, resizes them to the trainer's group size, and finds those with equal rewards."""
 
 import re
 from collections import Counter
@@ -196,7 +196,7 @@ def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
 
 
 def _joined(chunk: Chunk, rows: Ints, leaders: Ints) -> Chunk:
-    """Select the trajectories at `rows`. One that was drawn into its leader's group gets that group's prompt."""
+    """Select the trajectories at `rows`, giving each filler the prompt and group of its row in `leaders`."""
     taken = select_trajectories(chunk, rows)
     like: Ints = np.where(chunk.group_id[leaders] == taken.group_id, rows, leaders)
     first_turns = chunk.first_turn[like]
@@ -318,13 +318,13 @@ def group_of(chunk: Chunk, group_id: int) -> Chunk:
 
 
 class Filler:
-    """Splits groups to one size, and draws the samples that they lack.
+    """Splits recorded groups into groups of `size`, and fills a short group with other groups' trajectories.
 
-    Copies of a group's own samples would have equal rewards, so a trainer that skips such groups would idle.
-    A drawn trajectory gets the group's prompt, so it is passed over if it would then outgrow the longest context.
+    Copies of a group's own samples would have equal rewards, so a trainer that skips such groups would idle. A
+    filler gets the group's prompt, so it is skipped if it would then exceed the trace's longest context.
 
     Args:
-        pools: Each row's pool, such as its data source and train step. A group draws from its own pool.
+        pools: Each row's pool, such as its data source and train step. A group is filled from its own pool.
         first_turn, prompt_tokens, output_tokens: The rows' turns, as in `Chunk`.
     """
 
@@ -347,7 +347,7 @@ class Filler:
             self._rows.setdefault(pool, []).append(row)
 
     def groups(self, members: list[int]) -> list[list[int]]:
-        """Return a prompt's samples in full groups, each of which begins with one of them."""
+        """Split the rows of one prompt's samples into full groups, adding fillers to the end of the last group."""
         groups = [members[start : start + self._size] for start in range(0, len(members), self._size)]
         if missing := self._size - len(groups[-1]):
             pool = self._pools[groups[-1][0]]
@@ -362,7 +362,7 @@ class Filler:
 
 
 def with_first_prompts(chunk: Chunk, first_tokens: Ints, shared_tokens: Ints) -> Chunk:
-    """Return the trajectories as they would be with first prompts of these lengths and shared prefixes."""
+    """Return the trajectories with new first-prompt and shared-prefix lengths, shifting later prompts to match."""
     starts = chunk.first_turn[:-1]
     shift = np.repeat(first_tokens - chunk.prompt_tokens[starts], np.diff(chunk.first_turn))
     prompts = np.maximum(1, chunk.prompt_tokens + shift)
@@ -372,7 +372,7 @@ def with_first_prompts(chunk: Chunk, first_tokens: Ints, shared_tokens: Ints) ->
 
 
 def filling_notes(num_drawn: int, num_recorded: int, size: int) -> list[str]:
-    """Return a note on the drawn trajectories, if there are any."""
+    """Return a note on how many trajectories were reused to fill short groups, if any were."""
     note = (
         f"{num_drawn} trajectories are drawn from the {num_recorded} recorded ones to fill groups of {size}"
     )
@@ -380,7 +380,7 @@ def filling_notes(num_drawn: int, num_recorded: int, size: int) -> list[str]:
 
 
 def chosen_order(order: str, seed: int, num_groups: int, trained_groups: int | None) -> str:
-    """Resolve `workload.order: auto`, under which only seed 0 plays a trace in order, and only if it plays it all."""
+    """Resolve `workload.order: auto`: `file` if the seed is 0 and the whole trace is used, otherwise `sample`."""
     if order != "auto":
         return order
     return "sample" if seed or 0 < (trained_groups or 0) < num_groups else "file"

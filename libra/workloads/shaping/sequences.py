@@ -1,8 +1,8 @@
-"""The training sequences of episodes whose turns do not all extend one context.
+"""Splits episodes into training sequences if their turns do not all extend one context.
 
-A turn that does not extend its predecessor's context starts a new sequence, as after compaction, with dropped
-thinking, or in a sub-agent. The trainer computes every sequence. `Chunk.forked_tokens` has the total length of
-all but the last.
+A turn that does not extend its predecessor's context starts a new sequence, as after context compaction, with
+dropped `<think>` blocks, or in a sub-agent. The trainer trains on every sequence. `Chunk.forked_tokens` has the
+total length of all sequences but the last.
 """
 
 from dataclasses import replace
@@ -33,12 +33,12 @@ class Contexts(Protocol):
 
 
 def predecessors(num_turns: int, turns_back: Ints | None) -> Ints:
-    """Return the index of the turn to whose context each turn's `prefix_tokens` refer. First turns have none."""
+    """Return each turn's predecessor: the index of its agent's previous turn. It is meaningless for first turns."""
     return np.arange(num_turns) - (1 if turns_back is None else np.maximum(turns_back, 1))
 
 
 def extends(turns: Contexts) -> npt.NDArray[np.bool_]:
-    """Return whether each turn continues the whole context of its predecessor, and so its sequence."""
+    """Return a mask of the turns whose prompt contains their predecessor's whole context, in the same sequence."""
     contexts = turns.prompt_tokens + turns.output_tokens
     found = contexts[predecessors(len(contexts), turns.turns_back)] - turns.prefix_tokens <= ROUNDING_TOKENS
     found[turns.first_turn[:-1]] = False
@@ -46,7 +46,7 @@ def extends(turns: Contexts) -> npt.NDArray[np.bool_]:
 
 
 def ended_tokens(turns: Contexts) -> Ints:
-    """Return the length of the sequence that ends with each turn, or 0 if it goes on or the episode ends there."""
+    """Return the length of the training sequence that ends at each turn, or 0 if none ends or the turn is last."""
     ended = turns.prompt_tokens + turns.output_tokens
     ended[predecessors(len(ended), turns.turns_back)[extends(turns)]] = 0
     ended[turns.first_turn[1:] - 1] = 0
@@ -54,7 +54,10 @@ def ended_tokens(turns: Contexts) -> Ints:
 
 
 def forked_tokens(turns: Contexts, stated: Floats) -> Ints | None:
-    """Return `Chunk.forked_tokens`. A trajectory's `stated` counts, by turn, hold unless all of them are NaN."""
+    """Return each trajectory's training tokens outside its last sequence, or None if all are 0.
+
+    The per-turn counts in `stated` are used for a trajectory unless all of them are NaN.
+    """
     starts = turns.first_turn[:-1]
     is_stated = np.logical_or.reduceat(~np.isnan(stated), starts)
     given, found = (np.add.reduceat(each, starts) for each in (np.nan_to_num(stated), ended_tokens(turns)))
@@ -63,9 +66,10 @@ def forked_tokens(turns: Contexts, stated: Floats) -> Ints | None:
 
 
 def _forks(chunk: Chunk, like: Chunk) -> Ints:
-    """Return `ended_tokens`, but every earlier turn's context for a trajectory that has no such end in `like`.
+    """Return the length of the training sequence that ends at each turn, or 0, excluding each trajectory's last.
 
-    Such a trajectory has forked tokens only if its framework trains each call as a sequence.
+    If a trajectory has a single context in `like`, each of its calls counts as a sequence. Such a trajectory has
+    forked tokens only if its framework trains that way.
     """
     by_call = chunk.prompt_tokens + chunk.output_tokens
     by_call[chunk.first_turn[1:] - 1] = 0
@@ -74,7 +78,7 @@ def _forks(chunk: Chunk, like: Chunk) -> Ints:
 
 
 def with_forks_of(before: Chunk, after: Chunk) -> Chunk:
-    """Return `after`, the trajectories of `before` with other lengths, with its forked tokens changed to match."""
+    """Return `after`, a copy of `before` with changed lengths, with its `forked_tokens` rescaled to match."""
     if before.forked_tokens is None:
         return after
     was, now = (np.add.reduceat(_forks(each, before), each.first_turn[:-1]) for each in (before, after))
@@ -83,7 +87,7 @@ def with_forks_of(before: Chunk, after: Chunk) -> Chunk:
 
 
 def fork_lengths(chunk: Chunk) -> dict[int, list[int]]:
-    """Return the lengths of each trajectory's sequences except the last, by its index, if it has several."""
+    """Map the index of each trajectory with several training sequences to the lengths of all but the last."""
     if chunk.forked_tokens is None:
         return {}
     forks, found = _forks(chunk, chunk), dict[int, list[int]]()
@@ -123,7 +127,7 @@ def estimated_prefixes(
 
 
 def with_resumed_turns(turns: Chunk, cached_tokens: Ints) -> Chunk:
-    """Return recorded trajectories, whose `prefix_tokens` refer to the turn before, with their `turns_back`.
+    """Infer which earlier turn each recorded turn continues (`turns_back`), and update `prefix_tokens` to match.
 
     A turn resumes an earlier sequence, as after a sub-agent, if the engine had that sequence in its cache.
     """

@@ -1,8 +1,8 @@
-"""Makes a part of a workload represent the whole: its first steps, or the smaller batches of a scale model.
+"""Selects representative groups for a simulation of only a job's first steps, or of a scaled-down job.
 
-A step's time depends most on its slowest group, and a few random batches often have too many or too few of
-those. Each block of steps therefore gets groups from evenly spaced quantiles of duration. Within a block they are
-shuffled, so that batches still differ as they do in the job.
+A step's time depends most on its slowest group, and a few random batches often have too many or too few slow
+groups. Each block of steps therefore gets groups from evenly spaced quantiles of duration. The groups within a
+block are shuffled, so that batches still differ as they do in the job.
 """
 
 from typing import Final
@@ -21,7 +21,7 @@ _TOKEN_S: Final = 0.02
 
 
 def first_groups(source: WorkloadSource, num_groups: int) -> Chunk | None:
-    """Read whole chunks until they hold `num_groups` groups, and return them as one, or None if there are none."""
+    """Read whole chunks until they have at least `num_groups` groups, and concatenate them. None means no data."""
     chunks: list[Chunk] = []
     while num_groups > 0 and (chunk := source.next_chunk()) is not None:
         if chunk.num_trajectories:
@@ -31,13 +31,13 @@ def first_groups(source: WorkloadSource, num_groups: int) -> Chunk | None:
 
 
 def durations_s(chunk: Chunk) -> Floats:
-    """Return a rough duration for each trajectory, which does not depend on the setup."""
+    """Estimate each trajectory's duration in seconds from its tokens and waits, independently of the hardware."""
     turns_s = _TOKEN_S * chunk.output_tokens + chunk.tool_latency_s
     return chunk.start_latency_s + np.add.reduceat(turns_s, chunk.first_turn[:-1])
 
 
 class RepresentativeSource:
-    """A workload source that plays the groups of `first` in stratified blocks, and then the rest of `trace`.
+    """A workload source that yields `first` in blocks stratified by duration, and then the rest of `trace`.
 
     Args:
         first: The groups that were read from `trace`, numbered from 0.
@@ -60,12 +60,12 @@ class RepresentativeSource:
         return select_trajectories(self._whole, np.concatenate(groups)) if groups else self.trace.next_chunk()
 
     def original_id(self, group_id: int) -> int:
-        """Return the id that a group has in `trace`."""
+        """Return the id that a reordered group originally had in `trace`."""
         return int(self._original_ids[group_id]) if group_id < len(self._original_ids) else group_id
 
 
 def _ranking(chunk: Chunk, groups: list[list[int]]) -> Ints:
-    """Sort the groups by their slowest trajectory, with those whose rewards are equal apart from the others."""
+    """Return group indices sorted by their slowest trajectory's duration, with all-equal-reward groups last."""
     rows, starts = np.concatenate(groups), np.cumsum([0, *map(len, groups[:-1])])
     slowest_s, rewards = np.maximum.reduceat(durations_s(chunk)[rows], starts), chunk.reward[rows]
     is_equal = np.maximum.reduceat(rewards, starts) == np.minimum.reduceat(rewards, starts)
@@ -85,7 +85,7 @@ def _stratified(ranking: Ints, block_groups: int, rng: np.random.Generator) -> I
 
 
 class ThinnedSource:
-    """A workload source that keeps `kept` of every `whole` groups of `trace`, with their mean length.
+    """A workload source that keeps `kept` of every `whole` groups of `trace`, preserving the mean length.
 
     Args:
         keeps_slowest: Whether each batch keeps its slowest trajectory. That decides the step time if the trainer
@@ -125,9 +125,9 @@ class ThinnedSource:
 
 
 def _with_slowest(tokens: Floats, slowest: int, count: int) -> Ints:
-    """Return `slowest` and other groups at evenly spaced ranks of size, whose mean size is that of all groups.
+    """Pick `count` groups, `slowest` and others at evenly spaced size ranks, whose mean size matches all groups'.
 
-    The ranks reach as far up as that mean allows.
+    The picks include groups as large as that mean allows.
     """
     others = np.delete(np.arange(len(tokens)), slowest)
     others = others[np.argsort(tokens[others], kind="stable")]

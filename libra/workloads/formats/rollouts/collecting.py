@@ -199,7 +199,6 @@ class Collector:
             )
 
     def _assumption_warnings(self) -> list[str]:
-        """Return warnings about assumptions that may make the trace differ from the logged job."""
         counter, rollouts = self._texts.counter, self.rollouts
         is_estimated = not counter.is_exact and not all(each.is_counted for each in rollouts)
         guesses = [counter.note] if is_estimated else []

@@ -110,7 +110,7 @@ def data_files(folder: Path) -> list[Path]:
 
 
 def _each_once(files: list[Path]) -> list[Path]:
-    """Return `files`, or raise `UserError` if two of them differ only in their format."""
+    """Return `files`, or raise `UserError` if two have the same name apart from the suffix, and may be copies."""
     first: dict[Path, Path] = {}
     for file in sorted(files):
         other = first.setdefault(file.with_name(Path(file.name.removesuffix(".gz")).stem), file)

@@ -233,7 +233,6 @@ def keys_of(record: Any) -> str:
 
 
 def _initial_prompt_text(messages: Sequence[Message]) -> str:
-    """Return the concatenated text before the first assistant message."""
     first = next((at for at, message in enumerate(messages) if message.role == "assistant"), len(messages))
     return "".join(message.text for message in messages[:first])
 

@@ -125,7 +125,7 @@ def _messages(trace: Any) -> tuple[list[Message], list[int]]:
 def _turns_by_branch(
     trace: Any, messages: list[Message], contexts: list[int], counter: TokenCounter | None
 ) -> list[Turn]:
-    """Return a trace's turns, each with the branch of the message tree that it is on as its `agent`.
+    """Return a prime-rl trace's turns, with each turn's `agent` set to its branch of the message tree.
 
     prime-rl trains one sequence for each branch. Nodes that name no parents are one branch.
     """
@@ -169,7 +169,7 @@ def _usage(call: Any) -> tuple[int, int] | None:
 
 
 def _with_call_times(turns: list[Turn], trace: Any) -> list[Turn]:
-    """Set the times of each turn's LLM call, and its tool latency to the gap until the next call of its branch."""
+    """Set each turn's LLM call times, and set its tool latency to the gap until the next call."""
     calls = [call for _, call in sorted(_calls(trace).items())]
     if len(calls) != len(turns):
         return turns
