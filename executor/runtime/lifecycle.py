@@ -130,7 +130,7 @@ class RealBackend(Assembly):
         # any engine starts.
         is_behind = self._weights.published_version() < start_version
         takes_turns = layout.colocated and layout.on_gpus and not layout.pauses
-        if is_behind or takes_turns or self._plan.shape.priced.caveat:
+        if is_behind or takes_turns or self._plan.shape.modelled.caveat:
             probe = await self._trainer_ready()
             self._size_engines()
             if is_behind:
@@ -194,7 +194,7 @@ class RealBackend(Assembly):
         if not (plan.trainer.fsdp or fp8_keys(self._experiment)):
             return None
         longest = self._experiment.heterogeneous_rollout.max_model_len - 1
-        length = probe_tokens(plan.model_path, longest, plan.shape.priced, on_gpus=plan.layout.on_gpus)
+        length = probe_tokens(plan.model_path, longest, plan.shape.modelled, on_gpus=plan.layout.on_gpus)
         return await self._weights.probe_model(plan.shape.vocab_size, length, bool(plan.trainer.lora))
 
     async def close(self) -> None:

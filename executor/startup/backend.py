@@ -53,7 +53,7 @@ def described_backend(trainer: TrainerConfig, shape: ModelShape) -> str:
     """Return a one-line status message about the FSDP backend, or "" if Megatron is used."""
     if not trainer.fsdp:
         return ""
-    line, model = "training with transformers and FSDP2", shape.priced.with_lora(trainer.lora)
+    line, model = "training with transformers and FSDP2", shape.modelled.with_lora(trainer.lora)
     if model.caveat:
         return f"{line}; Libra does not list this model's family, so its sizes and costs are approximate"
     if trainer.lora:
@@ -67,7 +67,7 @@ def engine_flags(trainer: TrainerConfig, shape: ModelShape) -> tuple[str, ...]:
     flags = ("--language-model-only",) * trainer.fsdp + ("--trust-remote-code",) * trainer.trust_remote_code
     if trainer.lora is None:
         return flags
-    targets = trainer.lora.target_modules or target_names(layer for layer, _ in shape.priced.kinds)
+    targets = trainer.lora.target_modules or target_names(layer for layer, _ in shape.modelled.kinds)
     return flags + adapter_flags(trainer.lora, targets)
 
 
@@ -103,7 +103,7 @@ def _memory_plan(
     if planned:
         num_gpus, sizes = prod(planned[:4]), dict(zip(LAYOUT, planned, strict=True))
         shared = replace(shared, **{_KEYS.get(name, f"train_{name}_size"): sizes[name] for name in sizes})
-    model = as_served(shape.priced, experiment).with_lora(shared.lora)
+    model = as_served(shape.modelled, experiment).with_lora(shared.lora)
     pool = experiment.trainer_pool
     gpu = replace(pool.gpu, memory_gib=gpu_gib or pool.gpu.memory_gib)
     pool = replace(pool, gpu=gpu, num_gpus=num_gpus or pool.num_gpus)

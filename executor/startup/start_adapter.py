@@ -32,14 +32,14 @@ def check_adapter(lora: LoraConfig | None, source: ModelSource, shape: ModelShap
         return
     folder, model = Path(lora.adapter_path), source.repo_id or str(source.folder)
     stored = read_adapter(folder)
-    known = target_names(layer for layer, _ in shape.priced.kinds)
+    known = target_names(layer for layer, _ in shape.modelled.kinds)
     for key in ("rank", "alpha"):
         if (given := getattr(lora, key)) != (own := getattr(stored.lora, key)):
             raise UserError(
                 f"{given:g}, but the adapter in {folder} has {own:g}; leave it out", key=f"trainer.lora.{key}"
             )
     for name in stored.lora.target_modules:
-        if name not in known and not shape.priced.caveat:
+        if name not in known and not shape.modelled.caveat:
             raise UserError(f"{folder}: adapts {name}, which vLLM cannot adapt in {model}; {MERGE}")
         if name not in (lora.target_modules or known):
             raise UserError(

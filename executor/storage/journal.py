@@ -74,10 +74,10 @@ class JournaledRecord:
         Args:
             known: Additional metrics that only the driver can supply.
         """
-        figures = self._writer.close(info, host, bounds=known)
+        metrics = self._writer.close(info, host, bounds=known)
         self._journal.close()
         self._path.unlink()
-        return figures
+        return metrics
 
     def __enter__(self) -> Self:
         return self

@@ -322,7 +322,7 @@ class Job:
         stays_on_gpu: Whether a colocated trainer keeps its state on the GPU during rollout.
         max_in_flight: The limit on concurrent trajectories, or 0 for as many as the staleness allows.
         draft_tokens: The draft length for speculative decoding.
-        priced: Additional Libra experiment settings for the cost model.
+        cost_settings: Additional Libra experiment settings for the cost model.
         learning: The dataset, reward and learning rates, for Libra's executor.
         shape: The model's dimensions, under the keys of a `config.json`.
         not_in_executor: Why Libra's executor cannot run the job, or "".
@@ -369,7 +369,7 @@ class Job:
     stays_on_gpu: bool = False
     max_in_flight: int = 0
     draft_tokens: int = 0
-    priced: Mapping[str, Any] = field(default_factory=dict)
+    cost_settings: Mapping[str, Any] = field(default_factory=dict)
     learning: Mapping[str, Any] = field(default_factory=dict)
     shape: Mapping[str, Any] = field(default_factory=dict)
     not_in_executor: str = ""

@@ -111,8 +111,8 @@ class CostModel:
         )
         self.served = replace(
             self.model,
-            weight_dtype=job.priced.get(f"{_ENGINE}quantization", self.model.weight_dtype),
-            kv_dtype=job.priced.get(f"{_ENGINE}kv_cache_dtype", self.model.kv_dtype),
+            weight_dtype=job.cost_settings.get(f"{_ENGINE}quantization", self.model.weight_dtype),
+            kv_dtype=job.cost_settings.get(f"{_ENGINE}kv_cache_dtype", self.model.kv_dtype),
         )
         engines = job.deployment.engines
         if engines.dp > 1 and self.model.num_experts:
@@ -145,7 +145,7 @@ class CostModel:
                 )
             ]
         facts = {
-            "engines with data-parallel attention are modelled with expert parallelism": not self.job.priced[
+            "engines with data-parallel attention are modelled with expert parallelism": not self.job.cost_settings[
                 _EXPERT_PARALLEL_KEY
             ],
             f"{redundant} redundant experts let an engine's GPUs divide them": redundant,
@@ -155,7 +155,7 @@ class CostModel:
     def _common(self, job: Job) -> Document:
         settings: dict[str, Any] = {
             **self._named,
-            **job.priced,
+            **job.cost_settings,
             "trainer.fsdp": job.fsdp,
             "trainer.mini_batches": min(job.mini_batches, (job.generated or job.batch_size) // job.n_samples),
             "trainer.logits_chunk_tokens": _LOGITS_CHUNK_TOKENS,
@@ -206,7 +206,7 @@ class CostModel:
             )
         is_moe, dp = self.model.num_experts > 0, num_gpus // per_copy
         batch = MicroBatch(job.micro_batch_size, trainer.tokens_per_gpu)
-        etp = job.priced.get("trainer.expert_tensor_parallel_size") or trainer.tp
+        etp = job.cost_settings.get("trainer.expert_tensor_parallel_size") or trainer.tp
         config = replace(
             self.trainer,
             recompute=trainer.recompute,
@@ -334,7 +334,7 @@ class CostModel:
         drafts = self.draft_tokens
         # SGLang's token budget limits only prefills, so its draft tokens always fit.
         decoded = engines.rank_seqs * (drafts + 1 if engines.is_sglang else 1)
-        step_tokens = max(decoded, job.priced[BATCHED_TOKENS] // engines.ranks_in_limit)
+        step_tokens = max(decoded, job.cost_settings[BATCHED_TOKENS] // engines.ranks_in_limit)
         replicas = [engines.tp] * (deployment.rollout_gpus // engines.tp)
         settings = {
             **{f"cost.rollout.{key}": value for key, value in self.engine_costs(engines).items()},

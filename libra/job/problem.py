@@ -177,7 +177,7 @@ def _replicas(
             key="global_resource_planner",
         )
 
-    def priced(tp_sizes: Iterable[int]) -> dict[int, ReplicaCost]:
+    def replica_costs(tp_sizes: Iterable[int]) -> dict[int, ReplicaCost]:
         return rollout_costs(
             experiment.hardware_config,
             model,
@@ -188,18 +188,18 @@ def _replicas(
 
     tp_sizes = {*named, *rollout.tp_list()}
     if not planner.allowed_rollout_tp:
-        tp_sizes |= {tp for tp in ROLLOUT_TP if _succeeds(lambda tp=tp: priced([tp]))}
+        tp_sizes |= {tp for tp in ROLLOUT_TP if _succeeds(lambda tp=tp: replica_costs([tp]))}
         # Try multi-node replicas only if the experiment already has one.
         if max(rollout.tp_list()) > gpus_per_node:
             wide = wide_sizes(gpus_per_node, experiment.cluster.num_nodes)
-            tp_sizes |= {tp for tp in wide if _succeeds(lambda tp=tp: priced([tp]))}
+            tp_sizes |= {tp for tp in wide if _succeeds(lambda tp=tp: replica_costs([tp]))}
     # Keep a size that vLLM cannot start only if the experiment explicitly requests it.
     tp_sizes = {tp for tp in tp_sizes if shares_kv_heads(model, tp) or tp in (*named, *rollout.tp_list())}
     utilization = rollout.gpu_memory_utilization
     fitting = [
         tp for tp in tp_sizes if _succeeds(lambda tp=tp: kv_capacity_tokens(gpu, model, tp, utilization))
     ]
-    costs = priced(fitting or tp_sizes)  # If no size fits, this call raises the explanation.
+    costs = replica_costs(fitting or tp_sizes)  # If no size fits, this call raises the explanation.
     return tuple(rollout.engine.applied(costs, experiment.cost.rollout, (gpu, model)).values())
 
 

@@ -54,13 +54,13 @@ class Metric(NamedTuple):
 
     def of(self, row: Row) -> float | None:
         """Return this metric's value in a train step's row, or None if it was not measured."""
-        figures = _section(row, "figures")
+        metrics = _section(row, "figures")
         if self is _LEARNING_RATE:
-            value = row.get("lr", figures.get("lr"))
+            value = row.get("lr", metrics.get("lr"))
         elif self.source == "endings":
             counts = _section(row, "endings")
             value = counts.get(self.key, 0) / sum(counts.values()) if counts else None
-        elif self.source == "figures" and figures.get("num_tokens") == 0:
+        elif self.source == "figures" and metrics.get("num_tokens") == 0:
             return None  # The trainer writes zeros for a batch with no learning signal.
         else:
             value = (row if self.source == "row" else _section(row, self.source)).get(self.key)

@@ -279,8 +279,8 @@ class RunWriter:
             self._write_chunk()
             for name, columns in last.items():
                 self._tables[name].write(derived_batch(name, columns))
-        figures = self._summary.result(self._deriver.now_s, bounds)
-        figures = amend(figures) if amend else figures
+        metrics = self._summary.result(self._deriver.now_s, bounds)
+        metrics = amend(metrics) if amend else metrics
         counts = {"events": self._num_events, "actions": self._num_actions}
         for table in self._tables.values():
             table.close()
@@ -289,9 +289,9 @@ class RunWriter:
         files = self._draft.hashes(names)
         horizon_s = self._deriver.now_s
         written = manifest(info, level=self._level, horizon_s=horizon_s, counts=counts, files=files)
-        self._draft.commit(written, host_info or HostInfo(), figures)
+        self._draft.commit(written, host_info or HostInfo(), metrics)
         self._open = False
-        return figures
+        return metrics
 
     def abort(self) -> None:
         """Delete the partially written record. Does nothing after `close`."""

@@ -43,7 +43,7 @@ vary more between batches.
 
 @dataclass(frozen=True, slots=True)
 class MixSource:
-    """One source of a mix. Its `slots` are short for those of its `workload`."""
+    """One data source of a job that has several. Its `slots` key is short for `workload.slots`."""
 
     workload: Annotated[
         PresetWorkload | TurnTableWorkload | RunWorkload | EnvironmentWorkload, Field(discriminator="kind")

@@ -359,7 +359,7 @@ def executor_job(
     if "$" in job.model + data[0]:
         needs.append("its paths still hold the script's variables")
     document = Document(tree, source="the job")
-    fp8 = {key: "fp8" for key in FP8_KEYS if job.priced.get(key) == "fp8"}
+    fp8 = {key: "fp8" for key in FP8_KEYS if job.cost_settings.get(key) == "fp8"}
     adapter = lora_settings(lora.rank, " ".join(lora.target_modules), lora.alpha) if lora else {}
     apply_overrides(document, {**job.deployment.mode.limits(), **adapter, **from_trl.keys, **fp8}, "the job")
     return with_start(document), needs

@@ -40,7 +40,7 @@ def simulate_into(
                 record_files(directory), [*named_files(resolved.document), *declared_files(resolved)]
             )
     problems: list[str] = []
-    reason, figures = simulate(
+    reason, metrics = simulate(
         resolved,
         directory,
         overwrite=fresh,
@@ -49,4 +49,4 @@ def simulate_into(
         max_twins=_MAX_COUNTERFACTUAL_RUNS,
         **options,
     )
-    return reason, figures, problems
+    return reason, metrics, problems

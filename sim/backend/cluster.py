@@ -166,13 +166,13 @@ class _Replicas:
     def __init__(
         self,
         experiment: ExperimentConfig,
-        priced: RolloutCostConfig,
+        modelled: RolloutCostConfig,
         slowdown: float,
         most_seqs: Mapping[int, int],
     ) -> None:
         self._experiment = experiment
         self._model = experiment.model
-        self._rollout_costs = partial(experiment.rollout_costs, priced)
+        self._rollout_costs = partial(experiment.rollout_costs, modelled)
         self._most_seqs = most_seqs
         if any(count > experiment.heterogeneous_rollout.engine.max_num_seqs for count in most_seqs.values()):
             raise UserError(

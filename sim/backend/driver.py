@@ -294,7 +294,7 @@ class SimDriver:
         if self._evaluator is None:
             return {}
         outside_s = 2 * _evaluation_alone_s(self._backend, self._config)
-        return self._evaluator.figures() | {"evaluation_outside_s": outside_s}
+        return self._evaluator.metrics() | {"evaluation_outside_s": outside_s}
 
     def done(self) -> Done:
         """Return the work that the run completed, for computing makespan bounds. Call this after it ends."""

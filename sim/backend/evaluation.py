@@ -157,7 +157,7 @@ class SimEvaluator:
         self.last_version = 0
         self.running_t = self.holding_t = 0
 
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         """Return the total seconds of past evaluations, and how many of those seconds blocked the run."""
         return {"evaluation_s": to_seconds(self.running_t), "evaluation_hold_s": to_seconds(self.holding_t)}
 

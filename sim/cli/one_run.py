@@ -34,7 +34,7 @@ def run(args: argparse.Namespace) -> int:
     directory = args.out or Path("runs") / f"{resolved.experiment.name}-run"
     clock = HostClock()
     with simulated_time() as on_progress:
-        reason, figures, problems = simulate_into(
+        reason, metrics, problems = simulate_into(
             directory,
             resolved,
             fresh=args.fresh,
@@ -48,7 +48,7 @@ def run(args: argparse.Namespace) -> int:
         notes.add(_declined_plans(directory))
     wall_s = clock.elapsed_s()
     remarks = _print_result(directory, args)
-    speed = figures.get("makespan_s", 0.0) / wall_s if wall_s else 0.0
+    speed = metrics.get("makespan_s", 0.0) / wall_s if wall_s else 0.0
     print(f"{reason} in {wall_s:.1f} s, {speed:,.0f} x real time; {directory}", file=sys.stderr)
     notes.print()
     print(*remarks, sep="\n", file=sys.stderr)

@@ -367,10 +367,10 @@ class Estimator:
         steps_s, *ends_s = (
             fit.total_s(total_steps, max(0.0, 1 + each)) for each in (0, -fit.error, fit.error)
         )
-        figures = job_metrics(self._experiment, steps_s, outside_s, ends_s)
-        return figures | {"is_estimate": 1.0, "num_train_steps": float(len(self._ends_s))}
+        metrics = job_metrics(self._experiment, steps_s, outside_s, ends_s)
+        return metrics | {"is_estimate": 1.0, "num_train_steps": float(len(self._ends_s))}
 
-    def figures(self, simulated: Mapping[str, float]) -> dict[str, float]:
+    def metrics(self, simulated: Mapping[str, float]) -> dict[str, float]:
         """Return the metrics that describe the whole job, given those of the simulated steps."""
         fit, total_steps = self.fit, self._experiment.total_steps
         assert fit is not None

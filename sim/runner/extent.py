@@ -130,18 +130,18 @@ class Extent:
             notes.append(f"{SCALE_NOTE} with {100 * share:.3g} % of the replicas and of each batch")
         return notes
 
-    def figures(self, reason: EndReason, simulated: dict[str, float]) -> dict[str, float]:
+    def metrics(self, reason: EndReason, simulated: dict[str, float]) -> dict[str, float]:
         """Return a run's metrics, with those of the whole job added or put in place of the simulated ones."""
-        figures = dict(simulated)
+        metrics = dict(simulated)
         if reason is EndReason.ESTIMATED and self._estimator is not None:
-            figures |= self._estimator.figures(simulated)
+            metrics |= self._estimator.metrics(simulated)
         elif reason.value in FINISHED:
             outside_s = simulated["evaluation_outside_s"]
             steps_s = simulated["makespan_s"]
             error = self._estimator.error_of_whole() if self._estimator and self._has_interval else nan
             ends_s = [steps_s * (1 - error), steps_s * (1 + error)]
-            figures |= job_metrics(self._whole_job.experiment, steps_s, outside_s, ends_s)
-        return figures | self._model.figures(figures) if self._model.share < 1 else figures
+            metrics |= job_metrics(self._whole_job.experiment, steps_s, outside_s, ends_s)
+        return metrics | self._model.metrics(metrics) if self._model.share < 1 else metrics
 
 
 def print_estimate(option: str, subject: str, text: str) -> None:

@@ -48,7 +48,7 @@ class ScaleModel:
     backend: SimulatedBackend
     share: float = 1.0
 
-    def figures(self, simulated: Mapping[str, float]) -> dict[str, float]:
+    def metrics(self, simulated: Mapping[str, float]) -> dict[str, float]:
         """Return the larger job's rates, given the model's."""
         return {name: simulated[name] / self.share for name in (*_RATES, "trained_output_tokens")}
 

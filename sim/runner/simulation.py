@@ -226,7 +226,7 @@ def _close(
         host,
         _usage(driver.engines),
         {**bounds, **gains, **driver.evaluation_metrics()},
-        partial(extent.figures, ended.exit_reason),
+        partial(extent.metrics, ended.exit_reason),
     )
 
 

@@ -166,11 +166,11 @@ def test_the_final_model_loads_in_transformers_and_its_adapter_in_peft(root, cas
 @cases(*ROUNDED, *EXACT)
 def test_the_simulator_counts_the_bytes_that_the_ranks_hold(root, case):
     spec = spec_of(root, case)
-    model = read_shape(spec.model_path, fsdp=True).priced.with_lora(spec.config.lora)
+    model = read_shape(spec.model_path, fsdp=True).modelled.with_lora(spec.config.lora)
     memory, measured = train_memory(model, running_layout(spec.config)), found_in(root, case)["bytes"]
-    priced = {kind: 2 * GIB * getattr(memory, f"{kind}_gib") for kind in measured}
-    print(case, "modelled / measured", {kind: round(priced[kind] / measured[kind], 4) for kind in measured})
-    assert priced == pytest.approx(measured, rel=0.02)
+    modelled = {kind: 2 * GIB * getattr(memory, f"{kind}_gib") for kind in measured}
+    print(case, "modelled / measured", {kind: round(modelled[kind] / measured[kind], 4) for kind in measured})
+    assert modelled == pytest.approx(measured, rel=0.02)
 
 
 @cases(*QUICK)

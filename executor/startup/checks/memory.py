@@ -168,7 +168,7 @@ def host_parts_gib(plan: RunPlan, node_id: NodeId) -> dict[str, float]:
         engines_gib = sum(weights_gib + tp * (kv_gib + ENGINE_GIB) for tp in engines)
     parts = {f"{ranks} trainer ranks": ranks * rank_gib, "engines": engines_gib, **state}
     if plan.trainer.lora and plan.layout.colocated and plan.layout.on_gpus and not plan.layout.pauses:
-        parts["sleeping engines' weights"] = len(engines) * plan.shape.priced.weight_bytes / GIB
+        parts["sleeping engines' weights"] = len(engines) * plan.shape.modelled.weight_bytes / GIB
     if lent := lendable_gpus(plan, node_id):
         parts["ranks on lent GPUs"] = lent * (rank_gib + plan.memory.reference_gib)
     if plan.resolved.experiment.global_resource_planner.elastic_hybrid_planning_enabled:
@@ -236,7 +236,7 @@ def slurm_node_gib(plan: RunPlan) -> tuple[str, float]:
 
 
 def _model(plan: RunPlan) -> Model:
-    return plan.shape.priced.with_lora(plan.trainer.lora)
+    return plan.shape.modelled.with_lora(plan.trainer.lora)
 
 
 def _layout(plan: RunPlan) -> TrainLayout:

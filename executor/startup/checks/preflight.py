@@ -139,7 +139,7 @@ def check_cost_model(plan: RunPlan) -> list[Verdict]:
         UserError: If the job names another model.
     """
     resolved = plan.resolved
-    found = model_mismatch(resolved.experiment.model_arch_config, plan.shape.priced, str(plan.model_path))
+    found = model_mismatch(resolved.experiment.model_arch_config, plan.shape.modelled, str(plan.model_path))
     if found and not (
         resolved.spec.is_on_cpu or origin_at(resolved.document, SIMULATED_MODEL) == KEPT_DEFAULT
     ):
@@ -314,7 +314,7 @@ def disk_needed_gib(plan: RunPlan, out: Path) -> float:
     num_saved = min(config.checkpoint.keep + 1, num_scheduled + num_interim, steps)
     num_saved = max(1, num_saved - len(list((out / CHECKPOINTS).glob("step-*"))))
     num_published = config.weight_sync.keep_versions + 1 if config.weight_sync.mode == "disk" else 0
-    model = plan.shape.priced.with_lora(plan.trainer.lora)
+    model = plan.shape.modelled.with_lora(plan.trainer.lora)
     kept_bytes = model.trained_params * (num_saved * saved_bytes + num_published * weight_bytes)
     # With `keep_best`, the best model and the one being evaluated are stored beside the final model.
     num_models = 3 if config.checkpoint.keep_best else 1
@@ -627,7 +627,7 @@ def _ignored_layers(plan: RunPlan) -> list[str]:
     if installed is None or installed.device is Device.CPU or not installed.is_before(0, 32):
         return []
     draft = ModelConfig.read(file.parent).fields
-    nested, depth = draft.get("eagle_config"), plan.shape.priced.num_layers
+    nested, depth = draft.get("eagle_config"), plan.shape.modelled.num_layers
     layers = nested.get(_LAYERS) if isinstance(nested, dict) else None
     if draft.get(_LAYERS) or layers in (None, [2, depth // 2, depth - 3]):  # That list is vLLM's default.
         return []

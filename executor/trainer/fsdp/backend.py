@@ -73,7 +73,7 @@ class FsdpBackend(Backend):
         self.place, self.packer, self._settings = place, packer_of(config, shape), config.grpo
         self._spec, self._adam, self._facts = spec, adam, fsdp_facts(config, folder)
         device = torch.empty(0, device="cuda" if torch.cuda.is_available() else "cpu").device
-        targets = target_names(layer for layer, _ in shape.priced.kinds)
+        targets = target_names(layer for layer, _ in shape.modelled.kinds)
         self.policy = ShardedModel(folder, config, targets, device)
         self.reference = None
         if config.grpo.kl_coef > 0 and not config.lora:
@@ -97,7 +97,7 @@ class FsdpBackend(Backend):
     def _check_model(self, shape: ModelShape) -> tuple[str, ...]:
         """Choose the attention and padding mode and return notes for the user, or raise `UserError`."""
         spec, longest = self._spec, min(self._spec.config.max_seq_length_tokens, shape.max_length_tokens)
-        length = probe_tokens(spec.model_path, longest, shape.priced, on_gpus=spec.on_gpus)
+        length = probe_tokens(spec.model_path, longest, shape.modelled, on_gpus=spec.on_gpus)
         check = ModelCheck(self.policy, shape.vocab_size, length, longest, self.place.control)
         padded, notes = check.choose(spec.model_path)
         self.packer = replace(self.packer, pads_rows=padded)

@@ -25,7 +25,7 @@ def write_final(checkpoint: Path, model: Path, folder: Path) -> None:
     config = TrainerConfig(dtype=stored["dtype"], fsdp=True, lora=lora)
     check_resumable(checkpoint, config, model, trains=False)
     refuse_adapter(model)
-    targets = target_names(layer for layer, _ in read_shape(model, fsdp=True).priced.kinds)
+    targets = target_names(layer for layer, _ in read_shape(model, fsdp=True).modelled.kinds)
     store = dist.HashStore()  # pyright: ignore[reportPrivateImportUsage]
     dist.init_process_group("gloo", store=store, rank=0, world_size=1)
     try:

@@ -138,7 +138,7 @@ class ModelShape:
     layered: Model | None = None
 
     @property
-    def priced(self) -> Model:
+    def modelled(self) -> Model:
         """This architecture as a `Model` for the cost model."""
         return self.layered or Model(
             name="the model",
@@ -160,7 +160,7 @@ class ModelShape:
     @property
     def num_params(self) -> int:
         """The total parameter count, with tied embeddings counted once."""
-        return self.priced.num_params
+        return self.modelled.num_params
 
     def weight_shapes(self) -> Iterator[tuple[str, tuple[int, ...]]]:
         """Yield the Hugging Face name and shape of every weight.

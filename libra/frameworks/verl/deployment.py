@@ -218,7 +218,10 @@ def refusals(settings: Settings, job: Job) -> list[str]:
     setup, trainer, engines = job.deployment, job.deployment.trainer, job.deployment.engines
     dp = max(1, setup.train_gpus // (trainer.tp * trainer.pp * trainer.cp))
     mini, is_static = job.turns.mini_batch or job.batch_size // job.mini_batches, not trainer.tokens_per_gpu
-    passes = (job.logprob_batch, job.reference_batch if job.priced["trainer.reference_model"] else None)
+    passes = (
+        job.logprob_batch,
+        job.reference_batch if job.cost_settings["trainer.reference_model"] else None,
+    )
     budgets = [trainer.tokens_per_gpu, *(each.tokens for each in passes if each)]
     shared = settings.count(f"{ACTOR}ppo_micro_batch_size", 0) if is_static else 0
     is_vllm = settings.setting(f"{ROLLOUT}name") in ("", "vllm")
@@ -244,7 +247,7 @@ def refusals(settings: Settings, job: Job) -> list[str]:
         and not engines.eager
         and settings.flag(keys.FREE_CACHE, True),
         "max_num_seqs must not exceed max_num_batched_tokens": is_vllm
-        and engines.max_num_seqs > job.priced[jobs.BATCHED_TOKENS],
+        and engines.max_num_seqs > job.cost_settings[jobs.BATCHED_TOKENS],
         "separate_async needs whole mini-batches": keys.program_of(settings) == "main"
         and not setup.colocated
         and settings.count("data.train_batch_size", 1024)
@@ -313,7 +316,7 @@ def _to_main_trainer(settings: Settings, job: Job) -> Changes:
         key: None for key in settings.entries if key.startswith((*own, f"{ACTOR}use_rollout_log"))
     }
     found |= {ENTRY: keys.MAIN, "data.train_batch_size": str(job.batch_size // job.n_samples)}
-    found[keys.BYPASS] = str(not job.priced["cost.train.recompute_logprobs"])
+    found[keys.BYPASS] = str(not job.cost_settings["cost.train.recompute_logprobs"])
     if job.total_steps:
         found["trainer.total_training_steps"] = str(job.total_steps)
     if keys.strategy_of(settings) == "megatron":

@@ -105,7 +105,7 @@ def read(settings: Settings) -> Job:
         if program == "fully_async"
         else 0,
         **read_drafts(settings, deployment.engines),
-        priced=_cost_settings(settings, program),
+        cost_settings=_cost_settings(settings, program),
         learning=_read_learning(settings),
         objective=_read_objective(settings),
         assumptions=(*notes, *_assumptions(settings, program, strategy, deployment)),
@@ -303,7 +303,7 @@ def _has_reference(settings: Settings) -> bool:
 def _cost_settings(settings: Settings, program: str) -> dict[str, Any]:
     engine = "heterogeneous_rollout.engine."
     is_sglang = settings.setting(f"{ROLLOUT}name") == "sglang"
-    priced: dict[str, Any] = {
+    cost_settings: dict[str, Any] = {
         **verl_costs(minor_of(settings), fsdp=strategy_of(settings) != "megatron", is_sglang=is_sglang),
         "trainer.reference_model": _has_reference(settings),
         "cost.train.recompute_logprobs": not settings.flag(
@@ -318,19 +318,19 @@ def _cost_settings(settings: Settings, program: str) -> dict[str, Any]:
         "trainer.expert_tensor_parallel_size": settings.count(f"{MEGATRON}expert_tensor_parallel_size", 0),
     }
     if settings.peek(order := f"{ROLLOUT}scheduling_policy") and settings.text(order) == "priority":
-        priced[f"{engine}scheduling_policy"] = "priority"
+        cost_settings[f"{engine}scheduling_policy"] = "priority"
     if settings.text(f"{ROLLOUT}quantization") == "fp8":
-        priced[f"{engine}quantization"] = "fp8"
+        cost_settings[f"{engine}quantization"] = "fp8"
     if settings.peek(cache := f"{ROLLOUT}engine_kwargs.vllm.kv_cache_dtype").startswith("fp8"):
-        priced[f"{engine}kv_cache_dtype"], settings.used[cache] = "fp8", settings.peek(cache)
+        cost_settings[f"{engine}kv_cache_dtype"], settings.used[cache] = "fp8", settings.peek(cache)
     if settings.flag(f"{OPTIMIZER}optimizer_cpu_offload"):
-        priced["trainer.optimizer.optimizer_cpu_offload"] = True
+        cost_settings["trainer.optimizer.optimizer_cpu_offload"] = True
         fraction = settings.number(f"{OPTIMIZER}optimizer_offload_fraction", 1.0, 1)
-        priced["trainer.optimizer.optimizer_offload_fraction"] = fraction
+        cost_settings["trainer.optimizer.optimizer_offload_fraction"] = fraction
     for prefix, section, alpha in ((f"{MODEL}lora_", MODEL, 16), (f"{MODEL}lora.", f"{MODEL}lora.", 32)):
         rank, targets = settings.count(f"{prefix}rank", 0, 512), settings.peek(f"{section}target_modules")
-        priced |= jobs.lora_settings(rank, targets, rank and settings.number(f"{prefix}alpha", alpha))
-    return priced
+        cost_settings |= jobs.lora_settings(rank, targets, rank and settings.number(f"{prefix}alpha", alpha))
+    return cost_settings
 
 
 def _assumptions(settings: Settings, program: str, strategy: str, deployment: Deployment) -> list[str]:
@@ -423,8 +423,8 @@ def _reweighting(job: Job, settings: Settings) -> tuple[int, int]:
 
 def _batching(job: Job, settings: Settings, *, can_pack: bool) -> dict[str, Changes]:
     found: dict[str, Changes] = {}
-    passes = {ROLLOUT: job.logprob_batch} if job.priced["cost.train.recompute_logprobs"] else {}
-    passes |= {REFERENCE: job.reference_batch} if job.priced["trainer.reference_model"] else {}
+    passes = {ROLLOUT: job.logprob_batch} if job.cost_settings["cost.train.recompute_logprobs"] else {}
+    passes |= {REFERENCE: job.reference_batch} if job.cost_settings["trainer.reference_model"] else {}
     if not job.deployment.trainer.tokens_per_gpu:
         size = (
             {f"{ACTOR}ppo_micro_batch_size": "null"} if settings.peek(f"{ACTOR}ppo_micro_batch_size") else {}
@@ -458,6 +458,6 @@ def _offloading(job: Job, settings: Settings) -> dict[str, Changes]:
     keys = [f"{section}{part}_offload" for part in ("param", "optimizer", *["grad"] * (not job.fsdp))]
     if len(job.swapped) == 2:
         return {jobs.RESIDENT: {key: "False" for key in keys if settings.is_on(key)}}
-    if not job.fsdp and job.priced["trainer.reference_model"]:
+    if not job.fsdp and job.cost_settings["trainer.reference_model"]:
         keys.append(f"{REFERENCE}megatron.param_offload")
     return {jobs.OFFLOADED: {key: "True" for key in keys if not settings.is_on(key)}}

@@ -168,7 +168,7 @@ def read_manifest(directory: Path) -> dict[str, Any]:
     return manifest
 
 
-def read_figures(directory: Path) -> FleetMetrics:
+def read_metrics(directory: Path) -> FleetMetrics:
     """Read the summary metrics of a fleet record, raising `UserError` if they are unreadable."""
     path = directory / "summary.json"
     try:

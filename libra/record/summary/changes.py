@@ -78,21 +78,21 @@ def change_metrics(changes: Columns) -> dict[str, float]:
     if not len(changes["plan_id"]):
         return dict(NO_CHANGES)
     predicted = 1.0 - changes["predicted_after_s"] / changes["predicted_before_s"]
-    figures = (float(len(predicted)), mean(predicted), float(changes["saved_share"].sum()))
-    return dict(zip(NO_CHANGES, figures, strict=True))
+    metrics = (float(len(predicted)), mean(predicted), float(changes["saved_share"].sum()))
+    return dict(zip(NO_CHANGES, metrics, strict=True))
 
 
-def describe_changes(figures: Mapping[str, float]) -> str:
+def describe_changes(metrics: Mapping[str, float]) -> str:
     """Describe the time that a run saved by changing its GPU allocation, or return "" if it never did.
 
     This is for runs without a simulated baseline. If the trainer borrowed rollout GPUs, the text says that
     the gain is unknown.
     """
-    if figures.get("gpu_lent_share", 0) > 0:
+    if metrics.get("gpu_lent_share", 0) > 0:
         return "the run cannot tell what its loans gained; simulate it, or repeat it without them"
-    if not figures.get("num_plan_changes", 0) > 0:
+    if not metrics.get("num_plan_changes", 0) > 0:
         return ""
-    subject, gain = counted(int(figures["num_plan_changes"]), 0), figures["plan_gain_realised"]
+    subject, gain = counted(int(metrics["num_plan_changes"]), 0), metrics["plan_gain_realised"]
     if gain != gain:
         return (
             f"the run cannot tell what {subject} gained; that takes {_MIN_COMPARABLE_STEPS} comparable steps "

@@ -264,17 +264,17 @@ class SummaryBuilder:
             bounds: Extra metrics that the tables cannot supply, such as lower bounds on the makespan.
         """
         self._end_s = end_s
-        figures = self._train() | self._rollout() | self._turns() | self._waits() | self._moves
-        figures |= (
+        metrics = self._train() | self._rollout() | self._turns() | self._waits() | self._moves
+        metrics |= (
             self._changes | gpu_time(self._pools, self._steps, self._replicas, end_s) | self._load_metrics()
         )
-        figures |= dict.fromkeys((*PARTS, "slot_wait_mean_s"), nan) | self._outside.figures()
-        figures |= dict.fromkeys((*BOUNDS, *OF_EVALUATIONS, *OF_JOBS), nan) | dict(bounds or {})
+        metrics |= dict.fromkeys((*PARTS, "slot_wait_mean_s"), nan) | self._outside.metrics()
+        metrics |= dict.fromkeys((*BOUNDS, *OF_EVALUATIONS, *OF_JOBS), nan) | dict(bounds or {})
         for gap, bound in (("schedule_bound_gap", "schedule_bound_s"), ("bound_gap", "makespan_bound_s")):
-            figures[gap] = _share(end_s - figures[bound], figures[bound])
+            metrics[gap] = _share(end_s - metrics[bound], metrics[bound])
         for part, values in self._moved_s.items():
-            figures[f"migration_{part}"] = float(np.sort(np.asarray(values, dtype=np.float64)).sum())
-        return {name: float(figures[name]) for name in METRICS} | self._sources.figures()
+            metrics[f"migration_{part}"] = float(np.sort(np.asarray(values, dtype=np.float64)).sum())
+        return {name: float(metrics[name]) for name in METRICS} | self._sources.metrics()
 
     def _train(self) -> dict[str, float]:
         makespan = self._end_s
@@ -303,7 +303,7 @@ class SummaryBuilder:
             out["wasted_output_tokens"] = wasted
             out["wasted_share"] = _share(wasted, self._sums["output"])
             out["leftover_output_tokens"] = wasted - self._dropped_tokens
-            out |= self._data.figures()
+            out |= self._data.metrics()
         return out
 
     def _step_tail_share(self) -> float:
@@ -421,7 +421,7 @@ class OutsideTimes:
             if step not in self._stragglers or ended > self._stragglers[step][0]:
                 self._stragglers[step] = ended, times[row].copy()
 
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         """Return the fractions of straggler trajectories' time spent on startup, tools, rewards and waiting.
 
         Without a train step, all trajectories count. The result also has the mean wait at concurrency limits,
@@ -461,7 +461,7 @@ class TrainingData:
         rows["is_in_flight"] = rows["is_touched"] & ~rows["is_trained"] & ~is_abandoned
         self._parts.append(rows)
 
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         """Return the sample length, length bias and prompt count metrics, or {} if nothing was trained."""
         rows = np.concatenate(self._parts)
         trained = rows[rows["is_trained"]]
@@ -515,7 +515,7 @@ class SourceMetrics:
         for name in set(names[is_trained | is_dropped].tolist()):
             self._sums[name] = self._sums.get(name, 0.0) + terms[names == name].sum(axis=0)
 
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         """Return the per-source metrics, or {} if the run had a single data source or trained nothing."""
         by_source = self._largest()
         total = dict(zip(_SUMS, sum(by_source.values(), np.zeros(len(_SUMS))).tolist(), strict=True))

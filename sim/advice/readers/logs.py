@@ -256,14 +256,14 @@ class _Steps:
 
     def counted(self) -> tuple[list[Step], list[str]]:
         """Return the metrics of the steps after warm-up, and caveats for the user."""
-        figures = {number: found for number, step in self._steps.items() if (found := _figures(step))}
-        steady = [step for number, step in figures.items() if number not in self._warm_ups]
+        metrics = {number: found for number, step in self._steps.items() if (found := _figures(step))}
+        steady = [step for number, step in metrics.items() if number not in self._warm_ups]
         facts = {
             Routine("the log repeats steps after a restart, and the later ones count"): self._restarts,
             Routine(f"one in {self._stride} steps of the log is used"): self._stride > 1,
-            "the log has one step, which includes warm-up": figures and not steady,
+            "the log has one step, which includes warm-up": metrics and not steady,
         }
-        return steady or list(figures.values()), list(holding(facts))
+        return steady or list(metrics.values()), list(holding(facts))
 
 
 def read_log(path: Path) -> Log:
@@ -302,18 +302,18 @@ def summary(
     known = (*_METRIC_NAMES, "training_s", "gpus", "trajectories")
     names = (name for name in Log.__dataclass_fields__ if name in known)
     columns = {name: values for name in names if (values := [step[name] for step in steps if name in step])}
-    figures: dict[str, Any] = {name: median(values) for name, values in columns.items()}
-    for name, value in figures.items():
+    metrics: dict[str, Any] = {name: median(values) for name, values in columns.items()}
+    for name, value in metrics.items():
         if not 0 <= value <= (1 if name == "truncated_share" else _MAX_METRIC_VALUE):
             raise UserError(f"{path}: the logged {name} is {value:g}, which no run has; check the file")
     if "peak_gib" in columns:
-        figures["peak_gib"] = max(columns["peak_gib"])
+        metrics["peak_gib"] = max(columns["peak_gib"])
     # Use means, because a median would reflect only the most common number of generation batches.
     if len(set(columns.get("rounds", ()))) > 1:
         varying = ("rounds", "generation_s", "step_s")
-        figures |= {name: sum(columns[name]) / len(columns[name]) for name in varying if name in columns}
+        metrics |= {name: sum(columns[name]) / len(columns[name]) for name in varying if name in columns}
     steps_s = tuple(value for value in columns.get("step_s", ()) if value > 0)
-    return Log(path, steps_s, **figures, steps=steps, notes=notes, dump=dump, model=model)
+    return Log(path, steps_s, **metrics, steps=steps, notes=notes, dump=dump, model=model)
 
 
 def _figures(step: Mapping[str, float]) -> Step:

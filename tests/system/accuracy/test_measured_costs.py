@@ -69,8 +69,8 @@ def test_a_long_tail_lengthens_a_train_step_of_the_same_tokens(tmp_path, setting
 def test_attention_with_cp_takes_more_than_its_share(length, measured_share):
     def attention_s(cp):
         layout = TrainLayout(cp=cp, micro_batch_tokens=40960, implementation="libra")
-        priced = find_gpu("H200"), find_model("Qwen3-8B"), layout, ComputeConfig()
-        return forward_time(*priced, 40960, length).attention_s
+        modelled = find_gpu("H200"), find_model("Qwen3-8B"), layout, ComputeConfig()
+        return forward_time(*modelled, 40960, length).attention_s
 
     assert attention_s(4) > attention_s(1) / 4
     assert attention_s(4) / attention_s(1) == pytest.approx(measured_share, rel=0.1)

@@ -115,7 +115,7 @@ def read(settings: Settings) -> Job:
         micro_batch_size=update.samples,
         fixed=frozenset({"tp", "pp", "ep", "cp", "tokens_per_gpu", "max_num_seqs"}),
         stays_on_gpu=len(swapped) < 2,
-        priced=_cost_settings(settings),
+        cost_settings=_cost_settings(settings),
         learning=jobs.learning_settings(settings, _LEARNING, lr=1e-6),
         objective=_objective(settings, estimator),
         algorithm=estimator,

@@ -165,7 +165,7 @@ def read(settings: Settings) -> Job:
         micro_batch_size=micro,
         fixed=_fixed(settings, is_megatron),
         **jobs.draft_fields(settings, _SPECULATION),
-        priced=_cost_settings(settings, is_megatron),
+        cost_settings=_cost_settings(settings, is_megatron),
         learning=_learning(settings, is_megatron),
         objective=_objective(settings, estimator),
         assumptions=holding(
@@ -266,26 +266,26 @@ def _fixed(settings: Settings, is_megatron: bool) -> frozenset[str]:
 
 def _cost_settings(settings: Settings, is_megatron: bool) -> dict[str, Any]:
     engine, optimizer = "heterogeneous_rollout.engine.", f"{_MEGATRON}optimizer."
-    priced: dict[str, Any] = {
+    cost_settings: dict[str, Any] = {
         "trainer.reference_model": settings.number("loss_fn.reference_policy_kl_penalty", 0.01) > 0,
         "cost.train.recompute_logprobs": not settings.flag("loss_fn.force_on_policy_ratio"),
         "cost.rollout.expert_parallel": settings.count(f"{_VLLM}expert_parallel_size", 0) > 1,
         jobs.BATCHED_TOKENS: settings.count(f"{_GENERATION}vllm_kwargs.max_num_batched_tokens", 8192),
     }
     if settings.text(f"{_VLLM}precision") == "fp8":
-        priced[f"{engine}quantization"] = "fp8"
+        cost_settings[f"{engine}quantization"] = "fp8"
     if _has_fp8_cache(settings):
-        priced[f"{engine}kv_cache_dtype"] = "fp8"
+        cost_settings[f"{engine}kv_cache_dtype"] = "fp8"
     lora = f"{_MEGATRON}peft." if is_megatron else f"{_DTENSOR}lora_cfg."
     if settings.flag(f"{lora}enabled"):
         rank, targets = settings.count(f"{lora}dim", 8, 512), settings.peek(f"{lora}target_modules")
-        priced |= jobs.lora_settings(rank, targets, rank and settings.number(f"{lora}alpha", 32))
+        cost_settings |= jobs.lora_settings(rank, targets, rank and settings.number(f"{lora}alpha", 32))
     if not is_megatron:
-        return priced
+        return cost_settings
     if settings.flag(f"{optimizer}optimizer_cpu_offload"):
-        priced["trainer.optimizer.optimizer_cpu_offload"] = True
+        cost_settings["trainer.optimizer.optimizer_cpu_offload"] = True
     in_fp32 = settings.flag(f"{_MEGATRON}distributed_data_parallel_config.grad_reduce_in_fp32")
-    return priced | {
+    return cost_settings | {
         "trainer.fp8": settings.flag(f"{_MEGATRON}fp8_cfg.enabled"),
         "trainer.grad_reduce_in_fp32": in_fp32,
         "trainer.expert_tensor_parallel_size": settings.parallel_size(

@@ -197,7 +197,7 @@ def read(settings: Settings) -> Job:
         micro_batch_size=micro.samples,
         fixed=_fixed(settings),
         **jobs.sglang_draft_fields(settings, "--sglang-speculative-"),
-        priced=_cost_settings(settings, mini_batches),
+        cost_settings=_cost_settings(settings, mini_batches),
         learning=jobs.learning_settings(settings, _LEARNING, lr=1e-6),
         shape=_shape(settings),
         objective=_objective(settings, estimator),
@@ -265,7 +265,7 @@ def _cost_settings(settings: Settings, mini_batches: int) -> dict[str, Any]:
     needs_old |= "--use-routing-replay" in settings and "--use-rollout-routing-replay" not in settings
     needs_old &= not _has(settings, "--use-rollout-logprobs")
     settings.asked.update(("--keep-old-actor", "--sglang-disable-cuda-graph", "--sglang-cuda-graph-max-bs"))
-    priced: dict[str, Any] = {
+    cost_settings: dict[str, Any] = {
         "trainer.reference_model": _has(settings, "--use-kl-loss") or has_penalty,
         "cost.train.recompute_logprobs": needs_old | _has(settings, "--get-mismatch-metrics"),
         "trainer.fp8": _has(settings, "--fp8-format"),
@@ -280,8 +280,8 @@ def _cost_settings(settings: Settings, mini_batches: int) -> dict[str, Any]:
         f"{engine}enable_prefix_caching": not _has(settings, "--sglang-disable-radix-cache"),
     }
     if settings.text("--sglang-kv-cache-dtype").startswith("fp8"):
-        priced[f"{engine}kv_cache_dtype"] = "fp8"
-    return priced
+        cost_settings[f"{engine}kv_cache_dtype"] = "fp8"
+    return cost_settings
 
 
 def _objective(settings: Settings, estimator: str) -> Algorithm:

@@ -257,7 +257,9 @@ def _read_async(settings: Settings) -> Job:
         trainer=replace(deployment.trainer, tokens_per_gpu=budget),
     )
     settings.asked.add("--per_device_train_batch_size")  # The token budget replaces it.
-    priced = _cost_settings(settings, stage, needs_old=False) | {"cost.train.recompute_logprobs": False}
+    cost_settings = _cost_settings(settings, stage, needs_old=False) | {
+        "cost.train.recompute_logprobs": False
+    }
     job = Job(
         model=settings.peek(MODEL_KEY),
         batch_size=n_samples * ranks,
@@ -272,7 +274,7 @@ def _read_async(settings: Settings) -> Job:
         fixed=_FIXED | {"engines", "rollout_tp", "tokens_per_gpu"},
         stays_on_gpu=True,
         max_in_flight=settings.count("--max_concurrent_rollouts", 512),
-        priced=priced,
+        cost_settings=cost_settings,
         learning=jobs.learning_settings(settings, _LEARNING, lr=1e-6),
         objective=replace(_objective(settings), omitted=("score centering",)),
         assumptions=(
@@ -346,7 +348,7 @@ def _read_sync(settings: Settings) -> Job:
         micro_batch_size=micro,
         fixed=_FIXED | ({"engines", "rollout_tp"} if backend != "colocate" else set[str]()),
         stays_on_gpu=True,
-        priced=_cost_settings(settings, stage, needs_old=updates * epochs > 1),
+        cost_settings=_cost_settings(settings, stage, needs_old=updates * epochs > 1),
         learning=jobs.learning_settings(settings, _LEARNING, lr=1e-6),
         objective=_objective(settings),
         assumptions=_assumptions(settings, backend),

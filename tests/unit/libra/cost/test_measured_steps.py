@@ -50,8 +50,8 @@ def test_whole_steps_that_are_in_no_fit_are_predicted_within_15_percent(name):
     ],
 )
 def test_trainers_with_other_kernels_keep_their_price(gpu, change):
-    priced = (find_gpu(gpu), find_model("Qwen3-4B"), dataclasses.replace(LIBRA, **change))
+    modelled = (find_gpu(gpu), find_model("Qwen3-4B"), dataclasses.replace(LIBRA, **change))
     fused, generic = (
-        forward_time(*priced, ComputeConfig(fused_kernels=on), 8192, 8192) for on in (True, False)
+        forward_time(*modelled, ComputeConfig(fused_kernels=on), 8192, 8192) for on in (True, False)
     )
     assert fused == generic

@@ -152,8 +152,8 @@ def test_a_relative_path_belongs_to_the_file_that_gives_it(tmp_path, monkeypatch
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
     monkeypatch.chdir(elsewhere)
-    priced = rollout_costs("H100", "Qwen3-4B", [1])
-    monkeypatch.setattr("libra.config.schema.rollout_costs", lambda *args: priced)
+    modelled = rollout_costs("H100", "Qwen3-4B", [1])
+    monkeypatch.setattr("libra.config.schema.rollout_costs", lambda *args: modelled)
     path = tmp_path / "models" / "config.json"
     assert resolve(load_document(experiment), {}).experiment.model_arch_config == str(path)
     path.unlink()

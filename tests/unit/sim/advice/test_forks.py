@@ -201,7 +201,7 @@ def test_slimes_extra_forward_pass_is_priced(flags):
         "python3 train.py --colocate --rollout-batch-size 8 --n-samples-per-prompt 4 --global-batch-size 32"
     )
     job = job_of(f"{script} --rollout-max-response-len 500 --hf-checkpoint Qwen3-4B {flags}")
-    assert job.priced["cost.train.recompute_logprobs"] == bool(flags)
+    assert job.cost_settings["cost.train.recompute_logprobs"] == bool(flags)
 
 
 @pytest.mark.parametrize("by_std", [True, False])

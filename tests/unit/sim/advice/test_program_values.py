@@ -283,7 +283,7 @@ def answered(path, truth):
 
 def read_and_true(job, truth):
     micro = truth["per_device_train_batch_size"]
-    lora = job.priced.get("trainer.lora", {"rank": 0, "target_modules": []})
+    lora = job.cost_settings.get("trainer.lora", {"rank": 0, "target_modules": []})
     return (
         (job.model, job.n_samples, job.micro_batch_size, job.batch_size, job.max_new_tokens),
         (job.total_steps, lora["rank"], " ".join(lora["target_modules"])),
@@ -410,7 +410,7 @@ def test_a_parsed_command_counts_unless_the_program_overrides_it(tmp_path, line,
     try:
         source = open_source(written(tmp_path, command, "job.sh"), {}, 8)
         job = source.framework.read(source.settings)
-        assert (job.model, job.priced["trainer.lora"]["rank"]) == ("Qwen/Qwen3-4B", 16)
+        assert (job.model, job.cost_settings["trainer.lora"]["rank"]) == ("Qwen/Qwen3-4B", 16)
         found = [*source.warnings, job.n_samples][0]
     except UserError as error:
         found = error
