@@ -56,7 +56,7 @@ class FetchPrompts:
     """Fetch whole prompt groups that total at least `num_trajectories` trajectories, if available.
 
     Attributes:
-        data_source: The source of a mix to take them from, or empty to follow the mix's shares.
+        data_source: In a job with several data sources, the one to fetch from, or empty to follow their shares.
     """
 
     num_trajectories: int
@@ -324,12 +324,12 @@ class SolvePlan:
         wanted_train_gpus: The trainer's required GPU count, or 0 to let the search choose.
         wanted_rollout_tp: The replicas' required TP sizes, or empty to let the search choose.
         train_scale: A correction factor for predicted training times, from measured steps.
-        rollout_scale: The same for rollout times.
+        rollout_scale: A correction factor for predicted rollout times.
         kept_share: The fraction of groups that dynamic sampling recently kept, or 0 to use the workload's.
         start_share: The fraction of `recent_waits_s` spent on environment startup, if the job limits
             concurrent calls.
-        reward_share: The same for reward computation.
-        trained_ratio: The tokens of all training sequences over `recent_context_tokens`.
+        reward_share: The fraction of `recent_waits_s` spent on reward computation, under the same condition.
+        trained_ratio: The total tokens of the training sequences, divided by the sum of `recent_context_tokens`.
         checked_layout: A trainer layout, or empty. If given, nothing is searched. Instead this layout with
             `wanted_rollout_tp` is simulated, and so is the current plan.
         broadcast_scale: A correction factor for the time in which a direct weight sync blocks the trainer.
@@ -357,7 +357,7 @@ class SolvePlan:
 
 @value
 class DeclinePlan:
-    """Record why the plan from `PlanReady` is not being applied. This has no other effect."""
+    """Record why a proposed GPU allocation (`PlanReady`) is not being applied. This has no other effect."""
 
     reason: str
 
@@ -437,7 +437,7 @@ CLOSING_EVENTS: Final[dict[type[Action], tuple[type, ...]]] = {
 
 @value
 class Step:
-    """One event handled by the controller, with the actions that the policies returned for it.
+    """One event handled by the controller, with the actions that the scheduling policies returned for it.
 
     Attributes:
         seq: The event's sequence number.

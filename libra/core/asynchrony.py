@@ -40,7 +40,7 @@ def groups_ahead(batches: float, groups_per_step: int) -> int:
 
 
 def after_hold(event: Event, held_s: float) -> Event:
-    """Return an event that an evaluation held back, with that time as a wait and not as the sandbox's start."""
+    """Add `held_s`, a delay caused by an evaluation, to `waited_s` if the event reports an environment's start."""
     if isinstance(event, TrajectoryStarted | EnvironmentPrepared):
         return replace(event, waited_s=event.waited_s + held_s)
     return event
@@ -61,7 +61,7 @@ def limits_label(ahead: float, age: int) -> str:
 
 
 def in_words(label: str) -> str:
-    """Reword a result label for display, replacing "age limit" with "staleness bound"."""
+    """Reword a result table's row label for display, replacing "age limit" with "staleness bound"."""
     return label.replace("age limit", "staleness bound")
 
 

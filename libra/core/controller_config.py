@@ -1,11 +1,11 @@
-"""The settings that the controller itself needs, as opposed to its policies."""
+"""The settings that the controller itself needs, as opposed to its scheduling policies."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class ControllerConfig:
-    """The settings that the controller itself needs, as opposed to its policies.
+    """The settings that the controller itself needs, as opposed to its scheduling policies.
 
     Attributes:
         training: Whether a trainer consumes the trajectories.
@@ -16,7 +16,8 @@ class ControllerConfig:
         tool_slots, reward_slots: The limits on concurrent tool calls and reward computations. None means
             unlimited.
         rewards_are_calls: Whether reward computations count against `tool_slots`.
-        sources: The name, the share and the limit on trajectories in flight (I13) of each source of a mix.
+        sources: If the job has several data sources, each one's name, share and limit on trajectories in flight
+            (I13).
     """
 
     training: bool

@@ -1,4 +1,4 @@
-"""Exceptions with one-line messages, for invalid user input and for bugs in policies.
+"""Exceptions with one-line messages, for invalid user input and for bugs in scheduling policies.
 
 `UserError` is for input that the user can fix, such as a key, a file or a number. Commands print it to stderr
 and exit with status 2. `PolicyError` is a bug in a policy, and exits with status 1. Any other exception is a
@@ -293,7 +293,7 @@ class RunFinished(UserError):
 
 
 class PolicyError(ShownBriefly):
-    """An error for a bug in a policy, with the original exception as its cause.
+    """An error for a bug in a scheduling policy, with the original exception as its cause.
 
     The one-line message says which policy failed, when, on which event, and what it raised where.
     """

@@ -67,9 +67,9 @@ class RunStarted:
 class PlanReady:
     """The planner has found the best trainer layout and rollout replica sizes, in reply to `SolvePlan`.
 
-    Times come from an analytical model. If the planner also simulated the best candidates, or the plan of
-    `checked_layout`, `step_s` and `current_step_s` are simulated times. The `modelled_*` fields are empty or
-    nan unless the best candidates were simulated.
+    Times come from an analytical model. If the planner also simulated the best candidates, or the plan given in
+    `SolvePlan.checked_layout`, `step_s` and `current_step_s` are simulated times. The `modelled_*` fields are empty
+    or nan unless the best candidates were simulated.
 
     Attributes:
         rollout_tp: The TP size of each replica, largest first.
@@ -141,7 +141,7 @@ class PromptsFetched:
 
     Attributes:
         exhausted: Whether the source has run out of prompts.
-        data_source: The source of a mix that has run out, which ends the prompts of all.
+        data_source: In a job with several data sources, the one that has run out. That ends the supply from all.
     """
 
     closes: ActionId
@@ -152,7 +152,7 @@ class PromptsFetched:
 
 @value
 class SourceExhausted:
-    """The last trajectory has arrived from a source with its own schedule, such as a request trace."""
+    """The last trajectory has arrived from a prompt source with its own arrival times, such as a request trace."""
 
 
 @value
@@ -232,7 +232,7 @@ class TurnFailed:
 
     Attributes:
         started_s: When the engine started the turn, or -1 if unknown or no token was generated.
-        first_token_s: When the first token was generated, or -1 likewise.
+        first_token_s: When the first token was generated, or -1 if unknown or there was none.
     """
 
     closes: ActionId
@@ -338,7 +338,7 @@ class TrajectoryScored:
     Attributes:
         error: Why no reward could be computed, or empty.
         waited_s: The time that the group's scoring was queued for a concurrency slot.
-        is_placeholder: Whether `reward` is only a placeholder, as in `TrajectoryFinished`.
+        is_placeholder: Whether `reward` is meaningless, because grading failed and the trajectory is masked out.
         fault: The error that the model's answer caused, if `reward` is the penalty for that.
         ending: Why the episode ended, which scoring may have changed, or empty if unknown.
     """
@@ -354,7 +354,7 @@ class TrajectoryScored:
 
 @value
 class TrajectoriesDropped:
-    """A policy has just dropped, skipped or requeued these trajectories.
+    """A scheduling policy has just dropped, skipped or requeued these trajectories.
 
     Other policies may need to react, since a drop can complete a batch or free capacity.
     """

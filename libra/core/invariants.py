@@ -28,7 +28,7 @@ mode, the controller also checks I10 and recomputes its counters after every eve
   dedicated replicas may start between a step's first gradient and the publication of its weights.
 - I12, environments: Active trajectories plus prewarmed environments stay within the prewarming limit
   (`start_ahead`). Without that setting, nothing is prewarmed.
-- I13, sources: No source of a mix has more active trajectories than its `max_in_flight`.
+- I13, sources: In a job with several data sources, none has more active trajectories than its `max_in_flight`.
 """
 
 from typing import Final
@@ -122,13 +122,13 @@ class InvariantViolation(ShownBriefly, AssertionError):
 
 
 def require(holds: bool, action: object) -> None:
-    """Raise `InvariantViolation` (I6) unless `holds` is true, reporting `action` as invalid right now."""
+    """Raise `InvariantViolation` (I6) unless `holds`, reporting `action` as invalid in the current state."""
     if not holds:
         raise InvariantViolation(6, f"{action} does not fit the state")
 
 
 def remedy(number: int, action: object) -> str:
-    """Return a hint on how to fix a policy whose `action` broke invariant `number`."""
+    """Return a hint on how to fix a scheduling policy whose `action` broke the controller's invariant `number`."""
     return _BY_NUMBER.get(number) or BY_ACTION.get(
         type(action), "see the invariants in docs/reference/interface.md"
     )

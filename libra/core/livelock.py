@@ -1,4 +1,4 @@
-"""Detection of livelocks, in which policies keep a run busy without making progress.
+"""Detection of livelocks, in which scheduling policies keep a run busy without making progress.
 
 The detector only observes, so replays do not need it.
 """
@@ -49,7 +49,7 @@ class Watched(Protocol):
 
 
 class ProgressWatch:
-    """A livelock detector that reports when policies keep acting but the run makes no progress.
+    """A livelock detector that reports when scheduling policies keep acting but the run makes no progress.
 
     Args:
         is_endless: Whether the run has unlimited prompts and no time limit.
@@ -170,6 +170,6 @@ class ProgressWatch:
 
 
 def _issuing_policy(step: Step, kind: type[Action]) -> str:
-    """Return the name of the last policy that issued an action of this type in `step`, or ""."""
+    """Return the name of the last scheduling policy that issued an action of type `kind` in `step`, or ""."""
     names = [name for name, action in zip(step.policies, step.actions, strict=True) if type(action) is kind]
     return names[-1] if names else ""

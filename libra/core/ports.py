@@ -55,7 +55,7 @@ class PromptSource(Protocol):
         ...
 
     def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
-        """Deliver a just-dropped prompt group again, emitting the same events as `fetch`."""
+        """Deliver a just-dropped prompt group again, emitting `TrajectoryArrived` events and `PromptsFetched`."""
         ...
 
 
@@ -196,7 +196,7 @@ class PlannerPort(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Solution:
-    """A solver's GPU allocation plan and predicted times, with the same fields as in `PlanReady`."""
+    """The planner's split of GPUs between training and rollout, with predicted times, for a `PlanReady` event."""
 
     train_layout: tuple[int, ...]
     rollout_tp: tuple[int, ...]

@@ -92,7 +92,7 @@ _ACTIVE = (Place.STARTING, Place.READY, Place.GENERATING, Place.IN_TOOL)
 
 
 class ClusterState:
-    """The controller's complete state of a run. Policies see the subset in `ClusterView`."""
+    """The controller's complete state of a run. Scheduling policies see the subset in `ClusterView`."""
 
     def __init__(self, *, training: bool, max_head_offpolicyness: int, max_environments: int = 0) -> None:
         self.training = training
@@ -175,7 +175,7 @@ class ClusterState:
 
     @property
     def group_counts(self) -> dict[GroupProgress, int]:
-        """The number of groups with each progress."""
+        """The number of prompt groups in each state of progress (oldest weight version, samples finished, etc.)."""
         return self.group_tally.counts(self.complete_groups)
 
     @property
@@ -234,7 +234,7 @@ class ClusterState:
             self.gpus.take(node_id, count, "the trainer")
 
     def end_fetch(self, action: Action) -> None:
-        """Record that a `FetchPrompts` or `RequeueGroup` has completed or failed."""
+        """Record that a request for prompts (`FetchPrompts` or `RequeueGroup`) has completed or failed."""
         if isinstance(action, RequeueGroup):
             self.num_requeuing -= 1
         else:
@@ -252,7 +252,7 @@ class ClusterState:
         trajectory.place = target
 
     def add_active(self, group: Group, change: int) -> None:
-        """Count a started or ended trajectory for its source, if that is a mix's, and check its limit (I13)."""
+        """Add `change` to the active trajectory count of the group's data source, and enforce its limit (I13)."""
         source = self.sources.get(group.data_source)
         if source is None:
             return

@@ -1,4 +1,4 @@
-"""Read-only views of the controller's state, for policies.
+"""Read-only views of the controller's state, for scheduling policies.
 
 Nothing is copied: the state's own objects satisfy these protocols, and the type checker rejects writes.
 `ReplicaView.sampled` dates from the last `MetricsSampled` event. Everything else is current.
@@ -65,7 +65,7 @@ class ReplicaView(Protocol):
     def status(self) -> ReplicaStatus: ...
     @property
     def wanted(self) -> bool:
-        """Whether the replica is meant to be running. It is False after a policy drains or stops it.
+        """Whether the replica should be running. It is False after a scheduling policy drains or stops it.
 
         Starting the replica again resets it to True.
         """
@@ -75,18 +75,18 @@ class ReplicaView(Protocol):
     def weight_version(self) -> WeightVersion: ...
     @property
     def loading(self) -> bool:
-        """Whether a `LoadWeights` is pending."""
+        """Whether the replica is loading new weights, that is, a `LoadWeights` action is pending."""
         ...
 
     @property
     def kv_capacity_tokens(self) -> int:
-        """The size of the KV cache, of which each sequence takes `kv_tokens`."""
+        """The size of the replica's KV cache in tokens. `kv_tokens` gives how much of it a sequence occupies."""
         ...
 
     def kv_tokens(self, context_tokens: int) -> int:
-        """Return how much of `kv_capacity_tokens` a sequence with this context takes.
+        """Return the KV cache that a sequence of `context_tokens` occupies, in the units of `kv_capacity_tokens`.
 
-        That is the context itself, unless the model has a sliding window or recurrent layers.
+        That equals `context_tokens`, unless the model has a sliding window or recurrent layers.
         """
         ...
 
@@ -153,7 +153,7 @@ class TrainerView(Protocol):
     def publishing(self) -> bool: ...
     @property
     def resizing(self) -> bool:
-        """Whether a `ResizeTrainer` is pending. A policy may still start steps and publish weights."""
+        """Whether a change of the trainer's layout is pending. Steps and publications may still be requested."""
         ...
 
     @property
@@ -181,7 +181,7 @@ class TrainerView(Protocol):
 
     @property
     def accumulating(self) -> bool:
-        """Whether an `AccumulateGradients` is pending."""
+        """Whether the trainer is computing gradients ahead of its next step (`AccumulateGradients` is pending)."""
         ...
 
     @property
@@ -250,12 +250,12 @@ class TrajectoryView(Protocol):
 
     @property
     def submit_id(self) -> ActionId:
-        """The action id of the trajectory's pending `SubmitTurn`, or `NO_ACTION`."""
+        """The id of the pending action that submitted the trajectory's current turn, or `NO_ACTION`."""
         ...
 
     @property
     def migrating(self) -> bool:
-        """Whether a `MigrateTrajectory` is pending, which blocks the next turn (invariant I7)."""
+        """Whether the trajectory's KV cache is being copied to another replica, which blocks its next turn (I7)."""
         ...
 
     @property
@@ -283,12 +283,12 @@ class GroupView(Protocol):
     def prompt_id(self) -> PromptId: ...
     @property
     def data_source(self) -> str:
-        """The source of a mix, or the dataset, that the prompt comes from. It is empty if unknown."""
+        """The name of the dataset or environment that the prompt comes from, or empty if unknown."""
         ...
 
     @property
     def columns(self) -> Mapping[str, Any]:
-        """The prompt's values for the dataset columns that policies request in `prompt_columns`.
+        """The prompt's values for the dataset columns that scheduling policies request in `prompt_columns`.
 
         A missing value is None.
         """
@@ -326,9 +326,10 @@ class GroupView(Protocol):
 
 
 class GroupProgress(NamedTuple):
-    """How far a group has come, as a key of `ClusterView.group_counts`. The numbers are as in `GroupView`.
+    """A summary of a prompt group's progress: its oldest weight version, and its finished and dropped samples.
 
-    A group `is_started` once any of its trajectories is, and `is_complete` while it is in `complete_groups`.
+    `ClusterView.group_counts` counts groups by this key. A group `is_started` once any of its trajectories has
+    started, and `is_complete` while it is ready for training.
     """
 
     version_min: WeightVersion
@@ -339,43 +340,43 @@ class GroupProgress(NamedTuple):
 
 
 class SourceView(Protocol):
-    """A read-only view of one source of a mix. Its counts begin at 0 when a run resumes."""
+    """A read-only view of one data source in a job that has several. Its counts restart at 0 when a run resumes."""
 
     @property
     def share(self) -> float:
-        """The source's intended fraction of the groups."""
+        """The fraction of the job's prompt groups that should come from this data source."""
         ...
 
     @property
     def max_in_flight(self) -> int | None:
-        """The limit on `num_active`, or None."""
+        """The most trajectories of this data source that may be active at once, or None for no limit."""
         ...
 
     @property
     def num_active(self) -> int:
-        """The number of its trajectories that have started but not finished."""
+        """The number of this data source's trajectories that have started but not finished."""
         ...
 
     @property
     def num_groups(self) -> int:
-        """The number of its groups in `ClusterView.groups`."""
+        """The number of this data source's groups that have arrived and are not yet trained on or discarded."""
         ...
 
     @property
     def num_groups_trained(self) -> int: ...
     @property
     def num_groups_discarded(self) -> int:
-        """The number of its groups that were dropped, skipped or requeued."""
+        """The number of this data source's groups that were dropped, skipped or requeued."""
         ...
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether it has run out of prompts."""
+        """Whether this data source has run out of prompts."""
         ...
 
 
 class ClusterView(Protocol):
-    """A read-only view of a run's trajectories, replicas and trainer, which policies receive."""
+    """A read-only view of a run's trajectories, replicas and trainer, which scheduling policies receive."""
 
     @property
     def supply(self) -> Supply:
@@ -394,7 +395,7 @@ class ClusterView(Protocol):
 
     @property
     def fetching(self) -> bool:
-        """Whether a `FetchPrompts` or a `RequeueGroup` is pending."""
+        """Whether a request for prompts (`FetchPrompts` or `RequeueGroup`) is pending."""
         ...
 
     @property
@@ -422,12 +423,12 @@ class ClusterView(Protocol):
 
     @property
     def group_counts(self) -> Mapping[GroupProgress, int]:
-        """The number of `groups` with each progress, in no particular order. It is faster than a scan."""
+        """The number of prompt groups in each state of progress, unordered. This is faster than scanning `groups`."""
         ...
 
     @property
     def sources(self) -> Mapping[str, SourceView]:
-        """The sources of a mix by name. Any other workload has none."""
+        """The job's data sources by name, if it draws prompts from several. Otherwise empty."""
         ...
 
     @property
@@ -492,12 +493,12 @@ class ClusterView(Protocol):
 
     @property
     def closed(self) -> Action | None:
-        """The action that the current event completes, or None."""
+        """The earlier action that the event being handled completes, or None."""
         ...
 
     @property
     def failure(self) -> str:
-        """The reason given in the first `StopRun`, or "" if there has been none."""
+        """Why a scheduling policy first stopped the run as failed (`StopRun`), or "" if none has."""
         ...
 
     def count(self, place: Place) -> int:

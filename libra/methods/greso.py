@@ -91,7 +91,7 @@ class Greso(api.Admission):
     def adjust(self) -> None:
         """Tune how often prompts that tend to get all-equal rewards are rolled out, after a train step.
 
-        Easy and hard prompts are tuned separately. The probability falls if the step had too many
+        Easy and hard prompts are tuned separately. The rollout probability falls if the step had too many
         equal-reward groups of that kind, and rises otherwise.
         """
         if self.has_repeated and (total := self.outcomes.total()):

@@ -102,8 +102,7 @@ class ResidualCost:
     def histogram(self, t: api.TrajectoryView) -> list[tuple[int, float, float]]:
         """Predict a trajectory's remaining length, as (length bucket, probability, mean tokens) tuples.
 
-        The prediction uses the earlier trajectories whose sequence of tool results matches this one's the
-        longest.
+        The prediction uses the earlier trajectories that share the longest prefix of tool results with `t`.
         """
         tree = self.of_prompt.get(t.prompt_id, self.everybody)
         states = tuple(state for state, _ in self.paths.get(t.trajectory_id, ())[:_MAX_DEPTH])

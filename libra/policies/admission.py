@@ -6,7 +6,8 @@
   which satisfies that staleness bound if groups are consumed oldest first. This is AReaL's rule (arXiv
   2505.24298), applied to whole groups: a started group is always completed, because the trainer may wait for
   it.
-- Drains: with a `drain_interval`, no batch of the next such period starts before its first weights are served.
+- Drains: with a `drain_interval`, no batch of the next interval starts before that interval's first weights are
+  served.
 - Weight sync: without partial rollout, nothing starts from the publication of new weights until the last
   replica has loaded them.
 """
@@ -26,7 +27,7 @@ from libra.core.views import ClusterView, TrajectoryView
 
 
 class IntakeConfig(Protocol):
-    """The fields that every admission config has. All but `prefetch_trajectories` are run-wide settings."""
+    """The settings that every admission policy needs. All but `prefetch_trajectories` are set for the whole run."""
 
     @property
     def prefetch_trajectories(self) -> int:
@@ -66,7 +67,7 @@ def opens_no_gate(event: ev.Event, view: ClusterView) -> bool:
 
 
 def _room_by_source(view: ClusterView) -> dict[str, int]:
-    """Return how many more trajectories each source of a mix may have in flight, if it has a limit."""
+    """Return how many more trajectories may start from each data source that has a `max_in_flight` limit."""
     if not view.sources:
         return {}
     return {
@@ -113,7 +114,7 @@ class Intake:
         return max(0, due + ahead - held)
 
     def groups_unconsumed(self, view: ClusterView) -> int:
-        """Return the number of started groups that no train step has consumed yet.
+        """Return the number of started prompt groups that no train step has consumed yet.
 
         This relies on every step but the last consuming `groups_per_step` groups.
         """
@@ -128,8 +129,8 @@ class Intake:
 
         Args:
             new_groups: The maximum number of groups that may start their first trajectory. The list ends
-                before the first group that would exceed it. A group that waits for its source's
-                `max_in_flight` counts too, so that other sources do not take its place in a batch.
+                before the first group that would exceed it. A group held back by its data source's `max_in_flight`
+                counts too, so that other data sources do not take its place in a batch.
         """
         actions: list[Action] = []
         room = self.room(view)  # Read once, since the view does not change during this call.
@@ -158,7 +159,7 @@ class Intake:
         """Return a `FetchPrompts` action if too few trajectories are waiting and more can be fetched.
 
         Trajectories that are about to start (`num_starting`) or deferred (`num_set_aside`) do not count as
-        waiting. Nor does up to a batch of those that their source's `max_in_flight` holds back.
+        waiting. Nor do those held back by their data source's `max_in_flight`, up to one batch.
         """
         num_backlog = len(view.backlog) - num_starting - num_set_aside
         if view.sources and (free := _room_by_source(view)):
@@ -172,7 +173,7 @@ class Intake:
             and not view.fetching
         ):
             room = self.config.max_concurrent_rollouts - view.num_active - num_starting
-            # A mix chooses each prompt's source best just before it starts.
+            # With several data sources, a prompt's source is best chosen just before the prompt starts.
             wanted = max(self.config.prefetch_trajectories, 0 if view.sources else room)
             return (FetchPrompts(wanted, f"backlog {num_backlog}"),)
         return ()

@@ -1,4 +1,4 @@
-"""Helpers for training policies that time-share GPUs between trainer and rollout (`colocate: true`).
+"""Helpers for scheduling a trainer and rollout replicas that time-share GPUs (`colocate: true`).
 
 In each cycle, the replicas on the trainer's GPUs sleep, the trainer steps and publishes its weights, and the
 replicas wake with the new weights. Turns interrupted by the sleep keep their tokens. They resume after the
@@ -128,7 +128,7 @@ class Spreading:
 
 
 class Tail:
-    """Decides how many tokens a colocated trainer trains on at a time before its batch is complete.
+    """Decides how many tokens a colocated trainer processes per gradient accumulation pass while rollout finishes.
 
     It also detects when only rewards are outstanding, so that the trainer can take all shared GPUs.
     """

@@ -246,7 +246,7 @@ class KvAware(Admission):
 
     @property
     def idle_because(self) -> str:
-        """The reason to report if the policy never paused a trajectory, or an empty string if it did."""
+        """The warning to show if this admission policy never paused a trajectory, or "" if it did."""
         return (
             "" if self._budget.has_paused else "it paused no trajectory, which it can do only between turns"
         )

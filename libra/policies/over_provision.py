@@ -6,7 +6,7 @@ running.
 
 This policy reproduces that timing without reading rewards. `batch_size` covers everything that verl generated
 for a step. `kept_groups` groups start immediately, and each group that finishes lets an equal fraction of the
-others start. A group counts against the concurrency limit until its last sample finishes.
+remaining groups start. A group counts against the concurrency limit until its last sample finishes.
 
 `tail_batching` follows RollPacker (arXiv 2509.21009). RollPacker also aborts stragglers and reruns their prompts
 later. That part is in `libra.methods.rollpacker`.

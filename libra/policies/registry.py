@@ -1,4 +1,4 @@
-"""Lookup of policies by built-in name, or as `file.py:Class` or `package.module:Class`.
+"""Lookup of scheduling policies by built-in name, or as `file.py:Class` or `package.module:Class`.
 
 A policy's config class is the annotated type of its constructor's `config` parameter. A user-defined class
 needs only that annotation and an `on_event` method.
@@ -42,7 +42,7 @@ Role: TypeAlias = Literal["admission", "training", "planning", "routing", "recov
 
 @dataclass(frozen=True, slots=True)
 class PolicyEntry:
-    """A registry entry with a policy's name, role, class and config class.
+    """A scheduling policy's name, role (such as routing), class and config class, as the registry stores them.
 
     Attributes:
         asks: The extra dependencies that the constructor requests, as keys of `libra.policies.base.GIVEN`.
@@ -58,17 +58,17 @@ class PolicyEntry:
 
     @property
     def is_own(self) -> bool:
-        """Whether the policy class is user-defined rather than built into Libra."""
+        """Whether the scheduling policy's class is user-defined rather than built into Libra."""
         return not self.policy.__module__.startswith("libra.")
 
     @property
     def is_simulated_only(self) -> bool:
-        """Whether the policy's constructor needs a dependency that only the simulator provides."""
+        """Whether the scheduling policy's constructor needs a dependency that only the simulator provides."""
         return not self.asks <= GIVEN_EVERYWHERE
 
     @property
     def summary(self) -> str:
-        """A one-line description for listings, from the policy's class docstring or else its module's."""
+        """A one-line description for listings, from the docstring of the scheduling policy's class or module."""
         for text in (self.policy.__doc__, inspect.getmodule(self.policy).__doc__):  # type: ignore[union-attr]
             line = (text or "").strip().split("\n")[0]
             if line:
@@ -119,7 +119,7 @@ ROUTER_ALIASES: Final = {
 
 
 def kinds(role: Role) -> list[str]:
-    """Return the names of the built-in policies for a role."""
+    """Return the names of the built-in scheduling policies for a role, such as admission or routing."""
     return [kind for (of, kind) in BUILT_IN if of == role]
 
 
@@ -133,7 +133,7 @@ def may_set_priorities(router: str) -> bool:
 
 
 def find_policy(role: Role, kind: str) -> PolicyEntry:
-    """Look up a policy by built-in name, `file.py:Class` or `package.module:Class`.
+    """Look up a scheduling policy by built-in name, `file.py:Class` or `package.module:Class`.
 
     Raises:
         UserError: If the policy is unknown or invalid.
@@ -157,16 +157,16 @@ def find_policy(role: Role, kind: str) -> PolicyEntry:
 
 
 def load_file(kind: str) -> PolicyEntry:
-    """Load a pickled policy from `FILE.pickle:Class`, raising UserError on failure.
+    """Load a pickled scheduling policy, given as `FILE.pickle:Class` in `kind`. Raise UserError on failure.
 
-    The entry keeps its saved name if the class is importable, and is otherwise named `kind`.
+    The policy keeps its saved name if its class is importable, and is otherwise named `kind`.
     """
     entry: PolicyEntry = load_saved(Path(kind.rpartition(":")[0]), lambda saved: with_hints(*saved))
     return entry if is_importable(entry.policy) else dataclasses.replace(entry, kind=kind)
 
 
 def saved_entry(role: Role, policy: type[Any], kind: str, digest: str) -> PolicyEntry:
-    """Build the registry entry for a policy class that was restored from a pickle.
+    """Build the registry entry for a scheduling policy class that was restored from a pickle.
 
     Saved pickles refer to this function by name, so renaming it would break them.
     """
@@ -174,7 +174,7 @@ def saved_entry(role: Role, policy: type[Any], kind: str, digest: str) -> Policy
 
 
 def entry_for_class(role: Role, policy: type[Any], kind: str) -> PolicyEntry:
-    """Validate a policy class and build its registry entry, raising UserError if it is invalid."""
+    """Validate a scheduling policy class and build its registry entry, raising UserError if it is invalid."""
     if not callable(getattr(policy, "on_event", None)):
         raise UserError(
             f"{kind}: a policy needs a method on_event(self, now, event, view), which returns a list of actions; "
@@ -206,7 +206,7 @@ def entry_for_class(role: Role, policy: type[Any], kind: str) -> PolicyEntry:
 
 
 def _check_methods(policy: type[Any], kind: str) -> None:
-    """Raise UserError if a method of a user's policy has a signature that Libra cannot call."""
+    """Raise UserError if a method of a user's scheduling policy has a signature that Libra cannot call."""
     called = {"on_event": "now, event, view"}
     if not _requested_dependencies(policy):  # Requested dependencies are passed by keyword.
         called["__init__"] = "config, rng"
@@ -221,7 +221,7 @@ def _check_methods(policy: type[Any], kind: str) -> None:
 
 
 def source_of(entry: PolicyEntry) -> str:
-    """Return the source code of the policy's module, or of its methods if it is defined in a notebook.
+    """Return the source code of a scheduling policy's module, or of its methods if it is defined in a notebook.
 
     Raises:
         UserError: If the source is unavailable.

@@ -64,7 +64,7 @@ class RolloutShrinker:
     run also takes GPUs in its first step, before there are estimates.
 
     Args:
-        wait_s: Returns the policy's own estimate of the time until the batch is complete, or None.
+        wait_s: Returns the training policy's own estimate of the time until the batch is complete, or None.
     """
 
     def __init__(

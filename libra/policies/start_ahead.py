@@ -74,7 +74,7 @@ class AheadLimits:
 
 
 class StartAhead:
-    """A policy that prewarms the environments of the next trajectories, and fetches prompts for them."""
+    """A scheduling policy that prewarms the environments of the next trajectories, and fetches prompts for them."""
 
     ignores = frozenset({ev.TurnFinished, ev.TrajectoryStarted, ev.EnvironmentPrepared, ev.RunEnding})
 

@@ -1,6 +1,6 @@
 """Selection of the groups to train on before their batch is complete (`stream_training: true`).
 
-Once a group's gradients are accumulated, it cannot leave its train step. Batch slots are therefore reserved
+Once a group's gradients are accumulated, it cannot leave its train step. Places in the batch are therefore reserved
 for older groups in flight that no later step could use within the staleness bound.
 """
 
@@ -15,8 +15,8 @@ def waiting_groups(view: ClusterView, groups_per_step: int, max_staleness: int |
     """Return the complete groups whose gradients may be accumulated now, oldest first.
 
     Args:
-        max_staleness: The staleness bound, used to reserve batch slots for older groups in flight. None
-            reserves no slots.
+        max_staleness: The staleness bound, used to reserve places in the batch for older groups in flight. None
+            reserves no places.
     """
     complete = view.complete_groups
     if len(complete) == len(view.trainer.accumulated):
@@ -39,9 +39,9 @@ def waiting_groups(view: ClusterView, groups_per_step: int, max_staleness: int |
 
 
 def in_flight_by_version(view: ClusterView) -> Counter[int]:
-    """Count the started groups that are not complete, by the oldest weight version that each may end with.
+    """Count the prompt groups in flight by the oldest weight version that each could contain once complete.
 
-    They may still get tokens from the replica with the oldest weights.
+    The count assumes the worst case, that a group still gets tokens from the replica with the oldest weights.
     """
     serving = view.serving_version
     counts: Counter[int] = Counter()

@@ -1,4 +1,4 @@
-"""Validation of the return values of user-defined policies, and source locations for error messages."""
+"""Validation of what user-defined scheduling policies return, and source locations for error messages."""
 
 import inspect
 from collections.abc import Callable, Iterable
@@ -42,7 +42,7 @@ class WrongAnswer(TypeError):
 
 
 def is_users(policy: object) -> bool:
-    """Return whether the policy's class is user-defined rather than built into Libra."""
+    """Return whether a scheduling policy's class is user-defined rather than built into Libra."""
     return not _is_libra_module(type(policy).__module__)
 
 
@@ -76,24 +76,24 @@ def place_of_answer(policy: object, answer: object) -> str:
 
 
 def own_functions(policy: object) -> dict[str, Any]:
-    """Return the policy's methods that are defined in user code rather than in Libra, by name."""
+    """Return a scheduling policy's methods that are defined in user code rather than in Libra, by name."""
     classes = [each for each in reversed(type(policy).__mro__) if not _is_libra_module(each.__module__)]
     members = {name: member for each in classes for name, member in vars(each).items()}
     return {name: each for name, each in members.items() if inspect.isfunction(each)}
 
 
 def own_methods(policy: object) -> dict[str, Any]:
-    """Return the policy's public methods that are defined in user code, by name."""
+    """Return a scheduling policy's public methods that are defined in user code, by name."""
     return {name: each for name, each in own_functions(policy).items() if name[0] != "_"}
 
 
 def libras_base(policy: object) -> type[Any] | None:
-    """Return the built-in Libra class that a user's policy extends, or None."""
+    """Return the built-in Libra class that a user's scheduling policy extends, or None."""
     return next((each for each in type(policy).__mro__[1:] if _is_libra_module(each.__module__)), None)
 
 
 def overrides_of(policy: object) -> list[str]:
-    """Return the names of the public base class methods that a user's policy overrides."""
+    """Return the names of the public base class methods that a user's scheduling policy overrides."""
     return [name for name in own_methods(policy) if hasattr(libras_base(policy), name)]
 
 

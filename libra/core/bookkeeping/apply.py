@@ -1,4 +1,4 @@
-"""Validation of policies' actions, and their effects on the controller's state.
+"""Validation of scheduling policies' actions, and their effects on the controller's state.
 
 `apply` rejects an action that breaks an invariant. It records a valid one immediately, so that later policies
 handling the same event already see it.
@@ -103,7 +103,7 @@ def apply(state: ClusterState, action_id: ActionId, action: act.Action) -> None:
 
 
 def implied_by(state: ClusterState, action: act.Action) -> list[act.Action]:
-    """Return the actions that must run before a drop, skip or requeue action.
+    """Return the actions that must run before an action that drops, skips or requeues trajectories.
 
     These abort the affected turns in flight and, for a group, drop each trajectory. They are recorded and
     dispatched like any other action.

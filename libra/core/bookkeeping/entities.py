@@ -137,7 +137,7 @@ class Group:
 
     @property
     def columns(self) -> Mapping[str, Any]:
-        """The prompt's values for the dataset columns that policies requested."""
+        """The prompt's values for the dataset columns that scheduling policies requested."""
         return json.loads(self.columns_json or "{}")
 
     @property
@@ -156,7 +156,7 @@ class Group:
 
 
 class Source:
-    """The mutable state of one source of a mix, which policies read as a `SourceView`."""
+    """The mutable state of one of a job's several data sources, which scheduling policies read as a `SourceView`."""
 
     __slots__ = (
         "is_exhausted",
@@ -225,7 +225,7 @@ class Replica:
         self.sampled: SampledMetrics | None = None
 
     def kv_tokens(self, context_tokens: int) -> int:
-        """Return how much of `kv_capacity_tokens` a sequence with this context takes."""
+        """Return the KV cache that a sequence of `context_tokens` occupies, in the units of `kv_capacity_tokens`."""
         freed = int(self.kv_window_fraction * max(0, context_tokens - self.kv_window_tokens))
         return context_tokens - freed + self.kv_state_tokens
 

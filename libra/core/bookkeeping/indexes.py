@@ -1,4 +1,4 @@
-"""Indexes that spare policies a scan: the least loaded replica, and the counts of groups by their progress.
+"""Indexes that spare scheduling policies a scan: the least loaded replica, and prompt group counts by progress.
 
 Loads are small integers that usually change by one, so the index keeps one ordered set per load and tracks
 the lowest load. Ties go to the replica that has had its load the longest, which spreads new work instead of
@@ -84,7 +84,7 @@ def least_of[K](indexes: dict[int, LoadIndex[K]], tp_size: int | None) -> tuple[
 
 
 def progress_of(group: Group, complete: Mapping[GroupId, Group]) -> GroupProgress:
-    """Return a group's current progress. `complete` has the groups that are ready for training."""
+    """Summarize how far a prompt group's rollouts have come. `complete` has the groups ready for training."""
     return GroupProgress(
         group.version_min,
         group.num_finished,
@@ -95,7 +95,7 @@ def progress_of(group: Group, complete: Mapping[GroupId, Group]) -> GroupProgres
 
 
 class GroupTally:
-    """The number of groups with each progress. Changed groups are counted again only when it is read."""
+    """A count of prompt groups per state of progress (`GroupProgress`), updated lazily when it is read."""
 
     def __init__(self) -> None:
         self._counts: dict[GroupProgress, int] = {}
@@ -103,7 +103,7 @@ class GroupTally:
         self._changed: dict[GroupId, Group] = {}
 
     def touch(self, group: Group) -> None:
-        """Note that a group has arrived, or that its progress may have changed."""
+        """Mark a new or changed prompt group to be recounted at the next call of `counts`."""
         self._changed[group.group_id] = group
 
     def remove(self, group_id: GroupId) -> None:
@@ -112,7 +112,7 @@ class GroupTally:
         self._uncount(group_id)
 
     def counts(self, complete: Mapping[GroupId, Group]) -> dict[GroupProgress, int]:
-        """Return the current counts, none of which is 0."""
+        """Return the nonzero counts of prompt groups by progress. `complete` has the groups ready for training."""
         while self._changed:
             group_id, group = self._changed.popitem()
             self._uncount(group_id)

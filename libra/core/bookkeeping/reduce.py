@@ -94,7 +94,7 @@ def leave_if_gone(state: ClusterState, trajectory: Trajectory) -> None:
 
 
 def end_migration(state: ClusterState, action: MigrateTrajectory) -> Trajectory | None:
-    """Record that a migration has completed or failed, and return the trajectory if still tracked."""
+    """Record that a KV cache migration has completed or failed, and return its trajectory if still tracked."""
     state.replicas[action.target].num_incoming -= 1
     trajectory = state.trajectories.get(action.trajectory_id)
     if trajectory is not None:
@@ -136,7 +136,7 @@ def replica_stopped(state: ClusterState, event: ReplicaStopped) -> None:
 
 
 def replica_up(state: ClusterState, event: ReplicaReady) -> None:
-    """Handle `ReplicaReady` for a replica that was started, was woken, or was up from the beginning.
+    """Mark a replica as ready, whether it was started, was woken, or was up from the beginning.
 
     A woken replica must have the latest published weights.
     """

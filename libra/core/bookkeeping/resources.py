@@ -209,7 +209,7 @@ def _adjust_trainer_gpus(state: ClusterState, action: ResizeTrainer, *, grows: i
 
     Args:
         grows: On nodes where the trainer gains GPUs, whether to reserve (1), release (-1) or ignore (0) them.
-        shrinks: The same for nodes where it loses GPUs.
+        shrinks: The same choice for the GPUs that the trainer loses on other nodes.
     """
     for node_id, (old, new) in enumerate(zip(state.trainer.node_gpus, action.node_gpus, strict=True)):
         count = grows * (new - old) if new > old else shrinks * (old - new)

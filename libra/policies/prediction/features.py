@@ -190,11 +190,11 @@ class PromptStatistics:
         return len(self._slots)
 
     def slot(self, prompt_id: PromptId) -> int | None:
-        """Return the prompt's row in the tables, or None if it is not stored."""
+        """Return the prompt's row in the length statistics tables, or None if the prompt is not stored."""
         return self._slots.get(prompt_id)
 
     def add(self, prompt_id: PromptId, columns: Ints, distances: Floats, share: float) -> tuple[int, int]:
-        """Record a finished sample of a prompt, and return the row and column of its entry in `totals`.
+        """Record a finished sample of a prompt, and return the row and column at which `totals` stores its length.
 
         The row is valid until the prompt is evicted, and the column until the prompt has `MAX_TOTALS` more
         samples.
@@ -216,9 +216,9 @@ class PromptStatistics:
         return slot, place
 
     def settle(self, slot: int, columns: Ints, distances: Floats) -> None:
-        """Start decaying the weight of a sample that is no longer among those the predictor is fitted to.
+        """Mark a sample as old, so that its weight decays, once it leaves the predictor's fitting window.
 
-        The arguments are the sample's row, and its entries in that row of `sums`.
+        `slot` is its prompt's row, and `distances` are the log length deviations that it added there at `columns`.
         """
         sums, counts = self._settled_sums[slot], self._settled_counts[slot]
         self.sums[slot] -= (1 - self._keep) * sums

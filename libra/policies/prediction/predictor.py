@@ -1,4 +1,4 @@
-"""Online prediction of a trajectory's remaining output length."""
+"""Online prediction of a trajectory's remaining output length, from finished trajectories and those in flight."""
 
 import math
 from collections import deque
@@ -207,7 +207,7 @@ class RemainingLengthPredictor:
         Args:
             output_tokens: The tokens generated so far.
             returns: The tool results so far, oldest first.
-            shift: An amount to add to the predicted log length (`libra.policies.prediction.predictor`).
+            shift: An amount to add to the predicted log length, from the `shift` method.
             group_num: The number of the prompt's other samples in flight.
             group_excess: The summed rise in those samples' expected log lengths, given their progress.
             own_sums: A cache of sums over `returns`, which the caller keeps between queries.

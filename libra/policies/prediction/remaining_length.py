@@ -40,7 +40,7 @@ _BIN_MIDDLES: Final[Floats] = LOWEST + BIN_WIDTH * (np.arange(NUM_BINS, dtype=np
 
 
 def bins_of(residuals: Floats) -> Ints:
-    """Return the histogram bin of each log residual, clipped to the valid range."""
+    """Return the histogram bin of each prediction error, log(actual / predicted), clipped to the valid range."""
     return np.clip((residuals - LOWEST) / BIN_WIDTH, 0, NUM_BINS - 1).astype(np.int64)
 
 
@@ -82,7 +82,7 @@ class Shape:
         return low + (at - bin_index) * (self.below[bin_index + 1] - low)
 
     def beyond(self, residual: float) -> tuple[float, float]:
-        """Return P(X > `residual`) and P(X > `residual`) * E[exp(X) | X > `residual`], for the log residual X."""
+        """Return P(X > `residual`) and E[exp(X); X > `residual`], for X = log(actual length / predicted length)."""
         at = (residual - LOWEST) / BIN_WIDTH
         if at <= 0:
             return 1.0, self.mean_factor
@@ -97,7 +97,7 @@ class Shape:
         )
 
     def excess(self, residual: float) -> float:
-        """Return E[X | X > `residual`] - E[X] for the log residual X. The result is at least 0."""
+        """Return E[X | X > `residual`] - E[X], at least 0, where X is log(actual length / predicted length)."""
         at = (residual - LOWEST) / BIN_WIDTH
         if at <= 0:
             return 0.0

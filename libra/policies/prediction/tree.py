@@ -122,7 +122,7 @@ class _Tree:
         self.num_refused = 0  # Nodes not created for lack of space since the last pruning.
 
     def child(self, node: _Node, state: CausalState, max_nodes: int, min_support: int) -> _Node | None:
-        """Return the child of `node` for `state`, creating it if needed, or None if the tree is full."""
+        """Get or create the child of `node` for the tool result category `state`. Return None if the tree is full."""
         children = node.children
         if children is None:
             children = node.children = {}
@@ -158,7 +158,7 @@ class _Tree:
         return dropped > 0
 
     def deepest(self, states: Sequence[CausalState], min_support: int) -> tuple[_Node, int] | None:
-        """Return the deepest node along `states` with at least `min_support` visits and its depth, or None.
+        """Return the deepest node with `min_support` visits along the tool results `states`, and its depth, or None.
 
         The root qualifies only if `states` is empty.
         """

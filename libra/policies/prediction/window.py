@@ -121,7 +121,7 @@ def fit_spread(band: Ints, num_known: Floats, errors: Floats, by_siblings: Float
         band: The index of the range of turns that the turn falls in.
         num_known: The number of the prompt's other finished samples.
         errors: The log residuals of the regression.
-        by_siblings: The density of the true remaining length under those samples (`sibling_density`).
+        by_siblings: How likely the true remaining length is, judging by those samples (`sibling_density`).
         sigma: The sigma of the log-normal prior.
     """
     known = np.searchsorted(np.array(_CLASS_LIMITS), num_known, side="right")

@@ -1,4 +1,4 @@
-"""Calibrates the planner's cost model on the current run, and decides whether a change of GPU plan pays.
+"""Calibrates the planner's cost model on the current run, and decides whether a change of GPU plan pays off.
 
 Each GPU plan's step times are measured, so that a harmful change is undone and not repeated. Each plan keeps its
 ratio of measured to predicted step time. The ratio carries over to other trajectory lengths, so a slower plan
@@ -6,9 +6,9 @@ becomes a candidate again once the workload shifts in its favour.
 
 A simulation is requested if the step time model cannot tell whether a change pays. A change pays if
 
-    (gain per step - error of the prediction) * steps that the plan lasts  >  its stall + the stall of the way back
+    (gain per step - error of the prediction) * steps that the plan lasts  >  stall to switch + stall to switch back
 
-The gain is predicted for the lengths that the trend gives halfway through those steps.
+The gain is predicted for the trajectory lengths that are forecast for halfway through those steps.
 """
 
 from collections import deque
@@ -241,7 +241,7 @@ class Trials:
         return None if old is None or new is None else self._significant_gain(old, new)
 
     def has_lost(self, plan: Plan) -> bool:
-        """Return whether this plan was marked for rollback because an earlier plan was faster."""
+        """Return whether this GPU plan was marked for rollback because an earlier plan was faster."""
         trial = self._trials.get(_split(plan))
         return trial is not None and trial.has_lost
 
@@ -260,11 +260,11 @@ def _split(plan: Plan) -> _Split:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """A plan that the solver proposes.
+    """A new split of GPUs between training and rollout that the planner proposes, with its gain and cost.
 
     Attributes:
         running: The plan in effect, in which lent replicas belong to the trainer.
-        gain_s: The seconds per step that the solver predicts it to save.
+        gain_s: The seconds per step that the proposed plan is predicted to save.
         stall_s: The time that the change costs the run.
         changed_at: The train step of the last change.
     """
@@ -278,7 +278,7 @@ class Offer:
 
 
 def stall_s(change: Transition, leaving: Drains) -> float:
-    """Return the time that a change costs the run, including the contexts that it has to compute again."""
+    """Return the seconds that a change of GPU plan costs the run, including prefilling moved contexts again."""
     prefill_gpu_s = sum(
         waits.prefill_gpu_s for replica, waits in leaving.items() if replica in change.touched
     )
@@ -286,10 +286,10 @@ def stall_s(change: Transition, leaving: Drains) -> float:
 
 
 class Payoff:
-    """Weighs the gain of each proposed plan against the cost of changing to it.
+    """Weighs the step time that each proposed GPU plan saves against the cost of switching to it.
 
     Args:
-        request: Builds a request to the solver, for the lengths that are expected so many steps ahead.
+        request: Builds a plan search request, for the trajectory lengths forecast a given number of steps ahead.
     """
 
     def __init__(
@@ -306,17 +306,17 @@ class Payoff:
         self._until_step = 0  # The end of the steps for which the pending simulation predicts.
 
     def objection_if_measured(self, offer: Offer, view: ClusterView) -> tuple[DeclinePlan, ...]:
-        """Return why not to go back to a plan that was measured to be faster, or nothing if that pays."""
+        """Return the action that declines a return to a GPU plan measured as faster, or () if returning pays off."""
         steps = self._steps_to_gain(offer, view, is_plain=True)
         return _unless_repaid(offer.gain_s, steps, self._cost_s(offer.stall_s), "measured")
 
     def objection_if_simulated(
         self, offer: Offer, view: ClusterView, *, is_check: bool
     ) -> tuple[DeclinePlan, ...]:
-        """Return why not to apply a plan whose gain was simulated, or nothing if it pays.
+        """Return the action that declines a GPU plan whose gain was simulated, or () if switching pays off.
 
         Args:
-            is_check: Whether this is the simulation that `objection_if_modelled` asked for.
+            is_check: Whether the simulation was requested because the analytic prediction was too close to call.
         """
         steps = self._until_step - view.trainer.version if is_check else self._steps_to_gain(offer, view)
         if steps < 1:
@@ -325,9 +325,9 @@ class Payoff:
         return _unless_repaid(gain_s, steps, self._cost_s(2 * offer.stall_s), "simulated, less its error")
 
     def objection_if_modelled(self, offer: Offer, view: ClusterView) -> tuple[DeclinePlan | SolvePlan, ...]:
-        """Return why not to apply a plan whose gain the step time model predicts, or nothing if it pays.
+        """Return the actions that decline a GPU plan whose gain was predicted analytically, or () if it pays off.
 
-        If the model's error could decide that, the actions include a request to simulate both plans.
+        If the outcome is within the prediction's error, the actions include a request to simulate both plans.
 
         Raises:
             UserError: If the step time cannot be predicted.
@@ -358,7 +358,7 @@ class Payoff:
         return DeclinePlan(f"{doubt}, so it is simulated first"), check
 
     def _gain_s(self, offer: Offer, view: ClusterView, ahead_steps: float) -> float:
-        """Return the gain per step for the lengths that the trend gives so many steps ahead."""
+        """Return the seconds per step that a proposed GPU plan saves, at the lengths forecast `ahead_steps` ahead."""
         now, later = (
             StepModel(self._corrections.known, self._history.sizes(view, each))
             for each in (None, ahead_steps)
@@ -373,7 +373,7 @@ class Payoff:
         return estimate_s if given_s is None else given_s
 
     def _steps_to_gain(self, offer: Offer, view: ClusterView, *, is_plain: bool = False) -> int:
-        """Return the steps for which a new plan is assumed to last."""
+        """Return for how many train steps a proposed GPU plan is assumed to stay in effect, to repay its cost."""
         lasted = max(self._config.plan_interval, view.trainer.version - offer.changed_at)
         lasts, plain = float(lasted), self._config.plain_gain_ratio
         if plain is not None and self._knows_most_lengths(view):

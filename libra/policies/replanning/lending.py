@@ -347,7 +347,7 @@ class Lending:
     # Deadlines and reasons
 
     def _drain_s(self, order: Order, leaving: Drains) -> float:
-        """Return how long the replicas in a lending order may drain.
+        """Return how long the rollout replicas that `order` lends to the trainer may drain their turns.
 
         They join the trainer together, so all get the slowest one's time, up to half of the join timeout.
         """
@@ -363,7 +363,6 @@ class Lending:
         return drains_until_s if drains else loan.deadline_s
 
     def _record_reasons(self, orders: Sequence[Order]) -> Sequence[Order]:
-        """Record each order's reason for lending or recalling replicas, and return the orders unchanged."""
         for order in orders:
             if order.state in (LoanState.REQUESTED, LoanState.RETURNING):
                 self._why[order.generation] = order.reason

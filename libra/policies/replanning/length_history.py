@@ -181,7 +181,7 @@ class LengthHistory:
 
     @property
     def trained_ratio(self) -> float:
-        """The tokens of all training sequences so far, over those of the contexts."""
+        """The total tokens of all training sequences so far, divided by the total tokens of the final contexts."""
         return self._trained_tokens / self._context_tokens if self._context_tokens else 1.0
 
     @property
@@ -309,10 +309,10 @@ class LengthHistory:
         return _whole_groups(known, self._most / len(known))
 
     def expected(self, view: ClusterView, ahead_steps: float | None = None) -> History:
-        """Return a sample of recent trajectory sizes for `SolvePlan`, extrapolated up to the context limit.
+        """Return a sample of recent trajectory sizes for the planner, extrapolated by trend up to the context limit.
 
         Args:
-            ahead_steps: How far to forecast, if not as far as usual.
+            ahead_steps: How many train steps ahead to forecast, or None for the constructor's `ahead_steps`.
         """
         positions, finished = zip(*self._unbiased_sample(), strict=True)
         prompts, contexts, outputs, turns, waits_s, _ = zip(*finished, strict=True)
@@ -357,8 +357,8 @@ def _whole_groups(known: Iterable[tuple[float, _Finished]], share: float) -> lis
     """Sample a fraction of the groups, keeping each group's trajectories adjacent.
 
     Incomplete groups come last, so that the list can be cut into groups at multiples of the group size.
-    A group keeps the order in which it started. In the order of finishing, a simulated router that takes
-    turns would send the longest sample of every group to the same replica.
+    A group keeps the order in which it started. If its samples were in order of finishing, a simulated round-robin
+    router would send the longest sample of every group to the same replica.
     """
     groups: dict[float, list[tuple[float, _Finished]]] = {}
     for each in known:

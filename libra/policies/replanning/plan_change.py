@@ -1,4 +1,4 @@
-"""Applies a new GPU plan by issuing the steps of a `TransitionRun` as controller actions.
+"""Applies a new split of GPUs between training and rollout, by issuing the transition's steps as actions.
 
 Rollout replicas that are lent to the trainer and block the change are recalled first. The steps start once
 all replicas serve. If a replica dies before then, the new plan is dropped. If a step fails, the completed
@@ -68,7 +68,7 @@ class PlanChange:
 
     @property
     def is_under_way(self) -> bool:
-        """Whether a plan transition is running or waiting to start."""
+        """Whether a change of GPU plan (the split between training and rollout) is running or waiting to start."""
         return self._waiting is not None or self._run is not None
 
     def begin(self, now: float, change: Transition, leaving: Drains, view: ClusterView) -> Iterator[Action]:
@@ -88,7 +88,7 @@ class PlanChange:
         yield from self._start_if_clear(now, change, view)
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Advance the plan transition and return its actions. Call this on every event during a transition."""
+        """Advance the change of GPU plan and return its actions. Call this on every event during a change."""
         if self._waiting is not None:
             return self._start_if_clear(now, self._waiting, view)
         match event:

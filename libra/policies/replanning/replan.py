@@ -1,8 +1,8 @@
 """The `replan` policy, which re-divides the GPUs between training and rollout during a run.
 
-`payoff` weighs a plan's gain against its cost, `plan_change` applies plans, and `trials` finds changes to
-undo. `measured` and `corrections` calibrate the predicted times. `borrowing` and `lending` lend rollout
-replicas to the trainer.
+In this package, `length_history` forecasts trajectory lengths, and `step_times` calibrates the predicted times.
+`corrections` weighs a plan's gain against its cost and finds changes to undo. `plan_change` applies plans, and
+`lending` lends rollout replicas to the trainer.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -93,13 +93,13 @@ class Triggers:
                 self._since.add(mean)
 
     def knows_enough(self, step: int, view: ClusterView) -> bool:
-        """Return whether the warm-up steps are over and enough trajectories have finished to plan from."""
+        """Return whether the warm-up steps are over and enough trajectories have finished to plan the GPU split."""
         config = self._config
         warm = step >= config.warmup_steps + view.first_version
         return warm and len(self.history) >= config.min_history_size
 
     def asks(self, step: int, view: ClusterView) -> str:
-        """Return the reason to search for a new plan after this train step, or "" if there is none."""
+        """Return the reason to search for a new GPU split after this train step, or "" if there is none."""
         config = self._config
         if not self.knows_enough(step, view):
             return ""
@@ -172,7 +172,7 @@ class Triggers:
         self._has_free_gpus = True
 
     def changed(self) -> None:
-        """Re-arm all triggers after a new plan has taken effect."""
+        """Let every condition that triggers a plan search fire again, after a new GPU plan has taken effect."""
         self._asked.clear()
 
 
@@ -197,11 +197,7 @@ class _Cluster:
 
 
 def _sizes_in(asked: SolvePlan) -> TrajectorySizes:
-    """Return the trajectory sizes in a plan search request.
-
-    Raises:
-        UserError: If a length is invalid.
-    """
+    """Return the trajectory sizes in a plan search request. Raise UserError if a length is invalid."""
     tokens = asked.recent_prompt_tokens, asked.recent_context_tokens, asked.recent_output_tokens
     columns = (*tokens, asked.recent_num_turns, asked.recent_waits_s)
     sizes = TrajectorySizes(*(np.array(column) for column in columns))
@@ -250,13 +246,13 @@ class Replan:
         (gain per step - error of the prediction) * steps until the next change  >  cost of the change
 
     If the step time model's error decides this, the solver first simulates the plan and the current one. The
-    run continues meanwhile, and keeps its plan if that answer fails or comes too late.
+    run continues meanwhile, and keeps its plan if that simulation fails or ends too late.
 
     If the current split has lasted n steps, the new one is assumed to last n too, but at least
     `plan_interval` and at most to the end of the run. A gain of `plain_gain_ratio` or more is assumed to last
     until drifting lengths could undo it.
 
-    The cost covers the whole stall and the recomputed contexts, and as much again for the way back. A
+    The cost covers the whole stall and the recomputed contexts, and as much again for switching back. A
     training job uses its measured reconfiguration times, and every run calibrates predicted step times
     against measured ones. A change that makes steps clearly slower is undone. A trainer layout that failed to
     start twice is not tried again.
@@ -470,7 +466,7 @@ class Replan:
         return changes.begin(now, transition, leaving, view)
 
     def _objection(self, offer: Offer, before: Plan, view: ClusterView) -> tuple[Action, ...]:
-        """Return the actions that decline a plan that may not pay, or nothing if it is to be applied."""
+        """Return the actions that decline a proposed GPU plan that may not pay off, or () if it should be applied."""
         planner, payoff, step_s = self._planner, self._payoff, offer.event.current_step_s
         measured_gain = self._corrections.trials.measured_gain(before, offer.plan)
         if measured_gain is not None:

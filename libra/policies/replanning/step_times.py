@@ -4,16 +4,16 @@ The calibration is three scale factors, on the predicted times of training, weig
 
 - Training is measured directly. Its factor is the ratio of measured to predicted time over recent steps,
   each modelled with its own tokens and layout.
-- A broadcast blocks the trainer while the engines load the weights, so their loads give its factor.
+- A broadcast blocks the trainer while the engines load the weights, so their load times give its factor.
 - Rollout is visible only in how long the trainer waits. Its factor is the value that makes the model predict
   the measured step time. If the trainer never waits, that is only an upper bound, so a lower earlier factor
   is kept. A difference that step-to-step noise could explain is discounted or ignored.
 
 All times come from events, so a replay finds the same factors.
 
-The factor of training scatters from step to step if the trainer skips groups with equal rewards, by a quarter in a
-batch of eight groups. It then takes the mean of many steps to compare two trainers. The median of the last few
-steps takes over if it differs from that mean by more than the scatter explains.
+If the trainer skips groups with equal rewards, the training factor varies from step to step, by a quarter in a batch
+of eight groups. It then takes the mean of many steps to compare two trainers. The median of the last few steps
+replaces that mean if the two differ by more than this variation explains.
 
 The router's division of work among replicas of different TP sizes is measured too. The planner's step time model
 otherwise has to assume this division.
@@ -214,7 +214,7 @@ class StepTimes:
             self._ratios.add(ratio)
 
     def measured_step(self, plan: Plan, sizes: TrajectorySizes) -> Mean | None:
-        """Return the plan's measured mean step time, or None if it is not running or has too few steps."""
+        """Return a GPU plan's measured mean step time, or None if it is not running or has too few steps."""
         serves = self._plan is not None and (self._plan.train, self._plan.rollout_tp) == (
             plan.train,
             plan.rollout_tp,
@@ -304,9 +304,9 @@ def _settled(known: float, found: float, tolerance: float = _TOLERANCE) -> float
 
 
 def _batch_factor(problem: Problem, layout: TrainLayout, sizes: TrajectorySizes) -> float:
-    """Return the ratio of a train step's time on these lengths to its time on equal ones without shared prompts.
+    """Return the predicted train step time for `sizes`, relative to equal-length sequences without prompt sharing.
 
-    The measured ratios are based on the latter.
+    Measured step times are compared with the equal-length prediction, so this factor converts between the two.
     """
     mean = float(sizes.trained_tokens.mean())
     equal_s = modelled_train_s(problem, layout, problem.batch_size * mean, mean) - broadcast_s(
@@ -316,7 +316,7 @@ def _batch_factor(problem: Problem, layout: TrainLayout, sizes: TrajectorySizes)
 
 
 class Estimate(NamedTuple):
-    """A ratio, its relative standard error, and whether it is the mean of more than a few steps."""
+    """A ratio of measured to predicted train time, its relative standard error, and whether it spans many steps."""
 
     ratio: float
     error: float
@@ -333,11 +333,11 @@ class TrainRatios:
         return len(self._ratios)
 
     def add(self, ratio: float) -> None:
-        """Record the ratio of one train step."""
+        """Record one train step's measured time divided by its predicted time."""
         self._ratios.append(ratio)
 
     def estimate(self) -> Estimate:
-        """Return the ratio to expect of later steps. At least one must have been recorded."""
+        """Estimate the ratio of measured to predicted training time in later steps. Requires a recorded step."""
         ratios = np.array(self._ratios)
         latest = median_low(ratios[-_FEW_TRAIN_STEPS:].tolist())
         usual = ratios[ratios <= _OUTLIER_FACTOR * median_low(ratios.tolist())]

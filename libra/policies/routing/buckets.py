@@ -62,7 +62,7 @@ def check_buckets(buckets: Sequence[Bucket], key: str) -> None:
 
 
 def bucket_of(buckets: Sequence[Bucket], tokens: float) -> int:
-    """Return the index of the first bucket whose limit is at least `tokens`, or else of the last bucket."""
+    """Return the index of the first length bucket whose limit is at least `tokens`, or the last index if none is."""
     for index, bucket in enumerate(buckets):
         if tokens <= bucket.max_tokens:
             return index
@@ -72,7 +72,7 @@ def bucket_of(buckets: Sequence[Bucket], tokens: float) -> int:
 def least_resident_of(view: ClusterView, tp_sizes: Iterable[int], cap: int) -> ReplicaId | None:
     """Return the ready replica of these TP sizes with the fewest trajectories, or None if none is below `cap`.
 
-    Ties go to the first.
+    Ties go to the TP size that comes first in `tp_sizes`.
     """
     best: tuple[ReplicaId, int] | None = None
     for tp in tp_sizes:

@@ -99,7 +99,7 @@ class CmlfqCost:
       This router uses the whole history, shrinking small samples towards larger ones
       (`libra.policies.prediction.predictor`), and the progress of the trajectory and its group.
     - It chooses the replica by modelling queueing, decoding under load and migration cost
-      (`libra.policies.routing.cmlfq_cost`), not from a table of lengths and TP sizes.
+      (`libra.policies.routing.finish_time`), not from a table of lengths and TP sizes.
     - A trajectory never migrates for a gain below the migration cost. If engines can copy KV caches, a
       migration can overlap a tool call (`libra.policies.routing.cache_moves`).
 

@@ -4,9 +4,8 @@ The chosen replica least increases
 
     F = sum over all trajectories of (expected time to finish) ** power
 
-A trajectory with R tokens left needs R s seconds on a replica whose decode step takes s seconds
-(`libra.policies.routing.finish_time`). Suppose that it joins n others, raises s to s', and needs a prefill
-of P seconds. For power 1, F then grows by
+A trajectory with R tokens left needs R s seconds on a replica whose decode step takes s seconds (defined below).
+Suppose that it joins n others, raises s to s', and needs a prefill of P seconds. For power 1, F then grows by
 
     decoding  =  R s'
     slowdown  =  (s' - s) * the sum of the others' R, weighted by `care`
@@ -109,7 +108,7 @@ class ReplicaLoads:
     Attributes:
         num, context_tokens: Each replica's number of trajectories, and their total context.
         weight: The sum of their remaining tokens ** power, which scales the cost of a slower step.
-        weight_less: The same with power - 1, which scales the cost of a pause.
+        weight_less: The sum of their remaining tokens ** (power - 1), which scales the cost of a pause.
         closed: 0 for a replica that accepts turns, and infinity otherwise.
         all_open: Whether every replica accepts turns.
     """
@@ -254,7 +253,7 @@ class ReplicaLoads:
             self.forget(gone)
 
     def see(self, view: ClusterView) -> None:
-        """Refresh the list of replicas, their capacities, and which of them accept turns."""
+        """Refresh the router's list of replicas, their capacities, and which of them accept turns."""
         if len(self.ids) != len(view.replicas):  # Replicas are added but never removed.
             ids = self.ids + [replica for replica in view.replicas if replica not in self.index]
             self._grow(ids, [view.replicas[replica].tp for replica in ids])
@@ -463,7 +462,7 @@ class FinishTimes:
         Args:
             then_s, without_s: The decode step time with and without the trajectory.
             own: Its remaining tokens ** power.
-            others: The same, summed over the replica's other trajectories.
+            others: The sum of remaining tokens ** power over the replica's other trajectories.
         """
         power, care = self._loads.power, self._care
         if care != 1.0:

@@ -18,7 +18,7 @@ from libra.policies.user_code_checks import WrongAnswer, check_callable
 
 
 class WaitingLine[T]:
-    """A priority queue ordered by rank, then by arrival, with O(log n) insertion and removal."""
+    """A priority queue ordered by rank (lowest first), then by arrival, with O(log n) insertion and removal."""
 
     __slots__ = ("_number", "heap")
 
@@ -32,21 +32,21 @@ class WaitingLine[T]:
 
     @property
     def first(self) -> T:
-        """The entry at the head of the queue. Raises IndexError if the queue is empty."""
+        """The item at the head of the queue. Raises IndexError if the queue is empty."""
         return self.heap[0][2]
 
     @property
     def first_rank(self) -> int:
-        """The rank of the entry at the head of the queue. Raises IndexError if the queue is empty."""
+        """The priority (lower goes first) of the item at the head of the queue. Raises IndexError if it is empty."""
         return self.heap[0][0]
 
     def add(self, who: T, rank: int = 0) -> None:
-        """Enqueue an entry. Lower ranks come first."""
+        """Enqueue `who` with priority `rank`. Lower ranks come first."""
         heappush(self.heap, (rank, self._number, who))
         self._number += 1
 
     def pop(self) -> T:
-        """Remove and return the entry at the head of the queue."""
+        """Remove and return the item at the head of the queue."""
         return heappop(self.heap)[2]
 
 
