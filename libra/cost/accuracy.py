@@ -31,7 +31,7 @@ _SIMILAR_SIZE: Final = 2.5
 
 
 class _Measurement(NamedTuple):
-    """A benchmarked model and GPU, with the cost model's percentage error for such setups.
+    """A benchmarked GPU, model size and TP sizes, with the cost model's percentage error on that benchmark.
 
     Attributes:
         kind: The models that the result covers. `dense` and `moe` cover only standard attention in bfloat16.
@@ -89,12 +89,12 @@ It is about the 80th percentile in `benchmarks.asynchrony.published`, where no s
 
 @dataclass(frozen=True, slots=True)
 class CostError:
-    """The expected percentage error of the times that the cost models predict for one setup.
+    """The expected percentage error of the times that the cost models predict for one GPU, model and set of TP sizes.
 
     Attributes:
         basis: Whether engine step times were measured, checked against published data, or unchecked.
         engine_percent: The error of engine step times, at the least certain TP size.
-        unchecked: The part of the setup that was never compared with a measurement, such as `H800`.
+        unchecked: The part of that configuration that was never compared with a measurement, such as `H800`.
         percent: The error of the overall time. With training, it is at least that of a training step.
     """
 
@@ -107,7 +107,7 @@ class CostError:
 def cost_error(
     gpu: Gpu, model: Model, costs: Iterable[ReplicaCost], *, training: bool, fitted: bool
 ) -> CostError:
-    """Return the expected prediction error for a setup whose replicas have the given cost models.
+    """Return the expected error of predicted times for this GPU and model, given each replica's cost model.
 
     Args:
         fitted: Whether the analytic cost model's constants are those fitted to benchmarks.

@@ -49,7 +49,7 @@ class Mixer:
         kept_width: Elements saved for the backward pass.
         kv_width: Elements cached per KV head.
         pair_flops: FLOPs per pair of query and attended token, in prefill or training.
-        decode_flops: The same for decoding.
+        decode_flops: FLOPs per pair of query and attended token, in decoding.
         window: The maximum number of attended tokens, or 0 for no limit.
         is_sparse: Whether an indexer selects those tokens from the whole context, which stays cached.
         index_bytes: The indexer's cache per token.
@@ -83,7 +83,7 @@ class Mixer:
     projections: tuple[Projection, ...] = field(default=(), compare=False, repr=False)
 
     def kv_bytes(self, tp: int, number_bytes: int) -> int:
-        """Return the bytes of one token's keys and values on one of `tp` GPUs."""
+        """Return the bytes of one token's keys and values on one of `tp` GPUs, at `number_bytes` per element."""
         return -(-self.kv_heads // tp) * self.kv_width * number_bytes
 
     def cached_bytes(self, tp: int, number_bytes: int) -> int:
@@ -333,11 +333,11 @@ class LoraConfig:
         object.__setattr__(self, "target_modules", tuple(sorted(set(self.target_modules))))
 
     def adapted(self, layer: Layer) -> list[Projection]:
-        """Return the matrices of this layer that get an adapter."""
+        """Return the weight matrices of `layer` that get a LoRA adapter."""
         return [each for each in _servable(layer) if each.name in (self.target_modules or (each.name,))]
 
     def params(self, layer: Layer) -> int:
-        """Return the number of parameters of this layer's adapters."""
+        """Return the number of LoRA adapter parameters in `layer`."""
         return self.rank * sum(each.inputs + each.outputs for each in self.adapted(layer))
 
 

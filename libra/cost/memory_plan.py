@@ -2,8 +2,8 @@
 
 The memory plan fills in what a job leaves unset: the micro-batch size, the recomputed layers, whether a
 colocated optimizer is offloaded, and whether colocated engines sleep (free their memory) or only pause. Among
-the choices that fit with a margin, it picks the shortest predicted step. If none does, in any placement, it
-offloads the optimizer, and then computes the logits in chunks.
+the choices that fit with a margin, it picks the shortest predicted step. If none fits, with or without colocation,
+it offloads the optimizer, and then computes the logits in chunks.
 
 If the user sets a memory-saving option, peak memory must drop, so the plan must not spend the freed memory.
 The choices are therefore made for a reference job without such options, and then applied to the actual job.
@@ -62,7 +62,7 @@ class EngineMemory:
     Attributes:
         cache_bytes: The KV cache size per GPU, if the job sets it.
         cache_blocks: The KV cache size in blocks, if the job sets it.
-        sleeping_gib: The memory that a sleeping engine keeps on each GPU, or None for the usual amount.
+        sleeping_gib: The memory that a sleeping engine keeps on each GPU, or None for a default.
     """
 
     mode: EngineMode = "auto"
@@ -74,7 +74,7 @@ class EngineMemory:
 
 
 def sleeping_engine_gib(given_gib: float | None, engine_gpus: int) -> float:
-    """Return the memory that a sleeping engine keeps on each of its GPUs: `given_gib`, or the usual amount."""
+    """Return the GiB that a sleeping engine keeps per GPU: `given_gib`, or a default for its GPU count."""
     if given_gib is not None:
         return given_gib
     return _PARALLEL_SLEEPING_GIB if engine_gpus > 1 else _SLEEPING_GIB
@@ -95,7 +95,7 @@ class SharedEngines:
 
     @property
     def sleeping_gib(self) -> float:
-        """The most memory that one of the engines keeps on a GPU while it sleeps."""
+        """The most memory, in GiB, that any of the colocated engines keeps on a GPU while asleep."""
         return sleeping_engine_gib(self.memory.sleeping_gib, max(self.sizes))
 
 
@@ -148,7 +148,7 @@ def with_offloaded_optimizer(config: TrainerLayoutConfig) -> TrainerLayoutConfig
 
 
 def with_open_savings(config: TrainerLayoutConfig, *, is_colocated: bool) -> TrainerLayoutConfig:
-    """Return the config with every memory saving that the plan may switch on."""
+    """Return the config with all memory savings that may be enabled automatically: offload and logit chunks."""
     has_margin = config.memory_plan_version > 1
     if config.optimizer.optimizer_cpu_offload is None and (is_colocated or has_margin):
         config = with_offloaded_optimizer(config)
@@ -158,13 +158,12 @@ def with_open_savings(config: TrainerLayoutConfig, *, is_colocated: bool) -> Tra
 
 
 def keeps_margin(layout: TrainLayout, job: Sizing) -> bool:
-    """Return whether a trainer leaves the margin of GPU memory free, beside a sleeping engine if colocated."""
+    """Return whether the trainer's peak GPU memory leaves a safety margin, counting any colocated sleeping engine."""
     engine_gib = job.engines.sleeping_gib if job.engines else 0.0
     return _memory(layout, job).total_gib <= _trainer_budget_gib(job.pool.gpu, engine_gib)
 
 
 def sizes_of(layout: TrainLayout) -> ParallelSizes:
-    """Return the parallel sizes of a layout."""
     return ParallelSizes(layout.tp, layout.pp, layout.cp, layout.dp, layout.ep)
 
 
@@ -251,9 +250,9 @@ def _without_memory_savings(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
 def _with_needed_savings(
     config: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing
 ) -> TrainerLayoutConfig:
-    """Switch on the open savings without which the trainer would lack its margin: offloading, then logit chunks.
+    """Enable optimizer offload, then logit chunking, as far as the trainer needs them to keep its memory margin.
 
-    As for every choice, the user's own savings do not count, so that they only lower the peak.
+    The decision ignores memory-saving options that the user set, so that those options only lower peak memory.
     """
     if config.memory_plan_version == 1:
         return config
@@ -484,7 +483,7 @@ def _gpu_left_by_engine(gpu: Gpu, engine_gib: float) -> Gpu:
 def _sleep_plan(
     config: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing, engines: SharedEngines
 ) -> MemoryPlan:
-    """Return the plan in which the engines sleep during a train step."""
+    """Return the memory plan in which colocated engines sleep during a train step."""
     gpu = _gpu_left_by_engine(job.pool.gpu, engines.sleeping_gib)
     alone = replace(job, engines=None)  # Engines of several sizes then share the cached micro-batch.
     return MemoryPlan(fit_recompute(gpu, job.model, _with_micro_batch(config, parallel_sizes, alone, gpu)))
@@ -497,7 +496,7 @@ def _pause_plan(
     engines: SharedEngines,
     cache_bytes: int,
 ) -> MemoryPlan | None:
-    """Return the plan in which engines keep their memory during training, or None if it does not fit."""
+    """Return the memory plan in which colocated engines stay loaded during training, or None if it cannot fit."""
     engine_gib = max(_engine_gib(job, engines, cache_bytes), engines.sleeping_gib)
     if _trainer_budget_gib(job.pool.gpu, engine_gib) <= 0 or cache_bytes < _min_cache_bytes(job, engines):
         return None
@@ -586,7 +585,7 @@ def _colocation_cost(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> C
 
 
 def _step_s(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> float:
-    """Return the plan-dependent part of a colocated step's time: training, GPU handover and decoding."""
+    """Return the part of a colocated step's time that the memory plan affects: training, handover and decoding."""
     colocation, size = _colocation_cost(plan, job, engines), min(engines.sizes)
     handover_s = colocation.sleep_s(size) + colocation.offload_s() + colocation.wake_s(size)
     return _train_s(plan.layout, job, job.pool.gpu) + handover_s + _decode_s(plan, job, engines)

@@ -151,7 +151,7 @@ def fit_run_costs(
         loads: The `replica_id`, `started_s` and `finished_s` of each weight load.
         train_steps: The columns of `TRAIN_STEPS`.
         replicas: The modeled costs by TP size, used as priors for ratios that the data cannot determine.
-        trainer: The trainer's modeled cost, used likewise.
+        trainer: The trainer's modeled cost, used as a prior for the train step fit.
 
     Raises:
         UserError: If a TP size has too few turns.
@@ -234,7 +234,7 @@ def _fit_turns(tp: int, parts: list[_Part], modelled: ReplicaCost | None, contex
 
 
 def _with_resubmissions(terms: Floats, rows: Floats, noise_s: float) -> Floats:
-    """Return the step time coefficients with the cost of resubmitting an interrupted request refitted.
+    """Refit the step time coefficients `terms`, to find the cost of resubmitting an interrupted request.
 
     The base, decode and prefill coefficients keep their ratios. Rows of resubmitted requests would distort
     those ratios, because they include a wait for engine steps that the row does not count.

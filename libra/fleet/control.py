@@ -48,9 +48,9 @@ class ControlPlane:
         weight: float = 1.0,
         costs: MoveCosts | None = None,
     ) -> FleetStep:
-        """Validate a pipeline and register it with the pool.
+        """Validate a pipeline (an RL job) and register it with the shared GPU pool.
 
-        `libra.fleet.registration.register` explains the arguments.
+        The `cluster_*` mappings give each role's TP size and GPU ids. `weight` sets the pipeline's share of GPUs.
         """
         spec = register(
             pipeline_id,
@@ -109,7 +109,7 @@ class ControlPlane:
     def notify_release_then_request_gpus(
         self, now: float, cluster_id: str, then_cluster_id: str, priority: Priority
     ) -> FleetStep:
-        """Atomically release the GPUs of `cluster_id` and request those of `then_cluster_id`."""
+        """Atomically release the GPUs of one pipeline role (`cluster_id`) and request those of `then_cluster_id`."""
         then = ev.GpusRequested(*split_cluster_id(then_cluster_id), priority)
         return self._submit(now, ev.GpusReleased(*split_cluster_id(cluster_id), then))
 

@@ -56,7 +56,7 @@ class FleetConfig:
 
 
 class FleetPolicy(Protocol):
-    """A scheduling policy for a shared GPU pool, analogous to `libra.policies.base.Policy` for a single run."""
+    """A scheduling policy for a shared GPU pool, which responds to events with changes in GPU allocation."""
 
     def on_event(self, now: float, event: ev.FleetEvent, view: FleetView) -> Iterable[FleetPlan]:
         """Return the changes in GPU allocation to make in response to `event`."""

@@ -83,7 +83,7 @@ class Demand:
             self.state, self.rollout_id = DemandState.CLOSED, rollout_id
 
     def pause(self, is_paused: bool) -> None:
-        """Pause an open demand, or resume a paused demand. Do nothing in other states."""
+        """Pause or resume the pipeline's demand for rollout GPUs. Do nothing unless a rollout is in progress."""
         if self.state in (DemandState.OPEN, DemandState.PAUSED):
             self.state = DemandState.PAUSED if is_paused else DemandState.OPEN
 
@@ -94,7 +94,7 @@ class Demand:
 
     @property
     def remaining(self) -> int:
-        """The number of trajectories still needed, or 0 unless the demand is open."""
+        """The number of trajectories still needed, or 0 unless the pipeline currently needs rollout GPUs."""
         return self.target - self.completed if self.state is _OPEN and self.target > self.completed else 0
 
     @property

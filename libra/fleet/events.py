@@ -18,7 +18,7 @@ from libra.fleet.pipeline import GpuSet, PipelineSpec
 
 @value
 class PipelineRegistered:
-    """A pipeline has passed validation (`libra.fleet.registration`). Repeating the same spec has no effect."""
+    """A pipeline (an RL job) has passed validation to join the GPU pool. Repeating the same spec has no effect."""
 
     spec: PipelineSpec
 
@@ -109,7 +109,7 @@ class DemandOpened:
 
 @value
 class ProgressReported:
-    """A report of how many of a rollout's trajectories are complete.
+    """A pipeline's report to the GPU pool of how many of a rollout's trajectories are complete.
 
     Duplicate, late and reordered reports are harmless.
     """

@@ -5,7 +5,7 @@ it. GPUs in other use, such as training, are excluded. A fair share is capped at
 trajectory, and the excess is not redistributed.
 
 A pipeline's allocation is the GPUs of its waking, serving and draining replicas. Allocation and fair share
-count only while the pipeline needs rollout GPUs. Both are updated at every change, not sampled.
+count only while the pipeline needs rollout GPUs. They are updated at every change, not sampled.
 """
 
 from collections.abc import Mapping, Sequence

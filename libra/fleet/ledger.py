@@ -82,7 +82,7 @@ class Gang:
 
     @property
     def cluster_id(self) -> str:
-        """The requester's id, `<pipeline_id>_<role>`."""
+        """The id of the worker group that made the request, `<pipeline_id>_<role>`."""
         return cluster_id(self.pipeline_id, self.role)
 
 
@@ -426,7 +426,7 @@ class Ledger:
         return []
 
     def release(self, event: GpusReleased) -> Commands:
-        """Free a role's GPUs and queue any follow-up request. Raise `UserError` if either is invalid."""
+        """Free a worker group's GPUs and queue any follow-up request. Raise `UserError` if either is invalid."""
         _check_release(self, event)
         self._remove_gang(self.gangs[cluster_id(event.pipeline_id, event.role)])
         if event.role is Role.ACTOR_INFER:
@@ -434,7 +434,7 @@ class Ledger:
         return [] if event.then is None else self.request(event.then)
 
     def cancel(self, pipeline_id: str, role: Role) -> None:
-        """Cancel a role's GPU request and free any GPUs it holds, which must not be in use.
+        """Cancel a worker group's GPU request and free any GPUs it holds, which must not be in use.
 
         Raises:
             UserError: If there is no request.

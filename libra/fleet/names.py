@@ -44,7 +44,7 @@ class Priority(IntEnum):
 
 
 def cluster_id(pipeline_id: str, role: Role) -> str:
-    """Return the cluster id `<pipeline_id>_<role>`. Raise `UserError` if the role uses no GPUs."""
+    """Return a worker group's id, `<pipeline_id>_<role>`. Raise `UserError` if the role uses no GPUs."""
     if role not in GPU_ROLES:
         raise UserError(f"cluster {pipeline_id}_{role}: {role} has no GPUs and is never scheduled")
     return f"{pipeline_id}_{role}"

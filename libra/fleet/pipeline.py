@@ -1,9 +1,10 @@
-"""A pipeline of a shared pool: each role's GPUs, as a bit mask, and the cost of reassigning them.
+"""The spec of one RL job (pipeline) in a shared GPU pool: each role's GPUs, and the cost of reassigning them.
 
 `libra.fleet.registration` validates user input and builds these specs before anything starts.
 
-Bit i of a mask is GPU i of the pool. Intersection, union and size are each one operation, as fast for 1,024 GPUs as
-for 4. So an allocator can afford them for every replica of a hundred pipelines in every decision.
+A set of GPUs is a bit mask, whose bit i is GPU i of the pool. Intersection, union and size are each one operation,
+as fast for 1,024 GPUs as for 4. So an allocator can afford them for every replica of a hundred pipelines in every
+decision.
 """
 
 from collections.abc import Iterable, Mapping
@@ -58,7 +59,7 @@ class ClusterSpec:
 
     @property
     def gpus(self) -> GpuSet:
-        """All GPUs of the cluster, as a bit mask."""
+        """All GPUs of the worker group, as a bit mask."""
         return gpu_set(self.gpu_ids)
 
     @property
@@ -92,7 +93,7 @@ class PipelineSpec:
 
     @property
     def rollout(self) -> ClusterSpec:
-        """The rollout cluster, which is the only one that can grow and shrink."""
+        """The rollout worker group, which is the only one that can grow and shrink."""
         return self.clusters[Role.ACTOR_INFER]
 
     @property

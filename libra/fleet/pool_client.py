@@ -119,7 +119,7 @@ class GpuRequests:
         self._holding: dict[Role, tuple[Priority, float]] = {}
 
     def request(self, role: Role, priority: Priority) -> ev.GpusRequested:
-        """Return the event that asks for the role's GPUs."""
+        """Return the event that asks the shared pool for the GPUs of a worker group, such as the trainer."""
         return ev.GpusRequested(self._name, role, priority, self._held_s.get((role, priority), inf))
 
     def granted(self, role: Role, priority: Priority) -> None:
@@ -127,14 +127,14 @@ class GpuRequests:
         self._holding[role] = priority, self._now_s()
 
     def release(self, role: Role) -> ev.GpusReleased:
-        """Return the event that gives the role's GPUs back."""
+        """Return the event that gives a worker group's GPUs back to the shared pool."""
         priority, since_s = self._holding.pop(role)
         self._held_s[role, priority] = self._now_s() - since_s
         return ev.GpusReleased(self._name, role)
 
 
 class StepClock(Protocol):
-    """The timestamps of one train step's phases, as in `libra.record.fleet_runs.metrics.StepTimes`."""
+    """The timestamps of one train step in a shared GPU pool, from the start of its rollout to the step's end."""
 
     demand_s: float
     rolled_out_s: float
@@ -436,9 +436,7 @@ class StreamingGate:
         self._trainer.start_step(action_id, replace(action, trajectory_tokens=tokens))
 
     def publish(self, action_id: ActionId, action: PublishWeights) -> None:
-        """Forward the request to publish weights to the wrapped trainer."""
         self._trainer.publish(action_id, action)
 
     def resize(self, action_id: ActionId, action: ResizeTrainer) -> None:
-        """Forward the resize request to the wrapped trainer."""
         self._trainer.resize(action_id, action)

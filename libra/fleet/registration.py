@@ -131,7 +131,7 @@ def register(
 
 
 def _validated_roles(tp_configs: Mapping[str, int], mappings: Mapping[str, Sequence[int]]) -> list[Role]:
-    """Check that both mappings list the same valid roles, and return those in `Role` order."""
+    """Check that the TP sizes and GPU lists cover the same valid roles, and return those in `Role` order."""
     for field, table in (("cluster_tp_configs", tp_configs), ("cluster_device_mappings", mappings)):
         if not table:
             raise RegistrationRefused(field, "is empty; name at least actor_infer")

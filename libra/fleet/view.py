@@ -17,7 +17,7 @@ from libra.fleet.pipeline import NO_GPUS, GpuSet, PipelineSpec
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A plan entry that specifies a rollout replica (rank) to wake or put to sleep, with a reason."""
+    """One item of a GPU allocation plan: a rollout replica (rank) to wake or put to sleep, with a reason."""
 
     pipeline_id: str
     rank: int
@@ -26,7 +26,7 @@ class Move:
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """A plan entry that grants a waiting all-or-nothing GPU request, with a reason."""
+    """One item of a GPU allocation plan: a waiting all-or-nothing GPU request to grant, with a reason."""
 
     cluster_id: str
     reason: str = ""

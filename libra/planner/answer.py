@@ -1,4 +1,4 @@
-"""Handles a policy's request for a GPU allocation plan, in both simulated and real runs.
+"""Handles a scheduling policy's request for a GPU allocation plan, in both simulated and real runs.
 
 `functools.partial(answer, problem)` implements `libra.core.ports.Solve`.
 """
@@ -28,7 +28,7 @@ _NUM_SCALES: Final = 33
 
 
 def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = None) -> Solution:
-    """Find the best GPU allocation for a policy's planning request, and compare it with the current one.
+    """Find the best GPU allocation for a scheduling policy's request, and compare it with the current one.
 
     Args:
         asked: The request, with the current allocation and the lengths of recent trajectories.
@@ -106,7 +106,7 @@ def _checked(
 
 
 def _avoids_restart(problem: Problem, kept: Plan, best: Plan) -> bool:
-    """Return whether choosing `kept` over `best` would avoid restarting Libra's own trainer.
+    """Return whether choosing the plan `kept` over `best` would avoid restarting Libra's own trainer.
 
     `kept` has the running trainer layout. That layout must still be allowed, and use as many GPUs as the
     trainer in `best`.
@@ -167,8 +167,8 @@ def _with_correction(evaluation: Evaluation, before: Problem, after: Problem, me
     """Wrap a plan evaluator so that its step times are calibrated to the measured run.
 
     Training is simulated at its measured speed. For rollout, each simulated time is multiplied by the ratio of
-    the step time model's calibrated and uncalibrated predictions. A part of that calibration only repairs the
-    model's formulas, which the simulation does not use, and is left out.
+    the step time model's calibrated and uncalibrated predictions. The part of the calibration that only corrects the
+    model's formulas is left out, as the simulation does not use them.
 
     Args:
         before, after: The planning problem without and with the calibration.
@@ -191,7 +191,7 @@ def _with_correction(evaluation: Evaluation, before: Problem, after: Problem, me
 
 
 def _explained_scale(model: StepModel, plan: Plan, simulated_s: float, measured_scale: float) -> float:
-    """Return the factor on rollout, between 1 and `measured_scale`, that brings the model closest to a simulation."""
+    """Return the factor on rollout time, from 1 to `measured_scale`, at which `model` best matches `simulated_s`."""
     scales = np.sort(np.geomspace(1.0, measured_scale, _NUM_SCALES))
     steps_s = model.step_s(
         scales * model.rollout(model.counts(plan.rollout_tp)[None]), model.train_s(plan.train)

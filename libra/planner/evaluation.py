@@ -46,7 +46,7 @@ class Evaluator(Protocol):
         cannot finish gets infinity.
 
         Args:
-            train_scale: A factor on the time of training.
+            train_scale: A multiplier for the simulated training time.
 
         Raises:
             UserError: If a plan cannot be simulated.
@@ -120,7 +120,7 @@ def simulated(
 def check(
     problem: Problem, sizes: TrajectorySizes, plans: tuple[Plan, Plan], evaluation: Evaluation | None
 ) -> Simulated:
-    """Simulate a candidate and the current plan, which is the second of `plans`.
+    """Simulate the step times of two GPU allocation plans: a candidate, then the current plan.
 
     Raises:
         UserError: If there is no simulator, the job is too large for it, or a simulation fails.

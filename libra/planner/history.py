@@ -49,7 +49,7 @@ class TrajectorySizes:
         context_tokens: The final context length, including prompts, tool results and outputs.
         output_tokens: The number of generated tokens.
         num_turns: The number of engine requests.
-        waits_s: The time spent in environment start-up and tools, excluding queueing for their slots.
+        waits_s: The time spent in environment start-up and tools, excluding queueing for concurrency limits.
         start_s: The part of `waits_s` before the first turn. Defaults to 0.
         reward_s: The part of `waits_s` after the last turn. Defaults to 0.
         trained_tokens: The total length of the training sequences. Defaults to `context_tokens`.
@@ -112,11 +112,11 @@ class TrajectorySizes:
         return TrajectorySizes(*(getattr(self, name)[-count:] for name in self.__dataclass_fields__))
 
     def with_shares(self, start_share: float, reward_share: float) -> "TrajectorySizes":
-        """Return a copy with `start_s` and `reward_s` set to the given fractions of `waits_s`."""
+        """Return a copy that attributes the given fractions of waiting time to environment start-up and rewards."""
         return replace(self, start_s=start_share * self.waits_s, reward_s=reward_share * self.waits_s)
 
     def with_trained_ratio(self, ratio: float) -> "TrajectorySizes":
-        """Return a copy in which the trainer gets `ratio` times each trajectory's context."""
+        """Return a copy in which each trajectory's trained tokens are `ratio` times its final context length."""
         return replace(self, trained_tokens=np.ceil(ratio * self.context_tokens).astype(np.int64))
 
     @property

@@ -145,7 +145,7 @@ class Pace:
     def _within_work_ahead(self) -> Floats:
         """Return how many steps a batch's longest trajectory may last, given how far rollout may run ahead.
 
-        Any longer, and too few groups would complete in time. There is one result per `_TRAIN_SHARES` value.
+        Any longer, and too few groups complete in time. There is one result per candidate training share of a step.
         """
         problem = self._problem
         if problem.waits_for_old and not problem.has_two_limits and problem.kept_share == 1:
@@ -210,7 +210,7 @@ class Pace:
         return ((late_share * in_time + idle) / late_weight).min(axis=0)
 
     def _max_group_steps(self) -> Floats:
-        """Return how many steps a group may take before it is too stale, for each value in `_TRAIN_SHARES`.
+        """Return how many steps a group may take before it is too stale, per candidate training share of a step.
 
         With a weight sync after every step, this is the staleness limit + 1 - the fraction of a step spent on
         training.
@@ -322,7 +322,7 @@ def sizes_of(problem: Problem, sizes: TrajectorySizes) -> list[ReplicaModel]:
 
 
 def rates_of(tp_sizes: list[ReplicaModel], company: ConcurrentLoad) -> ReplicaRates:
-    """Return the rollout costs of these replica models under the concurrent load `company`."""
+    """Return the rollout costs of one replica model per TP size, given the competing trajectories `company`."""
     rows = [each.rates(company) for each in tp_sizes]
     return ReplicaRates(np.array([each.cost.tp for each in tp_sizes], dtype=np.int64), *np.array(rows).T)
 

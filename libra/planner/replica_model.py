@@ -206,7 +206,7 @@ class ReplicaModel:
         self.recomputed_token_s = recomputed_token_s(cost, problem, self.context_tokens)
 
     def rates(self, company: ConcurrentLoad) -> tuple[float, ...]:
-        """Return this TP size's entry in each array of `ReplicaRates` but `tp`, under the load `company`."""
+        """Return this TP size's rollout costs under competing load, in the order of `ReplicaRates` without `tp`."""
         problem, mean_tokens = self.problem, float(self.sizes.output_tokens.mean())
         steps_s = mean_tokens * self._base_s(self.at_once)
         has_loads = problem.sync.config.mode != "none"
@@ -223,7 +223,7 @@ class ReplicaModel:
         return evicted_tokens * self.recomputed_token_s
 
     def loads(self, company: ConcurrentLoad) -> TrajectoryLoads:
-        """Return each trajectory's duration when alone on the replica, and the work that it adds."""
+        """Return each trajectory's duration when alone on the replica, and how much busy time it adds."""
         output = self.sizes.output_tokens.astype(np.float64)
         return TrajectoryLoads(
             duration_s=self._durations_s(company),
@@ -233,7 +233,7 @@ class ReplicaModel:
         )
 
     def arrivals(self, company: ConcurrentLoad) -> Arrivals:
-        """Return the modelled completion times of a batch's groups under the concurrent load `company`."""
+        """Return when a batch's groups are predicted to complete, given the competing trajectories `company`."""
         problem, durations_s = self.problem, self.shared_duration_s(company)
         return Arrivals.of(durations_s, self.sizes.context_tokens, problem.group_size, problem.batch_size)
 

@@ -43,7 +43,7 @@ class ReplicaSets:
 
     @classmethod
     def of(cls, problem: Problem) -> "ReplicaSets":
-        """Build the sets from the TP sizes that meet the constraints and can fit the longest trajectory."""
+        """Build the replica combinations from the allowed TP sizes whose KV cache fits the longest trajectory."""
         costs = sorted(problem.replicas, key=lambda cost: cost.tp)
         named = problem.constraints.named_tp
         allowed = [
@@ -86,7 +86,7 @@ class ReplicaSets:
         return (taken <= places * self.tp).all(axis=1) & enough & np.isin(self.tp_sizes(counts), mixes)
 
     def tp_sizes(self, counts: Ints) -> Ints:
-        """Return a bitmask of the TP sizes that each replica set uses, [n]."""
+        """Return a bitmask of the TP sizes that each row of replica `counts` uses, [n]."""
         bits = np.array([1 << i for i in range(counts.shape[1])], dtype=np.int64)
         return (counts > 0) @ bits
 

@@ -351,7 +351,7 @@ class SharedModel:
         return self.predict_all([plan])[0]
 
     def predict_all(self, plans: Sequence[Plan]) -> list[Prediction]:
-        """Predict one or more colocated plans as `predict` does, in arrays with one entry for each."""
+        """Predict the step time of each plan that colocates training and rollout, vectorized over the plans."""
         model = self._model
         # With dynamic sampling, one step may take several cycles.
         num_steps, num_cycles = max(1.0, model.steps_in_a_cycle), max(1.0, 1 / model.steps_in_a_cycle)
@@ -405,14 +405,14 @@ class SharedModel:
     def plans(self) -> list[Plan]:
         """Return the candidate colocated plans, which fill all GPUs with replicas of one TP size.
 
-        Each trainer covers whole replicas, and supports streaming training if the problem requires it. It keeps
-        its margin of memory, unless none does.
+        Each trainer covers whole replicas, and supports streaming training if the problem requires it. Plans whose
+        trainer leaves no safety margin of GPU memory are omitted, unless that would omit all.
         """
         plans = list(self._plans(self._problem))
         return [plan for plan in plans if has_margin(self._problem, plan)] or plans
 
     def plans_on_all_gpus(self) -> list[Plan]:
-        """Return those of `plans` whose trainer shares the GPUs of every replica."""
+        """Return the candidate colocated plans in which the trainer shares the GPUs of every rollout replica."""
         problem = self._problem
         # Smaller trainers matter only if none of these has its margin.
         if not problem.constraints.train_gpus:
@@ -469,7 +469,7 @@ def best_shared(
 
 
 def has_margin(problem: Problem, plan: Plan) -> bool:
-    """Return whether a colocated trainer can keep its margin of memory. Only Libra's own trainer has one."""
+    """Return whether a colocated trainer can leave a safety margin of GPU memory. Only Libra's trainer needs one."""
     job = sizing_of(problem, plan.train_gpus, _engines(problem, plan))
     if plan.train.implementation != "libra" or keeps_margin(plan.train, job):
         return True
@@ -499,7 +499,7 @@ def _with_colocated_memory(problem: Problem, plan: Plan) -> Plan:
 def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:
     """Map each feasible colocated trainer layout to the GiB per GPU that it occupies between steps.
 
-    A layout of Libra's own trainer is feasible if it fits with the leanest settings that the job leaves open.
+    A layout of Libra's own trainer is feasible if it fits with all memory savings that the job allows.
     """
     if problem.trainer.implementation == "libra":
         leanest = replace(with_open_savings(problem.trainer, is_colocated=True), plan_memory=False)

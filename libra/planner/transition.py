@@ -305,12 +305,12 @@ class TransitionRun:
         return () if self._undoing else self._begin_ready_steps(range(len(self._steps)))
 
     def done(self, step: Step) -> tuple[Step, ...]:
-        """Record that a step succeeded, and return the steps to begin next."""
+        """Record that a step of the GPU transition succeeded, and return the steps to begin next."""
         number = self._end(step)
         return () if number is None else self._succeed(step.change, number)
 
     def failed(self, step: Step) -> tuple[Step, ...]:
-        """Record that a step failed without taking effect, and return the rollback steps to begin."""
+        """Record that a step of the GPU transition failed without effect, and return the rollback steps to begin."""
         number = self._end(step)
         if number is None:
             return ()
@@ -372,7 +372,6 @@ class TransitionRun:
             self._drained.discard(change.replica.replica_id)
 
     def _targets_dead_replica(self, change: Change) -> bool:
-        """Return whether the change would drain or stop a replica that has already died."""
         return isinstance(change, (Drain, Stop)) and change.replica.replica_id in self._lost
 
     def _begin(self, step: Step, number: int) -> Step:
@@ -383,7 +382,7 @@ class TransitionRun:
         return step
 
     def _begin_ready_steps(self, numbers: Iterable[int]) -> tuple[Step, ...]:
-        """Begin the given steps whose dependencies are done, and any successors that become ready at once."""
+        """Begin those of the steps `numbers` whose dependencies are done, and any successors that become ready."""
         begun: list[Step] = []
         to_see = list(numbers)
         for number in to_see:  # The list grows during the loop.

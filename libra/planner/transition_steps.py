@@ -80,7 +80,7 @@ class Step:
 
 
 def taken_by(change: Change) -> frozenset[int]:
-    """Return the GPUs that must be free before the change can begin."""
+    """Return the GPUs that must be free before a transition step (such as a replica start) can begin."""
     match change:
         case Start(replica):
             return frozenset(replica.gpus)
@@ -93,7 +93,7 @@ def taken_by(change: Change) -> frozenset[int]:
 
 
 def freed_by(change: Change) -> frozenset[int]:
-    """Return the GPUs that the change releases."""
+    """Return the GPUs that a transition step (such as a replica stop) releases."""
     match change:
         case Stop(replica):
             return frozenset(replica.gpus)
@@ -106,7 +106,7 @@ def freed_by(change: Change) -> frozenset[int]:
 
 
 def taken_back_by(change: Change) -> tuple[Change, ...]:
-    """Return the sequence of changes that undoes `change`.
+    """Return the sequence of changes that undoes `change`, a replica drain, stop or start, or a trainer resize.
 
     A drained replica accepts no more requests, so undoing a drain requires a restart.
     """

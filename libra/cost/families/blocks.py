@@ -20,7 +20,7 @@ def num_layers(config: ModelConfig) -> int:
 
 
 def optional(config: ModelConfig, key: str, default: int = 0) -> int:
-    """Return the integer at `key`, treating null as 0, or `default` if the key is absent."""
+    """Return the integer at `key`, which is 0 if the value is null and `default` if the key is absent."""
     value = config.fields.get(key, default)
     return 0 if value is None or value == 0 else config.size(key) if key in config.fields else default
 

@@ -14,7 +14,6 @@ from libra.cost.model_config import ModelConfig
 
 
 def _deepseek_layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """Return the decoder layers that the config describes."""
     mixers = _sparse_attention(config) if model_type == "deepseek_v32" else _blocks.latent_attention(config)
     return _blocks.stack(config, mixers, _blocks.dense_then_experts(config))
 
@@ -44,7 +43,6 @@ def _sparse_attention(config: ModelConfig) -> list[Mixer]:
 
 
 def _glm_layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """Return the decoder layers of the GLM model that the config describes."""
     if "moe" not in model_type:
         mixer = _blocks.attention(config, bias=config.flag("attention_bias"))
         return _blocks.stack(

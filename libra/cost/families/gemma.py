@@ -21,7 +21,7 @@ DEFAULTS = {
 
 
 def layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """Return the decoder layers that the config describes."""
+    """Return the decoder layers of the Gemma model that the config describes."""
     full = _blocks.attention(config, qk_norm=model_type in ("gemma3", "gemma4"))
     ffn, norms = _blocks.dense(config), 4
     if model_type == "gemma":

@@ -1,7 +1,7 @@
 """Reading and writing of calibration files, which store an inference engine's step-time coefficients.
 
 The `stamp` section records the provenance: GPU, model, TP size, dtype, engine, date and hashes of the fitted
-data. `Calibration.require` raises `UserError` for a different setup.
+data. `Calibration.require` raises `UserError` if a caller expects other values there.
 
     schema_version: 1
     stamp: {gpu: H200, model: Qwen3-4B, tp: 1, dtype: bfloat16, engine: vllm, engine_version: 0.26.0, ...}
@@ -63,7 +63,7 @@ class Sections:
             raise UserError(f"{self._origin}: {name}: {missing} missing; calibrate again") from None
 
     def errors(self) -> dict[str, float]:
-        """Return the `errors` section, which maps arbitrary names to signed fit errors."""
+        """Return the calibration file's `errors` section, which maps arbitrary names to signed fit errors."""
         return self._validated("errors", dict.fromkeys(self.mapping("errors"), float), "number")
 
     def notes(self) -> tuple[str, ...]:
@@ -155,7 +155,7 @@ class Provenance:
 
     @property
     def engine_key(self) -> tuple[str, ...]:
-        """The fields on which calibrations must agree to be used in the same simulation."""
+        """The provenance fields on which calibrations must agree to be used in the same simulation."""
         return (self.gpu, self.model, self.dtype, self.engine, self.engine_version, self.method)
 
     def __str__(self) -> str:
@@ -219,7 +219,7 @@ class Calibration:
             )
 
     def require(self, **wanted: str | int) -> None:
-        """Raise `UserError` unless the calibration was made for this setup, such as `gpu="H200"`."""
+        """Raise `UserError` unless the calibration's provenance matches every keyword, such as `gpu="H200"`."""
         for name, value in wanted.items():
             have = getattr(self.stamp, name)
             if have != value:

@@ -51,7 +51,7 @@ TRACE_COLUMNS: Final = (
     "latency_s",
     "tool_latency_s",
 )
-"""The columns of a multi-turn trace, which `benchmarks.gpu` writes and `sim.validation.traces` reads."""
+"""The columns of a multi-turn trace, which `benchmarks.gpu` writes and `sim.validation.engine_traces` reads."""
 NOISY_SHARE: Final = 1.15
 """The ratio of median to minimum time above which a prefill measurement is noisy, and its minimum is used."""
 

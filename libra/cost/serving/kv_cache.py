@@ -1,4 +1,4 @@
-"""The size of a replica's KV cache as policies see it, also with sliding windows or recurrent layers.
+"""The KV cache size that scheduling policies see, including for models with sliding windows or recurrent layers.
 
 vLLM divides such a model's layers into groups of equal size, and every group draws its own blocks from one
 pool. The pool's blocks times the block size therefore overstates the context that fits. The rules here follow
@@ -15,7 +15,7 @@ _MAX_PADDING_RATIO: Final = 1.5
 
 
 class KvCache(NamedTuple):
-    """A cache's capacity, and what a sequence takes of it, with the meanings of `ReplicaReady`'s `kv_` fields."""
+    """A KV cache's capacity in tokens, with the recurrent state and sliding window that set a sequence's use."""
 
     capacity_tokens: int
     state_tokens: int = 0
@@ -23,7 +23,7 @@ class KvCache(NamedTuple):
     window_fraction: float = 0.0
 
     def as_simulated(self) -> tuple[int, int]:
-        """Return the pool and each sequence's fixed part, in tokens of a simulated engine, whose windows are full."""
+        """Return the capacity and each sequence's fixed use in a simulated engine's tokens, assuming full windows."""
         kept = 1 - self.window_fraction
         if not kept:
             return self.capacity_tokens, self.state_tokens
@@ -32,18 +32,18 @@ class KvCache(NamedTuple):
 
 
 class _LayerType(NamedTuple):
-    """The layers that vLLM may put into one group. A recurrent layer has no `token_bytes`."""
+    """A kind of layer, as vLLM groups layers for KV caching. `token_bytes` is 0 for a recurrent layer."""
 
     window: int
     token_bytes: int
 
 
 class CacheGroups:
-    """The groups into which vLLM divides the cached layers of a model on `tp` GPUs.
+    """The equal-sized groups into which vLLM divides a model's layers to allocate KV cache blocks, on `tp` GPUs.
 
     Attributes:
         num_layers: The number of layers in each group, including padding.
-        block_token_bytes: The bytes of a pool's block on one GPU, divided by the block size.
+        block_token_bytes: The bytes of one KV cache block on one GPU, divided by the block size.
     """
 
     def __init__(self, model: Model, tp: int) -> None:
@@ -60,21 +60,21 @@ class CacheGroups:
 
     @property
     def is_plain(self) -> bool:
-        """Whether every layer caches the whole context, and nothing else."""
+        """Whether every layer caches the whole context, with no sliding window or recurrent state."""
         return all(each.token_bytes and not each.window for each in self._num_groups)
 
     def of_blocks(self, num_blocks: int, block_size: int, num_draft_tokens: int = 0) -> KvCache:
-        """Describe the cache of an engine that reports this pool.
+        """Return the usable KV cache of a vLLM engine that reports `num_blocks` blocks of `block_size` tokens.
 
         Args:
-            num_draft_tokens: The longest draft. A recurrent layer keeps one more state for each of its tokens.
+            num_draft_tokens: The longest speculative draft. A recurrent layer keeps an extra state per draft token.
         """
         if self.is_plain:
             return KvCache(num_blocks * block_size)
         return self._cache(num_blocks * block_size * self.block_token_bytes, block_size, 1 + num_draft_tokens)
 
     def of_simulated(self, pool_tokens: int, block_size: int) -> KvCache:
-        """Describe the cache of a simulated engine, whose tokens have `Model.kv_bytes_per_token`."""
+        """Return the usable KV cache of a simulated engine: `pool_tokens` tokens of `Model.kv_bytes_per_token`."""
         model, tp = self._model, self._tp
         # A simulated engine keeps the whole context in the layers with a long window.
         if not model.state_bytes(tp):

@@ -134,7 +134,7 @@ class AcceptanceConfig:
             raise ValueError("measured_on names rollouts, but accepted_tokens is empty; give both or neither")
 
     def accepted(self, length: int, group_drafts: bool = False) -> float:
-        """Return the mean accepted tokens per step at this draft length."""
+        """Return the mean number of draft tokens accepted per step, for drafts of `length` tokens."""
         known = (
             (self.group_accepted_tokens if group_drafts else ()) or self.accepted_tokens or _ASSUMED_ACCEPTED
         )
@@ -223,7 +223,7 @@ class SpeculationConfig:
         return self.longest if self.enabled else 0
 
     def accepted(self, length: int) -> float:
-        """Return the mean accepted tokens per step at this draft length."""
+        """Return the mean number of draft tokens accepted per step, for drafts of `length` tokens."""
         if self.is_trained and not self.acceptance.accepted_tokens:
             return AcceptanceConfig(_PUBLISHED_ACCEPTED).accepted(length)
         return self.acceptance.accepted(length, self.group_drafts)
@@ -497,7 +497,7 @@ def pass_cost(gpu: Gpu, model: Model, method: str, tp: int) -> ReplicaCost:
 
 
 def beside_draft(cost: ReplicaCost, model: Model, method: str, *, has_fixed_cache: bool) -> ReplicaCost:
-    """Return the cost with its KV capacity reduced by the draft model's weights and KV cache.
+    """Return a replica's cost with its KV capacity reduced by the draft model's weights and KV cache.
 
     Args:
         has_fixed_cache: Whether the cache size in bytes is configured, so the draft's weights do not reduce

@@ -133,7 +133,7 @@ class ReplicaCost:
         api_server_per_token_s: The API server's CPU time per generated token. The server runs in one thread,
             parallel to the engine, so it only caps the rate of decode steps.
         kv_capacity_tokens: The replica's KV cache capacity.
-        source, method: The origin of the numbers, and its category.
+        source, method: Where the coefficients come from, and how they were obtained, such as `measured`.
         decode_host_per_seq_s: A decode step's host time per sequence, which overlaps with the GPU, or 0 if
             unknown.
         expert_ranks: The expert-parallel size, or 1 without expert parallelism.

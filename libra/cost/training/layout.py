@@ -45,9 +45,9 @@ class TrainLayout:
         implementation: The executor's trainer (`libra`) or stock Megatron-Core (`generic`).
             docs/reference/costs.md compares them.
         mini_batches: The number of optimizer steps per train step.
-        fp8, fsdp, grad_reduce_in_fp32, reference_offload: As in `TrainerLayoutConfig`. Of these, the
+        fp8, fsdp, grad_reduce_in_fp32, reference_offload: The `trainer` settings of these names. Of these, the
             executor's trainer supports only `fsdp`.
-        memory_plan_version: As in `TrainerLayoutConfig`.
+        memory_plan_version: The version of the rules that choose unset memory settings.
     """
 
     tp: int = 1

@@ -89,7 +89,7 @@ def _deal(draft: Draft, pipelines: dict[str, PipelineView], allowed: GpuSet) -> 
 
 @dataclass(frozen=True, slots=True)
 class StaticSplitConfig:
-    """The allocator that gives each pipeline a fixed set of GPUs has no options."""
+    """The empty config of `StaticSplit`, the allocator that gives each pipeline a fixed set of GPUs."""
 
 
 class StaticSplit:
@@ -254,7 +254,6 @@ class GapRatio:
 
 
 def _awaits_first_replica(pipeline: PipelineView) -> bool:
-    """Return whether the pipeline is still waiting for its current rollout's first replica."""
     return pipeline.demand.is_open and not pipeline.demand.served
 
 
@@ -331,7 +330,7 @@ class _Generation:
             one.goal = max(floor(one.share * self._gpus / tp + 0.5), 1) * tp
 
     def share_out(self) -> None:
-        """Give replicas to pipelines below their share until no more can be assigned."""
+        """Give rollout replicas to pipelines below their target share of GPUs until no more can be assigned."""
         while self._gpus:
             for one in self._shares:
                 one.gap = one.share - one.have / self._gpus

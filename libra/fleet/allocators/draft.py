@@ -1,4 +1,4 @@
-"""The builder with which every GPU allocator assembles its plan, and schedules all-or-nothing requests (gangs).
+"""The plan builder that all GPU allocators use, and the scheduling of all-or-nothing GPU requests (gangs).
 
 The builder tracks the available GPUs, so that a plan never assigns a GPU twice. Only replicas that were
 asleep beforehand are picked for waking.
@@ -94,7 +94,7 @@ class Draft:
         self._revoked |= gpus
 
     def wake(self, pipeline_id: str, rank: int, reason: str) -> None:
-        """Plan to wake a replica that was asleep before this draft. Its GPUs must all be available."""
+        """Plan to wake a rollout replica that was asleep before planning began. Its GPUs must all be available."""
         self._wake.append(Move(pipeline_id, rank, reason))
         self.room &= ~self.view.pipelines[pipeline_id].ranks[rank].gpus
 
@@ -194,7 +194,7 @@ class _Gangs:
         return self._reservations
 
     def _grant(self, gang: GangView, ahead: list[Reservation]) -> bool:
-        """Grant a GPU request unless that may delay a reservation in `ahead`. Return whether it was granted."""
+        """Grant a GPU request unless that may delay an earlier, blocked request in `ahead`. Return whether it was."""
         if self._delays(gang, self._now_s + gang.expected_s, ahead):
             return False  # Too late even if the replicas went to sleep instantly.
         draft = self._draft
@@ -210,7 +210,7 @@ class _Gangs:
         return True
 
     def _delays(self, gang: GangView, end_s: float, ahead: list[Reservation]) -> bool:
-        """Return whether letting `gang` hold its GPUs until `end_s` may delay a reservation in `ahead`."""
+        """Return whether letting the request `gang` hold its GPUs until `end_s` may delay a request in `ahead`."""
         return not all(end_s <= one.start_s < inf or self._may_overtake(gang, one.gang) for one in ahead)
 
     def _may_overtake(self, gang: GangView, first: GangView) -> bool:

@@ -42,7 +42,7 @@ class FairShareConfig:
 class FairShare:
     """An allocator that shares rollout GPUs by pipeline weight, moving replicas only if that pays off.
 
-    1. All-or-nothing requests, such as a trainer's, go first (see `gangs`). A request that can start preempts
+    1. All-or-nothing requests, such as a trainer's, go first (`serve_gangs`). A request that can start preempts
        the replicas on its GPUs. A blocked request gets a reservation and preempts nothing.
     2. A pipeline that is rolling out wants all its replicas, but at most one per remaining trajectory. GPUs
        that no pipeline wants stay where they are.
@@ -257,10 +257,10 @@ class Rollout:
         return sorted(offers, key=cost, reverse=True)
 
     def _move(self, taker: Holder, rank: int, *, taken: bool) -> bool:
-        """Wake a replica, preempting others on its GPUs, if that is allowed and pays off. Return whether it woke.
+        """Wake replica `rank` of pipeline `taker` if allowed and worthwhile, and return whether it woke.
 
         Args:
-            taken: Whether the GPUs come from a pipeline that still needs them.
+            taken: Whether the replicas that it preempts belong to a pipeline that still needs them.
         """
         draft, now_s = self._draft, self._now_s
         missing = taker.pipeline.ranks[rank].gpus & ~draft.room

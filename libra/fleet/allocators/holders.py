@@ -95,7 +95,7 @@ class Holder:
     def as_giver(self) -> tuple[float, ...]:
         """A snapshot of the state that decides when others may take this pipeline's replicas.
 
-        It covers all changing inputs of `ripe` and `terms`.
+        If the snapshot is unchanged, so are the results of the methods `ripe` and `terms` for the same arguments.
         """
         return self._num_moves, self.have, self.owed, self.serving, self.changed_s
 
@@ -103,15 +103,15 @@ class Holder:
         """Return the pipeline's GPUs divided by its weight, if it had `more` additional replicas.
 
         Replicas owed to it for past shortfalls are subtracted first. A pipeline with replicas still counts at
-        least one, and one without counts none whatever it is owed. So pipelines with none always come first
-        and never starve.
+        least one, and a pipeline without replicas counts zero, whatever it is owed. It therefore comes first and
+        never starves.
         """
         ranks = self.have + more
         counted = 0 if ranks <= 0 else ranks - self.owed if ranks > self.owed else 1
         return counted * self.pipeline.tp / self.pipeline.spec.weight
 
     def gain(self, now_s: float) -> None:
-        """Record that the pipeline gains a replica."""
+        """Record that the pipeline gains a rollout replica."""
         self.have += 1
         self.changed_s, self.waits_since_s = now_s, inf
         self._update_levels(_DRAFTED)
@@ -126,7 +126,7 @@ class Holder:
         self._update_levels(_DRAFTED)
 
     def ripe(self, now_s: float, hold_s: float) -> tuple[GpuSet, float]:
-        """Return the GPUs of replicas that have served for `hold_s`, and when another replica will have."""
+        """Return the GPUs of replicas that have served for `hold_s`, and when the next replica reaches that age."""
         gpus, next_s = self._ripe.get(hold_s, (NO_GPUS, now_s))
         if next_s <= now_s:
             gpus, next_s = NO_GPUS, inf
