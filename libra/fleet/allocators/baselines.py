@@ -89,7 +89,7 @@ def _deal(draft: Draft, pipelines: dict[str, PipelineView], allowed: GpuSet) -> 
 
 @dataclass(frozen=True, slots=True)
 class StaticSplitConfig:
-    """The empty config of `StaticSplit`, the allocator that gives each pipeline a fixed set of GPUs."""
+    """The allocator that gives each pipeline a fixed set of GPUs has no options."""
 
 
 class StaticSplit:
