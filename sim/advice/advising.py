@@ -1,6 +1,6 @@
-"""Searches for a job's fastest setup at each placement and staleness bound, and builds the `Advice`.
+"""Searches for a job's fastest setup (GPU layout and engine settings), and builds the `Advice`.
 
-All of these searches share one simulation budget.
+There is one search per placement (colocated or disaggregated) and staleness bound. All share one simulation budget.
 """
 
 import sys
@@ -84,7 +84,7 @@ def advice_for(inputs: Inputs, *, progress: bool) -> Advice:
 
 
 def best_setups(prepared: Prepared, inputs: Inputs, scratch: Path) -> list[tuple[Any, Any]]:
-    """Return the search space and best setup per placement and staleness, for benchmarking the search."""
+    """Return (search space, best setup) for each placement and staleness bound. Used to benchmark the search."""
     return [found[1:] for found in _Adviser(prepared, inputs, scratch).search_modes(lambda name, share: None)]
 
 
@@ -93,7 +93,7 @@ def _name(mode: Mode) -> str:
 
 
 def _age_notes(modes: list[Mode]) -> list[str]:
-    """Return notes for the user on what limits a sample's age, for modes whose staleness setting does not."""
+    """Return notes on what caps sample age in modes whose staleness setting only counts batches started ahead."""
     rules: dict[str, None] = {}
     for mode in modes:
         if mode.max_age == NO_AGE_LIMIT:
@@ -237,7 +237,7 @@ class _Adviser:
         return self._timer.times(_document(space, setup)).step_s
 
     def _reweighting(self, advised: Option, found: tuple[Any, Any] | None) -> str:
-        """Return a note on a better trainer config that is not recommended because it reweights the loss.
+        """Return a note on a better trainer config that is not recommended because it changes token loss weights.
 
         Better means faster, or fitting in memory when `advised` does not. Return "" if there is none.
         """
@@ -283,7 +283,7 @@ class _Adviser:
         return replace(self._option("as given", job["framework"], given), verdict="", fits=fits)
 
     def _fastest(self, options: list[Option], staleness: float) -> int:
-        """Return the index of the fastest option within a staleness bound, in the job's own framework.
+        """Return the index of the fastest option that uses the job's own framework and meets a staleness bound.
 
         The user's setup wins near ties. If no option within the bound can run, the bound is ignored.
         """
@@ -317,7 +317,7 @@ class _Adviser:
                 self._failures.setdefault(_name(mode), str(error))
 
     def _best(self, study: Study, space: Any, label: str, budget: float) -> Any:
-        """Return the best setup in a search space. Raises UserError if none can run."""
+        """Return the fastest candidate in a search space. Raises UserError if none can run."""
         if isinstance(space, FrameworkSpace) and space.mode.staleness > self._job["staleness"] + 1:
             # Skip the search: this mode is never recommended, and is the slowest to simulate.
             with suppress(UserError):
@@ -389,8 +389,8 @@ class _Adviser:
     def _scaling_curve(self, option: Option, mode: Mode, found: tuple[Any, Any] | None) -> list[Option]:
         """Return `option` (if it fits) and the best predicted setups at other GPU counts, for a scaling plot.
 
-        All setups have the same `mode`, and the analytical step model chooses them. Their step times are the
-        option's, changed as much as in a brief simulation.
+        All setups have the same `mode`, and the analytical step model chooses them. Each step time is that of
+        `option`, times the ratio between the two setups in a short simulation.
 
         Args:
             found: The option's search space and setup. With these, an external framework's other step times
@@ -478,7 +478,7 @@ class _Adviser:
 def _judged(
     given: StepTimes, own: StepTimes, evidence: ErrorEstimates, *, adds_asynchrony: bool
 ) -> tuple[Judgement, tuple[float, float]]:
-    """Judge a setup against the given one, and return the range of the ratio of their step times too."""
+    """Return the verdict on step times `own` against the baseline `given`, and the interval of own / given."""
     pairs, ratio = [(given.measurement, own.measurement)], own.step_s / given.step_s
     if evidence.measured is None:
         found = judge(pairs, "step_s")
@@ -493,7 +493,7 @@ def _judged(
 
 
 def _bottleneck(times: StepTimes, fit: dict[str, Any] | None, *, is_serial: bool) -> str:
-    """Return the stage that dominates a step. `is_serial` means that rollout and training alternate."""
+    """Return the name of the stage that dominates a step. `is_serial` means that rollout and training alternate."""
     rollout_s = min(times.generation_s, times.step_s - times.training_s) if is_serial else times.generation_s
     unexplained = {row["stage"]: row["unexplained_s"] for row in fit["diagnosis"]} if fit else {}
     if unexplained and max(unexplained.values()) > max(rollout_s, times.training_s):

@@ -117,7 +117,7 @@ def _model(source: Source | None) -> str:
 
 
 def _as_logged(inputs: Inputs, log: Log) -> Inputs:
-    """Return `inputs` with the setup and lengths of the logged run, in place of those the user asks about."""
+    """Return `inputs` with the logged run's config and response lengths in place of the requested ones."""
     request, source = inputs.request, copy(inputs.logged)
     if log.response_tokens:
         request = replace(
@@ -175,7 +175,7 @@ def _log_mismatch_warnings(log: Log, logged: dict[str, Any], job: dict[str, Any]
 
 
 def _findings(fit: dict[str, Any]) -> list[str]:
-    """Describe each stage with much logged time that the cost model cannot explain, largest first."""
+    """Describe each stage whose logged time is well above the cost model's prediction, largest gap first."""
     step_s, rows = fit["step_s"], sorted(fit["diagnosis"], key=lambda row: -row["unexplained_s"])
     return [
         f"{row['stage'].capitalize()}: {row['logged_s']:.1f} s, {row['logged_s'] / step_s:.0%} of the step, where "
@@ -316,7 +316,7 @@ def _rollout_rows(
 def _within_step(
     log: Log, training: list[_Row], rollout: list[_Row], decoding_s: float | None, expected_s: float
 ) -> tuple[list[_Row], float]:
-    """Scale down predicted decode and training times, if not logged, to fit within the logged step time.
+    """Shrink the predicted decode and training times that the log lacks, so that they fit in its step time.
 
     Returns the training rows and the decode time.
     """
@@ -359,7 +359,7 @@ def _fit_engines(study: Study, timer: StepTimer, log: Log, ratio_of: Callable[[S
 
 
 def _fit_overlapped(study: Study, timer: StepTimer, log: Log, before: StepTimes) -> list[_Row]:
-    """Calibrate an asynchronous job's rollout time, often known only from how long the trainer waited."""
+    """Calibrate an asynchronous job's rollout time, which a log often reveals only as the trainer's wait."""
     experiment, sync = timer.resolved(study.given()).experiment, _Row("weight sync", log.sync_s, 0.0, 0.0)
     if log.rollout_s and not experiment.partial_rollout:
         fitted_s = _explained(log.rollout_s, before.generation_s)

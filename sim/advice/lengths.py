@@ -130,7 +130,7 @@ def _turns(means: Means, allowed: Turns, mean: float, cap: int, notes: list[str]
 def _rows(
     outputs: list[int], n_samples: int, prompt_tokens: int, turns: float, result_tokens: int, wait_s: float
 ) -> Iterator[tuple[float, ...]]:
-    """Yield one row per turn, splitting each trajectory's tokens equally among its turns."""
+    """Yield the lengths CSV's rows, one per turn, splitting each trajectory's output equally among its turns."""
     for i, tokens in enumerate(outputs):
         count, context = min(tokens, int((i + 1) * turns) - int(i * turns)), prompt_tokens
         for turn in range(count):
@@ -198,7 +198,7 @@ def from_workload(name: str, limits: tuple[int, int]) -> Lengths:
 def expected_batches(sizes: TrajectorySizes, count: int) -> TrajectorySizes:
     """Select `count` trajectories at evenly spaced quantiles of output length.
 
-    To preserve the long tail, the last one matches the expected maximum of that many.
+    To preserve the long tail, the longest is chosen to match the expected maximum of `count` random draws.
     """
     rising = np.argsort(sizes.output_tokens, kind="stable")
     rows = rising[((np.arange(count) + 0.5) * len(sizes) / count).astype(np.int64)]

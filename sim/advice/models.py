@@ -27,8 +27,8 @@ class SimulatedModel:
 
     Attributes:
         config: The value of `model_arch_config`.
-        is_guess: Whether this is a substitute for an unknown model: one of similar size or, failing that for
-            a critic or reward model, the policy model.
+        is_guess: Whether the real model is unknown and another stands in for it. The stand-in has a similar size. If
+            none does, a critic or reward model uses the policy model.
     """
 
     config: str | dict[str, Any]
@@ -50,7 +50,7 @@ def named_model(name: str) -> SimulatedModel:
 def scorer_of(scorer: Scorer | None, job: Job, policy: SimulatedModel) -> SimulatedModel | None:
     """Return the architecture of a critic or reward model, or None if `scorer` is None.
 
-    An unknown model is replaced by one of similar size, or else by the policy model.
+    An unknown model is replaced by a known model of similar size, or by the policy model if there is none.
     """
     if scorer is None:
         return None

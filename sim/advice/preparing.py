@@ -73,7 +73,7 @@ _NO_FILE: Final = {
 
 @dataclass(slots=True)
 class Prepared:
-    """A training job with everything needed to search for a faster setup.
+    """A parsed training job, with the step timer, lengths and assumptions that the search for a faster config uses.
 
     Attributes:
         job: Facts such as the model, GPUs and batch size, reported as `Advice.job`.
@@ -232,7 +232,7 @@ def _model(job: Job, source: Source, inputs: Inputs) -> SimulatedModel:
 
 
 def _gpus(inputs: Inputs) -> Sequence[str | dict[str, Any]]:
-    """Return the GPU type that the user or the run record specifies, or else the default candidates."""
+    """Return the GPU types to try: the one that the user or the run record names, or the defaults if none."""
     if inputs.request.gpu is not None:
         return [_gpu_name(inputs.request.gpu)]
     recorded = inputs.log and inputs.log.recorded and inputs.log.recorded.hardware
@@ -399,8 +399,8 @@ def _choose_gpu(
 ) -> tuple[CostModel, FrameworkStudy]:
     """Choose the job's GPU type, and return the cost model and the setup search for it.
 
-    If neither the user nor a run record specifies a type, take the first of `_DEFAULT_GPUS` on which the job
-    fits. Failing that, prefer one that can hold the longest sequence.
+    If neither the user nor a run record specifies a type, take the first of `_DEFAULT_GPUS` on which the job fits. If
+    it fits on none, prefer a type that can hold the longest sequence.
     """
     mean_tokens = float(timer.sizes.context_tokens.mean())
     policy = models[0].config

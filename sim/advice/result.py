@@ -22,10 +22,10 @@ _LABEL: Final = 14
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """One candidate setup of a training job, with its simulated time and cost.
+    """One candidate setup (GPU layout and settings) of a training job, with its simulated time and cost.
 
-    Setups are compared with a baseline, which is the user's setup. Only Libra's executor is compared with the
-    recommended setup instead.
+    The baseline for comparisons is the user's own setup, except that an option on Libra's executor is compared with
+    the recommended setup.
 
     Attributes:
         rollout_tp: The GPU count of each rollout replica.
@@ -40,8 +40,8 @@ class Option:
         step_range_s: The 80 % interval of the step time.
         ratio_range: The 80 % interval of the step time divided by the baseline's.
         attention_dp: The replica sizes that use data-parallel attention, each with its rank count.
-        margin_percent: The difference from the baseline that the error of the costs could explain. Another
-            framework's job has only `ratio_range`, which comes from its published runs.
+        margin_percent: The difference from the baseline that cost model error could explain. A job of an external
+            framework has only `ratio_range`, which comes from published runs.
     """
 
     name: str
@@ -135,7 +135,7 @@ class Advice:
     def report(self, out: str | Path | None = None) -> Path:
         """Write the advice files and return the path of `report.html`.
 
-        `out` defaults to `folder`, or else to `runs/advice-report`.
+        `out` defaults to `self.folder`, or to `runs/advice-report` if that is unset.
         """
         folder = report_folder(out, self.folder, "advice")
         self.write(folder)
@@ -171,7 +171,7 @@ class Advice:
         It covers the job, unmodelled features, assumptions and calibration.
 
         Args:
-            details: Whether to include routine readings, which need no attention.
+            details: Whether to also list routine assumptions, which need no attention.
         """
         job, placement = self.job, "colocated" if self.job["colocate"] else "split"
         limit = f" (limit {job['max_new_tokens']:,})" if job["max_new_tokens"] else ""
@@ -214,7 +214,7 @@ class Advice:
         return text
 
     def choices(self) -> Iterator[tuple[str, Option]]:
-        """Yield (heading, option) for the recommended change and any faster option with higher staleness."""
+        """Yield (heading, option) for the recommended setup, and for any faster setup with higher staleness."""
         advised = self.options[self.advised]
         own = [each for each in self.options[1:] if each.framework == self.job["framework"] and each.step_s]
         if self.advised:

@@ -1,4 +1,4 @@
-"""The search space of deployments that an external RL framework's flags can express.
+"""The search space of deployments (GPU layout and settings) that an external RL framework's flags can express.
 
 Each candidate is evaluated by re-parsing its modified flags, so the prediction matches the file that is
 written.
@@ -189,7 +189,7 @@ class FrameworkSpace:
         return min(near, key=self.predicted_s, default=None)
 
     def plain(self, setup: Deployment) -> Deployment:
-        """Return `setup` unchanged, since external frameworks have no Libra mechanisms to disable."""
+        """Return `setup` unchanged. An external framework has none of Libra's optional optimizations to disable."""
         return setup
 
     def other_syncs(self, setup: Deployment) -> list[Deployment]:
@@ -197,12 +197,11 @@ class FrameworkSpace:
         return []
 
     def _may_change(self, setting: str) -> bool:
-        """Return whether the search may change this engine setting."""
         is_barred = setting in ("eager", "memory_share") and self._is_frugal
         return not (is_barred or self._job.fixed & {"engines", setting})
 
     def _with_engines(self, setup: Deployment, **changes: Any) -> Deployment:
-        """Return the setup with these engine changes, raising the CUDA graph batch limit if needed."""
+        """Return `setup` with these engine settings, increasing the CUDA graph batch limit if needed."""
         engines = replace(setup.engines, **changes, graph_limit=self._job.deployment.engines.graph_limit)
         batch = min(engines.max_num_seqs, self._demand(setup, engines.tp)) / engines.ranks_in_limit
         tokens = min(_MAX_GRAPH_BATCH, batch * (1 if engines.is_sglang else self._job.draft_tokens + 1))
@@ -237,7 +236,7 @@ class FrameworkSpace:
                 yield Deployment(mode, train_gpus, rollout_gpus, trainer, given.engines)
 
     def _engine_variants(self, setup: Deployment) -> Iterator[Deployment]:
-        """Yield `setup` at each rollout TP size that fits, raising engine memory and `max_num_seqs` if too low."""
+        """Yield `setup` at each rollout TP size that fits, with more engine memory and `max_num_seqs` if needed."""
         job, given, ceiling = self._job, self._job.deployment.engines, self.ceiling(setup)
         found = False
         for tp in sorted({given.tp, *(() if "rollout_tp" in job.fixed else PARALLEL_SIZES)}):
@@ -308,7 +307,7 @@ class FrameworkSpace:
     def _kv_capacity_seqs(self, engines: Engines) -> float:
         """Return how many average-length sequences fit in the KV cache, comparable to `max_num_seqs`.
 
-        It covers the data-parallel ranks that share that limit.
+        The count is summed over the data-parallel ranks that share one `max_num_seqs` limit.
         """
         cost_model = self._cost_model
         held_tokens = self._context_tokens + cost_model.served.state_tokens(engines.tp)

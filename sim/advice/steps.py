@@ -1,10 +1,10 @@
-"""Measures the step times of a job's candidate setups, with any calibration to its log.
+"""Simulates the step times of a job's candidate setups, calibrated to the job's training log if it has one.
 
-A reported time is an estimate of the whole job, and a search ranks setups on a few steps. A large batch is
-simulated on a scale model.
+Times shown to the user are estimates for the whole job, while a search ranks setups on only a few steps. A large
+batch is simulated on a scale model: a fraction of the replicas, serving the same fraction of the batch.
 
-Another framework's job has only a distribution of lengths. If it is synchronous, each of its batches is
-therefore the expected one, which makes a few steps exact.
+For an external framework's job, only the distribution of lengths is known. If the job is synchronous, its batches are
+built from evenly spaced quantiles (`expected_batches`), so a few steps have no sampling noise.
 """
 
 import math
@@ -44,7 +44,7 @@ _FEWEST_TRAJECTORIES: Final = 128
 _BRIEF_STEPS: Final = 4
 """The steps to time after the first cycle, when only ranking the setups of a search."""
 _MOST_STEPS: Final = 2_000
-"""The steps for which drawn trajectories last."""
+"""The number of train steps for which trajectories are sampled."""
 _DRAWN: Final[dict[str, Any]] = {
     "total_steps": 1_000_000,
     "sim.max_sim_s": None,
@@ -94,7 +94,7 @@ class StepTimes:
 
     @property
     def warnings(self) -> list[str]:
-        """The warnings that the costs were fitted to other sizes."""
+        """The warnings that the workload is outside the range on which the cost model was calibrated."""
         return [each for each in self.measurement.warnings if each.startswith(OUTSIDE)]
 
     def scaled(self, factor: float) -> "StepTimes":
@@ -122,7 +122,7 @@ class StepTimer:
         has_workload: Whether the configs name their own workload. If not, trajectories are drawn from `sizes`.
 
     Attributes:
-        work: The turns simulated in runs of a few steps, which is what a search spends.
+        work: The total turns of the short simulations so far, which count against a search's budget.
         unexplained_s: The part of the user's logged step time that the simulation does not explain. Simulated
             times exclude it.
     """
@@ -149,13 +149,13 @@ class StepTimer:
         self._known: dict[tuple[str, Calibration, int], StepTimes] = {}
 
     def coarse(self) -> "StepTimer":
-        """Return a brief timer that also simulates fewer steps of small synchronous batches."""
+        """Return a timer like `brief` that also simulates fewer steps of small synchronous batches."""
         other = self.brief()
         other._sample = _FEWEST_TRAJECTORIES
         return other
 
     def brief(self) -> "StepTimer":
-        """Return a cheaper timer for ranking setups, which simulates only a few steps. Both share their cache."""
+        """Return a copy that simulates only a few steps, for ranking setups. It shares this timer's cache."""
         other = copy(self)
         other._is_brief = True
         return other
@@ -205,11 +205,11 @@ class StepTimer:
         return not (experiment.batches_ahead or self._has_workload)
 
     def _num_batches(self, experiment: ExperimentConfig) -> int:
-        """Return the number of distinct expected batches, which is more than one only if they are small."""
+        """Return how many distinct batches to build from length quantiles: 1, unless batches are small."""
         return next((count for count in (6, 2) if count * experiment.batch_size <= self._sample), 1)
 
     def _num_steps(self, experiment: ExperimentConfig) -> int:
-        """Return the number of steps to simulate, or 0 for as many as an estimate needs."""
+        """Return the number of steps to simulate, or 0 to run until the job's duration can be estimated."""
         if self._has_expected_batches(experiment):
             start_steps = 1 + experiment.start_ahead.enabled
             return start_steps + max(start_steps, self._num_batches(experiment))
@@ -273,7 +273,7 @@ class BudgetedTrials:
         self.num_skipped = 0
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]:
-        """Simulate each trial. Each step counts as one token, so that the search ranks by step time."""
+        """Simulate each candidate, and report 1 / step time as its throughput, so the search ranks by step time."""
         return [self._measure(with_settings(self._document, trial.settings)) for trial in trials]
 
     def _measure(self, document: Document) -> Measurement:
@@ -293,7 +293,7 @@ class BudgetedTrials:
 
 
 class StageWatch:
-    """Sums the time that each train step spends in each stage.
+    """A simulation observer that sums each step's time in rollout, in rollout's long tail and in training.
 
     Args:
         is_synchronous: Whether a step's rollout counts only from its first turn, after the weight sync.
@@ -308,10 +308,10 @@ class StageWatch:
         self._steps: list[list[float]] = []
 
     def begin(self, driver: SimDriver) -> None:
-        """Do nothing. The batch size, which a scale model changes, is known after the first step."""
+        """Do nothing. The simulated batch size is read from the first train step, since a scale model shrinks it."""
 
     def on_step(self, step: Step) -> None:
-        """Add the time since the last event to the stages that were under way."""
+        """Add the time since the last event to each stage that was active."""
         event, sums = step.event, self._sums
         passed_s, self._now_s = step.now_s - self._now_s, step.now_s
         sums[0] += passed_s
@@ -332,6 +332,6 @@ class StageWatch:
             self._is_serving = True
 
     def shares(self) -> list[float]:
-        """Return the fractions of the steps after the first that rollout, its tail and training took."""
+        """Return the fractions of time spent in rollout, its long tail and training, ignoring the first step."""
         total_s, *stages_s = map(sum, zip(*(self._steps[1:] or self._steps), strict=True))
         return [each / total_s for each in stages_s]

@@ -1,4 +1,4 @@
-"""Adapters that let `libra advise` search an external framework's job or a Libra experiment."""
+"""Adapts an external framework's job or a Libra experiment to the search, and attributes gains to each change."""
 
 import math
 from collections.abc import Callable, Iterator
@@ -52,7 +52,7 @@ _TRAINER_CHANGES: Final = {
 
 
 class Study(Protocol):
-    """The interface through which `libra advise` searches a job's setups.
+    """The interface through which `libra advise` searches a job's candidate setups (GPU layouts and settings).
 
     `suffix` is the extension of the output files.
     """
@@ -162,7 +162,7 @@ class LibraStudy:
     Attributes:
         original: The config that output files are based on.
         document: The config that is simulated.
-        keep: The mechanisms that the search must not change, such as "router" (see `Space`).
+        keep: The parts of the job that the search must not change, such as "router" (see `Space`).
     """
 
     original: Document
@@ -211,7 +211,7 @@ class LibraStudy:
 def _limits(experiment: ExperimentConfig, ahead: float) -> dict[str, Any]:
     """Return the staleness settings that let rollout run `ahead` batches ahead of training.
 
-    If the experiment limits batches ahead and sample age separately, the age limit is never lowered.
+    If the experiment has separate limits on batches ahead and on sample age, the age limit is never lowered.
     """
     if experiment.max_batches_ahead is None:
         return {AGE: int(ahead)}
@@ -268,7 +268,7 @@ def on_gpus(document: Document, num_gpus: int) -> Document:
 
 
 def with_start(document: Document, *, replace_own: bool = False) -> Document:
-    """Return a completed config, in which the planner fills in a missing trainer or rollout layout.
+    """Return the config with any missing trainer or rollout layout filled in by the GPU planner.
 
     With `replace_own`, the planner also replaces the layouts that the config specifies.
 
@@ -405,7 +405,7 @@ def shares_of(
 
 
 def _cumulative_changes(given: Deployment, wanted: Deployment) -> Iterator[tuple[str, Deployment]]:
-    """Yield the name of each change from `given` to `wanted`, with the setup after applying it."""
+    """Apply the changes from `given` to `wanted` one at a time, yielding each one's name and the setup so far."""
     setup = replace(wanted, trainer=given.trainer, engines=given.engines)
     if setup != given:
         yield "placement", setup

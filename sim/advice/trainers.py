@@ -206,7 +206,7 @@ class Trainers:
         return None
 
     def takes_more_memory(self, trainer: Trainer, num_gpus: int, than: Deployment | None = None) -> bool:
-        """Return whether a trainer needs more GPU memory than `than`, by default the user's deployment."""
+        """Return whether `trainer` needs more GPU memory than the deployment `than`, by default the user's."""
         others = self._gibs(than.trainer, than.train_gpus) if than else self._given_gibs
         pairs = zip(self._gibs(trainer, num_gpus), others, strict=True)
         grows = any(own > 1.01 * other for own, other in pairs)
@@ -214,7 +214,7 @@ class Trainers:
         return grows or (self.cost_model(trainer.switches).job.stays_on_gpu and not other.stays_on_gpu)
 
     def new_refusals(self, settings: Settings, job: Job) -> list[str]:
-        """Return the framework's assertions that these settings fail but the original settings pass."""
+        """Return the RL framework's assertions that `settings` fail but the user's original settings pass."""
         refusals = self._source.framework.refusals(settings, job) if self._source else []
         return [each for each in refusals if each not in self._refused]
 

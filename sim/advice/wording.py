@@ -124,7 +124,7 @@ class ErrorEstimates:
 
 
 def scale_of(ratio: float) -> float:
-    """Return the power to which error factors are raised for a predicted step-time ratio.
+    """Return the exponent that widens a prediction interval's multipliers for a predicted step-time ratio.
 
     It is 1 + |ln ratio|, because larger changes are predicted less accurately.
     """
@@ -152,7 +152,7 @@ def pairs_of(name: str) -> tuple[int, float, float]:
 
 
 def ranges_of(shares: Mapping[str, float]) -> dict[str, tuple[int, float, float]]:
-    """Add 80 % intervals to `shares`, the percent effect of each config change on step time.
+    """Return an 80 % interval for each value in `shares`, the percent effect of each config change on step time.
 
     Each result is (number of published before/after measurements, low, high). Changes without such
     measurements are omitted.
@@ -188,7 +188,7 @@ def summary_of(advice: "Advice") -> str:
 
 
 def _money(option: "Option", given: "Option") -> str:
-    """Format what `option` saves over the baseline `given`, or the full cost if both are the same."""
+    """Format the cost or GPU-hours that `option` saves over `given`, or the total if `option` is `given`."""
     name, unit = ("gpu_hours", "GPU-hours") if given.cost is None else ("cost", "in cost")
     whole = getattr(given, name)
     return (

@@ -1,4 +1,4 @@
-"""Checks and defaults of the arguments that several calls share: numbers, names and output folders."""
+"""Validation and defaults for arguments that several Python API functions share, such as names and output folders."""
 
 import shutil
 import tempfile
@@ -28,14 +28,14 @@ def check_level(record: str) -> None:
 
 
 def with_estimate(overrides: Mapping[str, Any] | None, estimate: object) -> Mapping[str, Any] | None:
-    """Return the overrides of `set=`, with the setting that `estimate=` stands for."""
+    """Return the config `overrides`, with `sim.estimate` turned on if `estimate` is True."""
     if not isinstance(estimate, bool):
         raise UserError(f"estimate={estimate!r:.40}: must be True or False")
     return {**(overrides or {}), **ESTIMATE} if estimate else overrides
 
 
 def output_folder(out: str | Path | None) -> tuple[Path, Path | None]:
-    """Return the output folder and the folder to delete later.
+    """Return (output folder, temporary folder to delete later).
 
     If `out` is given, the result is `(out, None)`. Otherwise both are the same new temporary folder.
     """
@@ -98,7 +98,7 @@ def baseline_run(baseline: object, runs: Mapping[str, RecordedRun]) -> str:
 
 
 def baseline_arm(baseline: Any, arms: Iterable[object]) -> str | None:
-    """Return the name of a sweep's baseline variant, which may be given as a policy or as a name.
+    """Return the name of a sweep's baseline variant, which may be given as a scheduling policy or as a name.
 
     Args:
         arms: The `policies`, `admissions`, `planners` and `trainings` arguments of `sim.sweep`. The baseline

@@ -1,4 +1,4 @@
-"""The call `sim.compare`."""
+"""`sim.compare`, which shows the metrics of several runs side by side."""
 
 import warnings
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Job validation without simulation, and the warnings that tell Python callers when a result could mislead."""
+"""`sim.check`, which validates a job without simulating it, and the Python API's warnings about results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A single simulation, for `sim.run` and the `run` command, without the slow sweep imports."""
+"""Runs a single simulation for `sim.run` and the `run` command, without importing the slow-loading sweep code."""
 
 from collections.abc import Mapping
 from pathlib import Path

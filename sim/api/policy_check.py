@@ -1,4 +1,4 @@
-"""`sim.check_policy`, which tests a policy against the conditions of a real cluster."""
+"""`sim.check_policy`, which tests a scheduling policy under a real cluster's failures and restarts."""
 
 import inspect
 import json
@@ -97,7 +97,7 @@ class EnoughSeen(Exception):
 
 
 class Disturbing(Recovery):
-    """The built-in recovery policy, extended to randomly abort turns and drop started trajectories."""
+    """A failure-recovery policy for tests, which also randomly aborts turns and drops started trajectories."""
 
     ignores = frozenset[type]()
 
@@ -198,7 +198,7 @@ class Watch:
             )
 
     def endless_timers(self) -> str:
-        """Return an error message that blames a stuck run on the policy that keeps setting timers.
+        """Return an error message that blames a stuck run on the scheduling policy that keeps setting timers.
 
         Return "" if no policy has set a timer in response to another timer.
         """
@@ -213,7 +213,7 @@ class Watch:
 
 
 def _unordered(stored: object) -> object:
-    """Normalize a saved policy state, so that comparisons ignore the order of sets and dicts."""
+    """Normalize a scheduling policy's saved state, so that comparisons ignore the order of sets and dicts."""
     if isinstance(stored, list):
         return [_unordered(item) for item in stored]
     if not isinstance(stored, dict):
@@ -224,7 +224,7 @@ def _unordered(stored: object) -> object:
 
 
 def remaining(workload: WorkloadSource, checkpoint: Checkpoint) -> WorkloadSource:
-    """Return a resumed run's workload."""
+    """Return `workload` without the prompt groups that finished before `checkpoint`."""
     if isinstance(workload, MixedSource):
         parts = {name: _Remaining(each, checkpoint) for name, each in workload.parts.items()}
         return MixedSource(workload.config, parts)
@@ -303,7 +303,7 @@ def check_policy(
 
 
 def _role_of(policy: Any) -> Role:
-    """Infer a policy's role from its built-in name or base class, or else from the actions it uses."""
+    """Infer a scheduling policy's role, such as routing, from its name, its base class or the actions it uses."""
     kind = policy[0] if isinstance(policy, tuple) else policy
     if isinstance(kind, Mapping):
         kind = kind.get("kind", "")
@@ -464,9 +464,9 @@ _GENERATORS: Final = "the global random generator"
 
 
 def _shared_state(entries: list[PolicyEntry]) -> dict[str, object]:
-    """Snapshot the state that outlives policy instances: class attributes, globals and global RNGs.
+    """Snapshot the state that outlives a scheduling policy object: class attributes, globals and global RNGs.
 
-    Of the globals, those that the policy classes use are included.
+    Only the globals that the policy classes use are included.
     """
     state: dict[str, object] = {_GENERATORS: pickle.dumps((random.getstate(), np.random.get_state()))}  # noqa: NPY002
     for entry in entries:

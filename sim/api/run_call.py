@@ -1,4 +1,4 @@
-"""The call `sim.run`."""
+"""`sim.run`, which simulates one job."""
 
 import warnings
 from collections.abc import Mapping

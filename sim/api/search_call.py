@@ -1,4 +1,4 @@
-"""The call `sim.search`."""
+"""`sim.search`, which finds a job's fastest GPU layout and scheduling settings by simulation."""
 
 from collections.abc import Iterable, Mapping
 from functools import partial

@@ -1,4 +1,4 @@
-"""The call `sim.sweep`."""
+"""`sim.sweep`, which compares variants of a job over several seeds, and `sim.reopen`, which loads a sweep."""
 
 import os
 import sys

@@ -22,8 +22,8 @@ def run_sweep(
     """Run or queue a sweep's simulations, and return the outcome counts and the failed results.
 
     Args:
-        estimate_option: The option that stops at an estimate. If given, each variant's first seed prints its
-            estimate as soon as it has one.
+        estimate_option: The name of the user's option for stopping early. If given, each variant's first seed prints
+            the job's estimated duration as soon as it is known, and mentions this option.
 
     Raises:
         UserError: If every simulation failed.
@@ -55,6 +55,6 @@ def every_cell_failed(failed: Sequence[CellResult]) -> UserError:
 
 
 def retired_option_notes(allow_code_change: bool) -> list[str]:
-    """Return a note if the user asked to keep the cells of other code."""
+    """Return a note that `allow_code_change` has no effect, if the user set it."""
     note = "note: allowing a code change is not needed; cells of other code are always simulated again"
     return [note] if allow_code_change else []

@@ -313,7 +313,7 @@ class _Trainers:
         )
 
     def _layout_with(self, numbers: tuple[int, ...]) -> TrainLayout:
-        """Return the layout with these sizes. As in a real run, Libra's trainer plans its memory for them anew."""
+        """Return the trainer layout with these sizes. As in a real run, Libra's trainer replans its memory."""
         experiment, layout = self._experiment, self.layout.with_numbers(numbers)
         if layout == self.layout or layout.implementation != "libra":
             return layout

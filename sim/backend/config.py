@@ -165,9 +165,9 @@ def _not_negative(config: object, *names: str) -> None:
 
 
 def sim_config(resolved: Resolved) -> SimConfig:
-    """Return the job's `sim` section, with the executor's tool timeout where that applies.
+    """Return the job's simulator settings, filling in an unset tool timeout from `executor.tool_timeout_s`.
 
-    It applies to a job that the executor can run, to one that sets it, and to one whose tool calls may hang.
+    The timeout is filled in only if the executor can run the job, the job sets that key, or tool calls may hang.
     """
     config: SimConfig = resolved.private["sim"]
     is_real = has_tasks(resolved.experiment.workload) or resolved.executor.playback

@@ -1,4 +1,4 @@
-"""The simulator's driver, which owns the clock, builds a run's simulated components and ends the run.
+"""The simulator's driver, which owns the clock, builds a run's simulated components and planner, and ends the run.
 
 Events pass through `sim.backend.event_loop`.
 
@@ -78,8 +78,8 @@ class SimulatedBackend:
             passed to `train_shared_s`.
         slots: The concurrency limits on tool calls and rewards, or None if unlimited.
         max_prompts: The number of groups after which the workload ends.
-        mix: The workload's config, if it is a mix.
-        mixer: Makes the rule that chooses the sources of a mix's prompts.
+        mix: The workload's config, if the job has several data sources.
+        mixer: Creates the sampler that picks each prompt's data source, if there are several.
         overlaps_calls: Whether an episode's agents may call the model at the same time. The executor serves
             their calls one after another.
     """
@@ -340,7 +340,7 @@ class SimDriver:
     def _check_end(self, event: ev.Event) -> None:
         """End the run if it has finished or stalled. `event` is the last event that was handled.
 
-        This is called only when the controller is at rest and no event is queued.
+        This is called only when the run may be over (`Controller.is_at_rest`) and no event is queued.
         """
         polled = isinstance(event, ev.MetricsSampled)
         reason = self._controller.end_reason()
@@ -351,7 +351,7 @@ class SimDriver:
             self._end(reason)
 
     def stop(self, reason: EndReason) -> None:
-        """End the run as soon as the present event is handled."""
+        """End the run as soon as the current event is handled."""
         self.clock.call_later(0, lambda: self._end(reason))
 
     def _end(self, reason: EndReason) -> None:

@@ -123,7 +123,7 @@ class SimEngines:
             self._overlapping.after_start(request)
 
     def _take_over(self, action_id: ActionId, action: act.SubmitTurn, episode: Episode) -> bool:
-        """Make the call that was sent ahead for this turn its request, and return whether there was one."""
+        """Adopt the request that `OverlappingCalls` sent early for this turn. Return False if there is none."""
         call = self._overlapping.take(episode, action.turn)
         if call is None:
             return False
@@ -274,7 +274,7 @@ class SimEngines:
     # Evaluations.
 
     def hold(self, replica_id: ReplicaId, on_wanted: Callable[[], None], on_down: Callable[[], None]) -> None:
-        """Reserve a replica for an evaluation, deferring its weight loads and sleep until `release`.
+        """Reserve a replica for a held-out evaluation, deferring its weight loads and sleep until `release`.
 
         Args:
             on_wanted: Called whenever an action is deferred.

@@ -1,7 +1,7 @@
 """The simulator's ground truth about the future turns and tool calls of each live trajectory.
 
-Policies cannot access this data. They learn a turn's length when the turn ends, and a tool's latency when the
-tool returns.
+Scheduling policies cannot access this data. They learn a turn's length when the turn ends, and a tool's latency when
+the tool returns.
 """
 
 import itertools
@@ -103,7 +103,7 @@ class Episode:
 
 
 class Forks:
-    """Gives a trajectory a new prefix-cache key when its history is rewritten, so that the changed part misses."""
+    """Gives a trajectory a new prefix-cache key if its history is rewritten, so the changed part is a cache miss."""
 
     __slots__ = ("_ids",)
 
@@ -133,7 +133,7 @@ class Forks:
 def path_of(prefix: tuple[tuple[int, int], ...], own_chain: int, block_size: int) -> Path:
     """Return the prefix-cache keys of a trajectory's first prompt, as (id, full KV blocks) pairs.
 
-    A block that straddles two entries belongs to the later one.
+    A block that straddles two parts of the prompt belongs to the later part.
 
     Args:
         prefix: The (id, tokens) of each leading part that other trajectories share.

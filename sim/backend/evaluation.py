@@ -54,7 +54,7 @@ class EvaluationPlan:
         samples: The episodes that every evaluation runs.
         concurrency: The maximum number of concurrent episodes per engine.
         max_open: The maximum number of open environments across all engines, or None for no limit.
-        drain_interval: The job's `drain_interval`.
+        drain_interval: The number of train steps between full drains of rollout, or 0 for never.
     """
 
     samples: list[_Sample]
@@ -78,7 +78,7 @@ class EvaluationPlan:
 
     @classmethod
     def of_sources(cls, plans: "Sequence[EvaluationPlan | None]") -> "EvaluationPlan | None":
-        """Join the plans of a mix's sources, with tasks numbered like the mix's groups. None if any is unknown."""
+        """Merge the data sources' evaluation plans, interleaving their task ids. Return None if any plan is None."""
         known = [each for each in plans if each is not None]
         samples = [
             replace(each, task=each.task * len(plans) + index)
@@ -181,7 +181,7 @@ class SimEvaluator:
         self._current.afterwards.append(then)
 
     def after_drain(self, send: Callable[[ev.Event], None], event: ev.Event) -> None:
-        """Forward a training episode's event to `send`, but only after any evaluation of drained engines."""
+        """Forward a training episode's event to `send`, waiting out an evaluation that follows a rollout drain."""
         if self._current is None or self._current.version % self._plan.drain_interval:
             send(event)
         else:

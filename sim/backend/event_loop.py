@@ -2,9 +2,9 @@
 
 event -> controller.handle -> record -> dispatch -> ports -> (later) event
 
-Ports emit events into a queue, and each event is handled to completion in order of emission. Together with
-the fixed order of simultaneous events (`sim.engine.clock`), this makes a run depend only on its config and
-seed.
+Ports (the simulated engines, trainer and environment) emit events into a queue, and each event is handled to
+completion in order of emission. Together with the fixed order of simultaneous events (`sim.engine.clock`), this makes
+a run depend only on its config and seed.
 """
 
 from collections import deque
@@ -33,7 +33,7 @@ IDLE_LIMIT_S: Final = 1_000_000.0
 
 
 class SimClockPort:
-    """Implements the policies' timers on the simulated clock."""
+    """Implements the scheduling policies' timers on the simulated clock."""
 
     def __init__(self, clock: Clock, emit: Emit) -> None:
         self._clock = clock
@@ -150,7 +150,7 @@ class EventLoop:
 def watch_time(
     clock: Clock, limit_s: float | None, progress: Callable[[], int], end: Callable[[], None]
 ) -> None:
-    """Call `end` after `limit_s` or, if that is None, after `IDLE_LIMIT_S` in which `progress` did not change."""
+    """Call `end` at simulated time `limit_s` or, if that is None, once `progress()` stalls for `IDLE_LIMIT_S`."""
     before = progress()
 
     def check() -> None:

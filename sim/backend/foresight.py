@@ -21,7 +21,7 @@ from sim.backend.source import Opened, open_chunk
 
 
 class EpisodeForesight:
-    """An oracle that gives policies the true output lengths and tool latencies of live trajectories.
+    """An oracle that gives scheduling policies the true output lengths and tool latencies of live trajectories.
 
     A finished or dropped trajectory has empty sequences. Policies may only query trajectories that have
     arrived.

@@ -1,7 +1,7 @@
-"""Plays the calls of an episode's agents at the same time, if the trace says that they overlapped.
+"""Simulates concurrent LLM calls by the agents of one episode, if the calls overlapped in the trace.
 
-The controller has one turn of a trajectory in flight. A call that overlaps an earlier one is therefore sent to the
-engine ahead of the controller's `SubmitTurn`. That action then takes it over, running or ended.
+The controller allows one turn in flight per trajectory, so an overlapping call is sent to the engine early. The
+controller's later `SubmitTurn` adopts that request, whether it is still running or has ended.
 """
 
 from functools import partial
@@ -17,7 +17,7 @@ _FIRST_REQUEST_ID = 1 << 50
 
 
 class EarlyCall:
-    """A call that was sent ahead, with its engine and, once it has ended, its outcome."""
+    """An LLM call that was sent to an engine before the controller submitted its turn, and the call's outcome."""
 
     def __init__(self, request: TurnRequest, engine: Engine) -> None:
         self.request, self.engine = request, engine
@@ -27,7 +27,7 @@ class EarlyCall:
 
 
 class OverlappingCalls:
-    """Sends overlapping calls ahead, each to the replica that served the call that it follows."""
+    """Sends an episode's overlapping LLM calls to an engine early. Each uses the replica of the call it follows."""
 
     def __init__(self, clock: Clock, replicas: dict[ReplicaId, Replica], forks: Forks) -> None:
         self._clock, self._replicas, self._forks = clock, replicas, forks
@@ -35,11 +35,11 @@ class OverlappingCalls:
         self._next_id = _FIRST_REQUEST_ID
 
     def after_start(self, request: TurnRequest) -> None:
-        """Schedule the next turn's call, if it is another agent's first and began during this one."""
+        """Schedule the next turn early if it is another agent's first LLM call and overlaps `request`."""
         self._schedule(request, request.turn + 1, 0)
 
     def after_end(self, request: TurnRequest, failure: FailureKind | None) -> None:
-        """Note that a call has ended, and schedule its agent's next call if that overlaps another agent's."""
+        """Record the end of an LLM call, and schedule the same agent's next call if it overlaps another agent's."""
         episode = request.episode
         call = self._calls.get(episode.trajectory_id, {}).get(request.turn)
         is_news = True
@@ -55,7 +55,7 @@ class OverlappingCalls:
             self._calls.pop(episode.trajectory_id, None)
 
     def take(self, episode: Episode, turn: int) -> EarlyCall | None:
-        """Return the call that was sent ahead for the turn that the controller submits, if there is one."""
+        """Claim the LLM call that was sent early for a turn that the controller submits, or return None."""
         episode.num_submitted = turn + 1
         call = self._calls.get(episode.trajectory_id, {}).get(turn)
         if call is None or call.taken_t >= 0:
@@ -64,7 +64,7 @@ class OverlappingCalls:
         return call
 
     def abort(self, episode: Episode) -> None:
-        """Abort the episode's calls that were sent ahead. Each reports its tokens when its turn comes."""
+        """Abort an episode's early LLM calls. Each reports its tokens when the controller submits its turn."""
         for call in list(self._calls.get(episode.trajectory_id, {}).values()):
             if not call.has_ended:
                 call.engine.abort(call.request)

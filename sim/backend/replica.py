@@ -147,7 +147,7 @@ class Replica:
             self.since_s = now_s
 
     def left(self, now_s: float) -> None:
-        """Record the end of the replica's time in the cluster, at a stop or at the end of the run."""
+        """Record the time at which the replica left the cluster, because it was stopped or the run ended."""
         if self.since_s is not None:
             self.present.append((self.since_s, now_s))
             self.since_s = None

@@ -43,7 +43,7 @@ class _Job:
 
 @dataclass(slots=True)
 class _Node:
-    """A sandbox node, with its concurrency slots for tool calls and sandbox starts.
+    """A sandbox node, with its concurrency limits on tool calls and sandbox starts.
 
     Attributes:
         groups: The trajectories that have a sandbox on this node, by group.
@@ -76,7 +76,7 @@ class SlotQueues:
         self._next_call_t = 0
 
     def of(self, group_id: int) -> "SlotQueues | None":
-        """Return the queues in which a group waits."""
+        """Return `self`, since all prompt groups share these queues. This mirrors `SourceQueues.of`."""
         return self
 
     def start(self, trajectory_id: int, group_id: int, duration_t: int, ended: Ended) -> None:
@@ -104,7 +104,7 @@ class SlotQueues:
         self._advance(use)
 
     def group_reward(self, duration_t: int, ended: Ended) -> None:
-        """Queue the computation of a whole group's reward, which takes one slot."""
+        """Queue the computation of a whole group's reward, which counts as one call against the reward limit."""
         self._advance(self._new_job([self._rewards], duration_t, ended))
 
     def leave(self, trajectory_id: int, group_id: int) -> None:
@@ -136,7 +136,7 @@ class SlotQueues:
         return _Job([each for each in pools if each is not None], duration_t, self._clock.now, ended)
 
     def _advance(self, use: _Job) -> None:
-        """Acquire the job's remaining slots in order, and start it once it has them all."""
+        """Acquire a slot under each remaining concurrency limit of `use`, in order, and then start its work."""
         if use.is_over:
             return
         for pool in use.pools[use.num_taken :]:
@@ -163,7 +163,7 @@ class SlotQueues:
 
 
 class SourceQueues:
-    """The queues of a mix. Each source has its own, or shares the mix's with the others that have none."""
+    """Tool and reward queues for a job with several data sources. Sources without their own limits share one set."""
 
     def __init__(self, clock: Clock, mix: MixWorkload, num_nodes: int) -> None:
         shared = mix.slots and SlotQueues(clock, mix.slots, num_nodes)
@@ -171,7 +171,7 @@ class SourceQueues:
         self._queues = [SlotQueues(clock, slots, num_nodes) if slots else shared for slots in own]
 
     def of(self, group_id: int) -> SlotQueues | None:
-        """Return the queues in which a group waits, or None if its source has no limits."""
+        """Return the queues of a prompt group's data source, or None if no concurrency limit applies to it."""
         return self._queues[group_id % len(self._queues)]
 
 
@@ -179,7 +179,7 @@ Queues: TypeAlias = SlotQueues | SourceQueues
 
 
 def score_group(clock: Clock, queues: Queues | None, duration_t: int, group_id: int, ended: Ended) -> None:
-    """Simulate computing one group's reward, first waiting for a reward slot if `queues` is given."""
+    """Simulate computing one group's reward, subject to the reward concurrency limit if `queues` is given."""
     if (own := queues and queues.of(group_id)) is None:
         clock.call_later(duration_t, partial(ended, 0.0))
     else:

@@ -1,4 +1,4 @@
-"""The simulator's source of prompts, which implements the `PromptSource` port."""
+"""Feeds a workload's prompts to the controller (`PromptSource`), and tracks each group for the trainer's costs."""
 
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import replace
@@ -266,9 +266,9 @@ def _common_prefix(first: Prefix, second: Prefix) -> Prefix:
 
 
 class MixedPrompts:
-    """A `PromptSource` that takes each group from the source that the mix's rule or the policy names.
+    """A `PromptSource` for several data sources. The mixer or a scheduling policy picks each group's source.
 
-    Its prompts end with the first source that is due and has none left, since any other would change the shares.
+    The prompts end when a picked source is empty, since substituting another would change the sources' ratios.
     """
 
     supply = Supply.PULL
@@ -290,4 +290,4 @@ class MixedPrompts:
         self._sources[action.group_id % len(self._sources)].requeue(action_id, action)
 
     def start_pushing(self) -> None:
-        """Do nothing, because the prompts of a mix are fetched."""
+        """Do nothing, because with several data sources the controller always requests its prompts."""

@@ -1,4 +1,4 @@
-"""The simulator's trainer, which implements `TrainerPort`."""
+"""Simulates the trainer's steps, weight publications and resizes, as an implementation of `TrainerPort`."""
 
 from collections.abc import Callable
 

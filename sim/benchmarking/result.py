@@ -59,7 +59,7 @@ factor.
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of one method in one benchmark scenario.
+    """The result of one scheduling method in one benchmark scenario.
 
     Attributes:
         runs: The metrics on the method's best GPU layout, by seed.
@@ -90,7 +90,7 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """The user's benchmarked method, and the extra runs that make its comparison fair.
+    """The user's scheduling method in a benchmark, and the extra runs that make its comparison fair.
 
     *Switches* are speedup settings that work with any policy, such as streaming training.
 
@@ -111,7 +111,7 @@ class Entry:
 
     @property
     def names(self) -> list[str]:
-        """The table labels of the user's method: its rerun with added speedup settings, if any, then itself.
+        """The table labels of the user's method: first any rerun with added speedup settings, then the original.
 
         The rerun comes first because it is the fair comparison.
         """
@@ -258,7 +258,7 @@ class BenchmarkResult:
         return ratio.verdict if ratio and row["method"] != highest else "highest"
 
     def _same_as_defaults(self, outcome: Outcome) -> Iterator[str]:
-        """Yield a message if the method had no effect, because its results equal the default policies'."""
+        """Yield a message if a scheduling method had no effect, because its results equal a baseline's exactly."""
         control = [self._own.control] if outcome.method in self._own.names else []
         for rival in (BASELINE, DEFAULTS, *control):
             if outcome.method == rival or outcome.status != "finished":
@@ -457,8 +457,8 @@ class BenchmarkResult:
     ) -> Figure:
         """Plot the training steps of two methods on one seed, like `SweepResult.plot_steps`.
 
-        By default, your method (or else the fastest) is compared with `sync` in the first scenario. A
-        reference method with precomputed results is simulated on demand.
+        By default, your method is compared with `sync` in the first scenario. If you gave no method, the fastest is
+        used. A reference method with precomputed results is simulated on demand.
         """
         scenario = self._scenarios[0] if scenario is None else scenario
         if not isinstance(cast(object, scenario), str) or scenario not in self._scenarios:
@@ -473,7 +473,7 @@ class BenchmarkResult:
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` into `out`, by default the result's folder, and return its path.
 
-        The report compares your method, or else the fastest one, with the `sync` baseline in each scenario.
+        The report compares your method (the fastest, if you gave none) with the `sync` baseline in each scenario.
         """
         folder = report_folder(out, self.directory, "benchmark")
         files = {"tables/benchmark.csv": frame_csv_bytes(self.frame)}

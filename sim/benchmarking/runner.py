@@ -1,4 +1,4 @@
-"""Runs one benchmarked method's sweep, reusing cached simulations until the code or settings change."""
+"""Runs a benchmarked method's simulations, with caching, and checks them against the benchmark's rules."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -54,7 +54,7 @@ _RESIZING: Final = ["StartReplica", "ResizeTrainer"]
 
 @dataclass(frozen=True, slots=True)
 class Simulations:
-    """Simulates the methods of one benchmark call, and caches the results in `folder`.
+    """Simulates the scheduling methods of one benchmark call, and caches the results in `folder`.
 
     `entry` is the name of the user's method.
     """
@@ -112,7 +112,7 @@ def _folder_name(method: str) -> str:
 
 
 class _Runner:
-    """Runs the simulations that the benchmark needs for one method."""
+    """Runs the simulations that the benchmark needs for one scheduling method."""
 
     def __init__(self, method: str, sweep: MethodSweep, grid: Grid, output: Output, backend: Backend) -> None:
         self._method, self._sweep, self._output, self._backend = method, sweep, output, backend

@@ -1,7 +1,7 @@
 """`sim.benchmark`, which compares the user's scheduling method with the reference methods.
 
-The user's policies and the default ones run with the same speedup settings. The settings (switches) are features
-such as streaming training. Matching them ensures that only the policies are compared.
+For fairness, the user's scheduling policies and the default ones run with the same speedup settings (switches), such
+as streaming training. That way, only the policies are compared.
 """
 
 from collections import Counter
@@ -337,7 +337,7 @@ def _job_of(outcome: Outcome, settings: Mapping[str, Any]) -> Config:
 
 
 def _missing_switches(settings: Mapping[str, Any], job: Config, rival_job: Config) -> dict[str, Any]:
-    """Return the speedup settings in which `rival_job` differs from the user's job, with its values.
+    """Return the speedup settings of `rival_job` that differ from those of the user's `job`.
 
     Settings that the user gave explicitly are part of their method, and are left out.
     """
@@ -353,7 +353,7 @@ def _with_switches(
     scenario: Scenario,
     known: Sequence[Scenario],
 ) -> Outcome:
-    """Run a method in one scenario with extra speedup settings (`switches`), and return its outcome.
+    """Run a scheduling method in one scenario with extra speedup settings (`switches`), and return its outcome.
 
     Each set of switches is cached as a separate sweep, because scenarios may need different sets.
     """
@@ -428,7 +428,7 @@ def _of_other_placement(by_placement: Mapping[bool, _Setups], is_colocated: bool
 
 
 def _remove_method(document: Document) -> list[str]:
-    """Remove the job's own policies and speedup settings, which each method sets, and return their keys."""
+    """Remove the job's scheduling policies and speedup settings, which each method sets, and return their keys."""
     given = [key for key in METHOD_KEYS if key != STALENESS and has_key(document, key)]
     for key in given:
         document.remove(key)

@@ -1,4 +1,4 @@
-"""Stores the benchmark's precomputed reference results, and checks that this machine reproduces them."""
+"""Stores the benchmark's precomputed reference results, checks that they reproduce here, and formats citations."""
 
 import json
 import sys
@@ -140,7 +140,7 @@ def _probes(stored: Mapping[str, Sequence[Outcome]], methods: Sequence[str], cod
 def differences(
     simulations: Simulations, outcomes: Sequence[Outcome], known: Mapping[str, Scenario]
 ) -> list[str]:
-    """Rerun a method on one seed, and return the scenarios in which its stored `outcomes` do not repeat.
+    """Rerun a method on one seed, and return the scenarios in which the result differs from its stored `outcomes`.
 
     The seed is the first measured one.
     """

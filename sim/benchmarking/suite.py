@@ -67,7 +67,7 @@ _POLICY_SEED: Final = "policies.seed"
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """One benchmark job, with the candidate GPU layouts (setups) on which methods run it.
+    """One benchmark job, with the candidate GPU layouts (setups) on which scheduling methods run it.
 
     Attributes:
         setups: The full settings of each layout.
@@ -155,7 +155,7 @@ def track_of(is_colocated: bool, staleness: int, ahead: float | None = None) -> 
 
 
 def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) -> dict[str, Scenario]:
-    """Return the scenarios with other seeds to measure on, raising `UserError` for invalid seeds.
+    """Return the scenarios with their measurement seeds replaced, raising `UserError` for invalid seeds.
 
     `seeds` is a list, or a count of consecutive seeds from the suite's first measured seed. The seed that
     selects each method's GPU layout is kept.
@@ -174,7 +174,7 @@ def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) ->
 
 
 def read_references() -> dict[str, dict[str, Any]]:
-    """Return the settings of the reference methods that run in every scenario."""
+    """Return the settings of the built-in scheduling methods that serve as references in every scenario."""
     return {name: each for name, each in methods_in(METHODS).items() if name != _FOR_MIXED_REPLICAS}
 
 
@@ -197,7 +197,7 @@ def _has_mixed_replicas(setup: Mapping[str, Any]) -> bool:
 
 
 def check_method_keys(keys: Iterable[str], *, is_open: bool = False) -> None:
-    """Raise `UserError` if a method sets a config key that the benchmark fixes.
+    """Raise `UserError` if a benchmarked method sets a config key that the scenarios fix.
 
     With `is_open`, GPU layout keys are allowed.
     """

@@ -65,7 +65,7 @@ def paired_ratio(scenarios: Sequence[tuple[Frame, Frame]]) -> Ratio:
 
 
 def are_same_runs(own: Frame, rival: Frame) -> bool:
-    """Return whether two methods took the same time for the same work on all of `own`'s seeds, up to rounding."""
+    """Return whether two methods' throughput, time and work match, up to rounding, on every seed in `own`."""
     first, second = (runs.reindex(index=own.index, columns=COMPARED).to_numpy(float) for runs in (own, rival))
     return np.allclose(first, second, rtol=_RELATIVE_TOLERANCE, atol=0, equal_nan=True)
 
@@ -225,7 +225,7 @@ def interval(low: float, high: float) -> str:
 
 
 def ending(own: Frame, mean: Ratio) -> str:
-    """Return the end of a sentence on a method's speedup: whether it won, or why it cannot be compared.
+    """Return the closing clause of a sentence on a method's speedup: its verdict, or why it is not comparable.
 
     `own` contains the method's result rows.
     """

@@ -1,4 +1,4 @@
-"""The `advise` command, which recommends faster setups for an existing training job."""
+"""The `advise` command, which recommends faster GPU layouts and settings for an existing training job."""
 
 import argparse
 import gc

@@ -92,7 +92,7 @@ ONLY_IN_LIBRA: Final = ("executor", "record")
 
 
 def help_page(prog: str, *, show_all: bool) -> str:
-    """Return the page of `--help`, or that of `--help-all`."""
+    """Return the top-level help text, with the main commands or, if `show_all`, every command."""
     lines = [
         "Simulate an RL post-training job, find its fastest setup, and train with it.",
         "",

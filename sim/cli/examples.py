@@ -107,7 +107,7 @@ def described_experiments() -> list[tuple[str, str]]:
 
 
 def own_experiments() -> list[tuple[str, str]]:
-    """Return the name and path of each job in the local `experiments/` folder that is not a shipped example."""
+    """Return (name, description with its path) for each job in `experiments/` that is not a shipped example."""
     shipped = locating.shipped_experiments()
     local = locating.experiments_in(locating.LOCAL)
     return [(name, f"Your own, in {path}") for name, path in local.items() if name not in shipped]

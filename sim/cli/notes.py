@@ -1,4 +1,4 @@
-"""The notes of a command, which are held back so that its result comes first."""
+"""Defers a command's informational notes, so that they are printed after its result."""
 
 import argparse
 import re
@@ -26,7 +26,7 @@ class Notes:
         self._held: list[str] = []
 
     def add(self, lines: Iterable[str]) -> None:
-        """Hold the lines that begin with `note:`, and print the others to stderr."""
+        """Defer the lines that begin with `note:`, and print the others to stderr immediately."""
         for line in lines:
             if line.startswith("note: ") and not self._immediate:
                 self._held.append(line)
@@ -34,7 +34,7 @@ class Notes:
                 say([line])
 
     def print(self) -> None:
-        """Print the held notes to stderr, and count those that were left to `--details`."""
+        """Print the deferred notes to stderr, and say how many more `--details` would show."""
         held = list(dict.fromkeys(self._held))
         shown = [line for line in held if self._details or not _NEEDS_NO_ACTION.match(line)]
         if num_hidden := len(held) - len(shown):
@@ -43,5 +43,5 @@ class Notes:
 
 
 def notes_for(args: argparse.Namespace) -> Notes:
-    """Return a collector that obeys `--details` and `--show-config`, either of which `args` may lack."""
+    """Return a `Notes` buffer configured by `--details` and `--show-config`, if the command has those options."""
     return Notes(details=getattr(args, "details", False), immediate=getattr(args, "show_config", False))

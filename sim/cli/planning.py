@@ -214,7 +214,7 @@ def _plan_split(
     """Compare the best disaggregated plan with the configured one, and print the result.
 
     Args:
-        simulations: Has the planning problem, with the best data-parallel attention layouts for the replicas.
+        simulations: Holds the planning problem, with the best data-parallel attention layouts for the replicas.
         given: The same problem with the configured layouts, used to predict the `current` plan.
 
     Returns:
@@ -335,7 +335,7 @@ def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best
 
 
 def _outputs(args: argparse.Namespace, document: Document) -> tuple[Output | None, Output | None]:
-    """Return the files of `--write` and `--json`, or raise UserError if they must not be written."""
+    """Return the output files for `--write` and `--json`, or raise UserError if writing them is unsafe."""
     if args.write is not None and args.json is not None and args.write.resolve() == args.json.resolve():
         raise UserError(f"--write {args.write}: --json names the same file; name two")
     files = filter(None, (document.origin(path).file for path in document.origins))
@@ -357,7 +357,7 @@ def _fits_in_memory(problem: Problem, current: Plan) -> bool:
 def _sizes(history: Path | None, resolved: Resolved) -> tuple[TrajectorySizes, list[str]]:
     """Return the trajectory lengths to plan for, and notes on their source.
 
-    The lengths come from the recorded run `history` if given, or else from the job's workload.
+    The lengths come from the recorded run `history`, or from the job's workload if that is None.
     """
     if history is not None:
         recorded = RecordedSource(last_attempt(history))

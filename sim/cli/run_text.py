@@ -1,4 +1,4 @@
-"""The result of one run, as `run` and `report` print it."""
+"""Prints the result of a single run for the `run` and `report` commands."""
 
 from libra.record.reader import Run
 from libra.results.sources import source_rows
@@ -17,7 +17,7 @@ def print_run(record: Run, *, all_metrics: bool, hint: bool) -> None:
     """Print the run's conclusion, its metrics and its bottleneck.
 
     Args:
-        hint: Whether to simulate the setting that is suggested against the bottleneck.
+        hint: Whether to suggest a fix for the bottleneck, which may take more simulations.
     """
     print(*conclusion_lines(record), "", sep="\n")
     print(*(metric_lines(record) if all_metrics else main_metric_lines(record)), sep="\n", flush=True)
@@ -29,5 +29,5 @@ def print_run(record: Run, *, all_metrics: bool, hint: bool) -> None:
 
 
 def run_caveats(record: Run) -> list[str]:
-    """Return the line on the source of the run's costs, followed by its warnings."""
+    """Return a line that says where the run's timings come from, followed by the run's warnings."""
     return [costs_line([record]), *(f"warning: {line}" for line in run_warnings(record))]

@@ -1,6 +1,6 @@
-"""Estimates the job under the analytical model's best plans, for `plan --simulate`, and prints the results.
+"""Simulates the GPU plans that the analytical model ranks best, for `plan --simulate`, and prints the results.
 
-Unless `--simulate` sets the number of plans, it is limited by a budget on the total simulated agent turns.
+Unless `--simulate` gives the number of plans, a budget on the total simulated agent turns limits it.
 """
 
 import sys
@@ -157,7 +157,7 @@ def colocated_options(
 
 @dataclass(slots=True)
 class PlanSimulations:
-    """Measures a job under each plan at most once, without replanning or faults.
+    """Simulates a job under each candidate GPU plan, without replanning or faults, and caches the results.
 
     Attributes:
         has_history: Whether trajectories are drawn from `sizes`, instead of the job's own workload.
@@ -170,7 +170,7 @@ class PlanSimulations:
     _known: dict[tuple[Plan, bool], Measurement] = field(default_factory=dict[tuple[Plan, bool], Measurement])
 
     def measured(self, plan: Plan, further: dict[str, Any]) -> Measurement:
-        """Return the job's measurement under a plan, with `further` config overrides."""
+        """Return the job's simulated metrics under `plan` and the extra config overrides `further`, with caching."""
         if (key := (plan, bool(further.get("colocate")))) not in self._known:
             self._known[key] = found = self._measure(plan, _SPLIT | further)
             if found.error:  # The planner's memory model is coarser than the job's validation.
@@ -189,7 +189,7 @@ class PlanSimulations:
         return measure(job, settings, scale=usual_scale(job.experiment), workload=workload)
 
     def best_split(self, solution: Solution, current: Plan | None) -> tuple[Plan, dict[str, Any]]:
-        """Measure the solver's best plans and the `current` one, and print their step times.
+        """Simulate the solver's best disaggregated plans and the `current` plan, and print their step times.
 
         Returns:
             The predicted best plan, unless another is clearly faster, and the content for the JSON output.
@@ -227,7 +227,7 @@ class PlanSimulations:
         }
 
     def fastest(self, options: list[Option], count: int) -> tuple[Option, list[dict[str, Any]]]:
-        """Measure `options` and up to `count` more colocated plans, and print their step times.
+        """Simulate `options` and up to `count` more colocated plans, and print their step times.
 
         Returns:
             The fastest option, and the content for the JSON output.
@@ -253,7 +253,7 @@ class PlanSimulations:
         return [Option(f"colocated, {plan}", plan, candidates[plan], {"colocate": True}) for plan in plans]
 
     def conclude(self, best: Option, configured: Option | None) -> dict[str, Any]:
-        """Print how long the job takes with the best plan, and its gain. Return the content for the JSON output."""
+        """Print the job's duration with `best` and its gain over `configured`, and return both for `--json`."""
         found = self.measured(best.plan, best.further)
         steps = (
             self.job.experiment.total_steps if found.is_estimate else round(found.metrics["num_train_steps"])
@@ -295,7 +295,7 @@ def _working(found: list[Measurement]) -> list[int]:
 
 
 def _choice(found: list[Measurement]) -> int:
-    """Return the index of the fastest measurement if it clearly beats the first that worked, and else of that one."""
+    """Return the index of the first successful simulation, or of the fastest if that one is clearly faster."""
     working = _working(found)
     first, fastest = working[0], min(working, key=lambda i: _step_s(found[i]))
     return fastest if judge([(found[first], found[fastest])], "step_s").is_gain else first

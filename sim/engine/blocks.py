@@ -57,7 +57,7 @@ class BlockPool:
         self.lru: OrderedDict[Extent, None] = OrderedDict()  # In eviction order.
 
     def chain(self, chain_id: int) -> Chain:
-        """Return the prefix cache's block sequence with this id, creating an empty one if needed."""
+        """Return the run of cached KV blocks with id `chain_id`, creating an empty run if there is none."""
         chain = self.chains.get(chain_id)
         if chain is None:
             chain = self.chains[chain_id] = Chain(chain_id, self.generation)

@@ -84,7 +84,7 @@ class FleetSimConfig:
 
 
 def check_turn_level(resolved: Resolved) -> None:
-    """Raise UserError for an experiment that cannot be simulated turn by turn on a pool."""
+    """Raise UserError for an experiment that cannot be simulated turn by turn on a shared GPU pool."""
     experiment, document = resolved.experiment, resolved.document
     if experiment.batches_ahead and not experiment.partial_rollout:
         raise UserError(
@@ -198,7 +198,7 @@ def _ignored_by_fluid(resolved: Resolved) -> Iterator[str]:
 
 
 def _overridden_fields(section: str, config: Any, document: Document) -> Iterator[str]:
-    """Yield `section.field=value` for each field of a policy's config that the user changed from its default.
+    """Yield `section.field=value` for each scheduling policy setting that the user changed from its default.
 
     Settings that several policies share are skipped.
     """

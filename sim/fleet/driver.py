@@ -5,9 +5,9 @@ event -> controller.handle -> observers -> commands -> pipelines -> (later) even
 Events are handled to completion in the order sent, so the pipelines, allocator and seed fully determine a
 run.
 
-A runner connects each pipeline's loops to its simulated backend and the pool. The loops, from
-`libra.fleet.pipeline_loops`, build the pipeline, run rollout and training concurrently, and then leave the pool.
-Any exception is reported to the pool as a pipeline failure, and the pool deals with the GPUs.
+`PipelineRunner` connects each pipeline's loops to its simulated backend and the pool. The loops, from
+`libra.fleet.pipeline_loops`, build the pipeline, run rollout and training concurrently, and then leave the pool. Any
+exception is reported to the pool as a pipeline failure, and the pool deals with the GPUs.
 """
 
 from collections import deque
@@ -256,7 +256,7 @@ class FluidPipeline:
     """The inputs for simulating a pipeline whose rollouts are modelled as a rate, under a fixed training loop.
 
     Attributes:
-        make_tenant: Creates its simulated backend on the shared clock.
+        make_model: Creates its simulated backend on the shared clock.
         holds_s: The expected duration of its GPU requests, by role and priority.
     """
 

@@ -1,4 +1,4 @@
-"""The interface of a pipeline's simulated backend, and the durations of its non-rollout work.
+"""The interface of a pipeline's simulated backend, the durations of its non-rollout work, and fault injection.
 
 A backend (`PipelineModel`) performs the work that `libra.fleet.pipeline_loops` requests, on the pool's clock.
 `sim.fleet.fluid` implements it.

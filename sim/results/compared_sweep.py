@@ -56,7 +56,7 @@ class JudgedSweep(SweepData[RunT]):
         return list(self._differences[chosen])
 
     def judgement(self, first: Arm, second: Arm, metric: str) -> Judgement:
-        """Judge the variant `second` against `first` on the seeds that both have finished."""
+        """Judge whether variant `second` beats `first` in `metric`, on the seeds that both have finished."""
         metric = self._metric(metric)
         across, unequal = self._cost_range(first, second, metric), self.unequal_work(first, second, metric)
         pairs = [
@@ -88,7 +88,7 @@ class JudgedSweep(SweepData[RunT]):
         return any(policy_section(role, base) != policy_section(role, arm) for role in own_roles(arm))
 
     def _about(self, point: Arm | None) -> Self:
-        """Return a copy of the sweep whose text summaries highlight the variant `point`, or `self` for None."""
+        """Return a copy of the sweep whose summaries highlight the variant `point`, or `self` if it is None."""
         if point is None:
             return self
         about = copy(self)
@@ -122,7 +122,7 @@ class JudgedSweep(SweepData[RunT]):
     def trains_on_other_data(self, first: Arm, second: Arm) -> bool:
         """Return whether two variants' training data differs by more than the tolerances.
 
-        The mean sample length, the prompt discard rate and the data source mix are compared.
+        The mean sample length, the prompt discard rate and the data sources' proportions are compared.
         """
         return bool(self._data_difference(first, second))
 

@@ -1,4 +1,4 @@
-"""Compares individual runs side by side, and reports differences in their setup, length or data."""
+"""Compares individual runs side by side, and reports differences in their config, length or data."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ def _conclusion(runs: Mapping[str, Run], base: str, name: str, unlike: Mapping[s
 
 
 def _differences(base: Run, run: Run) -> Iterator[tuple[str, str]]:
-    """Yield (category, description) pairs for how `run` differs from `base` in setup, length or data."""
+    """Yield (category, description) pairs for how `run` differs from `base` in config, length or data."""
     found = {
         "setup": _describe_differences(_setup(base), _setup(run)),
         "length": _describe_differences(_length(base), _length(run)),
@@ -216,6 +216,6 @@ def _has_toy_tasks(run: Run) -> bool:
 
 
 def _response_tokens(run: Run) -> float:
-    """Return the trained samples' mean length, or that of all if none were trained."""
+    """Return the mean output tokens of the trained samples, or of all trajectories if none was trained on."""
     trained = Work.of(run).metrics.get("trained_length_mean", nan)
     return trained if trained > 0 else run.summary["output_tokens"] / (run.summary["num_trajectories"] or nan)

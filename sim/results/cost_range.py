@@ -107,7 +107,7 @@ class CostRange:
         spread: The distance from `log_gain` to each end of the range.
         largest: The sensitivity to the time estimate that contributes most to the spread.
         policy_spread: The part of the spread that allows for error in simulating a scheduling policy.
-        tail: The further error at one end, in logarithms. It is positive for the upper end.
+        tail: Extra log error at one end of the range: the upper end if positive, and the lower if negative.
     """
 
     log_gain: float
@@ -188,7 +188,7 @@ def differ_in_policy(first: Mapping[str, Any], second: Mapping[str, Any]) -> boo
 
 
 def asynchronous_end(baseline: Mapping[str, Any], arm: Mapping[str, Any], metric: str) -> int:
-    """Return the end of a gain's range that favours asynchrony: 1 for the upper one, and -1 for the lower.
+    """Return which end of a gain's uncertainty range favours the asynchronous config: 1 for upper, -1 for lower.
 
     It is 0 unless exactly one of the two configs is on-policy, and `metric` measures speed.
     """

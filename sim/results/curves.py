@@ -103,7 +103,7 @@ def _axis_of(places: Mapping[CellKey, float], num_axes: int) -> int:
 def _policy_label(
     sweep: JudgedSweep[RecordedRun], arm: CellKey, setting: Setting, others: Mapping[str, Setting]
 ) -> list[str]:
-    """Return `[label]` for the curve of variant `arm`, or [] if `setting` is not a policy's setting.
+    """Return `[label]` for the curve of variant `arm`, or [] unless `setting` is a scheduling policy's.
 
     The label is the policy's name, followed by the values of its other swept settings.
     """

@@ -1,10 +1,10 @@
-"""Judges whether a variant of a job beats its baseline. Every command that compares setups asks `judge`.
+"""Decides whether a variant of a job beats its baseline. Every command that compares configs calls `judge`.
 
 The statistical verdict of `sim.results.stats` is refined:
 
 - Seeds that give identical runs count as one seed.
 - Variants that did unequal work are not ranked.
-- A difference that the error of the costs could explain is too close to call.
+- A difference that cost model error could explain is too close to call.
 - A gain or loss that comes with different training data is marked as such.
 
 A sweep variant can look faster because it rejects long prompts, drops trajectories or runs out of prompts. No
@@ -187,7 +187,7 @@ def is_negligible(verdict: Verdict, change_percent: float) -> bool:
 
 
 def outcome_of(verdict: Verdict, change_percent: float, half_width_percent: float) -> Outcome:
-    """Classify a comparison of two policies as won, tied, lost or undecided (see `sim.results.sweep_text`)."""
+    """Classify a comparison of two scheduling policies as won, lost, tied (within 1 %) or undecided."""
     if verdict == "equal" or (abs(change_percent) < MARGIN_PERCENT and half_width_percent <= MARGIN_PERCENT):
         return "tied"
     if abs(change_percent) >= MARGIN_PERCENT and verdict in ("better", "worse"):
@@ -204,8 +204,8 @@ def discarded_share(runs: Sequence[Metrics]) -> float:
 def distortion(metrics: Metrics) -> float:
     """Return a score for how biased a run's training data is. Values up to 1 are acceptable.
 
-    Three measures are each divided by their tolerance: sample length bias, prompt discard rate and shift in
-    data source mix. The score is the largest, or NaN if nothing was trained.
+    Three measures are each divided by their tolerance: sample length bias, prompt discard rate and shift in the data
+    sources' proportions. The score is the largest, or NaN if nothing was trained.
     """
     if not metrics.get("num_trained", nan) > 0:
         return nan
@@ -349,7 +349,7 @@ def unequal_work(pairs: Sequence[tuple[Work, Work]], metric: str) -> str:
 
 
 def _job_per_run(work: Work) -> float:
-    """Return how many times as many steps the job has as the run, which is 1 unless the run is an estimate."""
+    """Return the job's planned steps divided by the simulated steps if the run is an estimate, and otherwise 1."""
     return work.planned_steps / work.num_steps if is_estimate(work.metrics) else 1.0
 
 
@@ -369,9 +369,9 @@ class Judgement:
     Attributes:
         statistics: The difference and its 95 % interval, as fields of `PairedDifference`.
         caveat: The reason for the verdicts `unequal work` and `too close to call`.
-        margin_percent: The difference that the error of the costs could explain.
-        is_doubtful: Whether the difference is within that margin, or its range includes 0.
-        is_clear: Whether it stands out from the noise of sampling, or is large enough to act on regardless.
+        margin_percent: The largest difference that cost model error could explain.
+        is_doubtful: Whether the difference is within that margin, or its uncertainty range includes 0.
+        is_clear: Whether the difference exceeds sampling noise, or is large enough to act on regardless.
     """
 
     statistics: dict[str, Any]
@@ -395,7 +395,7 @@ class Judgement:
 
     @property
     def speed(self) -> str:
-        """The verdict for a command that has one run of each: faster, slower or too close."""
+        """A short verdict for comparing two single runs: faster, slower or too close to call."""
         return TOO_CLOSE if self.is_doubtful or not self.is_clear else "faster" if self.is_gain else "slower"
 
 
@@ -412,7 +412,7 @@ def judge(
     Args:
         range_percent: The lowest and highest difference that other evidence allows, such as reruns with other
             costs. If it includes 0, the difference is too close to call whatever the margin.
-        has_margin: Whether Libra's margin applies. Another framework's job has only its published range.
+        has_margin: Whether to allow for cost model error. An external framework's job uses only `range_percent`.
         unequal_work: How the two differ in their amount of work, or "" (see `sim.results.judging.unequal_work`).
     """
     pairs = [pair for pair in pairs if all(isfinite(each.metrics.get(metric, nan)) for each in pair)]
@@ -439,13 +439,13 @@ def judge(
 
 
 def margin_of(first: Measurement, second: Measurement) -> float:
-    """Return the difference in time between two setups, in percent, that the error of the costs could explain."""
+    """Return the largest percent difference in time between two simulations that cost model error could explain."""
     errors = [error for each in (first, second) if (error := each.manifest.get("cost_error"))]
     return margin_percent((first.manifest, second.manifest), least_certain(errors)) if errors else 0.0
 
 
 def _statistics(pairs: Pairs, metric: str) -> dict[str, Any]:
-    """Return the paired difference, with the interval of the estimates if that is narrower than that of the seeds."""
+    """Return the paired difference. Its interval comes from the seeds, or from the runs' own errors if narrower."""
     baseline, variant = (np.array([pair[side].metrics[metric] for pair in pairs]) for side in (0, 1))
     found = difference_of_pairs(baseline, variant, direction(metric))
     if (
@@ -467,7 +467,7 @@ def _statistics(pairs: Pairs, metric: str) -> dict[str, Any]:
 
 
 def _doubt(change_percent: float, margin: float, range_percent: tuple[float, float] | None) -> str:
-    """Return why the error of the costs could explain a difference, or "".
+    """Return why cost model error could explain a difference of `change_percent`, or "" if it could not.
 
     The margin is on the ratio of the larger value to the smaller, so a time and a rate get the same verdict.
     """

@@ -224,7 +224,7 @@ def _seeds(row: PairedDifference) -> str:
 
 
 def name_of(point: Any) -> str | None:
-    """Return the name that a sweep uses for an axis value or policy, or None if its type is unsupported."""
+    """Return a sweep's name for an axis value or scheduling policy, or None if its type is unsupported."""
     if isinstance(point, type):
         return point.__name__
     if isinstance(point, tuple) and len(pair := cast(tuple[Any, ...], point)) == 2:

@@ -255,6 +255,6 @@ def _by_seed(cells: Frame, seeds: list[int]) -> tuple[Floats, Floats]:
 
 
 def _with_bounds(frame: Frame) -> Frame:
-    """Fill in missing makespan lower bounds with the looser bound."""
+    """Return `frame` with each missing makespan lower bound replaced by the looser `makespan_bound_s`."""
     bounds = frame.reindex(columns=[BOUND, LOOSE_BOUND])
     return frame.assign(**{BOUND: bounds[BOUND].fillna(bounds[LOOSE_BOUND])})

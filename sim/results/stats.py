@@ -220,7 +220,7 @@ def paired_difference(
 
 
 def verdict_of(low: float, high: float, better: Better) -> Verdict:
-    """Return what the interval of a difference says."""
+    """Classify a difference's confidence interval: undecided if it includes 0, else better/worse or higher/lower."""
     if not isfinite(low) or low <= 0.0 <= high:
         return "undecided"
     side: Literal["higher", "lower"] = "higher" if low > 0.0 else "lower"

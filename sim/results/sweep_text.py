@@ -1,7 +1,7 @@
 """Formats a sweep's results as a short summary (text or HTML) or as detailed text.
 
-The text counts the wins, ties and losses of each pair of policies. Each pair is compared once per combination of
-the sweep's non-policy axes, seed by seed on the sweep's metric (`sim.results.judging.judge`):
+The text counts the wins, ties and losses of each pair of routing policies. Each pair is compared once per combination
+of the sweep's non-policy axes, seed by seed on the sweep's metric (`sim.results.judging.judge`):
 
 - won, lost: The mean difference is at least 1 %, and its 95 % interval excludes 0.
 - tied: The mean difference is below 1 %, and the interval extends at most 1 % to either side.
@@ -57,7 +57,7 @@ def answer(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
 
 
 def answer_html(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
-    """Return a sweep's short summary as HTML, with `basis` as the line that describes the setup."""
+    """Return a sweep's short summary as HTML, with `basis` as the line on its GPUs, model and workload."""
     head, *rows = _main_rows(sweep) or [["status"], ["no cell has finished"]]
     table = markup(head, rows, caption=_title(sweep), left=len(sweep.axes))
     return table + paragraphs([*_notes(sweep, basis), " ".join(filter(None, _conclusion(sweep)))])
@@ -112,7 +112,7 @@ def _notes(sweep: ExplainedSweep[RecordedRun], basis: str) -> list[str]:
 
 
 def _duration_lines(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
-    """Say how long the job takes with the featured variant, or else with the baseline."""
+    """Describe the job's duration with the variant that the summary highlights, or with the baseline if none."""
     row = explanation.featured(sweep)
     point = row.points[1] if row else sweep.complete_point()
     duration = duration_line([run.record for run in sweep.runs(point)])
@@ -190,7 +190,7 @@ class _Summarized(Protocol):
 
 
 def _has_estimates(sweep: _Summarized) -> bool:
-    """Return whether any of a sweep's simulations stopped early for an estimate."""
+    """Return whether any of a sweep's simulations stopped early and extrapolated its metrics."""
     return "is_estimate" in sweep.frame and bool(sweep.frame["is_estimate"].eq(1).any())
 
 
@@ -294,7 +294,7 @@ def _ordered_points(sweep: _Summarized) -> list[dict[str, str]]:
 
 @dataclass(frozen=True, slots=True)
 class Duel:
-    """A head-to-head comparison of two policies at fixed values of the other sweep axes.
+    """A head-to-head comparison of two routing policies at fixed values of the other sweep axes.
 
     Attributes:
         difference_percent: How much higher the metric is for policy `first` than for `second`.
@@ -315,7 +315,7 @@ def _compared_metric(sweep: Sweep) -> str:
 
 
 def duels(sweep: Sweep) -> list[Duel]:
-    """Compare every ordered pair of policies head to head, at each combination of the other sweep axes.
+    """Compare every ordered pair of routing policies, at each combination of the other sweep axes.
 
     A pair is skipped if it shares no seed, did unequal work or trained on different data.
     """

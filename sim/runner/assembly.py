@@ -69,7 +69,7 @@ def make_driver(
     on_progress: Callable[[float], None] | None = None,
     learnt: RunHistory | None = None,
 ) -> SimDriver:
-    """Build a driver that runs the experiment's policies on the simulated backend `backend`.
+    """Build a driver that runs the experiment's scheduling policies on the simulated `backend`.
 
     Oracle policies can request the true future output lengths and tool latencies.
 

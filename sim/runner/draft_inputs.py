@@ -1,4 +1,4 @@
-"""Reads what `libra acceptance` measures: rollouts as tokens, and a real run's draft acceptance rates."""
+"""Reads the inputs of `libra acceptance`: tokenized rollouts, or a real run's speculative decoding counters."""
 
 import json
 import re

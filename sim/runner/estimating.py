@@ -1,4 +1,4 @@
-"""Estimates a whole job's duration from a simulation of its first steps, if those can stand for the rest.
+"""Estimates a whole job's duration from a simulation of its first steps, if they are representative.
 
 The steady step time is fitted to the end times of the first steps. Asynchronous steps come in bursts, so the
 difference between two end times depends on where the bursts fall. The slope of a line through all of them does not.
@@ -6,9 +6,9 @@ For steps x_1 .. x_n, the least-squares slope is
 
     step = sum of w_i x_i,  with w_i proportional to i (n + 1 - i)
 
-On-policy steps are independent, and get equal weights. The interval comes from overlapping batch means (Meketon
-and Schmeiser, 1984): the same estimate is made from every half of the steps, and their variance is that of the
-whole.
+On-policy steps are independent, and get equal weights. The interval comes from overlapping batch means (Meketon and
+Schmeiser, 1984): the estimate is repeated on every window of half the steps, and the spread of those estimates gives
+its variance.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -49,7 +49,7 @@ chance does, and blocks of 32 groups made jobs up to 4 % too slow.
 
 _SAMPLE_STEPS: Final = 16
 _SAMPLE_GROUPS: Final = 2_048
-"""The steps or groups, whichever are more, that stand for a job of a preset. A table is used whole."""
+"""A preset is sampled for `_SAMPLE_STEPS` steps or this many groups, whichever is more. A trace is used whole."""
 
 _DRIFT_GROUPS: Final = 32
 _DRIFT: Final = 0.15
@@ -67,7 +67,7 @@ _USUAL_STEPS: Final = 56
 _USABLE: Final = 0.25
 """From `_USUAL_STEPS` on, an interval of this half-width is accepted, because more steps narrow it only slowly."""
 _CHECK_STEPS: Final = 4
-"""After the first steps, the interval is checked this seldom. Checking always would stop at chance lows."""
+"""The number of steps between checks of the interval. Checking every step would stop at chance lows."""
 _MOST_STEPS: Final = 500
 """A job that has no estimate after this many steps does not settle."""
 
@@ -90,10 +90,10 @@ def _period_of(experiment: ExperimentConfig) -> int:
 
 
 def fewest_steps(experiment: ExperimentConfig, cycle: int = 0) -> int:
-    """Return the fewest steps from which a job is estimated.
+    """Return the minimum number of train steps to simulate before estimating the job's duration.
 
     Args:
-        cycle: The most steps that a sample has stayed in the job. The default is what its limits suggest.
+        cycle: The most train steps that any sample has spanned, or 0 to derive it from `batches_ahead`.
     """
     cycle, period = cycle or ceil(experiment.batches_ahead) + 1, _period_of(experiment)
     steps = max(
@@ -103,7 +103,7 @@ def fewest_steps(experiment: ExperimentConfig, cycle: int = 0) -> int:
 
 
 def reason_for_whole(job: Resolved) -> str:
-    """Return why the job's config rules out an estimate, or "" if it does not."""
+    """Return why the job must be simulated in full instead of estimated from its first steps, or ""."""
     experiment, workload = job.experiment, _played(job.experiment)
     faults, sources = job.private["sim"].faults, job.sources().values() if job.spec.mix else ()
     reasons = {
@@ -118,18 +118,18 @@ def reason_for_whole(job: Resolved) -> str:
 
 
 def expected_steps(job: Resolved) -> int:
-    """Return about how many steps an estimate of the job simulates."""
+    """Return roughly how many train steps must be simulated to estimate the job's duration."""
     return job.experiment.total_steps if reason_for_whole(job) else 2 * fewest_steps(job.experiment)
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The groups that stand for a whole job.
+    """A sample of prompt groups that represents a whole job's workload.
 
     Attributes:
         groups: The groups, in the job's order.
         supply: The number of groups after which the job's prompts end, which may be infinite.
-        unfit: Why the job's first steps cannot stand for it, or "".
+        unfit: Why the job cannot be estimated from its first steps, or "".
     """
 
     groups: Chunk | None
@@ -144,7 +144,7 @@ class Sample:
 
 
 def sample_of(job: Resolved, source: WorkloadSource) -> Sample:
-    """Read the groups that stand for the job from its workload `source`."""
+    """Read a representative sample of prompt groups from the job's workload `source`."""
     experiment, trace = job.experiment, trace_of(source)
     if source.supply is Supply.PUSH:
         return Sample(None, 0, "its prompts arrive at their own times")
@@ -164,7 +164,7 @@ def sample_of(job: Resolved, source: WorkloadSource) -> Sample:
 
 
 def representative(source: WorkloadSource, groups: Chunk, experiment: ExperimentConfig) -> WorkloadSource:
-    """Return a source that plays `groups`, which were read from `source`, in stratified blocks of steps."""
+    """Return `source` with its first `groups` reordered, so that every few steps get a stratified sample of them."""
     step_groups = _step_groups(experiment)
     block_steps = int(np.clip(ceil(_FEWEST_GROUPS / step_groups), *_BLOCK_STEPS))
     return RepresentativeSource(source, groups, block_steps * step_groups, experiment.seed)
@@ -220,10 +220,10 @@ def _drifts(groups: Chunk) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Fit:
-    """A job's time as its first steps plus steady ones.
+    """A fitted model of a job's duration: warm-up steps, followed by steps with a constant steady-state time.
 
     Attributes:
-        start_steps: The steps in which the pipeline fills.
+        start_steps: The number of warm-up steps, during which the pipeline fills.
         start_s: The time of those steps.
         step_s: The time of each later step.
         error: The half-width of the 95 % interval of `step_s`, as a fraction of it. It is 1 for a single step.
@@ -235,7 +235,7 @@ class Fit:
     error: float
 
     def total_s(self, num_steps: int, factor: float = 1.0) -> float:
-        """Return the time of `num_steps` steps, if the steady ones take `factor` times as long as fitted."""
+        """Return the seconds for `num_steps` train steps, with the steady-state step time scaled by `factor`."""
         return self.start_s + (num_steps - self.start_steps) * self.step_s * factor
 
 
@@ -244,8 +244,8 @@ def fit_steps(ends_s: Floats, *, cycle: int, period: int, total_steps: int) -> F
 
     Args:
         ends_s: The time at which each step ended.
-        cycle: The most steps for which a sample stays in the job. That many first steps are not steady.
-        period: The steps after which evaluations and weight syncs repeat.
+        cycle: The most train steps that any sample spans. That many first steps count as warm-up.
+        period: The number of steps after which evaluations and weight syncs repeat.
     """
     start_steps = min(cycle, len(ends_s) // 2)
     start_s = float(ends_s[start_steps - 1]) if start_steps else 0.0
@@ -271,14 +271,13 @@ def _weights(count: int, cycle: int) -> Floats:
 
 
 class Estimator:
-    """An observer of one simulation, which calls `on_ready` once when it has a `fit`, or has given up.
+    """Watches a simulation's train steps, and estimates the whole job's duration as soon as that is reliable.
 
-    It does not call it near the job's end, where little would be saved.
+    It calls `on_ready` once, on setting `fit` or `problem`, but not near the job's end, where little is saved.
 
     Args:
-        sample: Returns the groups that stand for the job, or None if the workload is not the job's own. It is
-            called only when it is needed.
-        num_steps: Fit after exactly this many steps, whatever the interval.
+        sample: Lazily returns the job's representative prompt groups, or None if another workload is simulated.
+        num_steps: Fit after exactly this many steps, however wide the confidence interval is.
 
     Attributes:
         fit: The estimate, or None if there is none yet.
@@ -324,7 +323,7 @@ class Estimator:
             self._on_ready()
 
     def error_of_whole(self) -> float:
-        """Return by what fraction the job may differ on another seed, after all its steps, or NaN if unknown."""
+        """Return the relative seed-to-seed error of a fully simulated job's duration, or NaN if it is unknown."""
         count = len(self._ends_s)
         if count < max(self._experiment.total_steps, fewest_steps(self._experiment, self._cycle)):
             return nan
@@ -353,7 +352,7 @@ class Estimator:
             self.problem = f"the job has not settled after {count} steps, because {cause}"
 
     def _stands_for_job(self, count: int) -> bool:
-        """Return whether later steps are like these, and the job has the prompts for all of them."""
+        """Return whether the first `count` steps are representative, and the prompts last for the whole job."""
         if (sample := self._sample()) is None:
             return True
         experiment = self._experiment
@@ -361,7 +360,7 @@ class Estimator:
         return not sample.unfit and sample.supply >= experiment.total_steps * step_groups
 
     def duration(self, outside_s: float = 0.0) -> dict[str, float]:
-        """Return the metrics of the job's duration, given the time of its first and last evaluations."""
+        """Return the estimated duration metrics. `outside_s` is the evaluation time before and after training."""
         fit, total_steps = self.fit, self._experiment.total_steps
         assert fit is not None
         steps_s, *ends_s = (
@@ -393,12 +392,12 @@ class Estimator:
 def job_metrics(
     experiment: ExperimentConfig, steps_s: float, outside_s: float, ends_s: Sequence[float]
 ) -> dict[str, float]:
-    """Return the metrics of a job's duration.
+    """Return a job's duration in hours, with its confidence interval, and in GPU-hours.
 
     Args:
         steps_s: The time from the job's start to the end of its last step.
         outside_s: The time of the evaluations before and after that, or NaN if there are none.
-        ends_s: The ends of the interval of `steps_s`, which are NaN if it has none.
+        ends_s: The lower and upper confidence bounds of `steps_s`, or NaN if unknown.
     """
     outside_s = float(np.nan_to_num(outside_s))
     hours, low, high = ((each + outside_s) / 3600 for each in (steps_s, *ends_s))

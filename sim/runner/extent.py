@@ -1,4 +1,4 @@
-"""Decides how much of a job a simulation covers, and extends its metrics to the whole job."""
+"""Decides how much of a job a simulation covers, and extrapolates its metrics to the whole job."""
 
 import sys
 from collections.abc import Callable
@@ -35,7 +35,7 @@ WHOLE_NOTE: Final = "the job is simulated whole"
 class Extent:
     """The part of a job that one simulation covers: all of it, its first steps, or some of its replicas.
 
-    `sim.estimate` and `sim.scale` select it. Call `begin` before the run, and `on_step` during it.
+    The settings `sim.estimate` and `sim.scale` select the part. Call `begin` before the run, and `on_step` during it.
 
     Args:
         num_steps: The train steps after which to stop, whatever `sim.estimate` says.
@@ -48,7 +48,7 @@ class Extent:
         needs_steps: Whether its metrics depend on calls of `on_step`.
 
     Raises:
-        UserError: If a scale model is to be recorded in full. Its events are not the job's.
+        UserError: If `level` is "full" and `sim.scale` is above 1, since the events would not be the real job's.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class Extent:
         return sample_of(job, self._source)
 
     def begin(self, driver: SimDriver, on_estimate: Callable[[str], None] | None) -> None:
-        """Start to watch the run. `on_estimate` gets a line with the estimate, if the run does not stop for it."""
+        """Attach to the driver. If the run continues past its duration estimate, `on_estimate` gets that as text."""
         experiment = self._whole_job.experiment
 
         def on_ready() -> None:
@@ -107,13 +107,13 @@ class Extent:
             self._estimator = estimator
 
     def on_step(self, step: Step) -> None:
-        """Observe a controller step."""
+        """Pass a controller step to the duration estimator, if there is one."""
         if self._estimator is not None:
             self._estimator.on_step(step)
 
     @property
     def fit(self) -> Fit | None:
-        """The fit to the simulated steps, if the simulation stopped for it."""
+        """The fitted step times if the simulation stopped early with an estimate, and otherwise None."""
         return self._estimator.fit if self._estimator and self.stops_early else None
 
     @property
@@ -131,7 +131,7 @@ class Extent:
         return notes
 
     def figures(self, reason: EndReason, simulated: dict[str, float]) -> dict[str, float]:
-        """Return a run's metrics, with those of the whole job added or put in place of the simulated ones."""
+        """Return the `simulated` metrics, updated with the whole job's duration and any extrapolated rates."""
         figures = dict(simulated)
         if reason is EndReason.ESTIMATED and self._estimator is not None:
             figures |= self._estimator.figures(simulated)
@@ -145,7 +145,7 @@ class Extent:
 
 
 def print_estimate(option: str, subject: str, text: str) -> None:
-    """Print a running job's estimate above any progress bar, and name the `option` that stops there."""
+    """Print a job's estimated duration above any progress bar, and name the `option` that would stop the run here."""
     from libra.system.progress_bar import Bar
 
     Bar.write(f"progress: {subject and f'{subject}: '}{text}; {option} stops here", file=sys.stderr)

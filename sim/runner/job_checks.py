@@ -56,7 +56,7 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
         source: The opened workload, or None to skip the workload checks.
 
     Raises:
-        UserError: If a preset has too few prompts for the job's steps, or the cost of a table's passes is not set.
+        UserError: If a preset has too few prompts for the job's steps, or a multi-pass trace lacks a time factor.
     """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
@@ -80,7 +80,7 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
 
 
 def _check_passes(resolved: Resolved, source: WorkloadSource | None) -> None:
-    """Raise UserError if the recorded job trained several times on each batch, and the job's costs omit that."""
+    """Raise UserError if a trace's job made several passes over each batch and `cost.train.time_factor` is unset."""
     trace, key = source and trace_of(source), "cost.train.time_factor"
     is_played = resolved.experiment.training and resolved.experiment.workload.kind == "turns"
     is_open = is_played and not has_key(resolved.document, key)
@@ -93,7 +93,7 @@ def _check_passes(resolved: Resolved, source: WorkloadSource | None) -> None:
 
 
 def check_prompts_last(resolved: Resolved) -> None:
-    """Raise UserError if the user has given `total_steps` and a preset's prompts and epochs, and they conflict."""
+    """Raise UserError if the user's prompt and epoch counts for a preset are too few for their `total_steps`."""
     experiment, document = resolved.experiment, resolved.document
     workload, key = experiment.workload, "workload.num_prompts"
     if workload.kind == "environment":

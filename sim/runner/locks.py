@@ -50,7 +50,7 @@ def wait_for_writer(directory: Path) -> None:
 
 @contextmanager
 def next_writer(path: Path, on_wait: Callable[[], None] = lambda: None) -> Iterator[None]:
-    """Hold the write lock on a path like `only_writer`, but wait for it, and do without it if it cannot be made.
+    """Wait for the write lock on `path` and hold it. If the lock file cannot be created, proceed unlocked.
 
     Args:
         on_wait: Called before each wait.

@@ -1,4 +1,4 @@
-"""Measures a candidate setup of a job, for every command that compares setups.
+"""Simulates one candidate config of a job and returns its metrics, for every command that compares configs.
 
 A command that keeps its simulations, such as a sweep, calls `simulate` and reads them with `Measurement.of`.
 The others call `measure`, which does both in a temporary folder.
@@ -46,7 +46,7 @@ class Measurement:
 
     @classmethod
     def of(cls, run: Run) -> "Measurement":
-        """Read a simulation's record. One that was cut off counts as failed."""
+        """Read the metrics from a run's record. A run that was cut off counts as failed."""
         if run.manifest["exit_reason"] not in FINISHED:
             return cls({}, "the run was cut off at sim.max_sim_s; raise it")
         return cls(run.summary, manifest=run.manifest)
@@ -63,12 +63,12 @@ class Measurement:
 
     @property
     def scale_note(self) -> str:
-        """The note that gives the size of the scale model, or "" if all replicas were simulated."""
+        """The note on what fraction of the replicas was simulated, or "" if all were."""
         return next((note for note in self.manifest.get("notes", ()) if note.startswith(SCALE_NOTE)), "")
 
     @property
     def is_scaled(self) -> bool:
-        """Whether a scale model was simulated."""
+        """Whether only a fraction of the replicas and of each batch was simulated (a scale model)."""
         return bool(self.scale_note)
 
     @property
@@ -79,7 +79,7 @@ class Measurement:
 
 
 def usual_scale(experiment: ExperimentConfig, model_batch: int = _MODEL_BATCH) -> int:
-    """Return the `sim.scale` at which a job's batches have about `model_batch` trajectories, or 1 for a small job."""
+    """Return the `sim.scale` divisor that shrinks a batch to about `model_batch` trajectories, and at least 1."""
     return max(1, experiment.batch_size // model_batch)
 
 
@@ -94,14 +94,14 @@ def measure(
     evidence: Sequence[CompletedTrajectory] | None = None,
     watch: Watcher | None = None,
 ) -> Measurement:
-    """Estimate the whole job, or simulate it whole if it cannot be estimated. Nothing is stored.
+    """Return a job's metrics, extrapolated from its first steps if possible. No record is kept.
 
     Args:
-        settings: Config overrides, by dotted key. What Libra chose for the job stays.
-        is_whole: Simulate every step in any case.
-        scale: Simulate one in this many replicas, if a scale model can represent the job.
+        settings: Config overrides, by dotted key. Settings that Libra chose automatically keep their values.
+        is_whole: Simulate every step instead of extrapolating.
+        scale: Simulate one in this many replicas, if the job can be scaled down.
         num_steps: Stop after this many train steps, which is enough to rank setups.
-        workload: Trajectories to play instead of the job's own.
+        workload: Trajectories to simulate instead of the job's own.
         evidence: The trajectory history to start with, instead of the job's.
         watch: An observer of the simulation.
     """

@@ -117,7 +117,7 @@ class DrawnSource:
 
 
 def _expand_to_chunk(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, first_group: int) -> Chunk:
-    """Expand history entries into multi-turn trajectories, given indices shaped [groups, samples]."""
+    """Expand per-trajectory totals into multi-turn trajectories. `groups` indexes `sizes`, as [groups, samples]."""
     num_groups, n_samples = groups.shape
     rows = groups.ravel()
     num_turns = sizes.num_turns[rows]
@@ -165,7 +165,7 @@ def _expand_to_chunk(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, fir
 
 
 def _with_start_and_reward_times(chunk: Chunk, sizes: TrajectorySizes, rows: Ints) -> Chunk:
-    """Return `chunk`'s trajectories with the startup, tool and reward times of history entries `rows`.
+    """Return `chunk`'s trajectories with the startup, tool and reward times from the given `rows` of `sizes`.
 
     Tool time is spread evenly over a trajectory's tool calls.
     """
@@ -219,8 +219,8 @@ class StepSimulator:
     ) -> float:
         """Simulate one plan's first steps, and return its steady step time, or infinity if it stalls.
 
-        Dropping stale groups removes the long ones. So that no plan gains by dropping more, the time is that
-        for the tokens of a mean batch, as in the step time model.
+        Dropping stale groups removes the long ones. To keep a plan from gaining by that, the time is rescaled to the
+        token count of a mean batch, as in the analytical model.
         """
         settings = {**self._settings, **plan_settings(plan), **_ENDLESS}
         if train_scale != 1:
@@ -250,7 +250,7 @@ class StepSimulator:
 
 
 def drawn_source(job: Resolved, sizes: TrajectorySizes, share_kept: float, num_steps: int) -> DrawnSource:
-    """Return trajectories that are drawn from a history, and last for `num_steps` of the job's steps.
+    """Return a workload resampled from the trajectory history `sizes`, large enough for `num_steps` train steps.
 
     Args:
         share_kept: The fraction of groups that dynamic sampling keeps.

@@ -37,7 +37,7 @@ def provenance() -> Provenance:
 
 
 def source_hash() -> str:
-    """Return the `code_hash` of `provenance`, without asking git.
+    """Return the hash of the source files that affect simulation results, without running git.
 
     Raises:
         UserError: If the source files were edited after import, so that a result could mix old and new code.

@@ -46,7 +46,7 @@ _Layout: TypeAlias = tuple[tuple[int, ...], tuple[int, ...]]
 
 
 def history_readers(job: Resolved) -> list[str]:
-    """Return the names of the job's policies that may remember the lengths of finished prompts."""
+    """Return the names of the job's scheduling policies that may remember the lengths of finished prompts."""
     kinds = [chosen.entry.kind for chosen in job.policies.values()]
     return [kind.rpartition(":")[2] for kind in kinds if kind not in _WITHOUT_HISTORY]
 

@@ -1,8 +1,8 @@
-"""A scale model of a large job, in which some of its replicas serve the same share of each batch.
+"""Shrinks a large job to a scale model, in which a fraction of the replicas serves that fraction of each batch.
 
-Each kept replica has its real size, costs and load. Slots and limits shrink with the batch. The trainer takes the
-time of the whole batch, because each simulated trajectory counts several times. Times are therefore the job's,
-and counts are the model's.
+Each kept replica has its real size, costs and load. Concurrency limits shrink with the batch. The trainer takes the
+time of the whole batch, because each simulated trajectory counts several times. Times therefore match the full job,
+while counts are scaled down.
 """
 
 from collections.abc import Mapping, Sequence
@@ -29,7 +29,7 @@ _FEWEST_SHARED_REPLICAS: Final = 4
 _FEWEST_GROUPS: Final = 4
 """The fewest groups in a batch and in flight. With fewer, a model's throughput was off by 120 %."""
 _FEWEST_SLOTS: Final = 8
-"""Queues for fewer slots than this are much longer than the job's."""
+"""The smallest scaled-down concurrency limit. Below it, queueing takes much longer than in the full job."""
 _MAX_MISMATCH: Final = 0.02
 """How far the shares of the batch and of each kind of replica may differ, as a fraction."""
 
@@ -38,10 +38,10 @@ _RATES: Final = ("trained_tokens_per_s", "train_tokens_per_s", "output_tokens_pe
 
 @dataclass(frozen=True, slots=True)
 class ScaleModel:
-    """The job and the backend to simulate in place of a larger job's.
+    """A scaled-down job config and backend, simulated in place of a larger job.
 
     Attributes:
-        share: The model's fraction of each batch.
+        share: The fraction of each batch that is simulated.
     """
 
     job: Resolved
@@ -49,14 +49,14 @@ class ScaleModel:
     share: float = 1.0
 
     def figures(self, simulated: Mapping[str, float]) -> dict[str, float]:
-        """Return the larger job's rates, given the model's."""
+        """Scale the simulated throughputs and trained token count up to the full job."""
         return {name: simulated[name] / self.share for name in (*_RATES, "trained_output_tokens")}
 
 
 def scale_model(job: Resolved, backend: SimulatedBackend) -> ScaleModel:
-    """Return a model with about one in `sim.scale` of the job's replicas, or as few as can represent it.
+    """Scale a job down to about 1 / `sim.scale` of its replicas, or more if so few would be inaccurate.
 
-    A job that no model can represent is returned as it is.
+    A job that cannot be scaled down is returned unchanged.
     """
     experiment, cluster = job.experiment, backend.cluster
     if job.private["sim"].scale == 1 or cluster is None or not _is_scalable(job, backend):
@@ -103,7 +103,7 @@ def _is_shared(backend: SimulatedBackend, replica: ReplicaPlan) -> bool:
 
 
 def _kept_replicas(job: Resolved, backend: SimulatedBackend, num_groups: int) -> list[ReplicaPlan]:
-    """Return the fewest replicas that have the job's mix of sizes and roles, and get whole groups."""
+    """Return the fewest replicas that keep the job's proportions of TP sizes and colocation, and get whole groups."""
     experiment, slots = job.experiment, backend.slots
     kinds: dict[tuple[bool, int], list[ReplicaPlan]] = {}
     for each in backend.replicas:
@@ -126,7 +126,7 @@ def _kept_replicas(job: Resolved, backend: SimulatedBackend, num_groups: int) ->
 
 
 def _smaller(job: Resolved, share: float) -> dict[str, Any]:
-    """Return the settings from which the policies learn the model's sizes."""
+    """Return config overrides that scale the batch size and the in-flight limits by `share`."""
     experiment, n_samples = job.experiment, job.experiment.n_samples
 
     def whole_groups(count: int) -> int:
@@ -145,7 +145,7 @@ def _smaller(job: Resolved, share: float) -> dict[str, Any]:
 
 
 def _fewer_slots(slots: EpisodeSlots, num_nodes: int, share: float) -> EpisodeSlots:
-    """Return the model's share of the slots. Those of the nodes become one pool."""
+    """Scale the tool and reward concurrency limits by `share`, merging per-node limits into one global limit."""
     calls, rewards = (each and round(share * each) for each in (slots.num_calls(num_nodes), slots.rewards))
     calls_per_s = slots.calls_per_s and share * slots.calls_per_s
     return replace(slots, calls=calls, calls_per_node=None, calls_per_s=calls_per_s, rewards=rewards)
@@ -154,7 +154,7 @@ def _fewer_slots(slots: EpisodeSlots, num_nodes: int, share: float) -> EpisodeSl
 def _with_whole_trainer(
     backend: SimulatedBackend, cluster: Cluster, kept: Sequence[ReplicaPlan], share: float
 ) -> SimulatedBackend:
-    """Return the backend with a trainer that takes the whole batch's time for the model's `share` of it."""
+    """Return `backend` with a trainer that takes a full batch's time to train on the fraction `share` of a batch."""
     layout, ranks_each = cluster.train_layout, 1
     if backend.colocated:
         # The controller sees one DP rank for each set of the kept replicas that sleep together.

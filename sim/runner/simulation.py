@@ -101,7 +101,7 @@ def simulate(
         max_twins: The maximum number of counterfactual reruns that measure the gain from plan transitions and
             GPU loans (`sim.runner.simulation`). Incompatible with `backend`.
         num_steps: Stop after this many train steps and estimate the job from them, however rough that is.
-        workload: Trajectories to play as they come, instead of the job's own.
+        workload: Trajectories to simulate in their given order, instead of the job's own.
         on_estimate: Called with the job's estimated duration as soon as that is reliable, if the run goes on.
 
     Raises:
@@ -191,7 +191,7 @@ def _replans(resolved: Resolved) -> bool:
 def _add_inputs(
     writer: RunWriter, resolved: Resolved, learnt: RunHistory, level: Level, on_note: Callable[[str], None]
 ) -> None:
-    """Store the trajectory history and policy snapshots that a replay needs besides the tables."""
+    """Store the trajectory history and scheduling policy snapshots that a replay needs besides the tables."""
     if learnt.given:
         writer.add_file(GIVEN_FILE, learnt.content())
     if level == "full":
@@ -238,7 +238,7 @@ def _samples(resolved: Resolved, writer: RunWriter, driver: SimDriver) -> Sample
 
 
 def _inactive_policy_warnings(resolved: Resolved, driver: SimDriver) -> list[str]:
-    """Return a warning for each policy that says in `idle_because` why it never acted."""
+    """Return a warning for each scheduling policy that never acted and gives a reason in `idle_because`."""
     return [
         f"{chosen.entry.kind} never acted, because {reason}"
         for chosen, policy in zip(resolved.policies.values(), driver.controller.policies, strict=False)
@@ -462,7 +462,7 @@ def _twin_s(
 
 
 class _Silenced:
-    """A wrapper that stops calling a policy from `silent_from_s` on."""
+    """A wrapper that stops calling a scheduling policy from the simulated time `silent_from_s` on."""
 
     def __init__(self, policy: Policy, silent_from_s: float) -> None:
         self._policy, self._silent_from_s = policy, silent_from_s

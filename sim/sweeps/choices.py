@@ -1,6 +1,6 @@
 """Caches the settings that Libra chose for a sweep or search, so that repeating it needs no planner.
 
-The cache holds only while the code, the config, its files and their places are the same.
+The cache is valid only while the code, the config, the input files and their paths are unchanged.
 """
 
 import json
@@ -35,7 +35,7 @@ def without_site(document: Document) -> dict[str, Any]:
 def stored_choices(
     chosen: Mapping[str, Mapping[str, Any]], document: Document, files: Mapping[str, str]
 ) -> dict[str, Any]:
-    """Return the keys of `sweep.json` that `Begun.read` needs. `files` has the input files' digests."""
+    """Return the `sweep.json` fields that cache the automatic settings `chosen`. `files` has the inputs' digests."""
     return {_CHOSEN: dict(chosen), _CHOSEN_FOR: {"job": _job_hash(document), "files": dict(files)}}
 
 
@@ -67,7 +67,7 @@ class Begun:
         return cls()
 
     def resolve_arm(self, arm: str, document: Document) -> Resolved:
-        """Return the job of variant `arm`, reusing the sweep's stored choices. Raises UserError if it is invalid."""
+        """Resolve the config of sweep variant `arm` with its cached automatic settings, or raise UserError."""
         document = document.copy()
         for key, (value, origin) in self.chosen.get(arm, {}).items():
             fill(document, {key: value}, stored_choice(origin))

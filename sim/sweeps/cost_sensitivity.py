@@ -1,7 +1,7 @@
 """Tests a sweep's sensitivity to cost model errors by raising each uncertain cost and rerunning.
 
-`moved_costs.json` has the timings that the present sweep shows, under `cells`. Under `reruns`, it caches all
-timings by their cell's inputs, so that a changed sweep repeats only the reruns that it lacks.
+In `moved_costs.json`, `cells` has the rerun timings of the current sweep. `reruns` caches all timings by a hash of
+the simulation's inputs, so that an edited sweep repeats only the missing reruns.
 """
 
 import json
@@ -50,7 +50,7 @@ class _Task(NamedTuple):
 
 
 def key_of(run: Run) -> str:
-    """Return the key of a run's shown timings, which changes if the run's config, code or makespan changes.
+    """Return the key under which a run's sensitivity results are stored: a hash of its config, code and makespan.
 
     The makespan distinguishes runs of the same config on different workload data.
     """
@@ -76,7 +76,7 @@ def read_moved(directory: Path) -> dict[str, list[Moved]]:
 
 
 def hide_ranges(directory: Path) -> None:
-    """Stop showing the results that belong to a sweep's previous cells, but keep the cache."""
+    """Clear the sensitivity results that a sweep displays, after its simulations changed. The cache is kept."""
     if (stored := _read(directory))[_SHOWN]:
         _write(directory, stored | {_SHOWN: {}})
 
@@ -108,8 +108,8 @@ def _parse_row(row: Mapping[str, Any]) -> Moved:
 def move_costs(output: Output, cells: Sequence[Cell], backend: Backend, *, only_if_cheap: bool) -> None:
     """Rerun finished simulations with each uncertain modelled cost raised, and cache only the timings.
 
-    Cached reruns are skipped. With `only_if_cheap`, there is no range if all reruns, cached or not, would
-    exceed about ten CPU seconds.
+    Cached reruns are skipped. With `only_if_cheap`, nothing is done if all reruns, cached or not, would exceed about
+    ten CPU seconds.
     """
     tasks = _tasks(output.directory, cells)
     num_turns = sum(task.num_turns + _RUN_OVERHEAD_TURNS for task in tasks)
@@ -134,7 +134,7 @@ def move_costs(output: Output, cells: Sequence[Cell], backend: Backend, *, only_
 
 
 def _rerun(output: Output, tasks: Sequence[_Task], backend: Backend) -> dict[str, Moved]:
-    """Simulate the tasks, and return the timings of those that finish, by their cell's name."""
+    """Run the raised-cost simulations, and return the timings of those that finish, by simulation name."""
     found: dict[str, Moved] = {}
     with tempfile.TemporaryDirectory(prefix="libra-costs-") as temporary:
         folder = Path(temporary)

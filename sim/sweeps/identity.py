@@ -36,7 +36,7 @@ ANY_ARM: Final = "*"
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Digests of a sweep's inputs by name, so that a note can say what has changed."""
+    """Hashes of a sweep's settings, scheduling policies and input files, by name, for reporting what changed."""
 
     settings: Mapping[str, str] = field(default_factory=dict)
     policies: Mapping[str, str] = field(default_factory=dict)
@@ -129,7 +129,7 @@ def first_difference(found: Mapping[str, Any], described: Mapping[str, Any]) -> 
 
 
 def declared_paths(resolved: Resolved) -> list[str]:
-    """Return the absolute paths of `declared_files`."""
+    """Return the absolute paths of an experiment's workload, calibration and trajectory history files."""
     return [os.path.abspath(path) for path in declared_files(resolved)]
 
 

@@ -1,4 +1,4 @@
-"""Prepares a sweep's directory, so that it holds only results that a new sweep would give too.
+"""Updates a sweep's directory, so that it keeps only the results that a fresh sweep would reproduce.
 
 Results that the grid needs, and that pass `sim.sweeps.stored`, stay in `cells/`. The others are archived in
 `earlier/`, and restored if a later grid can use them.
@@ -53,7 +53,7 @@ _MAX_NOTES: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What a sweep needs from its directory.
+    """The state that a sweep's directory must be updated to, including which stored simulations (cells) may stay.
 
     Attributes:
         described: The content of its `sweep.json`.
@@ -150,7 +150,7 @@ def _planned_change(directory: Path, wanted: Wanted) -> _Change | None:
 
 
 def _reusable_archived(directory: Path, wanted: Wanted, leaving: Collection[Path]) -> list[Path]:
-    """Return an archived cell for each place in `cells/` that is free and has a reusable one."""
+    """Return the archived simulations that are valid for this sweep and can be restored to `cells/`."""
     found: dict[str, Path] = {}
     for cell in sorted((directory / EARLIER).glob("*/*seed=*")):
         place, stamp = directory / CELLS / cell.name, wanted.stamp_of(cell.name)
@@ -177,7 +177,7 @@ def _apply(directory: Path, change: _Change, described: Mapping[str, Any]) -> Pa
 
 
 def _archive(directory: Path, change: _Change, outdated: Sequence[Path]) -> Path:
-    """Move the leaving cells, and the files that describe them, to a new folder in `earlier/`."""
+    """Move outdated simulations, and the files that describe them, to a new folder in `earlier/`."""
     numbers = [int(each.name) for each in (directory / EARLIER).glob("*") if each.name.isdecimal()]
     archive = directory / EARLIER / str(max(numbers, default=0) + 1)
     archive.mkdir(parents=True)
@@ -235,7 +235,7 @@ def job_files(directory: Path) -> list[Path]:
 
 
 def keep_edited_jobs(files: Iterable[Path]) -> None:
-    """Keep the exported configs among `files` under a number if the user may have edited them."""
+    """Preserve each exported config in `files` that the user may have edited, by renaming it with a number."""
     for file in files:
         if file.parent.name == JOBS and file.is_file() and not is_unedited(file):
             keep_numbered(file)

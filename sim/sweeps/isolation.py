@@ -1,4 +1,4 @@
-"""Gives each simulation of a sweep a snapshot of the user's policy, and keeps its state from leaking to the next.
+"""Isolates user-defined scheduling policies, so that their state cannot leak between a sweep's simulations.
 
 Each simulation gets a copy of the policy's class and module, seeded global random generators, and the
 process's original environment variables.
@@ -25,7 +25,7 @@ _VARIABLES: Final = os.environ  # noqa: TID251 - it is only restored here
 
 @dataclass(frozen=True, slots=True)
 class Isolated:
-    """One sweep simulation's config, with snapshots for detecting state that user policies leak.
+    """One sweep simulation's config, with snapshots to detect state that user scheduling policies leak.
 
     Attributes:
         digests: The code hash of each user policy before the simulation.
@@ -38,7 +38,7 @@ class Isolated:
     variables: Mapping[str, str] | None = None
 
     def warnings(self) -> tuple[str, ...]:
-        """Return warnings about policies that modified their class, module or environment variables."""
+        """Return warnings about scheduling policies that modified their class, module or environment variables."""
         effect = "which each cell gets afresh" if self.is_copy else "so a cell depends on those before it"
         lines = [
             f"{entry.kind} keeps state on its class or module, {effect}; keep it on self"
@@ -52,7 +52,7 @@ class Isolated:
 
 @contextmanager
 def isolated(cell: Cell) -> Iterator[Isolated]:
-    """Resolve a sweep simulation's config, and isolate the user's policies within the block.
+    """Resolve a sweep simulation's config, and isolate the user's scheduling policies within the block.
 
     Policies are copied if they can be pickled. Raises `UserError` for an invalid config.
     """
@@ -135,7 +135,7 @@ def snapshots_of(cells: Sequence[Cell]) -> list[Snapshot]:
 
 
 def with_policies(cells: Sequence[Cell]) -> list[Cell]:
-    """Return a sweep's simulations with their policy code attached, ready to run on another machine.
+    """Return a sweep's simulations with their scheduling policies' code attached, to run on another machine.
 
     Raises UserError if a policy class cannot be pickled.
     """

@@ -1,4 +1,4 @@
-"""Decides whether a stored simulation (cell) equals the one that would be simulated now.
+"""Decides whether a sweep can reuse a stored simulation (cell), because rerunning it would give the same result.
 
 The check reads a cell's `manifest.json` and `host.json`. Its other files are hashed only if they were touched
 after the cell was written, so checking a large sweep costs little more than listing it.
@@ -37,27 +37,27 @@ def readable_object(file: Path, newest: int) -> dict[str, Any] | None:
 
 
 def records_in(folder: Path) -> list[Path]:
-    """Return the subfolders that hold a record, or what is left of one."""
+    """Return the subfolders that contain a simulation's record, even an incomplete one."""
     cells = sorted(folder.glob("[!.]*"))
     return [cell for cell in cells if any((cell / name).exists() for name in _RECORD_FILES)]
 
 
 @dataclass(frozen=True, slots=True)
 class CellCheck:
-    """Checks stored cells against the present inputs, hashing each input file once.
+    """Checks whether a sweep's stored simulations match the current inputs, hashing each input file once.
 
     Attributes:
-        moved: The first path of each folder of inputs that has moved or was copied, by its present path.
+        moved: For each input folder that was moved or copied, a map from its current path to its original path.
     """
 
     moved: Mapping[PurePath, PurePath]
     _digests: dict[str, str] = field(default_factory=dict[str, str])
 
     def problem(self, cell: Path, stamp: str | None, *, allows_untracked: bool = False) -> str:
-        """Return why a cell cannot be reused, or "" if it can.
+        """Return why the stored simulation in the folder `cell` cannot be reused, or "" if it can.
 
         Args:
-            stamp: The fingerprint that it must have, or None if the sweep has no such cell.
+            stamp: The expected hash of its inputs and code, or None if it is not in the sweep's grid.
             allows_untracked: Whether to accept a cell whose inputs are not all known.
 
         Raises:
@@ -82,10 +82,10 @@ class CellCheck:
             return f"{cell / 'host.json'} is damaged"
 
     def _changed_inputs(self, host: Mapping[str, Any]) -> Iterator[str]:
-        """Yield the files that the cell read, and that a new simulation may find with another content.
+        """Yield the files that a stored simulation read, and whose content has since changed.
 
-        A policy may build a path from the working folder or from its own file's. If either has moved, the
-        file at the new place must match, and so must one that is still at the old place.
+        A scheduling policy may use paths relative to the working folder or to its source file. If either moved, the
+        file must match at the new path, and also at the old path if it still exists there.
         """
         moves = {(first, now) for now, first in self.moved.items()}
         if host["files"]:

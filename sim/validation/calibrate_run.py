@@ -501,7 +501,7 @@ def _train_s(experiment: ExperimentConfig, config: TrainCostConfig, mean_tokens:
 
 
 def _gap(record: Path, settings: dict[str, Any]) -> tuple[float, float]:
-    """Simulate two training steps, and return the seconds between their rollout phases: (total, not training)."""
+    """Simulate two train steps, and return the seconds between their rollouts: in total, and excluding training."""
     resolved = _resolved(record, settings)
     with TemporaryDirectory() as scratch:
         simulate(resolved, Path(scratch) / "run", on_problem=lambda problem: None)

@@ -49,7 +49,7 @@ def suspects(read: Settings, framework: Framework) -> list[str]:
 
 
 def is_foreign(read: Settings, framework: Framework) -> bool:
-    """Return whether the job's entry point is a custom program rather than one of the framework's."""
+    """Return whether the job's entry point is a custom program instead of a script of the RL framework."""
     return ENTRY in read and not re.fullmatch(framework.DIALECT.own_programs, read.peek(ENTRY))
 
 

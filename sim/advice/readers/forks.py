@@ -1,4 +1,4 @@
-"""Heuristics for how a framework fork's extra config keys and code affect sample and turn counts.
+"""Heuristics for how a forked RL framework's extra config keys and code change a job's sample and turn counts.
 
 A fork's training loop is the trainer's `fit` method and the methods it calls. Nothing is executed and no condition
 is evaluated, so no values are extracted.
@@ -71,7 +71,7 @@ def parse_python(path: Path | None) -> ast.Module:
 
 
 def _loop_of(program: Path | None, settings: Settings) -> Loop:
-    """Find the config keys and calls in the program's training loop. The result is empty without one."""
+    """Find the config keys and calls in the program's training loop. The result is empty if no loop is found."""
     loop, conditional = Loop(), list[str]()
     keys = {key.rpartition(".")[2]: key for key in (*settings.release.base, *settings.entries)}
     added = {key for key in settings.entries.keys() - settings.asked if "." in key and settings.is_on(key)}
@@ -232,10 +232,10 @@ def _is_limit(key: str) -> bool:
 def _add_turns(fork: Fork, both: Settings, limits: list[str], read: Settings, *, has_tools: bool) -> None:
     """Guess from its name which config key of a modified RL framework (a fork) caps a trajectory's turns.
 
-    Keys that the user set are preferred to keys left at their defaults, and turn limits to other limits. A
-    key with a clear name, such as `max_turns`, qualifies if the user set it or the job has tools. One with a
-    vague name, such as `max_rounds`, needs both. If the preferred keys agree on one integer, the first is
-    recorded in `fork`, with a warning.
+    Keys that the user set are preferred to keys left at their defaults, and turn limits to other limits. A clearly
+    named key, such as `max_turns`, qualifies if the user set it or the job has tools. A vague key, such as
+    `max_rounds`, needs both. If the preferred keys agree on one integer, the first is recorded in `fork`, with a
+    warning.
 
     Args:
         both: The user's settings merged with the framework's defaults.

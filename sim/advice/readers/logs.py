@@ -62,7 +62,7 @@ Step = dict[str, float]
 
 @dataclass(frozen=True, slots=True)
 class Dump:
-    """The resolved configuration of the run that wrote a log."""
+    """The resolved config that a training run printed in its log."""
 
     path: Path
     framework: Framework

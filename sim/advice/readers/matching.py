@@ -27,9 +27,9 @@ def logged_job(
 ) -> Source | None:
     """Return the job config that produced a training log, or None if no config matches the log.
 
-    The config comes from the log if possible, or else from the user's file without its `--set` overrides. If
-    that config predicts the same times as `source`, the result is `source` itself. Any difference, or the
-    lack of a match, is reported in `source.warnings`.
+    The config comes from the log if possible, and otherwise from the user's file without its `--set` overrides. If
+    that config predicts the same times as `source`, the result is `source` itself. Any difference, or the lack of a
+    match, is reported in `source.warnings`.
     """
 
     def opened(sets: Mapping[str, str], command: str = "") -> Source | None:

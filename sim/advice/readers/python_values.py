@@ -178,7 +178,7 @@ class Values:
         return next(part for _, part in parts if isinstance(part, list) and statement in part)
 
     def _only_call(self, function: Any) -> ast.Call | None:
-        """Return the call to an undecorated function if that is the function's only use, or else None."""
+        """Return the only call of an undecorated function, or None if the function is used in any other place."""
         if isinstance(function, ast.FunctionDef) and not function.decorator_list:
             match [(each, self._parents[each]) for each in self._reads[function]]:
                 case [(name, ast.Call(called) as call)] if called is name and self.origin(name) is function:

@@ -308,7 +308,7 @@ def _open_script(text: str, path: Path, sets: Mapping[str, str]) -> Source:
 
 
 def _differs(source: Source, other: Source) -> bool:
-    """Return whether two interpretations of a script produce different jobs.
+    """Return whether two parses of the same launch script describe different training jobs.
 
     For TRL, all flags are compared, since its programs may take settings from any flag.
     """
@@ -496,14 +496,14 @@ def rewritten(source: Source, changes: Changes, folder: Path) -> str | None:
 
 
 def _other_words(source: Source, changes: Changes) -> list[str]:
-    """Return the words of the launch command that set none of the changed keys."""
+    """Return the launch command's words, without the arguments that set a key in `changes`."""
     assert source.launch is not None
     own = {id(word) for key in changes for words in source.written.words(key) for word in words}
     return [word.text for word in source.launch.words if id(word) not in own]
 
 
 def _copies_a_value(source: Source, changes: Changes, text: str) -> bool:
-    """Return whether a change repeats a path, key or similar value that the script's `text` gets from elsewhere."""
+    """Return whether a change would hard-code a path, secret or similar value that the script does not spell out."""
     given = {entry.value.text for entry in source.written.entries.values()}
     return any(
         value and value in given and value not in text and not re.fullmatch(r"[\d.]+|[A-Za-z_]+", value)
@@ -537,7 +537,7 @@ def _edits_in_place(source: Source, changes: Changes, text: str) -> list[tuple[S
 
 
 def _span_in_string(text: str, words: Sequence[Word]) -> Span | None:
-    """Return the byte range of arguments that a script spells out once, as in `ARGS="--a 1 --b"`, or None."""
+    """Return the byte range of `words` in a script, as in `ARGS="--a 1 --b"`, or None unless they occur once."""
     spelt = r"[ \t]+".join(re.escape(word.text) for word in words)
     pattern = rf"""(?m)^[ \t]*#.*|(?<![^\s"'])({spelt})(?![^\s"'])""".encode("utf-8", "surrogateescape")
     found = [each.span() for each in re.finditer(pattern, text.encode("utf-8", "surrogateescape")) if each[1]]
@@ -549,7 +549,7 @@ def _quoted(text: str) -> str:
 
 
 def _with_origin(text: str, path: Path) -> str:
-    """Append a comment with the original script's path. Appending preserves the line numbers."""
+    """Append a comment with the original script's path to `text`. Putting it last preserves the line numbers."""
     if ORIGIN_MARK in text or "\n" in str(path.resolve()):
         return text
     return f"{text.rstrip().removesuffix(chr(92))}\n\n{ORIGIN_MARK}{path.resolve()}\n"

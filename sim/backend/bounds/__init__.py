@@ -1,4 +1,4 @@
-"""Lower bounds on the rollout makespan that any policy could achieve on the same replicas.
+"""Lower bounds on the rollout makespan that any scheduling policy could achieve on the same replicas.
 
 The bounds are pure functions of the workload's columns and the replicas' cost tables. README.md here has the
 proofs.

@@ -141,7 +141,7 @@ class Pool:
 def most_at_once(
     present: Iterable[tuple[ReplicaPlan, Sequence[tuple[float, float]]]],
 ) -> list[ReplicaPlan]:
-    """Return as many replicas of each kind as ever existed at the same time during a run.
+    """Return a list with each kind of replica repeated as often as its peak concurrent count during a run.
 
     This is an upper bound on the capacity of a run that changed its plan.
 
@@ -204,8 +204,8 @@ def _schedule_bound_s(
     """Return the makespan lower bound for the run's actual training batches, or NaN if they are unknown.
 
     Args:
-        weights: The makespan seconds that one busy second on each replica pool counts for.
-        decode_s: The most makespan seconds that one decoded token counts for.
+        weights: For each replica pool, how much one second of a replica's work adds to the bound.
+        decode_s: The most seconds that one decoded token adds to the bound.
     """
     samples = done.samples
     if samples is None:

@@ -1,4 +1,4 @@
-"""Describes the setup behind a result: its GPUs, model, workload and cost model."""
+"""Describes the conditions of a simulation: its GPUs, model, workload and cost model."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def chosen_setup_warnings(runs: Sequence[Run]) -> list[str]:
 
 
 def basis_line(runs: Sequence[Run]) -> str:
-    """Describe the runs' setup and type of cost model in one line. `costs_line` gives more detail."""
+    """Describe the runs' GPUs, model, workload and type of cost model in one line."""
     found = {method for run in runs for method in cost_methods(run).values()}
     methods = sorted("tabulated" if method == "table" else method for method in found)
     costs = f"simulated with {' and '.join(methods)} costs" if methods else "simulated"

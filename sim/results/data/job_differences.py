@@ -117,27 +117,27 @@ def job_difference(base: Config, own: Config) -> JobDifference:
 
 
 def other_settings(config: Config) -> dict[str, Any]:
-    """Return the config values outside the policy sections, by dotted key."""
+    """Return the config values outside the scheduling policies' sections, by dotted key."""
     sections = set(SECTIONS.values())
     found = leaves(config, lambda path, value: isinstance(value, dict) and path not in sections)
     return {dotted(path): value for path, value in found if path not in sections}
 
 
 def policy_section(role: Role, config: Config) -> Config:
-    """Return the config section of the policy for `role` (such as routing), or {} if absent."""
+    """Return the config section of the scheduling policy for `role` (such as routing), or {} if absent."""
     block, name = map(str, SECTIONS[role])
     return config.get(block, {}).get(name) or {}
 
 
 def policy_name(role: Role, config: Config) -> str:
-    """Return the short display name of the policy configured for `role`, such as routing."""
+    """Return the short display name of the scheduling policy configured for `role`, such as routing."""
     section = policy_section(role, config)
     kind = str(section.get(kind_key(role), "none"))
     return section.get("load_balance_strategy", kind) if kind == "load_balance" else kind.rpartition(":")[2]
 
 
 def own_roles(config: Config) -> list[Role]:
-    """Return the policy roles (routing, admission and so on) that are filled by user-defined policies.
+    """Return the scheduling roles (routing, admission and so on) that are filled by user-defined policies.
 
     Libra's implementations of published methods use the same `module:Class` form, but are excluded.
     """

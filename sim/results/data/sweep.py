@@ -59,7 +59,7 @@ class Setting:
 
     Attributes:
         key: The dotted key, as passed to `set=`.
-        role: The kind of policy that the setting belongs to (such as routing), if any.
+        role: The kind of scheduling policy that the setting belongs to (such as routing), if any.
     """
 
     key: str
@@ -68,7 +68,7 @@ class Setting:
 
     @property
     def name(self) -> str:
-        """The setting's dotted key, without the section prefix if it belongs to a policy."""
+        """The setting's dotted key, without the section prefix if it belongs to a scheduling policy."""
         return self.key.removeprefix(f"{section_key(self.role)}.") if self.role else self.key
 
 
@@ -145,7 +145,7 @@ class SweepData(ABC, Generic[RunT]):  # noqa: UP046 - its variance would be infe
 
     @property
     def name(self) -> str:
-        """The experiment's name, or else the directory's."""
+        """The experiment's name, or the directory's name if the experiment has none."""
         return self.file.name or self.directory.name
 
     @property
@@ -155,7 +155,7 @@ class SweepData(ABC, Generic[RunT]):  # noqa: UP046 - its variance would be infe
 
     @property
     def axis(self) -> str:
-        """The axis along which variants are compared: the first with a baseline, or else the first.
+        """The axis along which variants are compared: the first that has a baseline, or the first of all.
 
         Empty if the sweep varies only the seed.
         """
@@ -290,8 +290,8 @@ class SweepData(ABC, Generic[RunT]):  # noqa: UP046 - its variance would be infe
     def run(self, point: Arm | None = None, seed: int | None = None) -> RunT:
         """Return the run for one grid point and seed.
 
-        Axes omitted from `point` default to the baseline, or else to their first value. `seed` defaults to
-        the first.
+        Axes omitted from `point` take their baseline value, or their first value if they have no baseline. `seed`
+        defaults to the first.
 
         Raises:
             UserError: If the point is unknown, or its run failed or has not ended.
@@ -318,7 +318,7 @@ class SweepData(ABC, Generic[RunT]):  # noqa: UP046 - its variance would be infe
         return existing_cell_file(self.directory, name)
 
     def complete_point(self, point: Arm | None = None) -> dict[str, str]:
-        """Return `point` with omitted axes set to the baseline, or else to their first value.
+        """Return `point` with each omitted axis set to its baseline value, or its first value if it has none.
 
         Raises UserError for an unknown point.
         """

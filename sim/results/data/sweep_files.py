@@ -81,7 +81,7 @@ def is_sweep(directory: Path) -> bool:
 
 
 def is_archive(directory: Path) -> bool:
-    """Return whether the directory is one to which a repeated sweep moved cells. They lie directly in it."""
+    """Return whether `directory` is an archive of a sweep's outdated runs (`earlier/N`), which has no `cells/`."""
     return (
         is_sweep(directory)
         and directory.resolve().parent.name == EARLIER
@@ -145,7 +145,7 @@ def finished_cells[RunT: RecordedRun](
 
 
 def _possible_locations(directory: Path, name: str) -> list[Path]:
-    """Return where a run may be after its sweep is edited, which archives runs that it no longer needs."""
+    """Return the paths at which a sweep's run may be stored: in `cells/`, or in an archive under `earlier/`."""
     return [folder / name for folder in (directory / CELLS, *(directory / EARLIER).glob("*"))]
 
 

@@ -465,7 +465,7 @@ def _rows(run: Run, table: str, *names: str, only: Collection[int] = ()) -> Iter
     """Yield rows of the given columns, avoiding pandas because its import would dominate a short run.
 
     Args:
-        only: The values that the first column must have, if there are any.
+        only: If not empty, keep only the rows whose first column has one of these values.
     """
     file: Any = pq.ParquetFile(run.directory / f"{table}.parquet")
     for batch in file.iter_batches(columns=list(names)):

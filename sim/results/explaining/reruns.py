@@ -1,4 +1,4 @@
-"""Simulates a recorded run again with other settings, to keep only the hints that speed it up.
+"""Simulates a recorded run again with other settings, to verify that a suggested fix speeds it up.
 
 The config comes from the run's record.
 """
@@ -39,13 +39,13 @@ from sim.runner.provenance import provenance
 
 _MIN_TRAJECTORIES: Final = 1000
 _WHOLE_FACTOR: Final = 4
-"""A job with up to this many times the fewest steps of an estimate is rerun whole. That costs about as much as
-estimating it twice, with and without a change.
+"""A job is rerun in full if it has at most this multiple of `fewest_steps`. That costs about as much as estimating it
+twice, with and without a change.
 """
 
 
 def first_prompts(run: Run) -> dict[str, Any]:
-    """Return config overrides that cut a long run without a trainer to its start, or {} for any other run."""
+    """Return config overrides that limit a long rollout-only run to its first prompts, or {} for any other run."""
     if setting(run, "train_gpus"):
         return {}
     count = max(_MIN_TRAJECTORIES, 8 * setting(run, "max_concurrent_rollouts"))
@@ -77,9 +77,9 @@ def variant(run: Run, settings: Mapping[str, Any]) -> Resolved:
 
 
 def baseline(run: Run, settings: Mapping[str, Any] | None = None) -> Measurement:
-    """Return the measurement against which `rerun` judges a change.
+    """Return the baseline metrics with which to compare a `rerun` of `run`.
 
-    It is the run itself, unless that is long, was simulated by other code, or gets `settings`.
+    These are the recorded metrics, unless the run is long, came from other code, or `settings` are given.
     """
     is_same = run.manifest.get("code_hash") == provenance().code_hash and not first_prompts(run)
     if is_same and not settings and _estimates(run) == is_estimate(run.summary):
@@ -88,7 +88,7 @@ def baseline(run: Run, settings: Mapping[str, Any] | None = None) -> Measurement
 
 
 def rerun(run: Run, settings: Mapping[str, Any]) -> Measurement:
-    """Measure the run's job with `settings` applied."""
+    """Simulate a recorded run's job again with the config overrides `settings`, and return its metrics."""
     try:
         job = variant(run, {**first_prompts(run), **settings})
     except UserError as error:
@@ -97,10 +97,10 @@ def rerun(run: Run, settings: Mapping[str, Any]) -> Measurement:
 
 
 def remembered(run: Run, question: object, answer: Callable[[], list[Any]]) -> list[Any]:
-    """Return the answer to a question about a run, and keep it in the run's folder, so that it is simulated once.
+    """Return the result of `answer()`, cached in the run's folder so that its simulations run only once.
 
     Args:
-        question: JSON data that identifies the question.
+        question: The cache key, as JSON data.
         answer: Computes the answer as JSON data. It runs none of the user's code.
     """
     key = hash_tree([run.manifest, question, provenance().code_hash])[:16]
@@ -141,7 +141,7 @@ def checked(found: Bottleneck, run: Run) -> Bottleneck:
 
 
 def _first_gain(suggestions: list[dict[str, Any]], run: Run) -> tuple[dict[str, Any], str]:
-    """Return the first suggestion that shortens the job and raises its throughput, and what it gains."""
+    """Return the first suggested settings that shorten the job and raise throughput, with the gain as text."""
     if (before := baseline(run)).error:
         raise UserError(before.error)
     for settings in suggestions:

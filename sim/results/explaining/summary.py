@@ -34,7 +34,7 @@ _ROLLOUT_METRICS = (
 
 
 def duration_line(runs: Sequence[Run]) -> str:
-    """Say how long the runs' job takes, or return "" if none of them has finished it or estimated it."""
+    """Describe the job's mean duration over `runs`, or return "" if no run has a measured or estimated duration."""
     finished = [run for run in runs if run.summary["job_hours"] >= 0]
     return describe_duration([run.summary for run in finished], _work(finished[0])) if finished else ""
 

@@ -197,10 +197,10 @@ def _subject(names: list[str]) -> str:
 
 
 def reservations(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> Iterator[str]:
-    """Yield caveats for a comparison of policies.
+    """Yield caveats for a comparison of two scheduling policies.
 
-    One applies if other settings differ too. Another applies if the variant won, but the baseline is much
-    faster on a different GPU layout.
+    There is a caveat if other settings differ too, and another if the variant won but the baseline is much faster on
+    a different GPU layout.
     """
     found = _difference_of(sweep, row)
     if not (found and found.policies):
@@ -241,7 +241,7 @@ def better_layout(run: Run) -> BetterLayout | None:
 
 
 def _try_plan(run: Run) -> list[Any]:
-    """Return the placement and the gain of the planner's layout, or [] if it is not much faster."""
+    """Simulate the planner's best GPU layout, and return [placement, relative gain], or [] unless much faster."""
     # Reading a result must not run user code, so substitute the default policies.
     common: dict[str, Any] = {section_key(role): {} for role in own_roles(run.config)}
     given = variant(run, common)

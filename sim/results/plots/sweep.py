@@ -210,7 +210,7 @@ def plot_differences(
 
 
 def _baseline_of(row: PairedDifference) -> str:
-    """Name a row's baseline, which shares the row's place on the other axes."""
+    """Return the plot label of a comparison's baseline, naming any other sweep axes that are held equal."""
     name = row.baseline_point
     if row.others or not any(map(str.isalpha, name)):
         name = f"{row.axis.rpartition('.')[2]}={name}"

@@ -1,7 +1,7 @@
 """Writes a report's files into a directory that may also contain user files.
 
-A hidden index lists the files that reports wrote. Only those are ever replaced or deleted, and an edited one
-is kept under a number.
+A hidden index lists the files that reports wrote. Only those are ever replaced or deleted, and a file that the user
+edited is first renamed, for example to `report.1.html`.
 """
 
 import json
@@ -58,7 +58,7 @@ def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
 
 
 def read_from_report(folder: Path, name: str) -> bytes | None:
-    """Return a file of the report in `folder`, or None unless all of the report's files are there and unedited."""
+    """Return the content of the report file `name`, or None if any file of the report is missing or edited."""
     own = _own_files(folder, ())
     with suppress(OSError):
         if name in own and {file_sha256(folder / each) for each in own} <= report_hashes(folder):

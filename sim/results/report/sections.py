@@ -139,7 +139,7 @@ def _comparison(sweep: AnySweep) -> str:
 
 
 def _policies(sweep: AnySweep, figure: str) -> Iterator[str]:
-    """Yield HTML sections on the policies' pairwise wins and regret (makespan above an ideal router's)."""
+    """Yield HTML sections on the routers' pairwise wins and regret (makespan above an ideal router's)."""
     rows, found = regret_rows(sweep), duels(sweep)
     wins = win_rows(sweep, found)
     if wins:
@@ -282,7 +282,7 @@ def provenance(result: ShownRun | AnySweep) -> Iterator[str]:
 
 
 def decisions_table(runs: Sequence[ShownRun]) -> str:
-    """Return the most frequent decisions of each policy as HTML, with a column of counts for each run."""
+    """Return each scheduling policy's most frequent decisions as HTML, with a column of counts for each run."""
     if not runs:
         return ""
     counts = pd.concat(

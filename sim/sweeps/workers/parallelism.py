@@ -1,4 +1,4 @@
-"""The local backend of the Python calls, which uses all cores once that saves time."""
+"""The Python API's local sweep backend, which starts worker processes only if they would save time."""
 
 from collections import deque
 from collections.abc import Generator, Sequence
@@ -25,7 +25,7 @@ _LEAST_TRAJECTORY_S: Final = 300e-6
 
 
 class WorkersWhenWorthwhile:
-    """A sweep backend that simulates in this process, until workers on all cores would save more than they cost.
+    """A sweep backend that runs in this process, and switches to all cores once that repays the workers' startup.
 
     The time of a simulation is guessed from the job's size, and then measured. Simulations stay in this process
     if a policy cannot be copied to a worker.
@@ -77,7 +77,7 @@ def _num_trajectories(cell: Cell) -> int:
 
 
 def _can_be_copied(cells: Sequence[Cell]) -> bool:
-    """Return whether a worker can get all of the users' policies without running their script again.
+    """Return whether all user-defined policies can be copied to a worker without rerunning the user's script.
 
     A policy with a torch model does not count, since a copy for each core may not fit in memory.
     """
@@ -96,5 +96,5 @@ def num_jobs(jobs: int | None) -> int:
 
 
 def local_backend(jobs: int) -> Backend:
-    """Return the backend for all of one call's simulations on this machine. With 0, it may use every core."""
+    """Return a local sweep backend with `jobs` processes. If `jobs` is 0, it uses all cores once that saves time."""
     return LocalProcesses(jobs) if jobs else WorkersWhenWorthwhile()

@@ -1,4 +1,4 @@
-"""Warms up a sweep's fork server on import, so that its workers need not repeat the setup."""
+"""Warms up a sweep's fork server on import, so that its workers need not repeat that work."""
 
 import gc
 from contextlib import suppress

@@ -35,7 +35,7 @@ _VARIABLES = os.environ  # noqa: TID251 - it is only passed on
 
 
 def usable_cores() -> int:
-    """Return how many workers to start unasked: one per core, or 1 if the caller runs in parallel itself."""
+    """Return the default worker count: one per core, or 1 if called from a child process or a non-main thread."""
     is_alone = parent_process() is None and threading.current_thread() is threading.main_thread()
     return cpu_count() if is_alone else 1
 

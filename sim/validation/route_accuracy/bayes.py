@@ -250,7 +250,7 @@ class Posterior:
     def _outcome(self, bad: float, status: ToolStatus, log_remaining: Floats) -> Floats | float:
         """Return the log likelihood of a tool call's status. `bad` is the tool's failure plus timeout rate.
 
-        The formula follows `synthetic_turns._statuses`.
+        The formula follows `libra.workloads.synthetic._statuses`.
         """
         generator = self._generator
         if not generator.failure_lengthens or not generator.var_log_remaining or bad in (0.0, 1.0):

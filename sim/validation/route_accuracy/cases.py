@@ -1,4 +1,4 @@
-"""The test cases of remaining-length predictors, one for each tool return of a trace, and their scores."""
+"""Builds test cases for remaining-length predictors, one per tool return in a trace, and scores the predictions."""
 
 import math
 import re

@@ -217,7 +217,7 @@ def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
 
 
 def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
-    """Return the config changes that give the job the `wanted` deployment."""
+    """Return the config changes that give the job the GPU layout and settings in `wanted`."""
     given, found = job.deployment, jobs.changed_fields(job.deployment.engines, wanted.engines, _ENGINE_KEYS)
     if wanted.train_gpus != given.train_gpus:
         nodes, each = jobs.nodes_of(wanted.train_gpus, job.gpus_per_node)

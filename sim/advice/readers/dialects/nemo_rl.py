@@ -364,10 +364,10 @@ def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
 
 
 def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
-    """Return the config changes that give the job the `wanted` deployment.
+    """Return the config changes that give the job the GPU layout and settings in `wanted`.
 
     Raises:
-        UserError: If NeMo RL would reject that division of GPUs.
+        UserError: If NeMo RL would reject that split of GPUs between training and rollout.
     """
     given, mode = job.deployment, wanted.mode
     nodes, per_node = jobs.nodes_of(wanted.num_gpus, job.gpus_per_node)

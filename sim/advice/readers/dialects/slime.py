@@ -344,7 +344,7 @@ def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
 
 
 def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
-    """Return the flag changes that give the job the `wanted` deployment."""
+    """Return the flag changes that give the job the GPU layout and settings in `wanted`."""
     given, mode = job.deployment, wanted.mode
     found: Changes = {}
     if mode != given.mode:

@@ -444,7 +444,7 @@ def refusals(settings: Settings, job: Job) -> list[str]:
 
 
 def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
-    """Return `[mode]` if the job's current scheduling mode has the given staleness bound, or else `[]`.
+    """Return the job's current scheduling mode in a list if it has this staleness bound, and otherwise `[]`.
 
     Libra suggests no other mode for TRL, because a vLLM server needs a separate launch command.
     """
@@ -452,7 +452,7 @@ def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
 
 
 def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
-    """Return the argument changes that give the job the `wanted` deployment.
+    """Return the argument changes that give the job the GPU layout and settings in `wanted`.
 
     Raises:
         UserError: If the new GPU count would change the batch size.

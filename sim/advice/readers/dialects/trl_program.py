@@ -60,7 +60,7 @@ class Program:
 
     @property
     def has_arguments(self) -> bool:
-        """Whether the program builds one trainer config with explicit arguments, so that TRL's flags do not apply."""
+        """Whether the program hard-codes a single trainer config, so that TRL's command-line flags do not apply."""
         return len(self._configs) == 1 and REST not in self._values.keywords(self._configs[0])
 
     def put_settings(self, settings: Settings, model_key: str) -> None:
