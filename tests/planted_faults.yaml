@@ -106,7 +106,7 @@ unshared_context:
   file: sim/backend/bounds/makespan.py
   old: 'per_unshared_s * (context - self.shared)'
   new: 'per_unshared_s * (context + self.shared)'
-  tests: [tests/unit/sim/backend/test_work_prices.py]
+  tests: [tests/unit/sim/backend/test_token_times.py]
 parked_tokens:
   file: executor/engines/vllm_plugins/kv_connector.py
   old: 'note.num_tokens <= num_computed_tokens'

@@ -271,10 +271,10 @@ def test_copies_that_take_long_are_expected_to_take_long():
     routed = Routed()
     routed.faster_comes()
     costs = routed.policy._router.moves._costs
-    price = costs.prices(ReplicaId(0), 100, lambda work_s: work_s, routed.board.state).visible_s[1]
+    price = costs.costs(ReplicaId(0), 100, lambda work_s: work_s, routed.board.state).visible_s[1]
     routed.tool_begins()
     routed.copied(after_s=2.0)
-    again = costs.prices(ReplicaId(0), 100, lambda work_s: work_s, routed.board.state).visible_s[1]
+    again = costs.costs(ReplicaId(0), 100, lambda work_s: work_s, routed.board.state).visible_s[1]
     assert again > 50 * price
 
 
@@ -285,7 +285,7 @@ def test_a_clock_that_jumps_back_does_no_harm():
     routed.policy._router.moves._costs._copies[routed.trajectory].asked_s = 1e12
     routed.copied()
     costs = routed.policy._router.moves._costs
-    assert costs.prices(ReplicaId(0), 100, lambda work_s: work_s, routed.board.state).visible_s[1] >= 0.0
+    assert costs.costs(ReplicaId(0), 100, lambda work_s: work_s, routed.board.state).visible_s[1] >= 0.0
 
 
 def test_a_quick_tool_is_learned_from_its_returns():

@@ -252,7 +252,7 @@ def test_memory_stays_flat(tmp_path, story, info):
                 writer_module_digest()
                 turns = sum(len(part) for part in writer._turns._kept)
                 held.append(
-                    (writer._events.num_rows, turns, len(writer._deriver._lives), pa.total_allocated_bytes())
+                    (writer._events.num_rows, turns, len(writer._deriver._stats), pa.total_allocated_bytes())
                 )
         writer.close(info)
     late, early = held[len(held) // 2 :], held[: len(held) // 2]

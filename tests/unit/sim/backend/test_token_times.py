@@ -25,5 +25,5 @@ def test_a_shared_prefix_is_not_priced_as_unshared_context(shared):
     by_token = sum(
         1 + 0.1 * (context - shared) + 0.01 * context for context in range(prompt + 1, prompt + output)
     )
-    assert pieces.values([SimpleNamespace(prices=prices)], np.ones(1)).sum() == pytest.approx(by_token)
+    assert pieces.values([SimpleNamespace(token_times=prices)], np.ones(1)).sum() == pytest.approx(by_token)
     assert prices.work_s(pieces.amount) == pytest.approx(by_token)
