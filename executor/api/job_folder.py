@@ -51,7 +51,7 @@ class JobFolder:
             raise UserError(f"out: {self.path} cannot be written ({why}); name another folder") from error
 
     def _keep_edits(self) -> None:
-        """Keep a replaced config file under a number if the user may have edited it."""
+        """Keep a numbered backup of each replaced config file that the user may have edited."""
         for earlier in list((self.draft / _BACKUP_FOLDER).glob("*.yaml")):
             if not is_unedited(earlier) and earlier.read_bytes() != (self.path / earlier.name).read_bytes():
                 keep_numbered(earlier, self.path)
@@ -65,7 +65,7 @@ class JobFolder:
         return has_attempts or RunState.read(self.root) != self._state
 
     def write(self, files: Mapping[str, bytes]) -> None:
-        """Write files to the staging folder. Snapshots are private, because a function may capture a key."""
+        """Write files to the staging folder. Pickled functions are owner-only, since they may contain an API key."""
         for name, content in files.items():
             atomic.write_file(self.draft / name, content, private=name.endswith(SUFFIX))
 

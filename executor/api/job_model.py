@@ -117,7 +117,7 @@ class JobModel:
         return values
 
     def check_keys(self, keys: Mapping[str, Any]) -> None:
-        """Raise UserError if the config `keys` would train other weights than the in-memory model has unfrozen."""
+        """Raise UserError if the config overrides `keys` would train other weights than the model's unfrozen ones."""
         if self._loaded is None:
             return
         of_lora = [key for key in keys if "lora" in key.split(".")]
@@ -164,14 +164,14 @@ class JobModel:
         return f"model-{hashlib.sha256(content.encode()).hexdigest()[:_NAME_DIGITS]}"
 
     def remove_earlier_copies(self) -> None:
-        """Delete the copies of other models that earlier calls saved, if this call's model is in memory."""
+        """Delete the models that earlier `executor.train` calls saved, if this call's model is an in-memory one."""
         if self._loaded and self._copy:
             for each in self._copy.parent.glob("model-" + "[0-9a-f]" * _NAME_DIGITS):
                 if each != self._copy:
                     shutil.rmtree(each, ignore_errors=True)
 
     def is_other_copy(self, first: str | None) -> bool:
-        """Return whether this call saved a different model than the one at `first`, where the run started."""
+        """Return whether this call's in-memory model differs from the run's initial model, saved at `first`."""
         return self._copy is not None and first not in (None, str(self._copy))
 
     def out_of_the_way(self) -> AbstractContextManager[None]:

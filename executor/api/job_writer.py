@@ -99,7 +99,7 @@ class JobWriter:
         self._translated: dict[str, Any] = {}
 
     def add_tasks(self, data: Any, reward: Any, eval_data: Any) -> None:
-        """Add the data and rewards. Pass None for any given as a TRL argument, such as `train_dataset`."""
+        """Add the job's data and rewards. An argument is None if given under TRL's name, such as `train_dataset`."""
         given = {"data": data, "reward": reward, "eval_data": eval_data}
         for theirs, own in _OWN_NAMES.items():
             if self._trl.tasks[theirs] is not None:
@@ -449,7 +449,6 @@ def _stream_limit(num_prompts: int | None, num_stored: int) -> int:
 
 
 def _count_rows(path: Path) -> int:
-    """Return the number of rows in a JSON Lines file, or 0 if it does not exist."""
     if not path.is_file():
         return 0
     with path.open("rb") as file:

@@ -278,7 +278,6 @@ class LoadedAdapter:
 
 
 def _adapted_layers(model: Any) -> dict[str, Any]:
-    """Return the layers that peft has wrapped, by module path."""
     return {path: each for path, each in model.named_modules() if hasattr(each, "base_layer")}
 
 

@@ -236,7 +236,7 @@ def _warn_if_stopped(root: Path) -> None:
 
 
 def _policies_of(roles: Mapping[Any, Policy | None], config: Any, keys: Mapping[str, Any]) -> Document:
-    """Return the policy config sections specified by the call's arguments and `set` keys."""
+    """Return the config sections of the scheduling policies, from the call's arguments and `set` overrides."""
     own = Document(source="")
     sections = (section_key("routing"), "policies")
     apply_overrides(own, plain({key: keys[key] for key in keys if key.startswith(sections)}, "set="), SET)

@@ -55,15 +55,14 @@ class TrainedRun(RecordedRun):
     def status(self) -> str:
         """The run's status, as `libra executor status` shows it.
 
-        It is `queued`, `starting`, `running`, `saving`, `suspended`, `done`, `stopped`, `failed` or `dead`,
-        which means killed.
+        It is `queued`, `starting`, `running`, `saving`, `suspended`, `done`, `stopped`, `failed` or `dead` (killed).
         """
         state = RunState.read(self.folder)
         return phase_of(state, job_of(state, self.folder), time.time())
 
     @property
     def warnings(self) -> list[str]:
-        """The warnings that any attempt issued after its preflight checks, plus one if steps remain."""
+        """The run's warnings since its preflight checks, across resumes. An unfinished run gets a warning too."""
         state = RunState.read(self.folder)
         missing = f"the run has made only {state.step} of its {state.total_steps} steps"
         return [missing] * (state.step < state.total_steps) + kept_warnings(self.folder)

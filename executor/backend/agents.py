@@ -1,4 +1,4 @@
-"""The calls into episodes whose turns may start new training sequences: external agents and playback."""
+"""The `Stepper` classes for external agents and workload playback, whose turns may start new training sequences."""
 
 from dataclasses import replace
 from typing import Any
@@ -20,7 +20,7 @@ from libra.core.ids import NextStep, ToolStatus
 
 
 class AgentStepper(Stepper):
-    """The `Stepper` for runs in which the user's external agent drives each episode."""
+    """The driver's adapter (`Stepper`) for episodes that the user's external agent program drives."""
 
     def open(self, episode: Episode) -> None:
         """Do nothing, because an agent's first prompt is unknown until `launch` starts the agent."""
@@ -37,7 +37,7 @@ class AgentStepper(Stepper):
         return None
 
     def step(self, episode: Episode, cached_tokens: int) -> tuple[TurnOutcome, Any]:
-        """Add the episode's last turn to the response of the agent's call."""
+        """Build the response to the agent's pending model call from the turn that was just generated."""
         name = episode.state.end_turn(episode, cached_tokens)
         return TurnOutcome(NextStep.UNKNOWN, name), name
 
@@ -56,12 +56,12 @@ class AgentStepper(Stepper):
         )
 
     def begin_turn(self, episode: Episode, prompt: Any) -> int:
-        """Start the turn that answers an agent's call, and return its new tokens' count."""
+        """Start the turn that answers the agent's model call `prompt`, and return the number of new prompt tokens."""
         shared = episode.state.begin_turn(episode, prompt)
         return len(episode.tokens) - shared
 
     async def replay(self, episode: Episode, twin: Episode) -> tuple[Result, bool]:
-        """Run the agent again, and answer its calls with the responses that it got in `episode`."""
+        """Rerun the agent in the new episode `twin`, answering its model calls with the responses from `episode`."""
         before: Conversation = episode.state
         state = before.again()
         twin.sequence, twin.turns = episode.sequence, episode.turns
@@ -81,13 +81,13 @@ class AgentStepper(Stepper):
         return UNREPEATABLE if remaining and isinstance(result, Report) else result, is_same
 
     def report(self, episode: Episode, reason: str = "") -> Report:
-        """Return the facts about the end of the agent's turns."""
+        """Return why the agent stopped and which limits it hit, as a `Report` without a reward."""
         state: Conversation = episode.state
         session = state.session
         return Report(reason=session.ending, full=session.open_limit, cut_off_by=state.cut_off_by(episode))
 
     def failure(self, episode: Episode, error: BaseException, stage: str) -> Failure:
-        """Describe an exception of the agent or its reward."""
+        """Convert an exception from the agent or its reward to a `Failure`, with any limit that the model had hit."""
         state: Conversation = episode.state
         # Before the agent has received a response, the model cannot have caused anything.
         failure = failure_of(error, stage if state.session.delivered else START)
@@ -139,21 +139,21 @@ class AgentStepper(Stepper):
 
 
 def stepper_type(environment: Environment) -> type[Stepper]:
-    """Return the class that calls this environment."""
+    """Return the `Stepper` class that drives this environment: for playback, an external agent, or the default."""
     if isinstance(environment, Playback):
         return PlaybackStepper
     return AgentStepper if isinstance(environment, Agent) else Stepper
 
 
 class PlaybackStepper(Stepper):
-    """The `Stepper` for `executor.playback`, whose workload gives every prompt's length and what it continues."""
+    """The `Stepper` that replays a simulated workload, which sets each prompt's length and reused prefix."""
 
     def next_prompt(self, episode: Episode, result: ToolResult) -> list[int]:
-        """Return the tokens that the workload adds to the context that the next turn keeps."""
+        """Return the next turn's new prompt tokens, which are random and as many as the workload specifies."""
         return list(episode.state.observe(result).token_ids)
 
     def begin_turn(self, episode: Episode, prompt: Any) -> int:
-        """Start the next turn in its predecessor's sequence, or in a new one that begins like it."""
+        """Start the next turn by extending an earlier turn's token sequence, or a copy of its prefix."""
         state: PlayedEpisode = episode.state
         turn, kept_tokens, is_whole = state.kept
         episode.sequence = episode.turns[turn].sequence

@@ -141,7 +141,7 @@ class Broadcasts:
         work: Callable[[Receiver], Awaitable[None]],
         receivers: list[Receiver],
     ) -> bool:
-        """Run the trainer's and the engines' calls concurrently, and return whether all succeeded.
+        """Run the trainer's `sender` and each engine's `work` concurrently, and return whether all succeeded.
 
         On failure, the process group is aborted.
         """

@@ -37,11 +37,11 @@ _ANY_SCHEDULE: Final = Schedule()
 
 
 class Started(NamedTuple):
-    """What became known while an episode started.
+    """The result of starting an episode's environment.
 
     Attributes:
-        prompt_tokens: The length of its first prompt, or 0 if the controller already knows it.
-        waited_s: The time queued for slots.
+        prompt_tokens: The length of the first prompt, or 0 if the controller already knows it.
+        waited_s: The time spent queued behind concurrency limits.
     """
 
     prompt_tokens: int = 0
@@ -123,8 +123,8 @@ class RealEnvironment:
         tool_timeout_s, score_timeout_s: Apply regardless of the environment's own timeouts.
         open_episodes: Shared with the code that closes leftover episodes at shutdown.
         step_timeout_s: The timeout for each synchronous call to the environment.
-        slots: Limits how many episodes are starting, open or closing. None means unlimited.
-        schedule: What reward functions are told of the run. If None, the caller settles complete groups.
+        slots: The concurrency limit on episodes that are starting, open or closing, or None for no limit.
+        schedule: The group size and step counts for reward functions. If None, the caller scores complete groups.
         overlong: Determines which episodes are masked in training.
     """
 
@@ -179,12 +179,12 @@ class RealEnvironment:
         self._coming_up: set[TrajectoryId] = set()
 
     def open(self, episode: Episode) -> None:
-        """Reset a new episode's environment and tokenize its first prompt, unless that must wait for `bring_up`."""
+        """Reset a new episode's environment and tokenize its first prompt. An async `reset` waits for `bring_up`."""
         episode.settings, episode.sampling = self._settings, self._sampling
         self.stepper.open(episode)
 
     async def bring_up(self, episode: Episode) -> Started:
-        """Prepare an opened episode for its first turn, or settle it as failed.
+        """Start an opened episode's sandbox or agent before its first turn, or record that the episode failed.
 
         Both training and evaluation start episodes here. Dropping the trajectory does not interrupt this,
         because a half-started sandbox cannot be closed reliably.
@@ -206,7 +206,7 @@ class RealEnvironment:
         return Started(len(episode.tokens) if len(episode.tokens) != known_tokens else 0, waits.seconds)
 
     def fail(self, episode: Episode, message: str) -> None:
-        """End an episode for a fault of its engine."""
+        """End an episode because its inference engine failed. The model is not penalized."""
         self._referee.settle(episode, Report(failure=Failure(message, cause=Cause.MACHINE)))
 
     def close_episode(self, episode: Episode) -> None:
@@ -425,7 +425,7 @@ def _tokens_of(result: GenerateResult) -> TurnTokens:
 
 
 class MixedEnvironment:
-    """The `EnvironmentPort` and `TurnStore` of a mix. Each method is that of `RealEnvironment`."""
+    """Forwards each call to the `RealEnvironment` of the trajectory's data source, in a job with several sources."""
 
     def __init__(self, ports: Sequence[RealEnvironment], group_size: int) -> None:
         self._ports, self._group_size = ports, group_size

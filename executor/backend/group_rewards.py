@@ -25,10 +25,10 @@ class _GroupInput(NamedTuple):
 
 
 def group_input_of(episode: Episode, end: GroupEnd, own: float | None, tokens: ChatTokens) -> _GroupInput:
-    """Return what a group's reward functions need of an episode.
+    """Return an episode's completion and data source, as the input for reward functions that score a whole group.
 
     Args:
-        own: The part of its reward that needs no other episode.
+        own: The reward already given by the functions that score one response at a time.
     """
     assert own is None or isinstance(own, Reward)
     token_ids = [token for each in episode.sequences for token in compress(each.tokens, each.generated)]
@@ -41,7 +41,7 @@ def group_input_of(episode: Episode, end: GroupEnd, own: float | None, tokens: C
 
 
 def reward_report(report: Report, reward: float) -> Report | Failure:
-    """Add a reward to a report, or return the failure if the reward is only `reward_on_error`."""
+    """Return `report` with the reward added, or a `Failure` if scoring failed and `reward` is only a fallback."""
     if not isinstance(reward, Reward):
         return replace(report, reward=float(reward), grader_ending=ending_in(reward))
     if reward.error is not None:
@@ -50,10 +50,10 @@ def reward_report(report: Report, reward: float) -> Report | Failure:
 
 
 async def score_group(reports: Sequence[Report], state: Mapping[str, Any], trials: Trials) -> list[Report]:
-    """Return the reports of a group's episodes with a reward or a failure in place of their `group_input`.
+    """Score a group's episodes together, and return their reports, each with a reward or a failure.
 
-    If the call keeps failing, each answer is tried in a group of its own copies. Those that fail there are to
-    blame, and the others are scored without them.
+    If the reward call keeps failing, each answer is scored separately, in a group made of copies of that answer. The
+    answers that still fail are to blame, and the others are scored without them.
     """
     source, results = reports[0].group_input.source, list[Report | Failure]()
 
@@ -84,7 +84,7 @@ def _blamed(report: Report, failure: Failure, cause: Cause) -> Failure:
 async def _without_culprits(
     reports: Sequence[Report], state: Mapping[str, Any], failure: Failure
 ) -> tuple[list[Report | Failure], Failure]:
-    """Return each episode's result if the answers that fail alone are left out, and the failure's cause."""
+    """Rescore a group without the answers that fail by themselves. Return all results, and `failure` with a cause."""
     alone = [await _failure_of_call([each] * len(reports), state) for each in reports]
     working = [each for each, failed in zip(reports, alone, strict=True) if not failed]
     if not working:

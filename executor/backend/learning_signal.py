@@ -1,4 +1,4 @@
-"""Detects that a run's batches no longer teach anything, and whether that is because the task is solved."""
+"""Detects when a run's batches give no learning signal, and whether the reason is that the task is solved."""
 
 import math
 from collections import Counter
@@ -23,10 +23,10 @@ below 1, because a few prompts that are always answered wrongly teach nothing ei
 class EmptyBatches:
     """A counter of consecutive train steps without a learning signal.
 
-    A step has none if the rewards within every group are equal, or if all its trajectories are masked.
+    A step has no signal if the rewards within every group are equal, or if all its trajectories are masked.
 
     Attributes:
-        error: Why the run must end, once `limit` such steps have followed each other.
+        error: Why the run must end, set after `limit` such steps in a row.
         has_equal_rewards: Whether the last step's rewards were equal within every group.
     """
 
@@ -37,7 +37,7 @@ class EmptyBatches:
         self.error: UserError | None = None
 
     def add(self, episodes: Sequence[Episode], *, has_equal_rewards: bool, all_masked: bool) -> None:
-        """Count a finished train step."""
+        """Count a finished train step, resetting the count if the step had a learning signal."""
         self.has_equal_rewards = has_equal_rewards
         self.count = self.count + 1 if has_equal_rewards or all_masked else 0
         if self.count >= self._limit:
@@ -84,10 +84,10 @@ class EmptyBatches:
 class SolvedTask:
     """Tells a solved task from a collapsed model or a broken reward function, which all give equal rewards.
 
-    It compares the mean reward since the last train step that had a learning signal with the run's range.
+    The task is solved if the mean reward since the last learning signal is near the run's highest reward.
 
     Args:
-        earlier: The mean reward of each step that earlier attempts trained.
+        earlier: The mean reward of each train step before the run was resumed.
     """
 
     def __init__(self, earlier: Iterable[float]) -> None:
@@ -124,7 +124,7 @@ class SolvedTask:
             self._sum, self._count = self._sum + event.reward, self._count + 1
 
     def _solved_reward(self) -> float | None:
-        """Return the recent mean reward if it is near the top of the run's range, or else None."""
+        """Return the recent mean reward if it is near the highest reward that the run has seen, or None."""
         if not self._count or self._lowest >= self._highest:
             return None
         mean = self._sum / self._count

@@ -20,11 +20,11 @@ class OutageError(UserError):
 
 @dataclass(slots=True, eq=False)
 class Wait:
-    """One episode's wait between its retries.
+    """The retry state of one failed episode, which may be waiting for a service such as a sandbox or judge.
 
     Attributes:
-        down_s: Since when its service has seemed to be down, or None.
-        blocks_starts: Whether episodes that used to work fail too.
+        down_s: The time at which the service first appeared to be down, or None.
+        blocks_starts: Whether new episodes must wait, because episodes that worked earlier fail too.
     """
 
     began_s: float
@@ -35,11 +35,11 @@ class Wait:
 
 
 class Outages:
-    """The waits of a run's training and evaluation episodes. No episode starts while a service is down.
+    """Tracks the episodes that wait for a failing service, such as a judge. No episode starts while it is down.
 
     Args:
-        limit_s: How long a service may be down.
-        say: Prints a line when episodes begin to wait, and when the last one goes on.
+        limit_s: How long a service may be down before the run fails.
+        say: Prints a line when episodes begin to wait, and when none is waiting any more.
     """
 
     def __init__(self, limit_s: float, say: Callable[[str], None] = lambda text: None) -> None:
@@ -50,7 +50,7 @@ class Outages:
         self._is_up.set()
 
     def describe(self) -> str:
-        """Return what episodes are waiting for, or "" if none is."""
+        """Describe the failing service that episodes are waiting for, or return "" if there is nothing to report."""
         if self._shown_s is None:
             return ""
         return (
@@ -63,7 +63,7 @@ class Outages:
 
     @contextmanager
     def waiting(self, failure: Failure) -> Generator[Wait]:
-        """Register an episode's wait for the duration of the block."""
+        """Register a failed episode as waiting for a service during the block, and yield its retry state."""
         self._waits.append(wait := Wait(now_s(), failure.message))
         try:
             yield wait
@@ -75,7 +75,7 @@ class Outages:
                 self.say(f"no episode waits for a service any more, after {waited_s:.0f} s")
 
     def note_down(self, wait: Wait, failure: Failure, *, blocks_starts: bool) -> None:
-        """Record that the service of a wait is down, or raise `OutageError` if that has lasted too long."""
+        """Record that the service that an episode needs is down. Raise `OutageError` if it has been down too long."""
         wait.down_s = now_s() if wait.down_s is None else wait.down_s
         if blocks_starts:
             wait.blocks_starts = True
@@ -89,13 +89,13 @@ class Outages:
             )
 
     def note_up(self, wait: Wait) -> None:
-        """Record that the service of a wait works."""
+        """Record that the service that an episode was waiting for is up, which may let new episodes start."""
         wait.down_s, wait.blocks_starts = None, False
         if not any(each.blocks_starts for each in self._waits):
             self._is_up.set()
 
     async def pause(self, wait: Wait, failure: Failure) -> None:
-        """Sleep before the next retry, twice as long as before."""
+        """Sleep before a failed episode's next retry, with exponential backoff."""
         wait.message = failure.message
         if self._shown_s is None and now_s() - wait.began_s >= _SHOWN_AFTER_S:
             self._shown_s = wait.began_s

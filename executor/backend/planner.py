@@ -21,7 +21,7 @@ Apart: TypeAlias = Callable[[Solve, SolvePlan], Awaitable[Solution]]
 class RealPlanner:
     """Runs the GPU allocation solver in the background and emits the result as an event.
 
-    A solver that fails or takes too long does not end the run, which then keeps its plan.
+    A solver that fails or takes too long does not end the run, which then keeps its GPU allocation.
 
     Args:
         solve: The solver, or None if planning is disabled.

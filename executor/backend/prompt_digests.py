@@ -23,7 +23,7 @@ def count_trained(shown: Mapping[int, set[str]], steps: Sequence[Mapping[str, An
     """Count the evaluation groups whose prompt was trained on in a step up to `version`.
 
     Args:
-        shown: Each group's prompt hashes.
+        shown: Each evaluation group's prompt hashes. `steps` has those of each train step.
     """
     trained = {each for row in steps if row["version"] <= version for each in row.get("prompt_digests", ())}
     return sum(not prompts.isdisjoint(trained) for prompts in shown.values())
@@ -33,7 +33,7 @@ def mixed_groups_warning(count: int, version: int, shares_problems: bool) -> str
     """Return the warning about groups whose samples got different first prompts.
 
     Args:
-        shares_problems: Whether a group's episodes share the random stream of `reset`.
+        shares_problems: Whether a group's episodes get the same RNG seed for the environment's `reset`.
     """
     fix = "let the prompt depend only on the task, and on the rng of reset"
     if not shares_problems:

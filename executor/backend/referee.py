@@ -1,6 +1,7 @@
-"""Settles the outcomes of episodes, at once or when their group is complete.
+"""Decides whether each finished episode is rewarded, penalized or dropped, at once or when its group is complete.
 
-A trajectory that awaits its group has finished, so it occupies no admission slot, environment or KV cache.
+A trajectory that awaits its group has finished, so it holds no environment or KV cache, and does not count toward
+the concurrency limit.
 """
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -22,14 +23,14 @@ from libra.core.ports import Emit
 
 
 class Referee:
-    """Settles the outcomes of one environment's episodes.
+    """Decides whether each finished episode of one environment is rewarded, penalized or dropped.
 
     Args:
         lowest_rewards: The lowest reward that each data source has earned, if below 0. It is kept up to date.
-        on_penalty: Called for each episode that the model made fail.
+        on_penalty: Called for each episode whose failure the model caused.
 
     Attributes:
-        trials: Examines the failures of single episodes.
+        trials: Retries failed episodes to find the cause of each failure.
     """
 
     def __init__(
@@ -43,7 +44,7 @@ class Referee:
         self._limit_reward, self._lowest_rewards, self._on_penalty = limit_reward, lowest_rewards, on_penalty
 
     def settle(self, episode: Episode, report: Report, lowest_reward: float | None = None) -> None:
-        """Give an episode its report, and its outcome if that needs no other episode or `lowest_reward` is set."""
+        """Store how an episode ended, and decide its outcome unless that needs a group score or `lowest_reward`."""
         episode.settle(report, self._limit_reward, lowest_reward)
         source = source_of(episode)
         if isinstance(episode.outcome, Penalized):
@@ -52,7 +53,7 @@ class Referee:
             self._lowest_rewards[source] = episode.reward
 
     async def final_reports(self, group: Sequence[Episode], state: Mapping[str, Any]) -> list[Report]:
-        """Complete the reports of a group's unsettled episodes. This changes no episode's outcome.
+        """Return the episodes' reports after retrying unexplained failures and scoring the group. Sets no outcome.
 
         Args:
             state: TRL's `trainer_state`, for the reward functions.
@@ -68,7 +69,7 @@ class Referee:
     def settle_group(
         self, episodes: Sequence[Episode], reports: Sequence[Report], lowest_reward: float
     ) -> None:
-        """Settle the remaining episodes of a complete group.
+        """Decide the outcomes of the episodes that were waiting for their group to complete, from their `reports`.
 
         Args:
             lowest_reward: The lowest reward of the group's other episodes, and at most 0.
@@ -82,12 +83,12 @@ class Referee:
 
 
 def lowest_reward_of(episodes: Sequence[Episode]) -> float:
-    """Return the lowest of 0 and of the rewards that these episodes have."""
+    """Return the lowest reward among the episodes that have one, or 0 if that is lower."""
     return min([0.0, *(each.reward for each in episodes if each.finished)])
 
 
 class CompleteGroups:
-    """Settles each training group once all its trajectories have ended, and emits the late rewards."""
+    """Scores each training group once all its trajectories have ended, and emits the rewards that were pending."""
 
     def __init__(
         self,
@@ -104,7 +105,7 @@ class CompleteGroups:
         self._scoring: set[GroupId] = set()
 
     def look_at(self, group_id: GroupId) -> None:
-        """Start settling the group if it awaits rewards and none of its trajectories is still running."""
+        """Start scoring the group if it awaits rewards and none of its trajectories is still running."""
         members = self._store.group(group_id)
         is_ready = all(each.report for each in members) and not all(each.outcome for each in members)
         if is_ready and group_id not in self._scoring:

@@ -159,7 +159,7 @@ class TrainerTurns:
         """Wait for pending weight transfers, then block new ones for the duration of a train step.
 
         Args:
-            settle: Waits until all weight loads that the controller has issued have requested the lock.
+            settle: Waits until every weight load that the controller has issued is queued for this lock.
         """
         await settle()
         while self._transfers:

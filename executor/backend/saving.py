@@ -1,4 +1,4 @@
-"""Starts a training attempt's checkpoints: on schedule, by the clock, and when the run ends."""
+"""Decides when to checkpoint: at the step interval, after much unsaved work, near the time limit and at the end."""
 
 import asyncio
 import math
@@ -23,7 +23,7 @@ class Saver:
         sync_record: Flushes the run's record, so that it is never behind a checkpoint.
 
     Attributes:
-        time_left_s: Returns the allocation's remaining time, without blocking.
+        time_left_s: Returns the Slurm allocation's remaining time, without blocking.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class Saver:
         self.start()
 
     def start(self) -> None:
-        """Start counting unsaved work. Call this when the training loop starts."""
+        """Start the timer that measures work since the last checkpoint. Call this when the training loop starts."""
         self._timer = SaveTimer(self._now())
 
     async def after_step(self) -> None:
@@ -54,7 +54,7 @@ class Saver:
             self._spawn(checkpoints.finish(), f"checkpoint of step {version}")
 
     async def save_now(self) -> None:
-        """Write a checkpoint of the last finished step unless it has one, and wait until it is complete."""
+        """Checkpoint the last finished train step unless it is already saved, and wait for the write to finish."""
         await self._begin(is_interim=False)
         await self._checkpoints.finish()
 
@@ -77,7 +77,7 @@ class Saver:
 
 
 class SaveTimer:
-    """Tracks how long an attempt's steps and saves take, and how much of its work is unsaved.
+    """Tracks how long train steps and checkpoints take, and the time since the last checkpoint.
 
     Args:
         now_s: The time at which the training loop starts. All times are on one monotonic clock.
@@ -101,7 +101,7 @@ class SaveTimer:
         self._longest_write_s = max(self._longest_write_s, now_s - began_s)
 
     def is_overdue(self, now_s: float) -> bool:
-        """Return whether enough work is unsaved to justify the pause of a save.
+        """Return whether enough time has passed since the last checkpoint to justify pausing training for another.
 
         unsaved >= MAX_UNSAVED_S  and  pause / (unsaved + pause) <= MAX_PAUSE_FRACTION
         """
@@ -110,7 +110,7 @@ class SaveTimer:
         return unsaved_s >= _MAX_UNSAVED_S and is_cheap
 
     def may_be_last_chance(self, time_left_s: float) -> bool:
-        """Return whether the allocation may end before another step has been trained and saved.
+        """Return whether the Slurm allocation may end before another step can be trained and checkpointed.
 
         The trainer cannot save during a step, so Slurm's warning of the time limit can come too late.
         """

@@ -36,9 +36,9 @@ def fingerprint(tasks: Sequence[Task]) -> dict[str, Any]:
 
 
 def task_columns(tasks: Sequence[Task], names: Sequence[str]) -> Callable[[int], str]:
-    """Return a function that maps a task's index to the requested columns, as JSON.
+    """Return a function that maps a task's index to its values of the dataset columns `names`, as JSON.
 
-    Values come from the task's dataset row, or else its `meta`.
+    A task without a dataset row supplies the values from its `meta`.
 
     Raises:
         UserError: If no task has a value for a column.
@@ -76,7 +76,7 @@ class TaskOrder:
         self._order: Any = ()
 
     def task_of(self, number: int) -> int | None:
-        """Return the task index for the run's `number`th prompt, or None past `max_prompts`."""
+        """Return the task index for the run's `number`th prompt, or None once `max_prompts` is reached."""
         if self._max_prompts is not None and number >= self._max_prompts:
             return None
         epoch, position = divmod(number, self.num_tasks)
@@ -89,10 +89,10 @@ class TaskOrder:
 
 
 class MixOrder:
-    """The mapping from a mix's prompts to its tasks. Of n sources, the one at index i has the prompts i, i + n...
+    """The mapping from prompt numbers to tasks in a job with several data sources.
 
-    Args:
-        orders: The order of each source's own tasks, which follow each other in the mix's list of tasks.
+    With n sources, source i has the prompt numbers i, i + n and so on. `orders` has each source's task order. Task
+    indices refer to the concatenation of all sources' tasks.
     """
 
     def __init__(self, orders: Sequence[TaskOrder], mixer: Mixer) -> None:
@@ -100,7 +100,7 @@ class MixOrder:
         self._first_tasks = [0, *accumulate(each.num_tasks for each in orders)]
 
     def task_of(self, number: int) -> int | None:
-        """Return the task index for the prompt `number`, or None past its source's `max_prompts`."""
+        """Return the task index for prompt `number`, or None if its data source has reached `max_prompts`."""
         own_number, source = divmod(number, len(self.orders))
         own = self.orders[source].task_of(own_number)
         return None if own is None else self._first_tasks[source] + own
@@ -125,7 +125,7 @@ class TaskSource:
             through `spawn`. Libra's own callbacks never do.
         on_too_long: Called with the size of each skipped group.
         on_skipped: Called with each skipped episode.
-        columns_of: Maps a prompt id to the dataset columns that policies need, if any.
+        columns_of: Maps a prompt id to the dataset columns that scheduling policies need, if any.
     """
 
     supply = Supply.PULL

@@ -46,11 +46,11 @@ _MIN_ROOM_TOKENS: Final = 1
 
 
 class NextTurn(NamedTuple):
-    """What happened between two turns of an episode.
+    """The tool call that ran between two turns of an episode, and the prompt that it produced.
 
     Attributes:
         prompt: The next turn's input, for `Stepper.begin_turn`.
-        waited_s: The part of `latency_s` that was spent waiting for a slot.
+        waited_s: The part of `latency_s` that was spent queued behind a concurrency limit.
     """
 
     tool_name: str
@@ -66,7 +66,7 @@ Result: TypeAlias = NextTurn | Report | Failure
 
 @dataclass
 class Stepper:
-    """Calls an environment for its episodes, and tokenizes what it returns.
+    """Calls an environment's `reset`, `step`, tools and rewards for each episode, and tokenizes the observations.
 
     Attributes:
         step_timeout_s: The timeout for each synchronous call.
@@ -123,14 +123,14 @@ class Stepper:
         return None
 
     def step(self, episode: Episode, cached_tokens: int) -> tuple[TurnOutcome, Any]:
-        """Give the episode its last turn. Return what comes next, for the controller and for `follow`."""
+        """Pass the latest turn to the environment. Return its outcome, and the action that `follow` then runs."""
         action = self._step(episode, episode.turns[-1])
         if isinstance(action, ToolCall):
             return TurnOutcome(NextStep.TOOL, action.name), action
         return TurnOutcome(NextStep.END if isinstance(action, End) else NextStep.UNKNOWN), action
 
     async def follow(self, episode: Episode, action: Any) -> Result:
-        """Run the tool call that `step` returned, or compute the reward."""
+        """Carry out the `action` from `step`: run its tool call, or compute the reward if the episode ends."""
         waited_s = 0.0
         if isinstance(action, ToolCall):
             name, began_s = action.name, now_s()
@@ -146,15 +146,15 @@ class Stepper:
         return action if isinstance(action, Failure) else await self.score(episode, action, waited_s)
 
     def begin_turn(self, episode: Episode, prompt: Any) -> int:
-        """Start the episode's next turn with the prompt of a `NextTurn`, and return its new tokens' count."""
+        """Append a `NextTurn`'s prompt to start the episode's next turn, and return the number of tokens added."""
         episode.extend_prompt(prompt)
         return len(prompt)
 
     async def replay(self, episode: Episode, twin: Episode) -> tuple[Result, bool]:
-        """Start `twin`, a new episode of the same task, and give it the turns of `episode`.
+        """Start `twin`, a new episode of the same task, and replay the turns of `episode` in it without the model.
 
         Returns:
-            What follows the last turn, and whether `twin` began with the same prompt.
+            The last turn's result (a next turn, report or failure), and whether `twin` began with the same prompt.
         """
         self.open(twin)
         if failure := await self.launch(twin):
@@ -184,12 +184,12 @@ class Stepper:
         return found if isinstance(found, Failure) else replace(found, waited_s=waited_s + waits.seconds)
 
     def report(self, episode: Episode, reason: str = "") -> Report:
-        """Return the facts about the end of an episode's turns, without a reward or a failure."""
+        """Return why an episode ended and which length limits it hit, as a `Report` without a reward or failure."""
         full = Ending.CONTEXT if episode.sequence.out_of_context else ""
         return Report(reason=reason, full=full, cut_off_by=episode.turns[-1].cut_off_by)
 
     def failure(self, episode: Episode, error: BaseException, stage: str) -> Failure:
-        """Describe an exception that followed the episode's last turn."""
+        """Convert an exception after the latest turn to a `Failure`, with any limit that the model had hit."""
         failure, last = failure_of(error, stage), episode.turns[-1]
         is_short_on_purpose = is_side_call(self.environment.turn_rules.max_tokens, [0])
         return at_limit(
@@ -282,7 +282,6 @@ class Stepper:
 
 
 def _tool_stage(name: str) -> str:
-    """Return the `Failure.stage` of a tool's calls."""
     return f"tool {name}"
 
 
@@ -303,7 +302,7 @@ def _checked_outcome(value: Any) -> StepOutcome:
 
 
 class Retrying:
-    """Runs the steps of episodes so that only a failure that recurs, outside an outage, comes back.
+    """Runs episodes with retries, so that only failures that recur while all services are up get reported.
 
     A retry never reuses the failed episode's state, which may be half changed or closed. It plays the same turns
     in a *twin*: a new episode with the same task and seed.
@@ -313,7 +312,7 @@ class Retrying:
         self._stepper, self._trials, self._open = stepper, trials, stepper.open_episodes
 
     async def launch(self, episode: Episode) -> Failure | None:
-        """Start an opened episode."""
+        """Start an opened episode, with retries. Return the failure if it still cannot start."""
         source = source_of(episode)
         if failure := await self._stepper.launch(episode):
             await self._open.vacate(episode)
@@ -322,7 +321,7 @@ class Retrying:
         return None
 
     async def follow(self, episode: Episode, action: object, *, has_ended: bool) -> NextTurn | Report:
-        """Run what follows an episode's last turn, as `Stepper.follow` does.
+        """Run the tool call or reward that follows an episode's latest turn, and replay the episode if that fails.
 
         Args:
             has_ended: Whether the controller has been told that no turn follows.
@@ -351,7 +350,7 @@ class Retrying:
         return replace(report, retry=partial(self._examine_later, replace(episode, report=report), report))
 
     async def _examine_later(self, episode: Episode, report: Report) -> Report:
-        """Examine an ended episode's failure again, if another answer has worked since."""
+        """Retry a failure of unknown cause, if another episode has since succeeded and can serve as a comparison."""
         assert report.failure is not None
         if not self._trials.has_controls(source_of(episode), report.failure.stage):
             return report

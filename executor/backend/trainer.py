@@ -87,7 +87,7 @@ class StepLog:
             previous step.
         after_action_tokens_mean: The untrained part of `output_tokens_mean`, generated after a turn's tool
             calls or answer.
-        sources: The `num_trajectories` and `reward_mean` of each source of a mix.
+        sources: The `num_trajectories` and `reward_mean` of each data source, if the job has several.
     """
 
     version: int
@@ -205,7 +205,7 @@ class RealTrainer:
         self._spawn(self._unless_held(accumulate), f"gradients of step {self._version + 1}")
 
     async def _unless_held(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work`, which a hold cancels until it has called `_on_begun`."""
+        """Run `work` unless training is halted. Halting also cancels `work` until it has called `_on_begun`."""
         if self._is_held:
             return
         self._not_begun.add(asyncio.current_task())
@@ -277,7 +277,7 @@ class RealTrainer:
         return self._asked_version == self._version
 
     async def finish_publication(self) -> None:
-        """Wait until no weight publication is in flight."""
+        """Wait until the trainer has finished publishing weights for the rollout engines."""
         async with self._publishing:
             pass
 
@@ -384,7 +384,10 @@ class RealTrainer:
 
 
 def _training_rewards(episodes: list[Episode], penalties: list[float]) -> list[float]:
-    """Subtract the length penalties, so that a short failure still does not rank above a long wrong answer."""
+    """Return the rewards minus length penalties, capping penalized episodes at their group's lowest normal reward.
+
+    The cap keeps a short failure from ranking above a long wrong answer. Configured failure rewards are exempt.
+    """
     rewards = [episode.reward - penalty for episode, penalty in zip(episodes, penalties, strict=True)]
     lowest: dict[GroupId, float] = {}
     for episode, reward in zip(episodes, rewards, strict=True):

@@ -1,8 +1,8 @@
-"""Finds out whether a failure was a passing fault, an outage, or the doing of the episode's own answer.
+"""Determines whether an episode failed because of a transient fault, a service outage or the model's answer.
 
-Two trials decide, and neither uses an engine. First, episodes that worked earlier are replayed. If one of them
-fails now, a service is down, and the episode waits. Then the failed episode is replayed. If it works, it goes
-on. If it fails again, the failure is its own.
+Two replays decide, and neither uses an inference engine. First, episodes that worked earlier are replayed as
+controls. If a control fails, a service is down, and the failed episode waits. Then the failed episode is replayed.
+It continues if the replay works. If the replay fails too, the episode itself is the cause.
 """
 
 import asyncio
@@ -35,9 +35,9 @@ class _Example(NamedTuple):
 
 
 class _Controls:
-    """The latest episodes with the lowest and the highest reward among those that got through one stage.
+    """Two recent episodes that succeeded at one stage, such as a tool call, and are replayed to test for an outage.
 
-    There are two, because a reward function may ask its judge only about right or only about wrong answers.
+    They have the lowest and the highest reward, because a judge may be called only for right or for wrong answers.
     """
 
     def __init__(self, first: _Example) -> None:
@@ -53,7 +53,7 @@ class _Controls:
             self._highest = example
 
     async def failure_now(self) -> Failure | None:
-        """Return how these episodes fail in a replay that begins after this call. Callers share replays."""
+        """Replay the known-good episodes afresh, and return any failure. Concurrent callers share replays."""
         num_earlier = self._num_begun
         async with self._lock:
             if self._num_ended <= num_earlier:
@@ -70,7 +70,7 @@ class _Controls:
 
 
 class Trials:
-    """Examines the failures of one environment's episodes."""
+    """Retries one environment's failed episodes, to tell transient faults and outages from the model's errors."""
 
     def __init__(self, outages: Outages) -> None:
         self.outages = outages
@@ -79,7 +79,7 @@ class Trials:
         self._shown: set[tuple[str, ...]] = set()
 
     def note_success(self, source: str, stages: Iterable[str], reward: float, replay: Replay) -> None:
-        """Remember an episode of a data source that got through these stages."""
+        """Remember a successful episode, whose `replay` can later test whether its `stages` (such as tools) work."""
         example = _Example(reward, replay)
         for stage in stages:
             if (source, stage) in self._controls:
@@ -90,9 +90,9 @@ class Trials:
     async def examine[T](
         self, failure: Failure, source: str, retry: Callable[[], Awaitable[T | Failure]]
     ) -> T | Failure:
-        """Retry a failed episode, waiting out any outage. Return its result, or its failure with the cause.
+        """Retry a failed episode, waiting out any outage. Return the retry's result, or the failure with its cause.
 
-        The cause stays unknown if no episode of its data source has worked yet.
+        The cause stays unknown if no episode of the data source `source` has worked yet.
 
         Raises:
             OutageError: If a service stays down.
@@ -130,7 +130,7 @@ class Trials:
         return failure
 
     def has_controls(self, source: str, stage: str) -> bool:
-        """Return whether an episode has worked with which a failure at this stage can be compared."""
+        """Return whether the data source has a successful episode to replay as a control for a failed `stage`."""
         return self._controls_for(source, stage) is not None
 
     @property
@@ -138,11 +138,11 @@ class Trials:
         return _DOUBT_FRACTION * self.outages.limit_s
 
     def _controls_for(self, source: str, stage: str) -> _Controls | None:
-        """Return the episodes that got through a stage, or else any that were played to their end."""
+        """Return the data source's episodes that succeeded at `stage`, falling back to any completed episodes."""
         return self._controls.get((source, stage)) or self._controls.get((source, TURN))
 
     def _has_waited_for_first(self, source: str, failure: Failure) -> bool:
-        """Return whether a stage at which no episode has worked yet has failed for long enough to give up."""
+        """Return whether to stop retrying a failure at a stage where no episode has succeeded yet."""
         waited_s = now_s() - self._first_failed_s.setdefault((source, failure.stage), now_s())
         may_be_outage = failure.kind in (DECLARED, STALLED, Ending.TIME)
         return waited_s >= min(self._doubt_s, math.inf if may_be_outage else _FIRST_ANSWER_S)
@@ -157,7 +157,7 @@ class Trials:
 
 
 def _with_cause(failure: Failure, cause: Cause) -> Failure:
-    """Set a recurring failure's cause, unless the model had not acted yet or the environment takes the blame."""
+    """Return `failure` with `cause`. Failed starts and errors that the environment declares count as `MACHINE`."""
     return replace(
         failure, cause=Cause.MACHINE if failure.stage == START or failure.kind == DECLARED else cause
     )

@@ -167,7 +167,7 @@ class PublishedWeights:
             self._rescued = None
 
     async def before_restart(self, version: int, write: Callable[[int, Path], Awaitable[None]]) -> None:
-        """Save the published weights to disk if a trainer restart would lose them.
+        """Save the published weights to disk with `write`, if a trainer restart would lose them.
 
         Direct sync serves weights from the trainer's memory, and the restarted trainer will only have
         `version`.

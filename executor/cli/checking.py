@@ -169,7 +169,7 @@ async def _on_nodes(plan: RunPlan, allocation: Allocation | None, root: Path) ->
 
 
 def described_job(plan: RunPlan) -> list[str]:
-    """Return summary lines on the job's model, task, trainer and policies, omitting its placement."""
+    """Return summary lines on the job's model, task, trainer and scheduling policies, without its GPU placement."""
     experiment, config = plan.resolved.experiment, plan.config
     start = plan.trainer.lora and plan.trainer.lora.adapter_path
     return [
@@ -345,7 +345,7 @@ def run_in_job(
 
 
 def _why_plan_only(resolved: Resolved) -> str:
-    """Return what this machine lacks to check more than the job's settings, or "" for a full check.
+    """Return what this machine lacks for a full check, such as vLLM, or "" if the full check should run.
 
     A machine that could run or submit the job always gets the full check.
     """
@@ -365,7 +365,7 @@ def why_script_only(resolved: Resolved) -> str:
 
 
 def dry_run_lines(reason: str) -> list[str]:
-    """Return the lines that list the checks which `submit --dry-run` skips.
+    """Return the output lines that tell the user which checks `submit --dry-run` skips.
 
     Args:
         reason: Why this machine cannot check the model and vLLM, or "".
@@ -407,7 +407,7 @@ def plan_verdicts(plan: planning.RunPlan, reason: str) -> list[Verdict]:
 
 
 def _one_machine_warning(plan: planning.RunPlan) -> str:
-    """Return a warning if a multi-node job uses a single-machine launcher, or else ""."""
+    """Return a warning if a multi-node job uses a single-machine launcher, and "" otherwise."""
     cluster = plan.resolved.experiment.cluster
     if cluster.num_nodes == 1 or plan.abilities.spans_nodes:
         return ""

@@ -175,9 +175,9 @@ def _format_launch_time(state: RunState) -> str:
 
 
 def _read_plan_history(root: Path | None, *, is_alive: bool) -> tuple[PlanFile, list[tuple[str, str]]]:
-    """Return a run's resource plan history and its status rows.
+    """Return a run's history of GPU allocations, and (label, text) rows about it for the `status` command.
 
-    The rows show the current plan and the latest entries of each kind.
+    The rows show the current allocation and the latest changes of each kind.
     """
     try:
         plans = PlanFile.read(root) if root else PlanFile()

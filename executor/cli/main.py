@@ -300,7 +300,7 @@ def _add_sets(parser: argparse.ArgumentParser, what: str) -> None:
 
 
 def help_page() -> str:
-    """Return the page of `--help`."""
+    """Return the text that the top-level `--help` prints."""
     lines = [
         "Train on vLLM with Megatron-Core or FSDP2, under the same policies that the simulator runs.",
         "",

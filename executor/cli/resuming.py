@@ -42,7 +42,7 @@ def check_folder(plan: RunPlan, root: Path, *, fresh: bool) -> None:
 
 
 def open_folder(resolved: Resolved, root: Path, say: Callable[[str], None], *, fresh: bool) -> RunFolder:
-    """Open the run's folder and store the job in it. If the run resumes, print the keys that have changed.
+    """Open the run's folder and store the job's config there. On resume, print the config keys that changed.
 
     Raises:
         UserError: If the folder is in use, or holds another run.

@@ -31,10 +31,10 @@ _QUEUE_S: Final = 24 * 3600.0
 
 
 def selftest(args: argparse.Namespace) -> int:
-    """Run the self-test and return its exit status: 1 if a check failed, 130 if interrupted, or else 0.
+    """Run the self-test and return its exit status: 0 on success, 1 if a check failed, or 130 if interrupted.
 
     Raises:
-        UserError: If the setup is invalid, before any check has run.
+        UserError: If the options or config are invalid, before any check has run.
     """
     names = _chosen(args.only)
     if args.in_job:

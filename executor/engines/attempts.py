@@ -122,9 +122,9 @@ class Attempts:
             return str(error)
 
     async def completes(self, request: GenerateRequest) -> bool:
-        """Return whether a copy of a request shows that this engine can serve it.
+        """Send a copy of `request` as a test, and return whether this engine can serve it.
 
-        A timeout before the first token, as during a weight load, shows nothing.
+        A timeout counts as success only if tokens arrived first, which they do not during a weight load.
         """
         copy = self._open_copy(request)
         try:
@@ -170,7 +170,6 @@ class Attempts:
         return "" if reason in ENDED else f"a turn ended with {reason}"
 
     def _paused_s(self) -> float:
-        """Return the total time spent paused for weight loads."""
         current_s = asyncio.get_running_loop().time() - self._paused_at if self._silence.is_paused else 0.0
         return self._past_pauses_s + current_s
 

@@ -119,7 +119,7 @@ class History:
 
 
 def request_suffix(prompt: TurnPrompt) -> str:
-    """Return a request id suffix that identifies the prompt, so the engine can look up its draft tokens."""
+    """Return a request id suffix with the prompt's hash, by which the engine looks up speculative draft tokens."""
     return f".prompt{_prompt_hash(prompt)}"
 
 
@@ -183,7 +183,7 @@ class DraftExchange:
         """Start collecting a submitted turn's output, as speculative decoding drafts for its prompt's group.
 
         Args:
-            life: The driver's state for `replica`, which outlasts engine restarts.
+            state: The driver's state for `replica`, which outlasts engine restarts.
         """
         self._ticking = self._ticking or self._spawn(self._tick())
         if replica not in self._engines:

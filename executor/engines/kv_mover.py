@@ -38,7 +38,7 @@ _HIGHEST_PRIORITY: Final = -(10**9)
 
 @dataclass(frozen=True, slots=True)
 class Copied:
-    """The number of tokens whose KV cache the target replica loaded, and its size."""
+    """The result of a KV cache copy between replicas: the number of tokens and bytes that the target loaded."""
 
     num_tokens: int
     num_bytes: int

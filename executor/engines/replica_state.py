@@ -85,7 +85,7 @@ class ReplicaState:
         self.cache = model.cache.cache(self._groups, num_draft_tokens) if model.cache else KvCache(-1)
 
     def add_task(self, task: "asyncio.Task[Any]") -> None:
-        """Register a task to cancel when the replica goes down."""
+        """Register an asyncio task, so that it is cancelled if the replica goes down."""
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 

@@ -46,8 +46,8 @@ _MAX_SAMPLES: Final = 50
 class VllmEngines:
     """Executes the controller's rollout actions on real vLLM engines, all on one event loop.
 
-    Each action method returns immediately, and exactly one event later reports its outcome. An interrupted
-    turn keeps the tokens received so far. A replica is marked down before its loss is reported, so a policy
+    Each action method returns immediately, and exactly one event later reports its outcome. An interrupted turn
+    keeps the tokens received so far. A replica is marked down before its loss is reported, so a scheduling policy
     can respond by restarting it.
 
     Args:
@@ -466,7 +466,7 @@ class VllmEngines:
     ) -> None:
         """Fail all turns and pending actions of a replica.
 
-        The replica must already be marked down, since a policy may react by restarting it.
+        The replica must already be marked down, since a scheduling policy may react by restarting it.
 
         Args:
             spares_turns: Whether the engine is known to be at fault. Its turns are then reported as aborted,

@@ -1,4 +1,4 @@
-"""Background tasks that send, await and abort turns, and the generation of one request's part of a turn.
+"""Runs generation turns on engines as background tasks: sends their requests, awaits them and aborts them.
 
 Each turn ends with exactly one event, after its tokens are stored. A failed turn waits for its engine's
 health check, so that a replica loss is reported first.
@@ -234,7 +234,7 @@ async def _send_abort(replica: RealReplica, turn: Turn) -> None:
 
 
 class Interrupted(NamedTuple):
-    """A request that left its turn incomplete. If it is `ABORTED`, the turn goes on from `kept_part`."""
+    """The reason why a request left its turn incomplete. After `ABORTED`, the turn resumes from its tokens so far."""
 
     kind: FailureKind
     message: str = ""
@@ -260,7 +260,7 @@ def request_for(prompt: TurnPrompt, request_id: str, priority: int = 0) -> Gener
 
 
 class TurnRunner:
-    """Opens the requests of turns, and runs each to the turn's end or to an interruption.
+    """Builds each turn's generation request, and runs it until the turn completes or is interrupted.
 
     Args:
         note: Logs a line for the user.
@@ -319,7 +319,7 @@ class TurnRunner:
         A failed request waits for its engine's health check, and the loss of the replica cancels the caller.
 
         Args:
-            is_last_try: Returns whether a failure would cost the episode.
+            is_last_try: Returns whether one more failure would get the trajectory dropped.
         """
         try:
             result = turn.settled(await attempts.run(turn.generation))
@@ -389,7 +389,7 @@ class TurnRunner:
 
 
 def kept_part(turn: Turn) -> GenerateResult:
-    """Return the output of an interrupted request that its retry can reuse.
+    """Return the tokens of an interrupted turn that its next request can continue from.
 
     No tokens are kept if sampling cannot be resumed exactly.
     """

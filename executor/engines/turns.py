@@ -135,8 +135,8 @@ class Turn:
     Attributes:
         version: The weight version at submission.
         parsing: Whether generation is complete and the engine is parsing tool calls.
-        is_limited: Whether a policy capped this request below the turn's token budget, so the turn may need
-            further requests.
+        is_limited: Whether the routing policy capped this request below the turn's token budget, so the turn may
+            need further requests.
         stays_whole: Whether sampling cannot be resumed, so an interruption discards all tokens.
     """
 
@@ -167,7 +167,7 @@ class Turn:
         return self.stamped(result).first_tokens(count, reason)
 
     def is_paused(self, result: GenerateResult) -> bool:
-        """Return whether the turn needs another request, for example because a policy capped this one."""
+        """Return whether the turn needs another request, as when the routing policy capped this request."""
         return self.settled(result).finish_reason == PAUSED
 
     def note_load(self, version: WeightVersion, recomputed: bool) -> None:
@@ -196,7 +196,7 @@ class Turn:
     def _counts(
         self, result: GenerateResult
     ) -> tuple[int, int, int, int, int, WeightVersion, WeightVersion, int]:
-        """Return the fields from `prompt_tokens` to `version_sum`, which a finished and a failed turn share."""
+        """Return the token counts and weight versions that `TurnFinished` and `TurnFailed` share, in field order."""
         recomputed = [
             mark for mark in self.marks if mark.recomputed
         ]  # These weight loads count as preemptions.

@@ -200,7 +200,7 @@ class PoolClient:
         self._on_stop("" if reason_is_known else reason)
 
     async def gone(self) -> None:
-        """Return the pipeline's GPUs after its processes have exited, raising UserError if they stay in use."""
+        """Give the pipeline's GPUs back to the pool after its processes exit. Raise UserError if they stay in use."""
         self.is_admitted = False  # A crashed pool controller sends no stop command.
         self._tasks.cancel()
         await self._tasks.all_ended()

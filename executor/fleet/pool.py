@@ -110,7 +110,7 @@ class PoolDriver:
         return [{"gpus": gpu_ranges(gpus), "pipeline": name, "use": use} for gpus, name, use in rows]
 
     def outcome(self, reason: EndReason, pipelines: Mapping[str, PipelineRun], problem: str) -> FleetRun:
-        """Return a snapshot of the fleet's results so far, without affecting the run."""
+        """Return a snapshot of all pipelines' results and GPU usage so far, without affecting the run."""
         kept: dict[int, Any] = {
             id(each): each for each in (self.view, self._controller, *self.timeline.slices)
         }

@@ -167,7 +167,7 @@ class FleetRunner:
             return Ending(Exit.FAILED, f"{type(error).__name__}: {error}")
 
     def _on_signal(self) -> None:
-        """Stop with checkpoints, or at once if the user has asked before."""
+        """Handle a stop signal: checkpoint and stop all pipelines, or stop at once if the user has already asked."""
         if self._is_stopped_by_user or self._is_interrupted:
             self.interrupt()
         else:

@@ -53,8 +53,8 @@ class GapWatch:
     engines' dtypes.
 
     Attributes:
-        error: Why the run must end, once several on-policy steps in a row had more of a gap than rounding ever
-            causes. The engines then do not sample from the trainer's weights.
+        error: Why the run must end, once several on-policy steps in a row had a larger gap than rounding can cause.
+            The engines are then not sampling from the trainer's weights.
     """
 
     def __init__(self, dtype: str, *, lora: bool, experts: bool) -> None:
@@ -224,7 +224,7 @@ class RolloutTally:
                     )
 
     def on_penalty(self, outcome: Penalized) -> None:
-        """Count an episode that the model made fail, and warn unless a limit explains the failure."""
+        """Count an episode whose failure the model caused, and warn unless it hit a limit, such as on tokens."""
         self._limits[outcome.limit or outcome.ending] += 1
         self._num_faults += not outcome.limit
         if not outcome.limit and self._num_faults.bit_count() == 1:

@@ -55,11 +55,11 @@ class TensorBoard:
         self._write(file_version="brain.Event:2")
 
     def log(self, step: int, metrics: Mapping[str, float]) -> None:
-        """Add the metrics of one step."""
+        """Write one train step's metrics to the TensorBoard event file."""
         self._write(step=step, summary={"value": [{"tag": k, "simple_value": v} for k, v in metrics.items()]})
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the TensorBoard event file."""
         file, self._file = self._file, None
         if file is not None:
             with suppress(OSError):  # Only what a failed write left is still unflushed.

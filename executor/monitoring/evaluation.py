@@ -80,7 +80,7 @@ class EpisodePlayer:
         self._slots = asyncio.Semaphore(max_open)
 
     async def play(self, index: int, client: EngineClient, attempts: Attempts | None = None) -> Episode:
-        """Run one evaluation episode. Its outcome may await `settle`, and it has none if its prompt is too long.
+        """Run evaluation episode `index`. The result has no outcome if its prompt is too long or it needs `settle`.
 
         Args:
             attempts: The replica's request runner, which decides whether a failure is the engine's fault.
@@ -114,7 +114,7 @@ class EpisodePlayer:
                 port.fail(episode, result.message)
 
     async def settle(self, episodes: Sequence[Episode], version: int) -> None:
-        """Decide the outcomes that had to wait for the other episodes. If cancelled, this changes none."""
+        """Decide the outcomes that depend on other episodes, such as group rewards. If cancelled, change nothing."""
         groups: dict[int, list[Episode]] = {}
         for episode in sorted(episodes, key=lambda each: each.trajectory_id):
             if episode.report and not episode.outcome:
@@ -249,7 +249,7 @@ class Evaluator:
             self._current.wanted_at = asyncio.get_running_loop().time()
 
     def after_drain(self, drain_interval: int, send: Callable[[Event], None], event: Event) -> None:
-        """Forward a training episode's event to `send`, but only after any evaluation of drained engines."""
+        """Pass a training `event` to `send`, but delay it during an evaluation at a multiple of `drain_interval`."""
         if self._current is None or self._current.version % drain_interval:
             send(event)
         else:
@@ -263,7 +263,7 @@ class Evaluator:
         return {"evaluation_s": self._running_s, "evaluation_hold_s": self._holding_s}
 
     async def start(self, replicas: Sequence[ReplicaId], version: int) -> None:
-        """Evaluate the initial weights if due, and from then on evaluate due versions as engines load them."""
+        """Evaluate the initial weights if due, and later versions at the configured interval as engines load them."""
         self._follows_loads = True
         if self.is_due(version):
             await self._evaluate(replicas, version)
@@ -304,7 +304,7 @@ class Evaluator:
             self._current.over.set()
 
     def is_due(self, version: int) -> bool:
-        """Return whether this weight version is due for evaluation."""
+        """Return whether to evaluate this weight version: it is the first, or the evaluation interval has passed."""
         if self.last_version is None:
             return True
         return self._interval > 0 and version // self._interval > self.last_version // self._interval
@@ -391,6 +391,6 @@ class Evaluator:
 
 
 def _measures_nothing(episode: Episode) -> bool:
-    """Return whether an episode's prompt was too long, or a machine made it fail."""
+    """Return whether an episode says nothing about the model: its prompt was too long, or infrastructure failed."""
     outcome = episode.outcome
     return outcome is None or (isinstance(outcome, Dropped) and outcome.cause is Cause.MACHINE)

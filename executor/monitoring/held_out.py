@@ -61,7 +61,7 @@ class Splits:
     _draw: "Callable[[Sampling], Splits] | None" = field(default=None, compare=False, repr=False)
 
     def drawn_by(self, sampling: Sampling) -> "Splits":
-        """Return the splits with the held-out tasks that a run with this `sampling` evaluates."""
+        """Return the splits with the held-out tasks chosen by `sampling`, the run's task selection rules."""
         return self._draw(sampling) if self._draw else self
 
 
@@ -95,7 +95,7 @@ def _drawn(
     config: EvaluationConfig,
     sampling: Sampling,
 ) -> Splits:
-    """Return splits with at most `max_tasks` held-out tasks, or all if that key is 0.
+    """Return the splits with a selection of `whole`'s tasks: at most `config.max_tasks`, or all if that is 0.
 
     Args:
         rows: A task for each evaluation row, if some rows repeat a question.
@@ -194,7 +194,7 @@ def _held_out_settings(
 def _with_overrides(
     settings: Mapping[str, Any], document: Document, config: EvaluationConfig
 ) -> EnvironmentEntry:
-    """Return the environment entry with the overrides in `config.environment` applied.
+    """Return the environment's class and config for evaluation, with `config.environment` overriding `settings`.
 
     Overridden keys keep their source locations, for error messages and relative paths.
     """

@@ -313,7 +313,7 @@ class BestModel:
             remove_in_background(self._staging)
 
     def _kept(self) -> dict[Path, dict[str, Any]]:
-        """Return the best model's evaluation, keyed by its path, ignoring user copies like `best-000010.bak`.
+        """Return the `eval.jsonl` row of each saved best model, by folder, ignoring copies like `best-000010.bak`.
 
         Only the current series of comparable evaluations is considered.
         """

@@ -157,7 +157,10 @@ class RunLog:
         )
 
     def lowest_reward(self) -> float:
-        """Return the lowest reward in earlier comparable evaluations, and at most `executor.limit_reward` or 0."""
+        """Return the most that a failed evaluation episode may score.
+
+        This is `executor.limit_reward` (0 if unset), or any lower score that failures got in comparable evaluations.
+        """
         earlier = (row for row in self._evaluations if curve_of(row) == self._curve)
         return min(
             [self._config.limit_reward or 0.0, *(row.get("unsolved_reward", math.inf) for row in earlier)]
@@ -166,8 +169,8 @@ class RunLog:
     def _overlap(self, held_out: HeldOut, shown: Mapping[int, set[str]], version: int) -> int:
         """Return how many evaluation tasks have been trained on.
 
-        `shown` has each task's prompt digests. If some train steps logged none, the tasks whose text is in
-        the training set count.
+        `shown` has each task's prompt hashes. If some train steps logged no hashes, the result is at least the
+        number of tasks whose text is in the training set.
         """
         steps = read_curve(self._root / STEPS_FILE)
         by_text = 0 if all("prompt_digests" in row for row in steps) else held_out.num_overlapping

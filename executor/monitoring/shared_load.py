@@ -79,7 +79,7 @@ class _Seen:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """The result of one load exchange with other routers.
+    """The result of exchanging per-replica load counts with the routers in other processes.
 
     Attributes:
         peers: The total load of all unexpired peers, or None if not read.

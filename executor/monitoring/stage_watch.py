@@ -148,7 +148,7 @@ def groups_of(episodes: Sequence[Episode]) -> dict[int, TrainedGroup]:
 
 
 class Departures:
-    """A detector of persistently slow pipeline stages.
+    """A detector of RL pipeline stages, such as generation or tool calls, that are persistently slow.
 
     Attributes:
         current: A description of each slow stage, by name.

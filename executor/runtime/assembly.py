@@ -67,7 +67,7 @@ from libra.workloads.mix import source_seed
 
 
 class Assembly:
-    """The components of a training run, and the hooks between them. `RealBackend` starts and ends them."""
+    """Holds a training run's controller, engines, trainer and environment. `RealBackend` starts and stops them."""
 
     engines_type: type[VllmEngines] = VllmEngines
     status_out: TextIO | None = None
@@ -187,7 +187,7 @@ class Assembly:
         self.status.say(f"warning: the checkpoint of step {self.version} lacks a policy's state: {error}")
 
     def files_read(self) -> list[str]:
-        """Return the user files read by the policies' constructors and, so far, by the reward functions."""
+        """Return the user files read so far by reward functions, and by the scheduling policies' constructors."""
         rewards = filter(None, map(rewards_of, parts_of(self._plan.environment).values()))
         return [*self._reads.files(), *(file for each in rewards for file in each.files_read())]
 
@@ -422,7 +422,7 @@ class Assembly:
 def _restore_policies(
     resolved: Resolved, controller: Controller, checkpoint: Path | None, say: Callable[[str], None]
 ) -> bytes:
-    """Load the policies' state from a checkpoint, and return its bytes for the run record.
+    """Load the scheduling policies' state from a checkpoint, and return its bytes for the run record.
 
     Warn about policies that resume without state. Raises PolicyError or UserError on failure.
     """
@@ -449,7 +449,7 @@ def _restore_policies(
 
 
 def _task_order(plan: RunPlan, view: ClusterView, progress: Progress) -> TaskOrder | MixOrder:
-    """Return the run's order of tasks. For a mix, `progress` then keeps each source's place."""
+    """Return the run's task order. With several data sources, also make `progress` track each source separately."""
     seed, orders = plan.resolved.experiment.seed, list[TaskOrder]()
     for name, own in plan.sources().items():
         shuffles = own.workload.shuffle and not plan.config.playback

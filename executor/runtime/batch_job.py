@@ -52,7 +52,7 @@ def job_log(root: Path, job_id: str = "%j") -> Path:
 def log_of(job: Job, root: Path) -> str:
     """Return the path of the log of the run's Slurm job.
 
-    scontrol misreports a path that has a literal `%`, so the path that Libra requested is used then.
+    If the path has a literal `%`, scontrol misreports it, so the path that Libra requested is used instead.
     """
     is_misreported = "%" in job.log and "%" in str(root.resolve())
     return str(job_log(root, job.job_id)) if is_misreported else job.log
@@ -115,7 +115,7 @@ def _node_options(
 ) -> tuple[list[str], SlurmConfig]:
     """Return the sbatch options that request the run's nodes, and an updated Slurm config.
 
-    Options that must follow the user's own are appended to that config instead.
+    Options that must come after the user's options are appended to the returned config instead.
     """
     if isinstance(site.nodes, int) and site.nodes < cluster.num_nodes:
         raise UserError(
@@ -234,8 +234,7 @@ def requeue(job: Job) -> None:
 def _cores_and_memory(plans: Sequence[RunPlan], gpus_per_node: int) -> list[str]:
     """Return the sbatch options for the cores and memory that `slurm.options` leaves unset.
 
-    If it sets neither, request whole nodes. Slurm would default to one core for all programs of a node, and
-    memory to match.
+    If both are unset, request whole nodes, because Slurm's default is one core per node and memory to match.
     """
     given = plans[0].slurm.options
     has_cores, has_memory = option_values(given, *_CORES), option_values(given, *_MEMORY)

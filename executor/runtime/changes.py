@@ -189,7 +189,7 @@ def _entry(plan: RunPlan) -> EnvironmentEntry | None:
 
 
 def _by_source(plan: RunPlan, values_of: Callable[[RunPlan], _Values]) -> dict[str, Any]:
-    """Return the values of each source of a mix, under names that say which source. {} without a mix."""
+    """Return `values_of` each data source's plan, with the source's name in each key, or {} for a single source."""
     return {
         under_source(key, name) if "workload." in key else f"{key} in source {name}": value
         for name, own in (plan.sources() if plan.parts else {}).items()
@@ -318,7 +318,7 @@ def _curves_before(known: _Values, entry: EnvironmentEntry | None, root: Path) -
 
 
 def _changed(before: _Values, now: _Values) -> list[str]:
-    """Return the names whose values differ, among those recorded in both mappings."""
+    """Return the keys whose values differ between `before` and `now`, among the keys that both have."""
     return [name for name, value in now.items() if differs(before.get(name, value), value)]
 
 
@@ -372,9 +372,9 @@ def _check_model(before: _Values, now: _Values, plan: RunPlan, root: Path) -> No
 
 
 def _fingerprints(plan: RunPlan) -> tuple[_Values, _Values | None]:
-    """Return a hash of the training tasks, and their hash with each row's fields in the file's order.
+    """Return the training tasks' hash, and an alternative hash that keeps each row's fields in file order.
 
-    The second value is None if the two cannot differ.
+    The alternative is None if the environment does not reorder fields.
     """
     unsorted = getattr(plan.environment, "tasks_in_key_order", None)
     return fingerprint(plan.environment.tasks), fingerprint(unsorted) if unsorted else None
@@ -385,7 +385,7 @@ def _changed_rewards(plan: RunPlan, known: _Values) -> str:
 
 
 def _first_job_difference(plan: RunPlan, known: _Values) -> str:
-    """Describe the first difference from a finished run in rewards, data, steps or policies, or return ""."""
+    """Describe a difference from a finished run in rewards, data, steps or scheduling policies, or return ""."""
     resolved, recorded = plan.resolved, known.get("policies", {})
     if changed := _changed_rewards(plan, known):
         return f"another reward {changed}"
@@ -615,7 +615,7 @@ def _is_built_in(environment: Environment) -> bool:
 
 
 def changed_files(root: Path) -> list[str]:
-    """List the files that the run's policies or rewards read and that have since changed.
+    """List the files that the run's scheduling policies or rewards read and that have since changed.
 
     Each entry is a phrase for a warning: "the content of PATH".
     """

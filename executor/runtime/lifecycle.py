@@ -312,9 +312,9 @@ class RealBackend(Assembly):
     async def _wind_down(self, reason: EndReason, error: BaseException | None) -> None:
         """Let the trainer finish its update, if the run ends early but its weights can still be saved.
 
-        A run that has lost contact with all engines ends at once, because its nodes may be failing and its
-        job needs requeuing. That does not hold for a run that was told to end, because a preemption's notice
-        ends the engines but not the trainer.
+        A run that has lost contact with all engines ends at once, because its nodes may be failing and its job needs
+        requeuing. The exception is a run that was told to stop, because Slurm's preemption signal ends the engines
+        but not the trainer.
         """
         has_failed = error is not None or reason is EndReason.STALLED
         if self._solved_note and not has_failed:
@@ -333,7 +333,7 @@ class RealBackend(Assembly):
         await self._training.finish_publication()
 
     async def _complete(self, notes: list[str]) -> EndReason | None:
-        """Write the last checkpoint and the final model. If stopped before then, return the reason."""
+        """Write the last checkpoint and the final model. Return None, or the reason if the run is stopped first."""
         stopped = await self.driver.run_aside(self.saver.save_now())
         if stopped:
             return stopped
@@ -416,7 +416,7 @@ class RealBackend(Assembly):
         self._check_policy_health(step)
 
     def _check_policy_health(self, step: Step) -> None:
-        """End the run if the policies abort, make no progress, or have state that cannot be saved."""
+        """End the run if the scheduling policies abort, make no progress, or have state that cannot be saved."""
         if isinstance(step.event, ev.TrainStepFinished):
             self._checkpoints.heard.set()
             if self.monitors.bad_samples:
@@ -436,7 +436,7 @@ class RealBackend(Assembly):
             save_states(resolved.policies_of(self.controller), self.driver.fail)
 
     def _ends_without_signal(self, step: Step) -> bool:
-        """End the run if its batches no longer teach anything, and return whether it does.
+        """End the run if its batches have stopped giving a learning signal, and return whether it was ended.
 
         The run completes if the task is solved, and fails otherwise.
         """
@@ -450,7 +450,7 @@ class RealBackend(Assembly):
         return bool(error or self._solved_note)
 
     def _fail_run(self, error: UserError) -> None:
-        """Fail the run after a last checkpoint."""
+        """Write a last checkpoint, and then fail the run with `error`."""
         self._is_hopeless = True
         self.driver.fail(error)
 

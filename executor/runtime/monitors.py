@@ -1,4 +1,4 @@
-"""Logs a training run's steps, and warns the user of problems that they show."""
+"""Logs a training run's steps, and warns the user about problems in their metrics and samples."""
 
 import dataclasses
 
@@ -26,7 +26,7 @@ class Monitors:
     """Passes each controller step and train step to the run's logs, tallies and checks.
 
     Attributes:
-        bad_samples: The error with which the run must end, if the last batch shows that sampling is broken.
+        bad_samples: The error with which the run must end, set if the last batch shows that sampling is broken.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class Monitors:
         self.prediction.on_step(step)
 
     def on_step_logged(self, log: StepLog) -> None:
-        """Log a train step's metrics, and warn of mixed groups or a log-prob gap."""
+        """Log a train step's metrics. Warn if a group's prompts differ, or if engine and trainer log-probs do."""
         row = dataclasses.asdict(log) | self.tally.take() | self.acceptance.take(log.version)
         self._folder.log_step(row)
         self._log.add_step(row)
@@ -75,7 +75,7 @@ class Monitors:
         release_free_pages()
 
     def on_batch_trained(self, version: int, episodes: list[Episode]) -> None:
-        """Log and check the episodes of the train step that `on_step_logged` last received."""
+        """Log the episodes of the latest train step, and check them for constant rewards and duplicated samples."""
         self._log.add_batch(version, episodes)
         log, layout = self._last_log, self._view.trainer.layout
         train_s = log.finished_s - log.started_s

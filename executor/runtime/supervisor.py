@@ -1,13 +1,13 @@
 """Runs successive attempts at a training run in one process, handling failures and stop requests.
 
 Event                           Response
-    An engine or its node is lost   None here. Policies reroute its turns and restart it.
+    An engine or its node is lost   None here. Scheduling policies reroute its turns and restart it.
     A trainer rank is lost          Retry from the last checkpoint, up to `max_trainer_restarts` in a row.
     The trainer runs out of memory  Retry with the lowest-memory settings. Fail if those run out too.
     Nodes are lost, with no spare   Exit as resumable (`CUT_OFF`), and request another Slurm allocation.
     The disk is full                Fail, leaving the newest checkpoint intact.
     The time limit is near          Finish the train step, checkpoint, and exit as resumable.
-    A preemption's notice           The same.
+    Slurm announces a preemption    The same.
     `executor.max_run_s`            The same, without requesting another allocation.
     `stop`, SIGINT, SIGTERM         The same, but exit as stopped.
     `stop --now`, a further signal  Close the event log and stop. One more signal skips all waiting.
@@ -225,7 +225,7 @@ class Supervisor:
         return None
 
     def _as_asked(self, ending: Ending) -> Ending:
-        """Return the ending of a run that was told to stop, and report an error that cost finished steps."""
+        """Return the exit status of a run that was told to stop, and report any error that left steps unsaved."""
         saved = version_reached(self._root / CHECKPOINTS)
         if ending.status is Exit.FAILED and self.state.step > saved:
             self.report(f"step {self.state.step} was not saved: {ending.why}")
@@ -287,7 +287,7 @@ class Supervisor:
         loop.add_signal_handler(signal.SIGUSR1, self._save_and_stop, EndReason.TIME_LIMIT)
 
     def _on_signal(self) -> None:
-        """Stop with a checkpoint, or at once if there is nothing to save or the user has asked before."""
+        """Handle a stop signal: checkpoint and stop, or stop at once if nothing can be saved or it is a repeat."""
         if self._backend is None or self._asked is EndReason.INTERRUPTED:
             self._interrupt()
         else:
@@ -314,13 +314,13 @@ class Supervisor:
                 self._watch("deadline", self._stop_before_time_limit(self._backend, reason))
 
     def _watch(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work` until the run ends, in place of any earlier watch of this name."""
+        """Run `work` in the background until the run ends, cancelling any earlier task with the same `name`."""
         if name in self._watches:
             self._watches[name].cancel()
         self._watches[name] = asyncio.create_task(work)
 
     async def _watch_time_limit(self) -> None:
-        """Save and stop near the time limit even without SIGUSR1, which only Libra's own batch scripts request."""
+        """Checkpoint and stop near the job's time limit. Slurm warns by SIGUSR1 only under Libra's batch scripts."""
         margin_s = min(self._margin_s, await self._time_limit.refresh() / 4)
         await self._time_limit.wait_until_left(margin_s)
         self._save_and_stop(EndReason.TIME_LIMIT)
@@ -429,7 +429,7 @@ def _may_be_node_failure(outcome: Outcome | None) -> bool:
 
 
 class TimeLimit:
-    """A countdown to the end of the allocation, which is infinite until the first `refresh`.
+    """A countdown to the end of the Slurm allocation. The time left is infinite until the first `refresh`.
 
     Args:
         look_up_s: Returns the remaining time, and may block.
@@ -515,7 +515,7 @@ class MemoryFallback:
         return changed
 
     def _no_leaner_plan(self, plan: RunPlan) -> UserError:
-        """Build an error listing the user settings and parallel sizes to change to free memory."""
+        """Build the final out-of-memory error, which lists the config keys to change to free memory."""
         own: list[str] = []
         for key, value in leanest_settings(plan.resolved.experiment).items():
             with suppress(UserError):

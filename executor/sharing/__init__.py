@@ -1,1 +1,1 @@
-"""The driver's moves of GPUs between training and rollout: cluster swaps, and loans to the hybrid pool."""
+"""The driver's moves of GPUs between training and rollout: by restarting the trainer, or by temporary loans."""

@@ -121,7 +121,7 @@ def plan_trainer(
 ) -> tuple[TrainerConfig, MemoryPlan]:
     """Return the trainer config `own` with unset values filled in, and its GPU memory plan.
 
-    A nonzero `gpu_gib` overrides the memory per GPU. Other arguments are as in `resolve_trainer`.
+    If set, `planned` (a parallel layout), `num_gpus` and `gpu_gib` (memory per GPU) override the experiment's.
     """
     memory = _memory_plan(experiment, shape, planned, num_gpus, gpu_gib)
     layout, longest = memory.layout, experiment.heterogeneous_rollout.max_model_len

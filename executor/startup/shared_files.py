@@ -26,7 +26,7 @@ _SCRATCH: Final = (Path("/tmp"), Path("/var/tmp"), Path("/dev/shm"))
 
 
 def copies_first(root: Path | None) -> AbstractContextManager[None]:
-    """Return a context in which Hub models are looked up in run folder `root` before the user's cache."""
+    """Return a context in which Hugging Face Hub models are looked up in the run folder `root` first."""
     return looking_first_in(root and root / HUB_CACHE)
 
 

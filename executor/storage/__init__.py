@@ -1,1 +1,1 @@
-"""A training run's on-disk state: its folder, checkpoints, journal and status."""
+"""A training run's on-disk state: its folder, checkpoints, event log and status."""

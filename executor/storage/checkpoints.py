@@ -2,7 +2,7 @@
 
 checkpoints/step-000010/trainer/...       written by the trainer's ranks
     checkpoints/step-000010/progress.json     `Progress`: all prompts below `watermark`, and those in `beyond`
-    checkpoints/step-000010/policy_state.json the policies' `state_dict` results, if any
+    checkpoints/step-000010/policy_state.json the scheduling policies' `state_dict` results, if any
     checkpoints/step-000013/interim           marks a checkpoint that the next one replaces
 
 A checkpoint is renamed into place once complete. The next save deletes an interrupted save's leftovers.
@@ -38,9 +38,8 @@ class Progress:
         is_ending: Whether the run has been told to end. Prompts that are dropped from then on stay
             unconsumed, because the ending itself may have failed their episodes.
         lowest_rewards: The lowest reward that each data source has earned, if that is below 0.
-        source_marks: In a mix, each source's own watermark. Of n sources, the one at index
-            i has the prompts i, i + n and so on.
-        source_trained: In a mix, the number of groups of each source that were trained on.
+        source_marks: Each data source's watermark. With n sources, source i has the prompts i, i + n and so on.
+        source_trained: Each data source's number of trained groups. Both lists are empty for a single source.
     """
 
     version: int = 0
@@ -52,7 +51,7 @@ class Progress:
     source_trained: list[int] = field(default_factory=list)
 
     def begin_mix(self, num_sources: int) -> None:
-        """Count each of a mix's sources by itself, unless an earlier attempt already has."""
+        """Start tracking progress separately for each data source, keeping any counts restored from a checkpoint."""
         self.source_marks = self.source_marks or list(range(num_sources))
         self.source_trained = self.source_trained or [0] * num_sources
 
@@ -173,8 +172,8 @@ class Checkpoints:
         """Write a checkpoint and return its path, deleting all but the newest `keep` checkpoints.
 
         Args:
-            is_interim: Let the next checkpoint replace this one, so that frequent saves by the clock do not
-                displace those that the user scheduled.
+            is_interim: Let the next checkpoint replace this one, so that frequent time-based saves do not displace
+                the checkpoints that the user scheduled.
         """
         reading = asyncio.ensure_future(self._snapshot_when_notified(progress))
         final = self._path(progress.version)

@@ -27,7 +27,7 @@ from libra.system.attempts import RECOVERED, journals_in
 
 
 class JournaledRecord:
-    """A context manager that writes the record of one run attempt, backed by a journal.
+    """A context manager that writes a run attempt's record, with a write-ahead log (journal) in case of a kill.
 
     Args:
         attempt: The directory for the record.
@@ -60,7 +60,7 @@ class JournaledRecord:
         self.is_whole = True
 
     def sync(self) -> None:
-        """Flush and fsync the journal, so that the steps so far survive a machine crash.
+        """Flush and fsync the write-ahead log, so that the controller steps so far survive a machine crash.
 
         This ensures that the record includes the trajectories behind every checkpoint.
         """
@@ -69,7 +69,7 @@ class JournaledRecord:
             os.fsync(self._journal)
 
     def close(self, info: RunInfo, host: HostInfo, known: dict[str, float] | None = None) -> dict[str, float]:
-        """Finalize the record, delete the journal and return the summary metrics.
+        """Finalize the run record, delete its write-ahead log and return the summary metrics.
 
         Args:
             known: Additional metrics that only the driver can supply.
@@ -89,7 +89,7 @@ class JournaledRecord:
 
 
 def recover(attempts: Path) -> None:
-    """Rebuild the record of each killed attempt from its journal, and delete the journals.
+    """Rebuild the run record of each killed attempt from its write-ahead log (journal), then delete that log.
 
     Also delete the temporary records that readers, such as reports, have rebuilt for themselves.
 

@@ -112,14 +112,14 @@ class PlanFile:
             ) from error
 
     def add(self, entry: Entry) -> None:
-        """Append an entry, evicting the oldest of its kind if there are too many."""
+        """Log a plan transition or loan, evicting the oldest log entry of the same kind if there are too many."""
         self.entries.append(entry)
         same = [each for each in self.entries if each.kind == entry.kind]
         if len(same) > _KEPT:
             self.entries = [each for each in self.entries if each is not same[0]]
 
     def interrupt(self) -> None:
-        """Mark any plan transition that is still in progress as interrupted by the end of its attempt."""
+        """Mark any GPU reallocation that is logged as in progress as interrupted, because the run has ended."""
         for entry in self.entries:
             if entry.kind == "under way":
                 entry.kind = "interrupted"

@@ -82,8 +82,8 @@ def _with_classes_of(now: dict[str, Any], before: dict[str, Any]) -> dict[str, A
 def _with_moved_files(now: Any, before: Any) -> Any:
     """Return the stored config `before`, with the paths of moved files updated from the config `now`.
 
-    A file has moved if its old path is gone and the new path has the same file name. Content changes are
-    detected separately, by hash. A value in which only a secret differs is updated too.
+    A file has moved if its old path is gone and the new path has the same file name. Content changes are detected
+    separately, by hash. A value that differs only in a secret, such as an API key, is updated too.
     """
     if isinstance(now, dict) and isinstance(before, dict):
         return {key: _with_moved_files(now.get(key), value) for key, value in before.items()}
@@ -209,7 +209,7 @@ class RunFolder:
         On resume, the config is stored again, because some keys may change. Raises UserError.
 
         Args:
-            policies: Each policy's source hash, by role.
+            policies: Each scheduling policy's source code hash, by role.
             fresh: First delete any existing run, unless it is in use.
             choices: The keys of `config` that Libra chose automatically, which a resume keeps.
             edited: Given the stored hashes, returns the roles whose policies the user has edited. By default,
@@ -278,7 +278,7 @@ class RunFolder:
         return cls(root, lock)
 
     def protect_logs(self, config: Mapping[str, Any]) -> None:
-        """Close `logs/` to other users if the job has a secret, which an engine or a user's program may print."""
+        """Make `logs/` owner-only if the job has a secret, such as an API key, that a program might print."""
         if REMOVED in str(config) or secrets_in_environment():
             self.logs.mkdir(exist_ok=True)
             with suppress(PermissionError):  # Some file systems have no modes.
@@ -294,7 +294,7 @@ class RunFolder:
         remove(report_files(self.root), self.root)
 
     def _code_changes(self, known: Mapping[str, Any], roles: Sequence[str], code: str) -> list[str]:
-        """Return a warning if Libra's or a policy's source code has changed since the last attempt."""
+        """Return a warning if the code of Libra or of a scheduling policy has changed since the last attempt."""
         changed = [f"the {role} policy" for role in roles]
         if known.get("code_hash") != code:
             changed.insert(0, "Libra")
@@ -440,7 +440,7 @@ def _take_lock_with_retries(path: Path) -> HeldLock | None:
 
 
 def read_run_file(root: Path) -> dict[str, Any] | None:
-    """Return the content of `run.json` in today's format, or None for a missing or empty folder.
+    """Return `run.json`'s content, migrated to the current format, or None for a missing or empty folder.
 
     Raises UserError if the folder contains something other than a run that this Libra can read.
     """
@@ -589,7 +589,7 @@ any other value would change the training samples.
 
 
 def identity(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a resolved config without the keys that may change on resume."""
+    """Return the part of a resolved config that identifies a run, without the keys that may change on resume."""
     kept = Document(copy.deepcopy(dict(config)))
     for source in (value_of(kept.tree, "workload.sources") or {}).values():
         source.pop("max_in_flight", None)

@@ -19,7 +19,7 @@ DEFAULT_TREE: Final = "cmlfq_tree"
 
 @contextmanager
 def history_of(resolved: Resolved, root: Path, say: Callable[[str], None]) -> Iterator[RunHistory]:
-    """Yield the run's trajectory history, locked for writing, or an empty one if no policy uses it.
+    """Yield the run's trajectory history, locked for writing, or an empty history if no scheduling policy uses it.
 
     Raises UserError.
     """

@@ -43,7 +43,7 @@ class Stage:
             reporter.stages = (*reporter.stages, self)
 
     def announce(self) -> None:
-        """Print that the stage has started."""
+        """Print that this wait has begun, as "subject: doing", with the path of any log."""
         if self._reporter is not None:
             self._reporter.say(f"{self.subject}: {self.doing}" + (f"; log {self._log}" if self._log else ""))
 

@@ -1,6 +1,6 @@
-"""How an episode ended: the facts in a `Report`, and the one function that decides its `Outcome`.
+"""How an episode ended (`Report`), and the decision to reward, penalize or drop it (`Outcome`).
 
-A failure that the model caused is scored, and never above a wrong answer, so that failing does not pay. Any
+A failure that the model caused is trained on, but never scores above a wrong answer, so failing does not pay. Any
 other failure drops the episode. docs/reference/rewards.md gives the rules.
 """
 
@@ -18,7 +18,7 @@ REWARD: Final = "reward"
 
 
 class Cause(Enum):
-    """Who caused a failure."""
+    """Whether an episode's failure is due to the model, the infrastructure (`MACHINE`) or an unknown cause."""
 
     UNKNOWN = auto()
     """No other answer has worked yet, so the code may fail on every answer."""
@@ -35,8 +35,8 @@ class Failure:
         stage: What failed: `START`, `TURN`, `REWARD`, or a tool, as "tool NAME".
         limit: The limit that the model had run into, such as `tokens` or `tool_call`, if any.
         ending: The end reason, if it does not follow from the other fields.
-        given_reward: The `reward_on_error` that applies.
-        outage_limit_s: The failing service's own replacement for `executor.outage_limit_s`.
+        given_reward: The configured fallback reward (`reward_on_error`), if any.
+        outage_limit_s: How long the failing service may be down, if it overrides `executor.outage_limit_s`.
     """
 
     message: str
@@ -52,12 +52,12 @@ class Failure:
 
 @dataclass(frozen=True, slots=True)
 class Scores:
-    """What reward functions returned or logged besides the reward.
+    """The details that reward functions returned or logged for an episode, besides its total reward.
 
     Attributes:
         parts: Each function's unweighted score.
-        metrics, columns: The values of the group and of this episode that the functions logged.
-        group_s: The time to score the whole group, excluding the wait for a slot.
+        metrics, columns: The values that the functions logged for the whole group, and for this episode.
+        group_s: The time to score the whole group, excluding queueing behind concurrency limits.
     """
 
     parts: Mapping[str, float] = field(default_factory=dict)
@@ -68,7 +68,7 @@ class Scores:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The facts about an episode whose last turn is over. It has a reward, a failure or a `group_input`.
+    """How an episode ended: with a reward, a failure, or a `group_input` that awaits scoring with its group.
 
     Attributes:
         reason: Why the environment or agent ended the episode, if it said so.
@@ -76,8 +76,8 @@ class Report:
         cut_off_by: The limit that truncated the last turn, `tokens` or `context`, if any.
         grader_ending: Why the grader did not finish, if it gave a reward anyway.
         group_input: The input of a reward function that scores the whole group.
-        waited_s: The time queued for slots since the last turn.
-        retry: Examines a failure of unknown cause again, once other answers may have worked.
+        waited_s: The time spent queued behind concurrency limits since the last turn.
+        retry: Retries a failure of unknown cause later, when other episodes may have succeeded for comparison.
     """
 
     reward: float = math.nan
@@ -94,7 +94,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Rewarded:
-    """The outcome of an episode that earned its reward."""
+    """The outcome of an episode that was scored normally, without a failure."""
 
     ending: str
     reward: float
@@ -103,10 +103,10 @@ class Rewarded:
 
 @dataclass(frozen=True, slots=True)
 class Penalized:
-    """The outcome of an episode that the model made fail. It is trained on.
+    """The outcome of an episode whose failure the model caused. The episode is trained on with a penalty reward.
 
     Attributes:
-        limit: The limit that it ran into, or "" for any other failure.
+        limit: The limit that the model hit, such as `tokens`, or "" for any other failure.
         is_given: Whether `reward` comes from the config, instead of being the lowest known reward.
     """
 
@@ -118,7 +118,7 @@ class Penalized:
 
     @property
     def is_fault(self) -> bool:
-        """Whether the failure may point to a defect, because neither a limit nor the config accounts for it."""
+        """Whether the failure may indicate a bug, because no limit was hit and no configured reward covers it."""
         return not (self.limit or self.is_given)
 
 
@@ -135,10 +135,10 @@ Outcome: TypeAlias = Rewarded | Penalized | Dropped
 
 
 def decide(report: Report, limit_reward: float | None, lowest_reward: float | None) -> Outcome | None:
-    """Return an episode's outcome, or None if that depends on its group, which is not complete yet.
+    """Decide whether an episode is rewarded, penalized or dropped. Return None if that must wait for its group.
 
     Args:
-        limit_reward: The reward at a limit, if the config gives one.
+        limit_reward: The configured reward for an episode that fails by hitting a limit, if any.
         lowest_reward: The reward of any other failure that the model caused, or None while the group is
             incomplete.
     """

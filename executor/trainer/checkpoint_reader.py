@@ -67,7 +67,7 @@ class CheckpointReader(FileSystemReader):
         return metadata
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Any:
-        """Load tensors. PyTorch restricts their pickles, but not those of other entries."""
+        """Load the planned tensors, rejecting other items, which PyTorch would unpickle without restriction."""
         if any(item.type != LoadItemType.TENSOR for item in plan.items):
             raise pickle.UnpicklingError("an entry is not a tensor")
         return super().read_data(plan, planner)

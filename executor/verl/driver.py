@@ -1,8 +1,8 @@
 """The driver that runs Libra's controller for a verl job.
 
-It runs in its own process, so that a hung or crashed policy cannot take down the job. It never blocks, and
-acts only when a worker calls. After any failure, it adds a warning to the record and tells the workers to
-fall back to verl's routing.
+It runs in its own process, so that a hung or crashed routing policy cannot take down the job. It never blocks, and
+acts only when a worker calls. After any failure, it adds a warning to the record and tells the workers to fall back
+to verl's routing.
 """
 
 import heapq
@@ -95,7 +95,7 @@ class _Sample:
 
 
 class Driver:
-    """An adapter that turns verl workers' messages into events, and policy actions into routing decisions.
+    """An adapter that turns verl workers' messages into events, and the routing policy's actions into replies.
 
     Exceptions from the policy's constructor propagate.
 
@@ -163,7 +163,7 @@ class Driver:
         say(f"WARNING: {fallback_warning(reason, routes=self._does_route)}")
 
     def _check_stall(self, waited_s: float) -> None:
-        """Raise PolicyError if the policy leaves ready turns unrouted for too long while nothing runs.
+        """Raise PolicyError if the routing policy leaves ready turns unrouted for too long while nothing runs.
 
         The policy may delay turns while other trajectories generate or run tools, because that may free
         capacity.
@@ -201,7 +201,7 @@ class Driver:
             self._emit(ev.TrajectoryArrived(sample.trajectory_id, group_id, prompt_id, index, group.size, 0))
 
     def _placed(self, sample: _Sample, server: str) -> None:
-        """Notify the routing policy that verl itself sent the sample's request to `server`, if not "".
+        """Notify the routing policy that verl itself sent the sample's request to `server`. Do nothing if it is "".
 
         Call this before emitting the event that makes the turn ready to route.
         """

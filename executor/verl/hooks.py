@@ -91,7 +91,7 @@ def _pin_and_acquire(balancer: Any, server: str) -> tuple[str, Any]:
 
 
 class Client(LLMServerClient):
-    """A verl LLM client that lets Libra's policy route the current trajectory's requests.
+    """A verl LLM client that lets Libra's routing policy choose the servers for the current trajectory's requests.
 
     Calls outside a tracked trajectory (the context variable `SAMPLE`) use verl's own routing.
     """
@@ -113,7 +113,7 @@ class Client(LLMServerClient):
         return _link_to(self._driver, self.config.libra)
 
     async def generate(self, request_id: str, *, prompt_ids: Any, sampling_params: Any, **more: Any) -> Any:
-        """Generate one turn, with Libra's policy choosing each request's server and token limit."""
+        """Generate one turn, with Libra's routing policy choosing each request's server and token limit."""
         from verl.utils import normalize_token_ids  # Only routing needs it.
 
         request = partial(super().generate, request_id)

@@ -54,7 +54,7 @@ def mark_fallback(journal: Path, reason: str, *, routes: bool = True) -> None:
 
 
 def job_file(journal: Path) -> Path:
-    """Return the path of the pickled `Job` that the launching process writes for the driver."""
+    """Return the path of the pickled job settings for Libra's driver, which is next to the event log `journal`."""
     return journal.with_suffix(".job")
 
 

@@ -1,8 +1,8 @@
 """Generation and recording of turns in a verl worker, on the servers that Libra or verl picks.
 
-The policy may split a turn into chunks: consecutive requests with a token limit each.
-`libra.core.continuation` decides where such a turn ends and which turns cannot be split, as it does for
-Libra's executor. Outputs are verl's `TokenOutput`.
+The routing policy may split a turn into chunks: consecutive requests with a token limit each.
+`libra.core.continuation` decides where such a turn ends and which turns cannot be split, as it does for Libra's
+executor. Outputs are verl's `TokenOutput`.
 """
 
 import math
@@ -31,7 +31,7 @@ class ServerLeft(Exception):
 class Engines:
     """The length limits and stop rules of verl's inference servers.
 
-    A turn that is split into several requests must reproduce them.
+    Libra must apply the same limits and rules to a turn that it splits into several requests.
 
     Attributes:
         decode: Converts token IDs to text, and accepts `skip_special_tokens`.

@@ -1,4 +1,4 @@
-"""Parses an engine's Prometheus metrics, and the KV cache capacity that policies get from them."""
+"""Parses an engine's Prometheus metrics, including the KV cache capacity that scheduling policies use."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -27,7 +27,7 @@ _BY_POSITION = "vllm:spec_decode_num_accepted_tokens_per_pos_total"
 
 
 class CacheReport(NamedTuple):
-    """The labels of `vllm:cache_config_info`, summed over data-parallel ranks.
+    """An engine's KV cache size as reported in `vllm:cache_config_info`, summed over data-parallel ranks.
 
     Attributes:
         size_tokens: vLLM's own estimate of the context that fits, or 0 if it reports none. It assumes
@@ -41,11 +41,11 @@ class CacheReport(NamedTuple):
     max_concurrency: float = 0.0
 
     def cache(self, groups: CacheGroups | None, num_draft_tokens: int = 0) -> KvCache:
-        """Return the cache's size for policies.
+        """Return the KV cache capacity that scheduling policies should assume.
 
         Args:
-            groups: The cache groups of the job's model, if that is known. The engine's report prevails where
-                the two disagree, as when vLLM's hybrid cache manager is off.
+            groups: The model's KV cache groups (layers by attention type), if known. The engine's report wins if it
+                disagrees with them, as when vLLM's hybrid cache manager is off.
         """
         pool_tokens = self.num_blocks * self.block_size
         # Without groups, the two sizes differ only by rounding each sequence up to whole blocks.
@@ -104,7 +104,7 @@ def read_num_ranks(text: str) -> int:
 
 
 def read_cache(text: str) -> CacheReport | None:
-    """Return the KV cache that a Prometheus metrics page reports, if any."""
+    """Return the KV cache size from a Prometheus metrics page, or None if it is not reported."""
     for sample in _samples(text, "vllm:cache_config_info"):
         labels, num_ranks = sample.labels, read_num_ranks(text)
         with suppress(KeyError, ValueError):

@@ -317,7 +317,6 @@ def read_version(text: object) -> int:
 
 
 def _error_text(answer: object) -> str:
-    """Return the first line of the error message in an engine's response."""
     text: object = answer
     if isinstance(answer, dict):
         text = answer.get("error") or answer.get("detail") or answer.get("message") or answer

@@ -34,7 +34,7 @@ _DISTRIBUTED: Any = torch.distributed
 
 
 def _own_tensors(draft: Any, policy: Any) -> list[Tensor]:
-    """Return the draft's parameters and buffers, except those that it shares with the policy."""
+    """Return the speculative draft model's parameters and buffers, except those shared with the policy model."""
     shared = {each.data_ptr() for each in chain(policy.parameters(), policy.buffers())}
     return [each for each in chain(draft.parameters(), draft.buffers()) if each.data_ptr() not in shared]
 

@@ -147,7 +147,7 @@ _POLL_S: Final = 1.0
 
 
 class Core(Protocol):
-    """The core trainer's client, which accepts the commands of `executor.trainer.hybrid.members.Members`."""
+    """A client of the core (permanent) trainer, for the commands that add and remove temporary trainer replicas."""
 
     async def ask(self, name: str, **arguments: Any) -> dict[str, Any]: ...
 

@@ -28,7 +28,7 @@ class GpuLedger:
         return tuple(gpu for gpu in range(self._gpus_per_node) if gpu not in self._states.allowed[node_id])
 
     def left_by(self, replica_id: ReplicaId) -> tuple[NodeId, tuple[int, ...]]:
-        """Return the node and GPUs that a replica uses or last used. It restarts there if they are free."""
+        """Return the node and GPUs that a rollout replica uses or last used, where it restarts if they are free."""
         plan = self._states[replica_id].plan
         return plan.node_id, plan.gpus
 

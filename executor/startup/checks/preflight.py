@@ -84,7 +84,7 @@ def check_inputs(plan: RunPlan, *, own_process: bool = False, is_on_its_host: bo
     Args:
         own_process: Whether only Libra runs in this process, so that importing transformers' model classes
             can be skipped.
-        is_on_its_host: Whether the run will start on this host. If not, it need not be able to confine code.
+        is_on_its_host: Whether the run will start on this host. If not, the host need not support sandboxing.
 
     Raises:
         UserError: If a check fails.
@@ -130,13 +130,13 @@ def _download_model(plan: RunPlan) -> None:
 
 
 def check_cost_model(plan: RunPlan) -> list[Verdict]:
-    """Check that the costs by which routers and reports work are those of the model being trained.
+    """Check that the cost model, which routers and reports rely on, describes the model being trained.
 
-    A job for CPUs gets only a warning, since one tiny model stands in for all others. So does a resumed run
-    that began with another.
+    A mismatch is only a warning for a CPU job, where a tiny model stands in for the real one, and for a resumed run
+    that began with the mismatch.
 
     Raises:
-        UserError: If the job names another model.
+        UserError: For any other mismatch.
     """
     resolved = plan.resolved
     found = model_mismatch(resolved.experiment.model_arch_config, plan.shape.priced, str(plan.model_path))
@@ -211,7 +211,7 @@ async def _run_environment_preflight(environment: Environment) -> list[str]:
 
 
 async def close_environment(environment: Environment) -> None:
-    """Release the environment's resources, if it implements `Closing`."""
+    """Release the environment's resources, if it has a `close` method."""
     await _close_environment(environment, CLOSE_S)
 
 

@@ -76,7 +76,7 @@ class TaskPreview:
 
     @property
     def is_paid(self) -> bool:
-        """Whether the reference answer got a reward, and it exceeds any reward of an empty response."""
+        """Whether the reference answer was scored, and beats an empty response if that was scored too."""
         return self.reward is not None and (self.empty_reward is None or self.reward > self.empty_reward)
 
     def rewards(self) -> str:
@@ -367,7 +367,7 @@ class _PromptScan:
     Attributes:
         too_long: Overlong prompts' token counts, by task index.
         faults: Why each failed task did not start.
-        problems, warnings: Where in the data each fault of the chat template, and each warning, first occurred.
+        problems, warnings: Each chat template error or warning, with the first place in the data that caused it.
         oversized: The tasks too large to tokenize.
         cramped: The lengths of prompts that leave fewer than `room` tokens for the response.
     """

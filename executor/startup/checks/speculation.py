@@ -59,9 +59,9 @@ def with_lengths_for(resolved: Resolved, installed: Installed | None, model: Mod
 
 
 def _draining_s(experiment: ExperimentConfig) -> float:
-    """Return the predicted time per token, summed over all replicas and batch sizes up to the usual load.
+    """Return a cost for comparing speculative draft lengths: the predicted time per token, summed over batch sizes.
 
-    Replicas pass through these batch sizes as their requests finish.
+    The sum covers all replicas and every batch size up to the usual load, as batches shrink when requests finish.
     """
     rollout = experiment.heterogeneous_rollout
     sizes, context_tokens = rollout.tp_list(), rollout.engine.speculation.acceptance.context_tokens

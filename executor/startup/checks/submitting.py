@@ -83,7 +83,8 @@ def check_environment_ahead(plan: RunPlan, hosts: dict[str, str]) -> list[str]:
     A login node may lack the compute nodes' network, namespaces or container runtime.
 
     Raises:
-        UserError: If the job would show a model too much on any host, or on this one while there is no other.
+        UserError: If the job would expose private folders to the model, or if this host is the only node and cannot
+            isolate the model's code.
     """
     held_out = plan.splits.held_out
     is_the_node = not has_other_hosts(hosts) and not uses_container(plan.slurm)

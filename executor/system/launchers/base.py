@@ -33,8 +33,8 @@ class Program:
         log_path: The file to which output is appended.
         env: Additions to the inherited environment.
         gpus: The GPUs that the process sees, as indices among the run's GPUs on the node. Empty on CPU.
-        outlives_notice: Whether the process must survive a preemption's notice, because it has unsaved
-            state. As a Slurm step, it then ignores SIGTERM, and stopping it kills it.
+        outlives_notice: Whether the process must survive Slurm's preemption signal, because it has unsaved state. As
+            a Slurm step, it then ignores SIGTERM, and stopping it kills it.
     """
 
     name: str

@@ -151,7 +151,7 @@ def _reap(child: int) -> int | None:
 
 
 def _signal_all(number: int) -> bool:
-    """Signal every descendant process, and return whether there were any."""
+    """Send signal `number` to every descendant process, and return whether there were any."""
     found = descendants(os.getpid())
     for pid in found:
         with contextlib.suppress(ProcessLookupError):

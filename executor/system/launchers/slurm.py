@@ -328,7 +328,7 @@ class SlurmNode:
     async def start(self, program: Program) -> SlurmStep:
         """Start a program as a Slurm step on this node.
 
-        After a preemption's notice only the trainer is of any use, so other starts wait to be cancelled.
+        Once Slurm has announced a preemption, only the trainer starts. Other calls block until cancelled.
         """
         if self._preempted.is_set() and not program.outlives_notice:
             await asyncio.Future[None]()
@@ -415,7 +415,7 @@ class SlurmNode:
         return answer["result"]
 
     async def _read_agent(self, agent: ManagedProcess) -> None:
-        """Queue the agent's replies, and then None. A notice is acted on at once, before the engines exit."""
+        """Queue the node agent's replies, then None at EOF. Flag a preemption at once, before the engines exit."""
         try:
             while (record := await _next_record(agent)) is not None:
                 if record == NOTICE:

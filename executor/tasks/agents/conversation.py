@@ -172,7 +172,7 @@ class Conversation(ActionReader):
         self._reject_if_too_long(num_tokens + least_tokens(texts, self._tokens, self._max_model_len))
 
     def begin_turn(self, episode: Episode, call: Call) -> int:
-        """Start a turn for a call, and return the length of the prefix shared with the previous turn."""
+        """Start a turn for an agent's model call, and return how many tokens it shares with the previous turn."""
         prompt: _Prompt = call.prepared
         earlier, before = prompt.earlier, episode.tokens
         if earlier is not None and earlier.end == len(earlier.sequence.tokens):
@@ -234,8 +234,8 @@ class Conversation(ActionReader):
     async def next_call(self) -> Call | None:
         """Return the call that the next turn answers, or None if the agent has ended.
 
-        If the current call needs more choices, it is that call again. Otherwise this sends the response and
-        waits for the agent's next call.
+        The current call is returned again if it needs more choices (`n` > 1). Otherwise its response is sent, and
+        this waits for the agent's next call.
         """
         call = self.call
         if len(call.prepared.turns) < call.request.n and not call.answer.done():
@@ -254,13 +254,13 @@ class Conversation(ActionReader):
         return _sanitize_tool_name(name), is_ok, max(0.0, following.arrived_s - self._answered_s)
 
     def again(self) -> "Conversation":
-        """Return the conversation for a new run of the agent, which shares this one's tokenized history."""
+        """Return a shallow copy for rerunning the agent, which shares this conversation's tokenized history."""
         return copy.copy(self)
 
     def repeat(self, call: Call, remaining: list[Call]) -> None:
-        """Answer a call with the response to one of an earlier run's calls, and remove that from `remaining`.
+        """Answer a rerun agent's `call` with a recorded response, whose call is removed from `remaining`.
 
-        Parallel calls can arrive in another order, so one with the same messages is preferred.
+        Parallel calls can arrive in another order, so a recorded call with the same messages is preferred.
         """
         same = (each for each in remaining if each.request.messages == call.request.messages)
         remaining.remove(earlier := next(same, remaining[0]))
@@ -269,7 +269,7 @@ class Conversation(ActionReader):
             call.answer.set_result(earlier.prepared.response)
 
     def finish(self, episode: Episode, limit: str) -> None:
-        """Mask the responses that an ended agent never received, and mark a sequence that ran out of context."""
+        """Exclude undelivered responses from the loss, and flag the sequence if `limit` is `context`."""
         # A response that the agent never received cannot have affected its reward.
         for call in self.session.undelivered:
             for turn, _ in call.prepared.turns:
@@ -291,7 +291,7 @@ class Conversation(ActionReader):
         return next((cutting_limit(end, self._max_model_len) for end in ends), "")
 
     def with_limit(self, episode: Episode, failure: Failure, unparsed: str) -> Failure:
-        """Add the limit that the model had run into to the agent's failure.
+        """Return the agent's `failure`, annotated with any limit that the model had hit, such as on tokens.
 
         Args:
             unparsed: The text that the agent failed to parse as JSON, if any.
@@ -311,7 +311,7 @@ class Conversation(ActionReader):
 def _last_answered(path: list[Node[_Answered]]) -> tuple[int, _Answered | None]:
     """Find the latest model response in a message history.
 
-    Returns the number of messages up to that response and their tokens, or (0, None).
+    Returns the number of messages through that response, and that call's stored tokens, or (0, None).
     """
     known = next((i for i in range(len(path), 0, -1) if path[i - 1].value is not None), 0)
     return known, path[known - 1].value if known else None
@@ -358,7 +358,6 @@ def reply_of(
 
 
 def _first_stop(text: str, request: ChatRequest) -> str:
-    """Return the request's stop string that comes first in the text, or an empty string."""
     return min((stop for stop in request.stop if stop in text), key=text.find, default="")
 
 

@@ -127,7 +127,7 @@ class Agent:
         ]
 
     def note_overridden(self, name: str, value: Any) -> None:
-        """Warn, once per name, that a request parameter has no effect."""
+        """Warn, once per name, that Libra overrides or ignores a parameter of an agent's API request."""
         if name in SAMPLING:
             why = "is overridden: every call is sampled as executor.sampling says, because the loss assumes that"
         elif name == "tools.web_search":

@@ -3,8 +3,8 @@
 DAPO's problems come from the `prompt` column (chat or text), and answers from `reward_model.ground_truth`, `answer`
 or `solution`. The public file repeats each problem about 100 times, and duplicates become one task.
 
-It has two optional tools. `python` runs programs. `checker` lets the model retry a wrong answer. A correct answer
-ends the episode, so only failed checks are followed by another turn.
+The DAPO environment has two optional tools. `python` runs programs. `checker` lets the model retry a wrong answer. A
+correct answer ends the episode, so only failed checks are followed by another turn.
 
 GSM8K is read from verl's layout, or the public columns `question` and `answer`. The last line of `answer` is `####`
 and the number.

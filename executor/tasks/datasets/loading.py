@@ -177,7 +177,7 @@ def _skip_header_or_totals(row: Row) -> None:
 
 
 def _refuse_copies(files: Sequence[Path]) -> None:
-    """Raise `UserError` if most rows of one file are also in files of another format."""
+    """Raise `UserError` if a dataset is there twice, meaning that most of a file's rows recur in another format."""
     formats = {file: data_suffix(file) + ".gz" * (file.suffix.lower() == ".gz") for file in files}
     if len(set(formats.values())) < 2:
         return
@@ -198,7 +198,7 @@ def _refuse_copies(files: Sequence[Path]) -> None:
 
 
 def _texts(value: Any) -> Iterator[str]:
-    """Yield a row's values as text, in a form that every format gives alike."""
+    """Yield a row's values as normalized text, so that rows compare equal across file formats."""
     if isinstance(value, dict):
         value = [each for key, each in dict[str, Any](value).items() if key not in _INDEX_COLUMNS]
     if isinstance(value, list):
@@ -220,7 +220,7 @@ def _held_out_split(file: Path) -> str:
 
 
 def _task_files(path: Path) -> list[Path]:
-    """Return the files to read tasks from. Held-out files of a folder or pattern are skipped if it has others."""
+    """Return the data files at `path` to train on, skipping test and validation files if there are others."""
     files = data_files(path)
     return [file for file in files if not _held_out_split(file)] or files
 
@@ -257,7 +257,7 @@ def split_notes(path: Path) -> list[str]:
     """Return a log line that lists the training files.
 
     Raises:
-        UserError: If the run would train on held-out files that `path` does not name, or miss a subfolder's tables.
+        UserError: If `path` is a folder or pattern with only held-out files, or has data files in a subfolder.
     """
     used = _task_files(path)
     if _held_out_split(used[0]) and (path.is_dir() or not _held_out_split(path)):
@@ -282,7 +282,6 @@ def split_notes(path: Path) -> list[str]:
 
 
 def _file_names(files: Sequence[Path]) -> str:
-    """Return the first few file names, separated by commas, and a count of the others."""
     more = len(files) - _MAX_NAMES_SHOWN
     return ", ".join(file.name for file in files[:_MAX_NAMES_SHOWN]) + (
         f" and {more} more" if more > 0 else ""
@@ -310,7 +309,6 @@ def read_rows(path: str | Path) -> Iterator[tuple[str, Row | BadRow]]:
 
 
 def _open_table(file: Path) -> "TableFile":
-    """Open one data file, or raise `UserError`."""
     from libra.system.tables.reader import TableFile  # Arrow is slow to import.
 
     return TableFile(file, _USUAL_COLUMNS)
@@ -333,5 +331,5 @@ def data_files(path: Path) -> list[Path]:
 
 
 def _tables_among(entries: Iterable[Path]) -> list[Path]:
-    """Return the entries that are tables, sorted, including those in formats that will be refused."""
+    """Return the data files among `entries`, sorted, including those in unsupported table formats."""
     return sorted(file for file in entries if streams.is_table(file) and file.name not in _METADATA)

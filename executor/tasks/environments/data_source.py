@@ -9,12 +9,12 @@ from libra.workloads.formats.trace import SOURCE_COLUMNS
 
 
 def source_of(episode: Episode) -> str:
-    """Return the source of a mix that an episode is from, or else its task's data source."""
+    """Return the name of an episode's data source: from the job's config if it has several, else from the task."""
     return episode.source or data_source_of(episode.task)
 
 
 def data_source_of(task: Task) -> str:
-    """Return the data source given in the task's dataset row, or else in its `meta`, or "" if none is."""
+    """Return the data source name in the task's dataset row or, without a row, in its `meta`, or "" if absent."""
     # A program may pass its own task type to `TaskSource`.
     meta: Mapping[str, Any] = getattr(task, "meta", {})
     values: Any = meta.get("row", meta)

@@ -29,7 +29,7 @@ UNREPEATABLE: Final = Failure(
 
 
 def failure_of(error: BaseException, stage: str) -> Failure:
-    """Describe an exception. A cancellation of the current task is raised again instead."""
+    """Convert an exception at an episode's `stage` to a `Failure`. Re-raise a cancellation of the current task."""
     message = fault_of(error)
     if any(isinstance(each, NodeLost) for each in _wrapped(error)):
         return Failure(message, DECLARED, stage, Cause.MACHINE, ending=Ending.NODE_LOST)
@@ -43,12 +43,12 @@ def failure_of(error: BaseException, stage: str) -> Failure:
 
 
 def at_limit(failure: Failure, *, full: str, is_cut_off: bool, is_unparsable: bool) -> Failure:
-    """Add the limit that the model had run into before a failure, if any.
+    """Return `failure`, annotated with any limit that the model had hit before it, such as on tokens or turns.
 
     If Libra or an agent's framework enforced that limit, the model is known to be the cause.
 
     Args:
-        full: The limit that denied the episode another turn, if any.
+        full: The limit that denied the episode another turn, `context` or `calls`, or "".
         is_cut_off: Whether a token limit truncated the last response.
         is_unparsable: Whether the last response has a malformed tool call.
     """

@@ -1,8 +1,8 @@
-"""Classification of exceptions by what they suggest about their cause.
+"""Classification of exceptions by likely cause: infrastructure, a stall, a rejected request or an agent's limit.
 
-docs/reference/rewards.md gives the rule. This module uses only the standard library, because the processes of
-agents and reward functions load it by file path. Exception classes are matched by name, so no API client or
-agent framework has to be installed.
+docs/reference/rewards.md says how each kind is handled. This module uses only the standard library, because the
+processes of agents and reward functions load it by file path. Exception classes are matched by name, so no API
+client or agent framework has to be installed.
 """
 
 import errno
@@ -50,7 +50,8 @@ def kind_of(error: BaseException) -> str:
     In an exception chain or group, the outermost recognized exception decides.
 
     Returns:
-        One of this module's kinds, or the limit that an agent framework reported, such as "turns".
+        `INFRASTRUCTURE`, `DECLARED`, `STALLED`, `REFUSED`, `UNKNOWN`, or the limit that an agent framework reported,
+        such as "turns".
     """
     return next((kind for each in _chain(error) if (kind := _own_kind(each)) != UNKNOWN), UNKNOWN)
 

@@ -1,4 +1,4 @@
-"""Helpers that close each episode exactly once, and distinguish environment errors from cancellation."""
+"""Helpers that start and close episodes and describe their errors, and the optional interfaces of environments."""
 
 import asyncio
 import inspect
@@ -157,12 +157,12 @@ class OpenEpisodes:
         return None
 
     def hand_over(self, owner: object, to: object) -> None:
-        """Register the episode of `owner` under the key `to` instead."""
+        """Move the episode registered under the key `owner` to the key `to`, without closing it."""
         if (found := self._open.pop(id(owner), None)) is not None:
             self._open[id(to)] = to, found[1]
 
     async def vacate(self, owner: object) -> None:
-        """Close the episode of `owner` and wait for that, but keep the owner's slot for another episode."""
+        """Close the episode registered under `owner` and wait, without firing the owner's `when_closed` callback."""
         self.hand_over(owner, key := object())
         if task := self.close(key):
             await asyncio.wait([task])

@@ -1,4 +1,4 @@
-"""The environments of a mix, seen as one list of tasks."""
+"""The environments of a job with several data sources, presented as one list of tasks."""
 
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
@@ -11,14 +11,14 @@ from executor.tasks.environments.base import Environment, EnvironmentEpisode, Ta
 
 
 class _JoinedTasks(Sequence[Task]):
-    """Several sources' tasks as one sequence. They are not copied, because a dataset may read its rows on demand."""
+    """A concatenated view of several data sources' tasks. It copies none, since datasets may load rows lazily."""
 
     def __init__(self, tasks: Mapping[str, Sequence[Task]]) -> None:
         self._tasks, self._names = tasks, list(tasks)
         self._firsts = [0, *accumulate(map(len, tasks.values()))]
 
     def locate(self, index: int) -> tuple[str, int]:
-        """Return the source of the task at `index`, and the task's index there. Raises IndexError past the end."""
+        """Return the data source of task `index`, and the task's index within that source. May raise IndexError."""
         source = bisect_right(self._firsts, index) - 1
         return self._names[source], index - self._firsts[source]
 
@@ -31,13 +31,13 @@ class _JoinedTasks(Sequence[Task]):
 
 
 class Mixed:
-    """The environments of a mix. Each runs its own episodes, by its own turn rules.
+    """The combined environment of a job with several data sources. Each source's environment runs its own episodes.
 
     Args:
         tasks: The tasks to take from each environment, if not all.
 
     Attributes:
-        tasks: The tasks of one source after another.
+        tasks: The concatenated tasks of all sources.
         turn_rules: The stop strings and characters that any source uses, for checks that concern the whole job.
     """
 
@@ -54,15 +54,15 @@ class Mixed:
         )
 
     def reset(self, task: Task, rng: np.random.Generator) -> EnvironmentEpisode:
-        """Raise TypeError, because only the environment of the task's source can create its episode."""
+        """Raise TypeError, because an episode must be created by the environment of its task's data source."""
         raise TypeError("a mix has no episodes of its own; use parts_of")
 
 
 def parts_of(environment: Environment) -> Mapping[str, Environment]:
-    """Return a mix's environments by source, or any other environment under the name ""."""
+    """Return each data source's environment by name. A single-source environment gives `{"": environment}`."""
     return environment.parts if isinstance(environment, Mixed) else {"": environment}
 
 
 def source_at(environment: Environment, index: int) -> str:
-    """Return the source of a mix that the task at `index` is from, or "" without a mix."""
+    """Return the name of the data source of task `index`, or "" if the job has only one source."""
     return environment.tasks.locate(index)[0] if isinstance(environment, Mixed) else ""

@@ -35,7 +35,7 @@ def texts_of(prompt: Observation) -> list[str]:
 
 
 def least_tokens(texts: Sequence[str], tokens: ChatTokens, max_model_len: int) -> int:
-    """Count the tokens of huge texts in chunks, until they fill the context. Return 0 for other texts.
+    """Return a huge prompt's token count, stopping once it reaches `max_model_len`, or 0 for a prompt of normal size.
 
     Tokenizing megabytes at once would stall the driver for seconds.
     """

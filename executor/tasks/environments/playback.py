@@ -181,7 +181,7 @@ class PlayedEpisode:
 
     @property
     def kept(self) -> tuple[int, int, bool]:
-        """The turn whose context begins the current prompt, how many tokens it gives, and whether that is all."""
+        """The earlier turn that this prompt continues, the number of tokens reused, and whether all are reused."""
         chunk, row = self.chunk, self._row
         back = 1 if chunk.turns_back is None else int(chunk.turns_back[row])
         before = row - max(1, back)

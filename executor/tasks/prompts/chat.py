@@ -412,7 +412,7 @@ class ChatTokens:
             return False
 
     def prompt_problem(self, observation: Observation) -> str:
-        """Return why the model cannot learn to use tools from a first prompt, or ""."""
+        """Return why the chat template cannot show the prompt's tools or earlier tool calls, or "" if it can."""
         if self.ignores_tools(observation):
             return (
                 "the model's chat template ignores tools, so the prompt describes none; use a model that knows tool "

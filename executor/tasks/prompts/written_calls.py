@@ -1,20 +1,20 @@
-"""Finds the tool calls and the reasoning in model output, for built-in tasks and for outside agents.
+"""Finds the tool calls and the reasoning in model output, for built-in tasks and for external agents.
 
 Calls that the inference engine's parser has found are taken as they are. Otherwise these formats are read:
 
 - JSON in `<tool_call>` tags, with `name` and `arguments` or `parameters` (Qwen 2.5 and 3, Hermes).
 - `<function=name><parameter=key>value</parameter></function>`, with or without `<tool_call>` tags
   (Qwen3-Coder, R2E-Gym).
-- The same JSON object as the entire response (Llama 3).
+- A JSON object like the first format's, as the entire response (Llama 3).
 - `<name>value</name>` for a tool's first parameter, for models without a chat template (Search-R1).
 
-Calls inside `<think>` blocks are ignored, and tags inside an argument are part of its value.
+Calls inside `<think>` blocks are ignored.
 
-Tags inside arguments, such as `</tool_call>`, are masked before parsing. Only closed argument values are masked, so
-a call that a `<think>` block merely starts or mentions masks nothing.
+Tags inside arguments, such as `</tool_call>`, are part of the value, so they are masked before parsing. Only closed
+argument values are masked, so a call that a `<think>` block merely starts or mentions masks nothing.
 
-An argument that the model wrote as text is converted to the type in the tool's JSON Schema. The result is that of
-vLLM's parsers. Unlike those, this also follows a schema's `$ref` and `const`.
+An argument that the model wrote as text is converted to the type in the tool's JSON Schema. The conversion matches
+vLLM's parsers, but also follows a schema's `$ref` and `const`.
 """
 
 import contextlib
@@ -55,12 +55,12 @@ _TYPE_NAMES: Final = {
 
 
 class WrittenCall(NamedTuple):
-    """A tool call as the model wrote it, which need not fit any tool.
+    """A tool call parsed from the model's output, not yet validated against any tool.
 
     Attributes:
         start: Its position in the turn's text.
-        arguments: The decoded arguments, or their text if that is no JSON.
-        problem: Why it cannot be read at all, or "".
+        arguments: The decoded arguments, or their text if it is not valid JSON.
+        problem: Why the call cannot be parsed, or "".
     """
 
     start: int
@@ -141,7 +141,7 @@ def without_open_thought(turn_text: str) -> str:
 
 
 def _outside_reasoning(hidden: str) -> list[tuple[int, int]]:
-    """Return the spans of a masked text that are not reasoning."""
+    """Return the (start, end) spans of `hidden`, a text from `masked`, that lie outside `<think>` blocks."""
     edges = [0, *(edge for match in THOUGHT.finditer(hidden) for edge in match.span()), len(hidden)]
     spans = list(zip(edges[::2], edges[1::2], strict=True))
     for number, (start, end) in enumerate(spans):
@@ -151,7 +151,7 @@ def _outside_reasoning(hidden: str) -> list[tuple[int, int]]:
 
 
 def _blank_reasoning(turn_text: str, tool_names: Iterable[str]) -> str:
-    """Return the masked text with spaces in place of its reasoning, so that every position is kept."""
+    """Return the turn's text with `<think>` blocks blanked out and tags in arguments masked, at the same length."""
     hidden, pieces, done = masked(turn_text, tool_names), list[str](), 0
     for start, end in _outside_reasoning(hidden):
         pieces += [" " * (start - done), hidden[start:end]]
@@ -247,10 +247,10 @@ def _value_end(text: str, mark: re.Match[str]) -> int:
 
 
 def typed_argument(text: str, parameters: Any, name: str) -> Any:
-    """Convert the argument `name` of a tool whose schema is `parameters`, which may be malformed.
+    """Convert `text`, the value of the tool argument `name`, to its type in the JSON Schema `parameters`.
 
-    Of several allowed types, a string comes last. Text that fits none is parsed as JSON if possible, so that
-    the tool can say what is wrong with it.
+    The schema may be malformed. If it allows several types, string is tried last. Text that fits no type is parsed
+    as JSON if possible, so that the tool can say what is wrong with it.
     """
     properties = (each.get("properties") for each in _alternatives([parameters], parameters))
     own = [each[name] for each in properties if isinstance(each, Mapping) and name in each]
@@ -265,7 +265,7 @@ def typed_argument(text: str, parameters: Any, name: str) -> Any:
 
 
 def _alternatives(schemas: list[Any], root: Any) -> Iterator[Mapping[str, Any]]:
-    """Yield the schemas, and those that they combine or refer to."""
+    """Yield the JSON Schemas and all that they include, as through `anyOf` or a `$ref` into `root`."""
     waiting = list(schemas)
     for _ in range(_MAX_NODES):
         if not waiting:

@@ -95,10 +95,9 @@ async def exposure_of(place: ContainerWorkspace, runtime: ContainerRuntime) -> E
 
 
 def judge_exposure(exposure: Exposure, runtime: ContainerRuntime) -> list[str]:
-    """Refuse containers that reach more than the job names. With `allow_unconfined`, return warnings instead.
+    """Raise `NotConfined` if containers can access host folders, variables or a network that the job did not request.
 
-    Raises:
-        NotConfined: If they do.
+    With `allow_unconfined`, return a warning instead.
     """
     found = [
         (f"{what} {', '.join(names)}", fix)
@@ -171,10 +170,10 @@ async def check_containers(
 
     Args:
         has_folder: Whether the images come from `images_path`, where all must start.
-        skips: Whether any other image that fails to start only costs its episodes.
+        skips: Whether a broken image from elsewhere only gets its episodes dropped, instead of being an error.
 
     Raises:
-        UserError: If none of the first few images starts, or containers reach more than the job names.
+        UserError: If none of the first few images starts, or containers have unrequested access to the host.
     """
     problems: list[str] = []
     damaged = await asyncio.to_thread(_damaged, runtime, images)

@@ -51,7 +51,7 @@ and become ordinary folders.
 
 
 def detach_histories(copy: Path) -> bool:
-    """Cut a copied worktree off from the original's history, and return whether any `.git` is left to replace."""
+    """Unlink a copied git worktree from the original's history, and return whether the copy has any `.git`."""
     if (own := copy / ".git").is_symlink() or own.is_file():
         own.unlink()
         own.mkdir()
@@ -59,7 +59,7 @@ def detach_histories(copy: Path) -> bool:
 
 
 def history_folders(repository: Path) -> Iterator[Path]:
-    """Yield the host's folders that hold the history of a repository, or of a project that encloses it."""
+    """Yield the git directories of a repository and of any repository that encloses it."""
     real = repository.resolve()
     for entry in (folder / ".git" for folder in (real, *real.parents)):
         if os.path.isfile(entry):  # A worktree or submodule.

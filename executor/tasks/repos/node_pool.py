@@ -294,7 +294,7 @@ class Pool:
 
 
 class RemoteWorkspace:
-    """An episode's repository workspace (`Place`) on one of the job's nodes, accessed by RPC.
+    """An episode's repository workspace (`RepoWorkspace`) on one of the job's nodes, accessed by RPC.
 
     `run` and `test` raise NodeLost if the node is lost, or has been excluded as faulty.
     """

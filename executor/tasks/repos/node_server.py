@@ -93,8 +93,8 @@ class _Server:
     ) -> int:
         """Set up the sandbox or container runtime, and return how many commands this node can run at once.
 
-        `variables` are default environment variables. A value that the node already sets, such as TMPDIR, is
-        kept. `private` has the driver's private paths.
+        `variables` are default environment variables. A value that the node already sets, such as TMPDIR, is kept.
+        `private` has the paths to hide from sandboxes.
         """
         for name, value in variables.items():
             os.environ.setdefault(name, value)

@@ -18,7 +18,7 @@ _SHOWN_CHARACTERS: Final = 200
 def have_started(output: str, expected: Mapping[str, str]) -> bool:
     """Return whether the output reports an outcome for any of the expected tests.
 
-    An outcome for a test file that fails to load is separate, and does not count.
+    An error reported for a whole test file that fails to load does not count.
     """
     return not expected.keys().isdisjoint(read_outcomes(output))
 

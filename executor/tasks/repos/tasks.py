@@ -69,7 +69,7 @@ class Files:
 
 
 def _private_names(folder: str, names: list[str]) -> list[str]:
-    """Return the entries not to copy. A `.git` is copied, because its replacement needs its index and tags."""
+    """Return the `names` that are private and must not be copied. `.git` is copied, for its index and tags."""
     private = private_paths()
     return [
         name for name in names if name != ".git" and private.get(f"{folder}/{name}", REPOSITORY) != REPOSITORY

@@ -108,7 +108,7 @@ class LocalWorkspace:
     async def test(self, tests: Files | None, command: str, time_limit_s: float) -> ToolResult:
         """Run the hidden tests in a temporary copy of the workspace, so the agent can continue in the original.
 
-        The original is read-only meanwhile, or the agent's code could leave a copy of the tests there.
+        The original is read-only meanwhile, so that the agent's code cannot copy the tests into it.
         """
         assert tests is not None
         archive = await asyncio.to_thread(tests.archive)

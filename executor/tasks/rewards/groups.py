@@ -85,7 +85,7 @@ class Schedule:
 
     @classmethod
     def of(cls, experiment: ExperimentConfig, num_tasks: int) -> Self:
-        """Return the schedule of an experiment that trains on `num_tasks` tasks."""
+        """Return the group size and step counts of an experiment that trains on `num_tasks` tasks."""
         size, steps = experiment.n_samples, experiment.total_steps
         return cls(size, steps, experiment.trainer.mini_batches, experiment.batch_size / size / num_tasks)
 

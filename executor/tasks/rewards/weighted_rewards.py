@@ -84,7 +84,7 @@ class WeightedRewards:
 
     @property
     def weighted(self) -> list[str]:
-        """The labels of the functions with a nonzero weight."""
+        """The labels of the reward functions that have a nonzero weight."""
         return [label for label, (weight, _) in self._functions.items() if weight]
 
     @property

@@ -89,7 +89,7 @@ def _is_relatively_close(gold: Any, found: Any, tolerance: float) -> bool:
 def as_latex(answer: str) -> str:
     """Normalize an answer to LaTeX that math-verify 0.9.0 parses correctly.
 
-    Otherwise `12 345` is read as a sum, and `east` as a product of letters, which equals `runner`.
+    Otherwise `12 345` is read as a sum, and `east` as a product of letters, which equals `seat`.
     """
     answer = _DELIMITED.sub(lambda match: match[1] or match[2], _in_ascii(answer).strip())
     answer = _CURRENCY.sub("", answer).strip()

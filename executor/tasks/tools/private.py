@@ -1,7 +1,7 @@
-"""The files and folders that a model's code must never see, even inside a folder that its sandbox shows.
+"""The files and folders that sandboxed model code must never see, even inside a mounted folder.
 
-Whatever loads a job or its data calls `hide`. The list belongs to the whole process, so it also binds the
-sandboxes of held-out tasks, of a fleet's other pipelines and of users' own environments.
+Whatever loads a job or its data calls `hide`. The list is process-wide, so it also applies to the sandboxes of
+held-out tasks, of a fleet's other pipelines and of users' own environments.
 """
 
 import os
@@ -24,24 +24,24 @@ _PRIVATE: Final[dict[str, str]] = {
 
 
 def hide(what: str, paths: Iterable[str | Path]) -> None:
-    """Keep `paths`, which need not exist yet, out of this process's sandboxes. `what` names them in errors."""
+    """Hide `paths`, which need not exist yet, from this process's sandboxes. `what` describes them in errors."""
     hide_all({os.path.realpath(path): what for path in paths})
 
 
 def hide_all(private: Mapping[str, str]) -> None:
-    """Add the result of another process's `private_paths`."""
+    """Hide paths from sandboxes, given a description by real path, such as another process's `private_paths`."""
     if new := {path: what for path, what in private.items() if path not in _PRIVATE}:
         _PRIVATE.update(new)
         _registered_in.cache_clear()
 
 
 def private_paths() -> Mapping[str, str]:
-    """Return the real path and description of everything that `hide` has been given."""
+    """Return all paths that are hidden from sandboxes, as a mapping from real path to description."""
     return _PRIVATE
 
 
 def private_in(folder: str) -> dict[str, str]:
-    """Return what must be hidden to show the real path `folder`, with descriptions. It may be `folder` itself."""
+    """Return the paths to hide, with descriptions, if a sandbox mounts the real path `folder`. May include it."""
     temporary = os.path.realpath(tempfile.gettempdir())
     workspaces = {temporary: "other episodes' folders (TMPDIR)"} if is_within(temporary, folder) else {}
     return workspaces | _registered_in(folder)
@@ -65,7 +65,7 @@ def _registered_in(folder: str) -> dict[str, str]:
 
 
 def _steps_up(path: str, folder: str) -> Iterator[str]:
-    """Yield `path` and its parents, as far as they lie strictly inside `folder`."""
+    """Yield `path` and each of its parent folders, stopping before `folder`, which must contain `path`."""
     while path != folder:
         yield path
         path = os.path.dirname(path)

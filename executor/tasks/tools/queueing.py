@@ -1,4 +1,4 @@
-"""Timeouts that exclude the wait for a concurrency slot, such as a free sandbox, and its measurement.
+"""Measures time spent queued behind concurrency limits, as for a free sandbox, and excludes it from timeouts.
 
 Queueing time reflects the run's load, not the episode. It is still bounded, because each slot's holder has
 its own timeout.
@@ -121,7 +121,7 @@ class Slots(asyncio.Semaphore):
     """A semaphore whose waits are measured as queueing and do not count against `WorkLimit` timeouts."""
 
     async def acquire(self) -> Literal[True]:
-        """Wait for a free slot."""
+        """Wait until the concurrency limit admits the caller, and count the wait as queueing."""
         if not self.locked():
             return await super().acquire()
         with waiting_for_slot():

@@ -1,4 +1,4 @@
-"""The result of a tool call. Failures and timeouts are ordinary results, not exceptions."""
+"""The result of a tool call, and the errors of environments. A failed or timed-out tool is an ordinary result."""
 
 from dataclasses import dataclass, field
 from typing import Self
@@ -12,18 +12,18 @@ class EnvironmentFailed(UserError):
 
 
 class CallFailed(EnvironmentFailed):
-    """Libra's report of a failed call of an environment, a reward function or an agent, whatever its cause.
+    """The error that Libra raises when a call to an environment, reward function or agent fails for any reason.
 
     Attributes:
-        fault_kind: Its category, from `executor.tasks.environments.faults`.
-        traceback: That of the original exception, which may come from another process.
+        fault_kind: The failure's category, from `executor.tasks.environments.faults`.
+        traceback: The original exception's traceback, which may come from another process.
     """
 
     fault_kind = "unknown"
     traceback = ""
 
     def of_kind(self, fault_kind: str) -> Self:
-        """Set the category, and return the error."""
+        """Set the error's failure category, and return the error for chaining."""
         self.fault_kind = fault_kind
         return self
 
@@ -38,7 +38,7 @@ class ToolResult:
         latency_s: The call's duration, including queueing.
         exit_code: The process's exit code, 128 + N for signal N, or None after a timeout or without a
             process.
-        waited_s: The part of the latency spent waiting for a free slot.
+        waited_s: The part of the latency spent queued behind a concurrency limit.
         parts: Each call's payload, if the turn made several calls.
     """
 

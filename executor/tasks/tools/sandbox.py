@@ -103,7 +103,7 @@ class Isolation:
 
         Args:
             network: Keep network access.
-            folders: The folders to show besides the system's and Python's.
+            folders: The folders to mount, in addition to those of the system and Python.
         """
         view = await asyncio.to_thread(View, folders, network=network)
         confining = await _first_that_works(
@@ -112,22 +112,22 @@ class Isolation:
         return cls(view, await _first_that_works(_OPEN_PREFIXES, network, list) or (), confining)
 
     def unconfined(self) -> list[str]:
-        """Return the command prefix that takes away only the network and other processes, if it can."""
+        """Return the command prefix that isolates the network and processes if possible, but not the file system."""
         return [*self.open_head, *_PARENT]
 
     def confined(self, folder: str | None, readable: Sequence[str], max_processes: int) -> list[str]:
-        """Return the command prefix that confines a program, which needs a `confining_head`.
+        """Return the command prefix that also isolates the file system. Requires `confining_head` to be set.
 
         Args:
             folder: The writable working folder, or None to start in `/`.
-            readable: Further paths to show.
+            readable: Further paths to mount read-only.
         """
         assert self.confining_head is not None
         return _expand_prefix(self.confining_head, self.view, folder, readable, max_processes)
 
     @property
     def name(self) -> str:
-        """A label for what is isolated, such as `net+pid+files`, or `session` if nothing is."""
+        """A label for what the sandbox isolates, such as `net+pid+files`, or `session` if it isolates nothing."""
         parts = {"net": _NO_NETWORK, "pid": ("--pid", "--unshare-pid")}
         head = self.confining_head or self.open_head
         found = [name for name, options in parts.items() if set(options) & set(head)]
@@ -199,7 +199,7 @@ def slots_by_cores() -> int:
 
 
 class NotConfined(UserError):
-    """The error for a host on which a model's code would reach more than the job allows."""
+    """The error raised if this host cannot isolate model-written code as strictly as the job requires."""
 
 
 class Sandbox:

@@ -1,6 +1,6 @@
 """The file system that a sandboxed program sees: an empty root, with the folders that it needs bound in.
 
-Everything keeps its path on the host. Private paths (`private`) inside those folders are covered.
+Everything keeps its path on the host. Private paths inside those folders, such as the job's data, are hidden.
 """
 
 import glob
@@ -49,11 +49,11 @@ class _Access(Enum):
 
 
 class View:
-    """The mounts of one sandbox. The constructor inspects the installation, which takes a moment.
+    """The file system mounts of one sandbox. The constructor scans the Python installation, which takes a moment.
 
     Args:
-        folders: The folders that the job names.
-        network: Also show the name servers and certificate authorities.
+        folders: The extra host folders that the job's config mounts read-only.
+        network: Also mount the DNS settings and CA certificates.
     """
 
     def __init__(self, folders: Sequence[str], *, network: bool) -> None:
@@ -78,8 +78,8 @@ class View:
 
         Args:
             workspace: The only folder of the host that the program may change.
-            readable: Further paths to show, even if they are private.
-            is_sized: Limit the size of /tmp, which older versions of bubblewrap cannot.
+            readable: Further paths to mount read-only, even if they are private.
+            is_sized: Limit the size of /tmp, which older versions of bubblewrap do not support.
         """
         links = dict(self._links)
         writable = _resolved([workspace] if workspace else [], links)
@@ -116,7 +116,7 @@ class View:
 
 
 class BadFolder(UserError):
-    """The error for a folder that a job names, but that no host may show to a model."""
+    """The error raised if `sandbox.folders` lists a folder that must stay hidden from the model on every host."""
 
 
 def check_folders(folders: Iterable[str]) -> None:
@@ -131,7 +131,7 @@ def check_folders(folders: Iterable[str]) -> None:
 
 
 def _access_at(path: str, made: dict[str, _Access]) -> _Access:
-    """Return the access of the innermost mount in `made` that encloses `path`."""
+    """Return the access mode that `path` inherits from the innermost enclosing mount in `made`."""
     while path != "/":
         if (path := os.path.dirname(path)) in made:
             return made[path]
@@ -163,7 +163,7 @@ def _links_in(path: str) -> Iterator[tuple[str, str]]:
 
 
 def _others_in_usr() -> Iterator[str]:
-    """Yield the files and non-empty folders in /usr and /usr/local that are not the system's."""
+    """Yield the non-standard files and non-empty folders in /usr and /usr/local, which a sandbox hides."""
     for entry in (*Path("/usr").glob("*"), *Path("/usr/local").glob("*")):
         if entry.name not in _USR and not entry.is_symlink() and (entry.is_file() or any(entry.glob("*"))):
             yield str(entry)

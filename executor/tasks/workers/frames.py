@@ -84,7 +84,7 @@ def serve(start: Callable[[Any], Any], answer: Callable[[Any], Any]) -> None:
     """Run a worker of a `WorkerPool` until the driver closes the connection.
 
     Args:
-        start: Takes the pool's greeting. It returns an error message if the worker cannot work.
+        start: Handles the first request, which initializes the worker. It returns an error message on failure.
         answer: Takes each later request, and returns the reply.
     """
     with connect() as connection, contextlib.suppress(ConnectionError, EOFError):

@@ -27,12 +27,12 @@ _POLL_S: Final = 0.02
 
 
 class StartFailed(Exception):
-    """An error raised if a worker rejects its greeting, exits before replying to it, or takes too long."""
+    """An error raised if a worker fails, exits or times out while handling its initialization request."""
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerSpec:
-    """How to start a worker of a pool.
+    """The command and initialization request with which a `WorkerPool` starts each worker process.
 
     Attributes:
         greeting: The first request, which sets the worker up. A string in reply is an error message.
@@ -120,7 +120,7 @@ def _kill(process: subprocess.Popen[bytes], connection: socket.socket, pipe: int
 
 
 class WorkerPool:
-    """Starts workers on demand, and reuses them. The caller limits their number by its concurrent requests.
+    """Starts worker processes on demand, and reuses them. There are at most as many as concurrent requests.
 
     Args:
         queueing: Returns a context manager that encloses each request's wait for a worker.
@@ -138,7 +138,7 @@ class WorkerPool:
         self._start_s = 0.0
 
     def start_first(self) -> Any:
-        """Start a worker without an event loop, and return its reply to the greeting. Raises StartFailed.
+        """Start the first worker synchronously, and return its initialization reply, or raise StartFailed.
 
         From then on, the pool adds a worker only when a request has queued for as long as this start took, so
         fast requests use only one.
@@ -211,7 +211,7 @@ class WorkerPool:
 
     @contextlib.contextmanager
     def _starting(self, worker: _Worker) -> Iterator[None]:
-        """Count a worker as starting. If its greeting fails, kill it and raise StartFailed."""
+        """Count a worker as starting during the block. If its initialization fails, kill it and raise StartFailed."""
         spec = self._spec
         self._num_starting += 1
         try:

@@ -134,7 +134,7 @@ class RankPosition:
 
     @property
     def speaks_for_stage(self) -> bool:
-        """Whether this rank reports for its pipeline stage, because its TP, CP and DP ranks are all 0."""
+        """Whether this rank represents its pipeline stage, which it does if its TP, CP and DP ranks are all 0."""
         return self.tp_rank == self.cp_rank == self.dp_rank == 0
 
 
@@ -152,7 +152,7 @@ class Stream(Protocol):
     def shards(self) -> Sequence[Any]: ...
 
     def held(self) -> Iterator[tuple[Any, Tensor]]:
-        """Yield (shard, current value) for each of this rank's shards of the weights that rank 0 gathers."""
+        """Yield (shard, current value) for each weight shard that this rank contributes to the gathered model."""
         ...
 
     def read(self, copies: Mapping[Any, Tensor] | None = None) -> Iterator[tuple[str, Tensor]]:
@@ -320,7 +320,7 @@ class Backend(ABC):
         return self.scatter(self._pack(work, split), work.num_tokens, work.softmax)
 
     def probe(self, batches: list[Packed], num_tokens: int) -> Tensor:
-        """Compute this rank's token log-probs outside a train step, in a vector of `num_tokens`."""
+        """Compute log-probs outside a train step, as a vector of `num_tokens` with 0 for other ranks' tokens."""
         return self.scatter(batches, num_tokens)
 
     def scatter(self, batches: list[Packed], num_tokens: int, softmax: Softmax = RAW) -> Tensor:

@@ -1,4 +1,4 @@
-"""Loading of a transformers model and its LoRA adapter into FSDP2 shards. Each rank reads only its own."""
+"""Loading of a transformers model and its LoRA adapter into FSDP2 shards. Each rank reads only its own shard."""
 
 import copy
 from collections.abc import Iterable, Iterator

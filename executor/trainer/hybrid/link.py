@@ -37,7 +37,7 @@ class LinkError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """The core trainer's rendezvous address, and a joining replica's never-reused number (`member`)."""
+    """The main trainer's rendezvous address, and the unique id (`member`) of the temporary replica that connects."""
 
     host: str
     port: int

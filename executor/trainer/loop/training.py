@@ -147,7 +147,7 @@ class Trainer:
             self._has_device = True
 
     def discard(self) -> None:
-        """Discard the accumulated gradients and, if offloading is enabled, offload again."""
+        """Discard the gradients accumulated ahead of the next train step, and offload GPU memory if enabled."""
         if self._has_device and self._offloader is not None:
             self._offloader.offload()
         self._has_device, self._streamed, self._streamed_sums = False, Streamed(), {}

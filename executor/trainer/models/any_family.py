@@ -84,7 +84,7 @@ def probe_tokens(folder: str | Path, longest: int, model: Model, *, on_gpus: boo
 
 
 def short_tokens(length: int) -> int:
-    """Return the short sequence's length in a log-prob check whose long sequence has `length` tokens."""
+    """Return the length of the shorter of two log-prob test sequences, given the `length` of the longer."""
     return max(2, min(length, PROBE_TOKENS) // 2)
 
 

@@ -132,7 +132,7 @@ class Messages(Api):
         }
 
     def waiting_event(self, body: Json, key: str, num_sent: int) -> bytes:
-        """Encode a ping."""
+        """Encode a `ping` event, which keeps the stream alive while the response is being generated."""
         return named_events([{"type": "ping"}])
 
     def stream(self, body: Json, response: Json, num_sent: int = 0) -> bytes:

@@ -175,10 +175,7 @@ class ChatRequest:
 
     @property
     def callable_tools(self) -> list[dict[str, Any]]:
-        """The tools that the model may call, which is none if `tool_choice` is "none".
-
-        These are the tools whose calls Libra looks for in the response.
-        """
+        """The tools whose calls Libra parses from the response. The list is empty if `tool_choice` is "none"."""
         return [] if self.body.get("tool_choice") == "none" else self.tools
 
     def for_template(self, start: int) -> tuple[Message, ...]:

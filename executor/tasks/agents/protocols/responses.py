@@ -104,7 +104,7 @@ class Responses(Api):
         }
 
     def _tools(self, body: Json) -> dict[str, Offered]:
-        """Return the tools that the model may call, by their function's name."""
+        """Return the tools that the model may call, keyed by the function name that the prompt gives each."""
         given = enumerate(field(body, "tools", list, default=[]))
         offered = _by_name(
             each
@@ -145,7 +145,7 @@ class Responses(Api):
             raise unsupported(f"{place}.type", kind, "only text and function calls can be trained on")
 
     def _result(self, item: Json, place: str) -> str:
-        """Return the text of a tool's result. The tools that a search has found become callable."""
+        """Return the text of a tool result. If it is a tool search's result, also make the found tools callable."""
         if item["type"] == "tool_search_output":
             tools = enumerate(field(item, "tools", list, place))
             found = _by_name(each for i, tool in tools for each in openai_tools(tool, f"{place}.tools[{i}]"))
@@ -187,7 +187,7 @@ class Responses(Api):
         return {"object": "response.input_tokens", "input_tokens": num_tokens}
 
     def waiting_event(self, body: Json, key: str, num_sent: int) -> bytes:
-        """Encode the event that begins the response, or one that says that it is in progress."""
+        """Encode a keep-alive event: `response.created` if `num_sent` is 0, and `response.in_progress` afterwards."""
         return _numbered(
             [{"type": "in_progress" if num_sent else "created", "response": _begun(body, key)}], num_sent
         )
@@ -229,7 +229,7 @@ def _by_name(tools: Iterable[Offered]) -> dict[str, Offered]:
 
 
 def _begun(body: Json, key: str) -> Json:
-    """Return a response that has no output yet."""
+    """Return the initial Responses API object of a stream, which has no output yet."""
     return {name: default if body.get(name) is None else body[name] for name, default in _ECHOED.items()} | {
         "id": f"resp_{key}",
         "object": "response",
@@ -292,7 +292,7 @@ def _output_of(choice: Json, status: str, tools: dict[str, Offered]) -> Iterator
 
 
 def _call_item(function: Json, tool: Offered | None) -> Json:
-    """Return a call in the form of its tool. That of an unknown tool is a function call."""
+    """Convert the model's function call to a Responses API item of the tool's type, or a function call if unknown."""
     name, arguments = function["name"], function["arguments"]
     kind, namespace = (tool.kind, tool.namespace) if tool else ("function", "")
     if kind in OPENAIS and isinstance(given := decoded(arguments), dict):
@@ -308,7 +308,7 @@ def _call_item(function: Json, tool: Offered | None) -> Json:
 
 
 def _function_call(item: Json, kind: str, place: str) -> Json:
-    """Translate an earlier call back into the call of its tool's function."""
+    """Convert a Responses API tool call from the request's history to a Chat Completions function call."""
     call_id = field(item, "call_id", str, place)
     if kind in OPENAIS:
         given = field(item, OPENAIS[kind].key, dict, place)

@@ -1,4 +1,4 @@
-"""Translates agents' APIs, and each kind of tool that an agent runs itself, to and from Chat Completions."""
+"""The base class of API adapters, and conversion of agents' tool definitions to Chat Completions functions."""
 
 import json
 import time
@@ -17,7 +17,7 @@ _NUMBER: Final = {"type": "integer"}
 
 
 class Api:
-    """The base class for the adapters of APIs, which passes Chat Completions through. Each trajectory has its own."""
+    """A per-trajectory adapter between an agent's API and Chat Completions. This base class changes nothing."""
 
     def to_chat(self, body: Json) -> Json:
         """Translate a request body to Chat Completions format, or raise `ApiError`."""
@@ -37,7 +37,7 @@ class Api:
         return {"input_tokens": num_tokens}
 
     def waiting_event(self, body: Json, key: str, num_sent: int) -> bytes:
-        """Encode a server-sent event without content. Clients' idle timers ignore mere comments.
+        """Encode an empty server-sent event as a keep-alive. An SSE comment would not reset clients' idle timers.
 
         Args:
             key: The random part of the coming response's id.
@@ -48,7 +48,7 @@ class Api:
         return protocol.event(head | {"model": body.get("model") or protocol.MODEL, "choices": [choice]})
 
     def stream(self, body: Json, response: Json, num_sent: int = 0) -> bytes:
-        """Encode a complete response as the server-sent events that follow `num_sent` waiting events."""
+        """Encode a complete response as server-sent events, which follow `num_sent` keep-alive events."""
         return protocol.as_stream(response, protocol.wants_usage(body))
 
     @staticmethod
@@ -186,7 +186,7 @@ _ANTHROPICS: Final = {
 
 
 class _OpenAiTool(NamedTuple):
-    """A tool that OpenAI's Responses API defines. `key` is the field of its call that has the arguments."""
+    """A built-in tool of OpenAI's Responses API. `key` names the field that holds a call's arguments."""
 
     key: str
     description: str = ""
@@ -214,10 +214,10 @@ OPENAIS: Final = {
 
 
 class Offered(NamedTuple):
-    """A tool of a request, with the function that stands for it in the prompt.
+    """A tool that an agent's request offers, with the function definition that represents it in the prompt.
 
     Attributes:
-        kind: `function`, `custom`, or a key of `OPENAIS`.
+        kind: `function`, `custom`, or the type of one of OpenAI's built-in tools (`OPENAIS`).
     """
 
     function: Json
@@ -263,18 +263,18 @@ def _custom_function(tool: Json, place: str) -> Json:
 
 
 def custom_arguments(text: str) -> str:
-    """Return a custom tool's input as the arguments of its function."""
+    """Wrap the free-text input of an OpenAI custom tool as JSON function arguments, `{"input": text}`."""
     return json.dumps({"input": text}, ensure_ascii=False)
 
 
 def custom_input(arguments: str) -> str:
-    """Return the input in the arguments of a custom tool's function, or their whole text if they have none."""
+    """Extract an OpenAI custom tool's free-text `input` from JSON `arguments`, or return them unchanged if absent."""
     found = decoded(arguments)
     return found["input"] if isinstance(found, dict) and isinstance(found.get("input"), str) else arguments
 
 
 def joined(namespace: str, name: str) -> str:
-    """Return the name under which the model calls a tool of a namespace, which may be empty."""
+    """Return the tool name that the model sees: `name`, prefixed with `namespace` unless that is empty."""
     return f"{namespace}{SEPARATOR}{name}" if namespace else name
 
 
@@ -299,10 +299,10 @@ def _runs_elsewhere(place: str, kind: Any) -> ApiError:
 
 
 class ChatCompletions(Api):
-    """Shows custom tools to the model as functions, and returns their calls in their own form."""
+    """The Chat Completions adapter, which presents OpenAI's custom (free-text) tools to the model as functions."""
 
     def to_chat(self, body: Json) -> Json:
-        """Replace a request's custom tools and their earlier calls with functions."""
+        """Rewrite a request's custom (free-text) tools, and earlier calls to them, as ordinary functions."""
         if not _custom_tools(body) or not isinstance(body.get("messages"), list):
             return body
         tools = [
@@ -314,7 +314,7 @@ class ChatCompletions(Api):
         return body | {"tools": tools, "messages": list(map(_with_function_calls, body["messages"]))}
 
     def from_chat(self, body: Json, chat: Json, completion: Json) -> Json:
-        """Return the completion with each call of a custom tool in that tool's form."""
+        """Return the completion with the model's calls to custom tools converted back from function calls."""
         names = {each["custom"]["name"] for each in _custom_tools(body)}
 
         def own_form(call: Json) -> Json:

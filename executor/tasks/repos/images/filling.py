@@ -70,7 +70,6 @@ def _flush(image: Path) -> None:
 
 
 def _size_bytes(image: Path) -> int:
-    """Return the size of a SIF file, or the total size of an unpacked image's files."""
     return sum(path.stat().st_size for path in _files(image))
 
 

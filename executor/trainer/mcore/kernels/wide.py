@@ -1,4 +1,4 @@
-"""A tensor view that speeds up strided copies."""
+"""An int64 view of tensors that speeds up strided copies."""
 
 import torch
 from torch import Tensor
