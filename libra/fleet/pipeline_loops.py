@@ -123,7 +123,6 @@ class Member:
         """The ids of finished rollouts that have not been trained on yet."""
         self._open: set[int] = set()
         self.num_trained = config.start_rollout
-        self.published_step = -1
         self._has_train_gpus = False
         self._last_opened = -1
 
@@ -196,7 +195,6 @@ class Member:
         """Publish the new weights and sync the awake engines, then release the trainer's GPUs even on failure."""
         try:
             yield Do(Work.PUBLISH, step)
-            self.published_step = step
             yield Do(Work.SYNC, step)
         finally:
             yield from self.release_train_only(step)

@@ -45,18 +45,14 @@ class Loop:
 
     Attributes:
         live: The config keys that the loop references.
-        dead: Unused and always empty.
         repeats: For each config key involved in duplicating prompts, where that happens.
-        copies: Unused and always empty.
         calls: The location of each function's first call, by name.
         generations: The locations of a step's rollout generation calls. A call in an inner loop appears
             twice.
     """
 
     live: set[str] = field(default_factory=set)
-    dead: set[str] = field(default_factory=set)
     repeats: dict[str, str] = field(default_factory=dict)
-    copies: dict[int, str] = field(default_factory=dict)
     calls: dict[str, str] = field(default_factory=dict)
     generations: list[str] = field(default_factory=list)
 
