@@ -216,7 +216,7 @@ def test_the_planner_expects_shorter_trajectories(tmp_path):
     def life_s(**speculation):
         given = resolved(tmp_path, acceptance=MEASURED, **speculation)
         sizes = workload_sizes(given)
-        return (trajectory_loads(problem_of(given), sizes, 2).life_s - sizes.waits_s).mean()
+        return (trajectory_loads(problem_of(given), sizes, 2).duration_s - sizes.waits_s).mean()
 
     assert 0.45 < life_s() / life_s(enabled=False) < 0.65
 
