@@ -94,6 +94,8 @@ class Proxy:
         def note(parts: list[bytes]) -> None:
             if body is not None and parts:
                 self._record_exchange(body, parts, asked_s, on_answer)
+            elif body is not None:
+                self._on_skipped("its stream broke off or was empty")
 
         url = self._upstream + http.path_qs.removeprefix("/v1")
         try:
@@ -140,16 +142,18 @@ async def _relay(
 ) -> web.StreamResponse:
     """Relay a streaming response to the agent as it arrives, and pass its chunks to `note` for recording.
 
-    `note` is called before the final line is sent, because clients disconnect at that line.
+    `note` is called once, with no chunks if the stream broke off. That is before the final line is sent, because
+    clients disconnect at that line.
     """
     parts: list[bytes] = []
+    is_noted = False
     try:
         await response.prepare(http)
         async for line in answer.content:
             payload = line[5:].strip() if line.startswith(b"data:") else b""
-            if payload == b"[DONE]":
+            if payload == b"[DONE]" and not is_noted:
                 note(parts)
-                parts = []
+                is_noted = True
             elif payload:
                 parts.append(payload)
                 chunk = protocol.decoded(payload.decode(errors="replace")) if b'"usage"' in payload else None
@@ -161,10 +165,12 @@ async def _relay(
                 ):
                     continue
             await response.write(line)
-        note(parts)
     except (aiohttp.ClientError, ConnectionError):
+        parts = []
         if http.transport is not None:
             http.transport.abort()  # The agent must see that the stream broke off.
+    if not is_noted:
+        note(parts)
     return response
 
 

@@ -8,6 +8,8 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import suppress
+from http.client import IncompleteRead
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -39,6 +41,9 @@ class Upstream(BaseHTTPRequestHandler):
             text = "".join(f"data: {each}\n\n" for each in (*map(json.dumps, chunks), "[DONE]"))
         self.send_response(429 if last == "busy" else 200)
         self.send_header("Content-Type", "text/event-stream" if body.get("stream") else "application/json")
+        if last == "break off":
+            text = text.removesuffix("data: [DONE]\n\n")
+            self.send_header("Content-Length", str(len(text) + 1))
         self.end_headers()
         self.wfile.write(text.encode())
 
@@ -100,6 +105,8 @@ def test_as_a_plain_proxy_it_joins_calls_by_their_history_and_loads_no_torch(tmp
                 {"messages": [user("two"), without_thinking, user("on")], "stream": True}
             )[1]
             assert client.request({"messages": [user("busy")]})[0] == 429
+            with suppress(IncompleteRead, ConnectionError):
+                client.request({"messages": [user("break off")], "stream": True})
             for text in ("a task", "its summary"):
                 client.request({"messages": [user(text)]}, X_Session_ID="s")
         finally:
@@ -108,6 +115,7 @@ def test_as_a_plain_proxy_it_joins_calls_by_their_history_and_loads_no_torch(tmp
     assert process.returncode == 0, said
     assert len(events) == 3  # The usage that the proxy asked for is not passed on.
     assert "the server answered with status 429" in said
+    assert "its stream broke off" in said
     assert upstream.keys == {"Bearer mine"}
     assert rows_of(
         out, "trajectory_id", "task", "prompt_tokens", "shared_tokens", "tool_name", "tool_ok"
