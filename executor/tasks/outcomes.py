@@ -1,7 +1,7 @@
 """How an episode ended (`Report`), and the decision to reward, penalize or drop it (`Outcome`).
 
-A failure that the model caused is trained on, but never scores above a wrong answer, so failing does not pay. Any
-other failure drops the episode. docs/reference/rewards.md gives the rules.
+By default, a failure that the model caused is trained on with the lowest reward, so failing does not pay. Any other
+failure drops the episode, unless `reward_on_error` covers it. docs/reference/rewards.md gives the rules.
 """
 
 import math
@@ -55,7 +55,7 @@ class Scores:
     """The details that reward functions returned or logged for an episode, besides its total reward.
 
     Attributes:
-        parts: Each function's unweighted score.
+        parts: The reward's components, as in `executor.tasks.rewards.groups.Reward`.
         metrics, columns: The values that the functions logged for the whole group, and for this episode.
         group_s: The time to score the whole group, excluding queueing behind concurrency limits.
     """
@@ -103,7 +103,7 @@ class Rewarded:
 
 @dataclass(frozen=True, slots=True)
 class Penalized:
-    """The outcome of an episode whose failure the model caused. The episode is trained on with a penalty reward.
+    """The outcome of a failure that the model caused or `reward_on_error` covers. The episode is trained on.
 
     Attributes:
         limit: The limit that the model hit, such as `tokens`, or "" for any other failure.

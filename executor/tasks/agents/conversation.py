@@ -204,7 +204,7 @@ class Conversation(ActionReader):
         return end if end and reply_of(turn_text[:end], request, None).calls else 0
 
     def end_turn(self, episode: Episode, cached_tokens: int) -> str:
-        """Add the episode's last turn to the call's response, and return the name of the tool called, or ""."""
+        """Add the last turn to the call's response. Return the first tool called (`INVALID` if unknown), or ""."""
         request, turn = self.call.request, episode.turns[-1]
         start, end, text = turn.start, turn.end, turn.text
         prompt: _Prompt = self.call.prepared

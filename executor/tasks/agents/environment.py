@@ -81,7 +81,7 @@ class Agent:
         self.runner.launcher = launcher
 
     def use_logs(self, folder: Path) -> None:
-        """Write the agents' output to `agents.log` in `folder`."""
+        """Write the agents' output to `agents.log` in `folder`, or to one log per node with `all_nodes`."""
         self.runner.log_path = folder / "agents.log"
 
     async def start(

@@ -1,6 +1,6 @@
 """The `libra record` command, which records a workload trace from an agent's model calls.
 
-The trace is saved every few seconds, so a kill loses only the latest calls.
+The trace is saved every few seconds, so a kill loses only the latest calls and, with `--data`, running episodes.
 """
 
 import argparse

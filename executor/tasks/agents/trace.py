@@ -22,7 +22,7 @@ class Exchange:
     """A model request and its response, as seen by the recording proxy.
 
     Attributes:
-        answer: The message as the server sent it.
+        answer: The response's message in Chat Completions format, merged from its chunks if streamed.
         usage: The prompt and output token counts, if the server reported them.
     """
 

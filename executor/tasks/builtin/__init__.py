@@ -1,1 +1,1 @@
-"""The built-in environments, one per module, registered in `executor.tasks.environments.registry`."""
+"""The built-in environments, which are registered in `executor.tasks.environments.registry`."""

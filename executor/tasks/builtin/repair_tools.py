@@ -34,7 +34,7 @@ class ToolSet:
         plain_usage: Usage instructions for a model without a chat template.
         plain_stops: Stop strings for such a model.
         shown: Formats a command's result for the model.
-        reminder: The error shown after a turn without a tool call. If None, such a turn submits the solution.
+        reminder: The error shown after a turn without a tool call. If None, such a turn submits by default.
     """
 
     offered: tuple[Tool, ...]

@@ -84,7 +84,7 @@ class Row:
         return _text(self.value(path) if key is None else self._cells[key], path, may_be_empty)
 
     def nested(self, path: str) -> Any:
-        """Return a column's list or dict, decoding one that is stored as JSON or as a Python literal.
+        """Return a column's value, decoding a list or dict that is stored as JSON or as a Python literal.
 
         Null entries in Parquet dicts are removed, because Parquet gives every dict the keys of all rows.
 

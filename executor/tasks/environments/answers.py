@@ -47,7 +47,7 @@ _PUNCTUATION = str.maketrans("", "", string.punctuation)
 
 
 def math_answer(text: str) -> str | None:
-    r"""Extract the final answer from a math response, or return None if no answer is marked.
+    r"""Extract a math response's final answer, or return None if none is marked or the last box is unclosed.
 
     The answer is in the last `\boxed{}`, or after the last `Answer:`, `answer is` or `####`, as in DAPO-Math,
     MATH and GSM8K. `<think>` blocks are ignored. A marker that is followed by prose, as in "this answer is

@@ -137,7 +137,7 @@ class OpenEpisodes:
         self._after_close[id(owner)] = owner, then
 
     def close(self, owner: object, after: asyncio.Task[Any] | None = None) -> asyncio.Task[None] | None:
-        """Close the episode registered under `owner` in a task that is returned, unless it is already closing.
+        """Start closing the episode registered under `owner`, and return the task, or None if nothing needs closing.
 
         Args:
             after: A cancelled task that still uses the episode, to wait for first.

@@ -1,7 +1,7 @@
 """Conversion of dataset rows into tasks, with columns found by configured or common names.
 
-User data and synthetic rows follow the same code path. Duplicate questions are removed, except for
-evaluation.
+User data and synthetic rows follow the same code path. `load_tasks` removes duplicate questions, but keeps a
+data file's duplicates for evaluation.
 """
 
 import dataclasses
@@ -31,7 +31,7 @@ _CHAT_TEXT: Final = re.compile(r"""\s*\[\s*\{\s*["'](?:role["']\s*:\s*["'](?:sys
 
 
 def answer_column(columns: ColumnsConfig, row: Row, usual: Sequence[str]) -> str:
-    """Return the configured answer column, or else the first of the `usual` names that the row has."""
+    """Return the configured answer column, or else the first of the `usual` names that the row has, if any."""
     return columns.answer or _first_present(row, usual)
 
 
@@ -193,7 +193,7 @@ class TaskData:
     Attributes:
         tasks: The deduplicated tasks, numbered from 0.
         summary: A description of what was read, for the `check` command to print.
-        with_repeats: All tasks before deduplication and numbering, or empty if there are no duplicates.
+        with_repeats: All tasks before deduplication and numbering. Empty without duplicates, and for synthetic rows.
     """
 
     tasks: tuple[Task, ...]
@@ -201,7 +201,7 @@ class TaskData:
     with_repeats: tuple[Task, ...] = ()
 
     def every_row(self) -> list[Task]:
-        """Return a task for each usable dataset row, without removing duplicates.
+        """Return a task for each usable dataset row, including a data file's duplicates.
 
         Identical rows get the same `Task` object, and rows with the same question get the same `prompt_id`.
         """

@@ -58,7 +58,7 @@ class WrittenCall(NamedTuple):
     """A tool call parsed from the model's output, not yet validated against any tool.
 
     Attributes:
-        start: Its position in the turn's text.
+        start: Its position in the turn's text. All calls that the engine parsed have the first one's position.
         arguments: The decoded arguments, or their text if it is not valid JSON.
         problem: Why the call cannot be parsed, or "".
     """
@@ -223,7 +223,7 @@ def masked(text: str, tool_names: Iterable[str] = ()) -> str:
 
 
 def _value_end(text: str, mark: re.Match[str]) -> int:
-    """Return where the tool argument or code block that starts after `mark` ends, or -1 if unclosed."""
+    """Return where the argument or code block after `mark` ends, or -1 if unclosed, invalid or only mentioned."""
     start = mark.end()
     if mark["json"] is not None:
         try:

@@ -173,7 +173,7 @@ async def check_containers(
         skips: Whether a broken image from elsewhere only gets its episodes dropped, instead of being an error.
 
     Raises:
-        UserError: If none of the first few images starts, or containers have unrequested access to the host.
+        UserError: If a tried image is broken and cannot be skipped, or containers' access differs from the config.
     """
     problems: list[str] = []
     damaged = await asyncio.to_thread(_damaged, runtime, images)

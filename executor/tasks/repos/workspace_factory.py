@@ -29,7 +29,7 @@ class Site:
         """Return a description of the container runtime or sandbox that isolates commands.
 
         Raises:
-            UserError: If the runtime does not work, or commands would run unconfined.
+            UserError: If the runtime does not work, or commands would run unconfined without `allow_unconfined`.
         """
         return await (self.runtime.preflight() if self.runtime else self._sandbox.isolation())
 

@@ -37,8 +37,8 @@ _VARIABLES: Final = {
 class RepoWorkspace(Protocol):
     """A workspace that contains one episode's repository and runs commands in it.
 
-    A command has finished when `run` returns. Hidden tests are present only while `test` runs them, and the
-    agent can never read them. Nothing remains once the workspace is closed or garbage-collected.
+    A command has finished when `run` returns. Hidden tests are present only while `test` runs them, so
+    commands from `run` do not find them. Nothing remains once the workspace is closed or garbage-collected.
     """
 
     async def open(self) -> str:

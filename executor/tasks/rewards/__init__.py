@@ -1,1 +1,1 @@
-"""Execution of user reward functions in separate processes."""
+"""Execution of user reward functions, normally in separate processes."""

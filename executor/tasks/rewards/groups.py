@@ -16,7 +16,7 @@ class Reward(float):
     """A scalar reward with a breakdown for logging.
 
     Attributes:
-        parts: Each function's unweighted score, and any other numbers that it returned.
+        parts: Each function's unweighted score (unless it is the only one), and any other numbers that it returned.
         metrics: The values passed to TRL's `log_metric`.
         columns: The values passed to TRL's `log_extra`.
         error: Why scoring failed, if the value is `reward_on_error`.

@@ -1,13 +1,14 @@
 """Loading and calling of a user's reward function, `package.module:function` or `file.py:function`.
 
-The function runs in separate processes. Arguments are passed by keyword, so it declares only those it needs,
-and verl's `compute_score` works unchanged.
+Arguments are passed by keyword, so the function declares only those it needs, and verl's `compute_score` works
+unchanged.
 
 Parameter names decide whether a call scores one response or, as in TRL, a whole group. A function gets a
 group if it takes `completions`, or takes `completion_ids` or `prompts` but no response. If `**kwargs` hides
 the names, as in a wrapper without `functools.wraps`, test calls decide.
 
-As in plain Python, the function runs on a main thread and under an importable module name.
+The function runs in separate processes, on a main thread and under an importable module name, as in plain Python.
+One that no other process can import, such as a notebook's, runs in a thread of the driver instead.
 """
 
 import asyncio

@@ -50,7 +50,7 @@ class WeightedRewards:
     def load(
         cls, parts: Sequence[Part], timeout_s: float, concurrency: int, on_error: float | None, is_all: bool
     ) -> Self:
-        """Load each reward function in its own process, raising `UserError` on failure."""
+        """Load each reward function, normally in its own process, raising `UserError` on failure."""
         limits: dict[str, Any] = {"timeout_s": timeout_s, "max_concurrent": concurrency}
         functions = [(e.function, e.weight, RewardFunction(e.function, e.kwargs, **limits)) for e in parts]
         return cls(functions, on_error, is_all)

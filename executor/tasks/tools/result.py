@@ -33,7 +33,7 @@ class ToolResult:
     """The outcome of a tool call.
 
     Attributes:
-        status: Determined by the exit code and the timeout, never by the output.
+        status: For a program, determined by its exit code and its limits, not by the text that it prints.
         payload: The text shown to the model.
         latency_s: The call's duration, including queueing.
         exit_code: The process's exit code, 128 + N for signal N, or None after a timeout or without a

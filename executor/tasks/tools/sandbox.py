@@ -210,8 +210,8 @@ class Sandbox:
     killed before `run` returns or is cancelled. If the calling process dies, the `timeout` command kills the
     program shortly after its time limit. Programs beyond `max_concurrent` wait.
 
-    A program sees the system's folders, Python and the config's `folders`, and writes only to its working
-    folder and an empty /tmp. It has no network unless `network` is set, and its own PID namespace, which also
+    A program sees the system's folders, Python and the config's `folders`, and writes only to its working folder
+    and private temporary ones. It has no network unless `network` is set, and its own PID namespace, which also
     catches processes that leave the session. A machine that cannot confine it in this way runs it only with
     `allow_unconfined`.
 
@@ -227,7 +227,7 @@ class Sandbox:
         """Check that programs can run, and return a label for their isolation, such as `net+pid+files`.
 
         Raises:
-            UserError: If this machine cannot confine programs, or cannot show one of the config's `folders`.
+            UserError: If confinement is required and unavailable, or one of the config's `folders` cannot be shown.
         """
         check_folders(self.config.folders)
         isolation = await self._isolation.get()
@@ -271,7 +271,7 @@ class Sandbox:
                 starts faster, and on any machine.
 
         Raises:
-            UserError: If `argv[0]` is not found, or this machine cannot confine the program.
+            UserError: If `argv[0]` is not found, or confinement is required and unavailable.
         """
         if shutil.which(argv[0], path=os.defpath) is None:
             raise UserError(f"sandbox: no program {argv[0]}; install it, or name it with its full path")

@@ -99,7 +99,7 @@ class ApiError(Exception):
 
 
 class ContextFull(ApiError):
-    """The error for a prompt that exceeds the context length.
+    """The error for a prompt that fills or exceeds the context length.
 
     It copies OpenAI's wording, because LiteLLM and other clients match on that text.
     """
@@ -153,7 +153,7 @@ class ChatRequest:
     """A validated Chat Completions request.
 
     Attributes:
-        body: The request body as it was sent.
+        body: The request body, in Chat Completions format.
         max_tokens: The output token limit, or 0 for none.
     """
 

@@ -355,7 +355,7 @@ class Filling:
         A row that was already tested is skipped, unless it failed and `options.again` is set.
 
         Raises:
-            EnvironmentFailed: If no container starts. Nothing is recorded, since the row may be fine.
+            EnvironmentFailed: If no container or command starts. Nothing is recorded, since the row may be fine.
         """
         known = self.folder.problem_of(row.task)
         if known == "" or (known and not self.options.again):

@@ -36,7 +36,7 @@ def in_folder(folder: Path, term: bytes) -> list[str]:
 
 
 def _files(folder: Path) -> Iterator[Path]:
-    """Yield the non-hidden files under `folder`, which excludes git history and installed packages."""
+    """Yield the non-hidden files under `folder`, which excludes `.git` and any packages in `.venv`."""
     for parent, folders, names in os.walk(folder):
         folders[:] = sorted(name for name in folders if not name.startswith("."))
         paths = (Path(parent, name) for name in sorted(names) if not name.startswith("."))
