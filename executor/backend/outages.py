@@ -35,7 +35,7 @@ class Wait:
 
 
 class Outages:
-    """Tracks the episodes that wait for a failing service, such as a judge. No episode starts while it is down.
+    """Tracks the episodes that wait for a failing service, such as a judge. A proven outage blocks new episodes.
 
     Args:
         limit_s: How long a service may be down before the run fails.
@@ -58,7 +58,7 @@ class Outages:
         )
 
     async def until_up(self) -> None:
-        """Wait until no service is known to be down."""
+        """Wait until no outage blocks new episodes."""
         await self._is_up.wait()
 
     @contextmanager

@@ -27,7 +27,7 @@ class Referee:
 
     Args:
         lowest_rewards: The lowest reward that each data source has earned, if below 0. It is kept up to date.
-        on_penalty: Called for each episode whose failure the model caused.
+        on_penalty: Called for each penalized episode.
 
     Attributes:
         trials: Retries failed episodes to find the cause of each failure.

@@ -1,4 +1,4 @@
-"""Scheduling of weight syncs: one transfer serves all waiting replicas, and none overlaps a train step."""
+"""Scheduling of weight syncs: replicas waiting for one version share a transfer, and none overlaps a train step."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable

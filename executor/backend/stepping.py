@@ -1,6 +1,6 @@
 """The calls into an environment's code: start an episode, act on a turn, and replay an episode's turns.
 
-Every exception and bad return value comes back as a `Failure`.
+Exceptions and bad return values come back as a `Failure`. A cancellation of the calling task is re-raised.
 """
 
 import inspect
@@ -253,7 +253,7 @@ class Stepper:
             return self.failure(episode, error, TURN)
 
     def next_prompt(self, episode: Episode, result: ToolResult) -> list[int] | End | Failure:
-        """Convert a tool result into the next turn's tokens, or `End` if the episode ends."""
+        """Convert a tool result into the next turn's tokens, or return an `End` or `Failure` if the episode ends."""
         if episode.trajectory_id not in self.store and episode.report is None:
             return UNREPEATABLE  # It was dropped and closed, but the tool ignored the cancellation.
         if not isinstance(seen := self._seen(episode, result), Observation):
@@ -302,7 +302,7 @@ def _checked_outcome(value: Any) -> StepOutcome:
 
 
 class Retrying:
-    """Runs episodes with retries, so that only failures that recur while all services are up get reported.
+    """Runs episodes, and retries each failure of unknown cause to rule out a transient fault or an outage.
 
     A retry never reuses the failed episode's state, which may be half changed or closed. It plays the same turns
     in a *twin*: a new episode with the same task and seed.

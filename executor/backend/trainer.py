@@ -120,7 +120,7 @@ class TrainerHooks:
     """The callbacks invoked before and after each train step.
 
     Attributes:
-        checkpoint: Writes a checkpoint if one is due.
+        checkpoint: Starts a checkpoint if one is due.
         logged: Receives each finished step's statistics.
         trained: Receives each step's version and episodes.
         may_begin: Awaited before each step, to delay it. The trainer can be resized during this wait.
@@ -135,7 +135,7 @@ class TrainerHooks:
 class RealTrainer:
     """Executes the controller's train steps, weight publications and resizes on the real trainer.
 
-    A step trains on finished episodes and removes them from `store`. Any checkpoint is written before the
+    A step trains on finished episodes and removes them from `store`. Any checkpoint is taken before the
     step is reported done, so it holds the state between two steps, and matches exactly the prompts trained on
     so far (`executor.storage.checkpoints`).
 
@@ -402,7 +402,7 @@ def _training_rewards(episodes: list[Episode], penalties: list[float]) -> list[f
 
 
 def _samples_of(episode: Episode, reward: float, masked: list[bool]) -> list[Sample]:
-    """Return one training sample per token sequence. Only external agents produce several."""
+    """Return one training sample per token sequence. Only external agents and playback produce several."""
     return [
         Sample(
             trajectory_id=int(episode.trajectory_id),

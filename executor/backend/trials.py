@@ -2,7 +2,7 @@
 
 Two replays decide, and neither uses an inference engine. First, episodes that worked earlier are replayed as
 controls. If a control fails, a service is down, and the failed episode waits. Then the failed episode is replayed.
-It continues if the replay works. If the replay fails too, the episode itself is the cause.
+It continues if the replay works. Otherwise the model is the cause, except for a failed start or a declared error.
 """
 
 import asyncio
@@ -92,7 +92,7 @@ class Trials:
     ) -> T | Failure:
         """Retry a failed episode, waiting out any outage. Return the retry's result, or the failure with its cause.
 
-        The cause stays unknown if no episode of the data source `source` has worked yet.
+        The cause can stay unknown if no episode of the data source `source` has worked yet.
 
         Raises:
             OutageError: If a service stays down.
