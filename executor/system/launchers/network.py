@@ -1,6 +1,6 @@
 """Looks up this host's addresses and interfaces, and reserves free TCP ports for its servers.
 
-A reserved port can be bound, and no other run on this machine gets it, even though an engine listens only
+A port from a `PortPool` can be bound, and no other run on this machine gets it, even though an engine listens only
 much later. The lock is a socket in Linux's abstract namespace (unix(7)). Unlike a lock file, it is visible to
 other users and to jobs with a private /tmp, and it is released when its process exits.
 """

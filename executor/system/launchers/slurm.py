@@ -1,7 +1,7 @@
 """The Slurm launcher, which runs each program of a run as a job step.
 
 Every node also runs a small agent process. A node counts as lost when its agent exits or stops responding,
-long before Slurm notices (SlurmdTimeout defaults to 300 s). The node's programs are then killed, and a spare
+long before Slurm notices (SlurmdTimeout defaults to 300 s). The node's programs are then killed, and any spare
 node replaces it. As in the simulator, policies see replicas die and return on the same logical node.
 
 Each step gets all of the job's resources on its node (`--overlap`), so no step waits for another. Libra, not Slurm,
@@ -143,7 +143,7 @@ def srun_command(job_id: str, node: AllocatedNode, name: str) -> list[str]:
 async def _cancel_steps(job_id: str, prefix: str, node: str = "") -> list[str]:
     """Kill the job's steps whose names start with `prefix`, on `node` or on all nodes.
 
-    Returns their ids, or an empty list if the job has ended.
+    Returns their ids, or an empty list if squeue fails, as it does once the job has ended.
     """
     try:
         listed = await asyncio.to_thread(
@@ -233,7 +233,7 @@ class SlurmStep:
     def abandon(self, why: str = "") -> None:
         """Kill the local srun, which might otherwise wait forever for a lost node.
 
-        `why` becomes the last line of `log_tail`.
+        `why` becomes the last line of `log_tail`, unless the program's exit was observed.
         """
         if "status" not in self._records:
             self._why_abandoned = why
