@@ -1,1 +1,1 @@
-"""A run's outputs: held-out evaluation, sample dumps, dashboards and the final model."""
+"""A run's evaluation, logs, dashboards, model exports, health checks and load sharing between routers."""

@@ -224,7 +224,7 @@ class RolloutTally:
                     )
 
     def on_penalty(self, outcome: Penalized) -> None:
-        """Count an episode whose failure the model caused, and warn unless it hit a limit, such as on tokens."""
+        """Count a penalized episode, and warn unless it hit a limit, such as on tokens."""
         self._limits[outcome.limit or outcome.ending] += 1
         self._num_faults += not outcome.limit
         if not outcome.limit and self._num_faults.bit_count() == 1:

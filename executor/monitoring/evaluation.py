@@ -45,7 +45,7 @@ _NO_ENGINE: Final = "no engine with these weights is left"
 class EpisodePlayer:
     """A runner of evaluation episodes.
 
-    Episode `i` has the same task and seeds in every evaluation, and shares no seeds with training.
+    Episode `i` has the same task and seeds in every evaluation. With `has_own_streams`, training shares none.
     """
 
     schedule = Schedule()

@@ -266,7 +266,7 @@ class SampleWriter:
     def write(self, kind: Literal["train", "eval"], version: int, episodes: Sequence[Episode]) -> None:
         """Write an evenly spaced subset of `episodes` to the step's sample file.
 
-        The subset is not random, so every evaluation shows the same tasks.
+        The subset is not random, so evaluations in which the same episodes finish show the same tasks.
         """
         count = min(self._config.samples, len(episodes))
         if not count:
