@@ -1,7 +1,6 @@
 """Loading and calling of a user's reward function, `package.module:function` or `file.py:function`.
 
-Arguments are passed by keyword, so the function declares only those it needs, and verl's `compute_score` works
-unchanged.
+Arguments are passed by keyword, so it declares only those it needs, and verl's `compute_score` works unchanged.
 
 Parameter names decide whether a call scores one response or, as in TRL, a whole group. A function gets a
 group if it takes `completions`, or takes `completion_ids` or `prompts` but no response. If `**kwargs` hides
