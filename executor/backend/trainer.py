@@ -418,8 +418,9 @@ def _samples_of(episode: Episode, reward: float, masked: list[bool]) -> list[Sam
     ]
 
 
-def _agent_calls(episodes: list[Episode]) -> dict[str, int]:
-    if not (num_calls := sum(len(e.turns) for e in episodes if e.num_agent_retries is not None)):
+def _agent_calls(batch: list[Episode]) -> dict[str, int]:
+    episodes = [e for e in batch if e.num_agent_retries is not None]  # A mix may have other sources too.
+    if not (num_calls := sum(len(e.turns) for e in episodes)):
         return {}
     num_sequences = sum(len(e.sequences) for e in episodes)
     return {

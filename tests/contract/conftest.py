@@ -3,11 +3,11 @@
 import pytest
 
 from libra.core.ids import Supply
-from tests.contract import executor_world
-from tests.contract.sim_world import SimWorld
+from tests.contract import executor_backend
+from tests.contract.sim_backend import SimWorld
 
 WORLDS = {
-    "executor": executor_world.make,
+    "executor": executor_backend.make,
     "sim": lambda supply: SimWorld("skip", supply),
     "sim-reference": lambda supply: SimWorld("reference", supply),
 }
@@ -27,7 +27,7 @@ def backend(request):
 
 
 @pytest.fixture(
-    params=[executor_world.ExecutorWorld, lambda kv_transfer: SimWorld("skip", kv_transfer=kv_transfer)]
+    params=[executor_backend.ExecutorWorld, lambda kv_transfer: SimWorld("skip", kv_transfer=kv_transfer)]
 )
 def world_without_kv_transfer(request):
     """A fresh world that copies no KV."""

@@ -31,7 +31,7 @@ from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
 from libra.policies.routing.srpt import Srpt, SrptConfig
 from libra.policies.train_loop import TrainLoopConfig
 from tests.support.costs import copying, round_cost
-from tests.support.fake_world import FakeWorld, controller, data_parallel, policies, rng
+from tests.support.fake_backend import FakeWorld, controller, data_parallel, policies, rng
 from tests.support.migrating import Mover
 from tests.support.planning import Planner
 

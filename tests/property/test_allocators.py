@@ -20,8 +20,8 @@ from libra.fleet.controller import SETTLE_S
 from libra.fleet.names import Role, cluster_id
 from libra.fleet.view import GangState
 from tests.support.examples import examples
+from tests.support.fleet_backend import CheckedFairShare, FleetWorld
 from tests.support.fleet_pools import NUM_GPUS, pipelines
-from tests.support.fleet_world import CheckedFairShare, FleetWorld
 
 
 class AllocatorMachine(RuleBasedStateMachine):

@@ -10,7 +10,7 @@ from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind, Place, ReplicaId, ReplicaStatus, ToolStatus
 from libra.policies.routing.buckets import Bucket
 from libra.policies.routing.cmlfq import BucketQueues, Cmlfq, CmlfqConfig
-from tests.support.fake_world import ready, rng
+from tests.support.fake_backend import ready, rng
 from tests.unit.libra.policies.board import NOTHING, Board
 
 CAP = 2

@@ -29,7 +29,7 @@ from libra.policies.train_loop import TrainLoopConfig
 from tests.support.costs import copying, round_cost
 from tests.support.defects import Dropper
 from tests.support.examples import examples
-from tests.support.fake_world import FakeWorld, controller, data_parallel, policies, rng
+from tests.support.fake_backend import FakeWorld, controller, data_parallel, policies, rng
 from tests.support.migrating import CacheMover, CacheMoverConfig, Mover, Rebalancer, RebalancerConfig
 from tests.support.planning import Planner
 

@@ -15,8 +15,8 @@ from libra.fleet.allocators.registry import make_allocator
 from libra.fleet.names import Role
 from libra.fleet.pipeline import ClusterSpec, PipelineSpec
 from tests.support.examples import examples
+from tests.support.fleet_backend import CheckedFairShare, FleetWorld
 from tests.support.fleet_pools import NUM_GPUS, pipelines
-from tests.support.fleet_world import CheckedFairShare, FleetWorld
 
 LOTS = 10_000
 TURN_S = 225.0

@@ -17,7 +17,7 @@ from libra.planner.placement import place
 from libra.planner.transition import ActivePlan, Transition, TransitionConfig, TransitionRun, plan_transition
 from libra.planner.transition_steps import Step
 from tests.support.examples import examples
-from tests.support.gpu_world import COSTS, GpuWorld, plans
+from tests.support.gpu_backend import COSTS, GpuWorld, plans
 
 CLUSTERS = st.builds(ClusterConfig, st.integers(2, 3), st.just(8))
 JOINING = (LoanState.REQUESTED, LoanState.FETCHING_STATE, LoanState.ZERO_SYNC, LoanState.ACTIVATING)

@@ -24,7 +24,7 @@ from libra.planner.transition import (
 )
 from libra.planner.transition_steps import Change, Start, Step, Stop
 from tests.support.examples import examples
-from tests.support.gpu_world import COSTS, GpuWorld, plans
+from tests.support.gpu_backend import COSTS, GpuWorld, plans
 
 CLUSTERS = st.builds(ClusterConfig, st.integers(1, 3), st.sampled_from([4, 8]))
 STRATEGIES = ("diff", "restart_all", "blue_green", "prewarm", "cluster_swap")

@@ -17,8 +17,8 @@ from libra.policies.replanning.replan import Replan, ReplanConfig
 from libra.policies.train_loop import TrainLoopConfig
 from tests.support import small_plans
 from tests.support.costs import round_cost
-from tests.support.fake_world import FakeWorld, controller, policies, ready, rng
-from tests.support.gpu_world import COSTS
+from tests.support.fake_backend import FakeWorld, controller, policies, ready, rng
+from tests.support.gpu_backend import COSTS
 
 REPLICAS = (4, 2, 2)
 """TP degrees of replicas 0 to 2, which lie on node 0."""

@@ -19,7 +19,7 @@ from libra.core.ids import (
 )
 from libra.core.invariants import InvariantViolation
 from libra.policies.recovery import Recovery, RecoveryConfig
-from tests.support.fake_world import FakeWorld, arrival, controller, policies, rng
+from tests.support.fake_backend import FakeWorld, arrival, controller, policies, rng
 from tests.unit.libra.policies.board import Board
 
 

@@ -9,7 +9,7 @@ from libra.core import events as ev
 from libra.core.ids import EndReason, NodeId, Place, ReplicaId, ReplicaStatus
 from libra.core.invariants import InvariantViolation
 from tests.property.test_controller_machine import ROUTERS
-from tests.support.fake_world import FakeWorld, controller, policies, ready
+from tests.support.fake_backend import FakeWorld, controller, policies, ready
 from tests.unit.libra.policies.board import Board
 
 

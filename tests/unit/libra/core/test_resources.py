@@ -6,7 +6,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, NodeId, ReplicaId, ReplicaStatus
 from libra.core.invariants import InvariantViolation
-from tests.support.fake_world import data_parallel, ready
+from tests.support.fake_backend import data_parallel, ready
 from tests.unit.libra.policies.board import Board
 
 

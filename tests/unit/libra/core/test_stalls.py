@@ -5,7 +5,7 @@ import pytest
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import Supply, TrajectoryId
-from tests.support.fake_world import FakeWorld, arrival, controller
+from tests.support.fake_backend import FakeWorld, arrival, controller
 
 
 class Answers:

@@ -18,7 +18,7 @@ from libra.core.ids import (
 from libra.core.invariants import InvariantViolation
 from libra.policies.recovery import Recovery, RecoveryConfig
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
-from tests.support.fake_world import FakeWorld, controller, ready, rng
+from tests.support.fake_backend import FakeWorld, controller, ready, rng
 from tests.unit.libra.policies.board import Board
 
 ZERO = ReplicaId(0)

@@ -7,7 +7,7 @@ from libra.fleet.allocators.registry import ALLOCATORS, make_allocator
 from libra.fleet.events import SleepRank, WakeRank
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import MoveCosts, PipelineSpec, gpu_ids
-from tests.support.fleet_world import FleetWorld, moved
+from tests.support.fleet_backend import FleetWorld, moved
 from tests.unit.libra.fleet.pools import spec
 
 FOUR = (0, 1, 2, 3)

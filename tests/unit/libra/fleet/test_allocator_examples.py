@@ -3,7 +3,7 @@
 from libra.fleet import events as ev
 from libra.fleet.allocators.registry import make_allocator
 from libra.fleet.view import FleetPlan
-from tests.support.fleet_world import FleetWorld, moved
+from tests.support.fleet_backend import FleetWorld, moved
 from tests.unit.libra.fleet.pools import spec
 
 

@@ -6,7 +6,7 @@ from libra.fleet.allocators.fair_share import FairShare
 from libra.fleet.allocators.registry import make_allocator
 from libra.fleet.events import WakeRank
 from libra.fleet.view import FleetPlan, GangState, Grant, Move, PlanRefused
-from tests.support.fleet_world import FleetWorld
+from tests.support.fleet_backend import FleetWorld
 from tests.unit.libra.fleet.pools import Priority, Role, content, ev, spec
 
 PAIR = (0, 1)

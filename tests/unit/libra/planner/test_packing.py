@@ -6,7 +6,7 @@ from libra.config.schema import ClusterConfig
 from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
 from libra.planner.placement import PlacedReplica, Placement, adopt, place
-from tests.support.gpu_world import plan
+from tests.support.gpu_backend import plan
 
 TWO_NODES = ClusterConfig(2, 8)
 SIX_NODES = ClusterConfig(6, 8)

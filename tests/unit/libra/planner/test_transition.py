@@ -10,7 +10,7 @@ from libra.planner.placement import place
 from libra.planner.problem import Plan
 from libra.planner.transition import Transition, TransitionConfig, plan_transition
 from libra.planner.transition_steps import Resize
-from tests.support.gpu_world import plan, round_costs
+from tests.support.gpu_backend import plan, round_costs
 
 COSTS = round_costs()
 NODES = ClusterConfig(2, 8)

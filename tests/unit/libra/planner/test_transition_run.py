@@ -13,7 +13,7 @@ from libra.planner.transition import (
     plan_transition,
 )
 from libra.planner.transition_steps import Drain, Resize, Start, Step, Stop
-from tests.support.gpu_world import plan, round_costs
+from tests.support.gpu_backend import plan, round_costs
 
 OLD, NEW = plan(4, 4, 4), plan(8, 8)
 PLACED = place(OLD, ClusterConfig(2, 8))

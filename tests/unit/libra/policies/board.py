@@ -17,7 +17,7 @@ from libra.core.ids import (
     WeightVersion,
 )
 from libra.core.state import ClusterState
-from tests.support.fake_world import arrival, ready, run_started
+from tests.support.fake_backend import arrival, ready, run_started
 
 NOTHING = ev.MetricsSampled((), (), (), ())
 

@@ -6,7 +6,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import ActionId, DropReason, Supply
 from libra.policies.admission import Admission, AdmissionConfig
-from tests.support.fake_world import rng
+from tests.support.fake_backend import rng
 from tests.unit.libra.policies.board import Board, named
 
 

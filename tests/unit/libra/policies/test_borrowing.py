@@ -10,7 +10,7 @@ from libra.planner.elastic.pool import HybridPool
 from libra.planner.placement import adopt
 from libra.planner.problem import Constraints
 from libra.policies.replanning.lending import Borrower
-from tests.support.gpu_world import COSTS
+from tests.support.gpu_backend import COSTS
 from tests.support.small_plans import history, problem
 from tests.unit.libra.policies.board import Board
 

@@ -20,7 +20,7 @@ from libra.core.ids import (
 from libra.policies.prediction.history import CompletedTrajectory
 from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
 from tests.support.costs import ROUND, copying
-from tests.support.fake_world import ready, rng
+from tests.support.fake_backend import ready, rng
 from tests.unit.libra.policies.board import NOTHING, Board
 
 COSTS = {

@@ -9,7 +9,7 @@ from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
 from libra.policies.routing.buckets import Bucket
 from libra.policies.routing.cmlfq import Cmlfq, CmlfqConfig
 from tests.support.cmlfq_options import LIBRAS_OPTIONS
-from tests.support.fake_world import ready, rng
+from tests.support.fake_backend import ready, rng
 from tests.unit.libra.policies.board import Board
 
 SHORT, LONG = Bucket("short", (1, 2), 100), Bucket("long", (4,), 1000)

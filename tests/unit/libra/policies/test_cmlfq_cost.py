@@ -10,7 +10,7 @@ from libra.core.ids import FailureKind, GroupId, PromptId, TrajectoryId
 from libra.policies.prediction.history import CompletedTrajectory
 from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig, Oracle, OracleConfig
 from tests.support.costs import ROUND
-from tests.support.fake_world import ready, rng
+from tests.support.fake_backend import ready, rng
 from tests.unit.libra.policies.board import NOTHING, Board
 
 COSTS = {1: ROUND, 4: replace(ROUND, tp=4, decode_base_s=1.5e-3)}

@@ -13,7 +13,7 @@ from libra.core.ids import ActionId, DropReason, FailureKind, NextStep, ReplicaI
 from libra.policies.routing.finish_time import CopyTimes, FinishTimes
 from tests.support.costs import ROUND
 from tests.support.examples import examples
-from tests.support.fake_world import ready
+from tests.support.fake_backend import ready
 from tests.unit.libra.policies.board import Board
 
 COSTS = {

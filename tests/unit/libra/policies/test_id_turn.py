@@ -3,7 +3,7 @@
 import pytest
 
 from libra.policies.routing.length_baselines import IdTurn, IdTurnConfig, TurnVotes
-from tests.support.fake_world import rng
+from tests.support.fake_backend import rng
 from tests.unit.libra.policies.board import Board
 from tests.unit.libra.policies.rivals import BUCKETS, completed, end, start, turn
 

@@ -6,7 +6,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind
 from libra.policies.routing.la_mlfq import BucketHistory, LaMlfq, LaMlfqConfig, TurnWatch
-from tests.support.fake_world import rng
+from tests.support.fake_backend import rng
 from tests.unit.libra.policies.board import Board, named
 from tests.unit.libra.policies.rivals import BUCKETS, abort, completed, end, fire, start, timers, turn
 

@@ -6,7 +6,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind, Place, Supply, TrajectoryId
 from libra.policies.over_provision import OverProvision, OverProvisionConfig
-from tests.support.fake_world import arrival, rng
+from tests.support.fake_backend import arrival, rng
 from tests.unit.libra.policies.board import Board, named
 
 WAKE = "over_provision:dropped"

@@ -6,7 +6,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind, Supply
 from libra.policies.recovery import Recovery, RecoveryConfig
-from tests.support.fake_world import ready, rng
+from tests.support.fake_backend import ready, rng
 from tests.unit.libra.policies.board import Board
 
 

@@ -14,7 +14,7 @@ from libra.policies.routing.length_baselines import (
     RoutingRules,
 )
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
-from tests.support.fake_world import ready, rng
+from tests.support.fake_backend import ready, rng
 from tests.unit.libra.policies.board import Board
 
 

@@ -8,7 +8,7 @@ from libra.core import actions as act
 from libra.core.ids import DropReason, FailureKind
 from libra.policies.routing.placement import WaitingLine
 from libra.policies.routing.srpt import Srpt, SrptConfig, WorkLedger
-from tests.support.fake_world import ready, rng
+from tests.support.fake_backend import ready, rng
 from tests.unit.libra.policies.board import Board, named
 from tests.unit.libra.policies.rivals import completed, end, start, turn
 

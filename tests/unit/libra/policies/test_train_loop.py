@@ -12,7 +12,7 @@ from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind, Supply
 from libra.core.views import GroupProgress
 from libra.policies.train_loop import TrainLoop, TrainLoopConfig
-from tests.support.fake_world import ready, rng
+from tests.support.fake_backend import ready, rng
 from tests.unit.libra.policies.board import NOTHING, Board, named
 
 

@@ -6,7 +6,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, NodeId, ReplicaId
 from libra.record.derived.cluster import ClusterRows
-from tests.support.fake_world import data_parallel, ready, run_started
+from tests.support.fake_backend import data_parallel, ready, run_started
 
 ROLES = ("train", "rollout", "transition", "idle")
 

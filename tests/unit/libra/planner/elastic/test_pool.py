@@ -11,7 +11,7 @@ from libra.planner.elastic.loan import LoanState, Order, Report
 from libra.planner.elastic.pool import BorrowSignal, HybridPool
 from libra.planner.placement import place
 from libra.planner.transition import plan_transition
-from tests.support.gpu_world import plan, round_costs
+from tests.support.gpu_backend import plan, round_costs
 
 NODES = ClusterConfig(3, 8)
 ON_THE_WAY = (LoanState.REQUESTED, LoanState.FETCHING_STATE, LoanState.ZERO_SYNC, LoanState.ACTIVATING)

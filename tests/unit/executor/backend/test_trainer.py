@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.backend.trainer import RealTrainer, TrainerHooks
+from executor.backend.trainer import RealTrainer, TrainerHooks, _agent_calls
 from executor.backend.weights import PublishedWeights
 from executor.engines.http.client import ModelInfo
 from executor.engines.launch import ReplicaPlan
@@ -337,3 +337,9 @@ def test_unusable_engine_log_probs_are_reported(make, caplog):
     assert [row.figures["num_unusable_logprobs"] for row in port.rows] == [0, 3]
     (line,) = caplog.messages
     assert line.startswith("warning: step 2: the engines gave no usable log-prob for 3 of 13 trained tokens")
+
+
+def test_the_agent_calls_of_a_mixed_batch_count_only_the_agents_episodes():
+    of_agent = SimpleNamespace(turns=[0, 1, 2], sequences=[0, 1], num_agent_retries=1)
+    of_other_source = SimpleNamespace(turns=[0], sequences=[0], num_agent_retries=None)
+    assert _agent_calls([of_agent, of_other_source]) == {"first": 1, "merged": 1, "forked": 1, "retried": 1}

@@ -29,7 +29,7 @@ from libra.core.ids import ActionId, ReplicaId, Supply, ToolStatus
 from libra.core.ports import Ports, Solution, Solve
 from tests.contract import script
 from tests.contract.harness import World
-from tests.contract.sim_world import LOAD_S, PUBLISH_S, SOLVE_S, TRAIN_S
+from tests.contract.sim_backend import LOAD_S, PUBLISH_S, SOLVE_S, TRAIN_S
 from tests.support.fake_parts import FakeLauncher, FakeRunning, FakeWeights
 from tests.support.fake_run import ByteTokenizer, FakeTrainer
 from tests.support.fake_server import FakeConfig
