@@ -166,7 +166,7 @@ class TraceSummary:
         kind: The `workload.kind` for this trace in a config.
         figures: The statistics from `describe`.
         problems: One line for each assumption made or kind of missing value filled in.
-        overview: One line each on the groups, turns and lengths, as parsed.
+        overview: Lines on the groups, turns, lengths, training sequences and data sources, as parsed.
     """
 
     path: Path
@@ -234,7 +234,7 @@ def check_trace(
 
 
 def open_trace(path: Path) -> OpenedTrace:
-    """Open a trace with default options, to yield each trajectory once, in file order.
+    """Open a trace with default options, to yield each trajectory once, in its recorded group.
 
     Raises:
         UserError: If the trace is unusable.

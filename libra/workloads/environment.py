@@ -24,7 +24,7 @@ _KEYS.remove("slots")  # A training job sets `workload.slots` directly.
 def under_simulated(message: str) -> str:
     """Rewrite `workload.<key>` as `workload.simulated.<key>` in a message or config key.
 
-    A training job's config nests its simulated workload under that path.
+    A training job's config nests its simulated workload under that path. Only that workload's keys are rewritten.
     """
     return re.sub(rf"(?<![\w/.-])workload\.(?=({'|'.join(_KEYS)})\b)", "workload.simulated.", message)
 

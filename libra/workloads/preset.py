@@ -154,8 +154,8 @@ class Preset:
             call of the same tool (0.5 means 50 % more). Final calls are excluded.
         tools: The tools. The last one ends the episode.
         published_drift: The mean output tokens per trajectory at the start and end of training, if published.
-        call_latency_factors: Latency multipliers for a trajectory's first, second and later tool calls. The
-            last one applies to all remaining calls.
+        call_latency_factors: Latency multipliers for a trajectory's first, second and later tool calls. The last one
+            applies to all remaining calls, except the one that ends the episode.
     """
 
     name: str
@@ -198,7 +198,7 @@ def _entries(name: str) -> dict[str, Any]:
 
 
 def parse_preset(name: str, data: Mapping[str, Any]) -> Preset:
-    """Build a preset from its parsed YAML, raising `ValueError` that names any invalid entry."""
+    """Build a preset from its parsed YAML. An invalid entry raises `ValueError`, and a missing one `KeyError`."""
     tools = tuple(_tool(f"tools[{i}]", entry) for i, entry in enumerate(data["tools"]))
     end = _tool("end", {**data["end"], "mix": 0.0})
     if abs(sum(tool.mix for tool in tools) - 1.0) > 0.002:

@@ -1,11 +1,11 @@
 """The columnar data types that describe a workload independently of any scheduling decision.
 
 The columns give the trajectories, their prompt and output lengths, and their tool outcomes and latencies.
-They are identical for all policies in a comparison. Policies see only the resulting events, never the
-columns.
+They are identical for all policies in a comparison. Policies see the resulting events; only an oracle looks ahead,
+through `Foresight`.
 
-A workload is read in batches of trajectories (`Chunk`), so a run of a million trajectories keeps only those
-in flight in memory. Batch boundaries depend only on the source, never on the consumer.
+A workload is read in batches of trajectories (`Chunk`), so a synthetic one of a million trajectories need not be in
+memory at once. Batch boundaries depend only on the source, never on the consumer.
 """
 
 from dataclasses import dataclass
@@ -42,7 +42,7 @@ class Chunk:
     The others, except `first_turn` and `tool_names`, have one per trajectory.
 
     Attributes:
-        trajectory_id: An increasing id, unique within the run.
+        trajectory_id: An id that is unique within the run.
         group_size: The number of samples in the group.
         arrival_s: The earliest start time, or 0 if prompts are fetched on demand.
         start_latency_s: The environment's startup time.

@@ -79,8 +79,8 @@ def _is_non_numeric(table: Table, name: str) -> npt.NDArray[np.bool_]:
 def _clean_rewards(table: Table) -> tuple[Table, list[str]]:
     """Blank out non-numeric reward cells, and return the table and notes.
 
-    Words such as `null` or `n/a` are always accepted. Other text raises `UserError` if it fills over 5 % of
-    rows.
+    Words such as `null` or `n/a` are always accepted. Other text raises `UserError` if it fills over 5 % of rows. An
+    ambiguous number, such as `1,250`, is not blanked.
     """
     name = table.first_of(*REWARD_COLUMNS)
     if name is None or _reward_error(table, name) is None:

@@ -1,9 +1,9 @@
 """Token counting for text, either with a tokenizer or by estimation.
 
-The estimate uses words, digits and punctuation. Four characters per token holds only for prose; formulas need about
-twice as many tokens. Instead, each byte is weighted by its character class and that of the previous byte. The
-weights are a least-squares fit to Qwen's tokenizer on dialogue, documentation, arithmetic, LaTeX, Python, JSON and
-Chinese. `benchmarks.accuracy.token_estimate` evaluates them on other text.
+The simple estimate, four characters per token, holds only for prose; formulas need about twice as many tokens. So
+`estimated_tokens` weights each byte by its character class and that of the previous byte. The weights are a
+least-squares fit to Qwen's tokenizer on dialogue, documentation, arithmetic, LaTeX, Python, JSON and Chinese.
+`benchmarks.accuracy.token_estimate` evaluates them on other text.
 """
 
 import re

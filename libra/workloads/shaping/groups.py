@@ -321,7 +321,8 @@ class Filler:
     """Splits recorded groups into groups of `size`, and fills a short group with other groups' trajectories.
 
     Copies of a group's own samples would have equal rewards, so a trainer that skips such groups would idle. A
-    filler gets the group's prompt, so it is skipped if it would then exceed the trace's longest context.
+    filler gets the group's prompt, so it is skipped if it would then exceed the trace's longest context. If too few
+    fillers are found, the group's own samples are copied after all.
 
     Args:
         pools: Each row's pool, such as its data source and train step. A group is filled from its own pool.

@@ -6,7 +6,7 @@
 Policies receive the values in `TrajectoryArrived` events. The available columns depend on the workload:
 
 - A synthetic preset has `source` and `difficulty`.
-- A trace has the columns of its files, except those that reveal rollout outcomes.
+- A turn table has the columns of its files, except those that reveal rollout outcomes.
 - A recorded run has the columns that its policies requested.
 """
 

@@ -1,7 +1,7 @@
 """Collection of a log's rollouts into a trace, with notes on what was assumed or omitted.
 
 Episodes are reassembled from logs with one row per LLM call, such as AReaL's default export. A call continues an
-earlier call if its prompt repeats the earlier prompt followed by the earlier completion.
+earlier call if its prompt repeats the earlier prompt followed by the earlier completion (for AReaL, by anything).
 """
 
 import math

@@ -85,7 +85,7 @@ def data_files(folder: Path) -> list[Path]:
     """Return the rollout dumps in a training run's folder, or otherwise its plain data files.
 
     Raises:
-        UserError: If the folder contains several runs.
+        UserError: If the folder contains several runs, or files that may be copies of each other.
     """
     tables = list(filter(is_table, folder.iterdir()))
     own = [path for path in tables if data_suffix(path) in SUFFIXES]

@@ -169,7 +169,7 @@ def _usage(call: Any) -> tuple[int, int] | None:
 
 
 def _with_call_times(turns: list[Turn], trace: Any) -> list[Turn]:
-    """Set each turn's LLM call times, and set its tool latency to the gap until the next call."""
+    """Set each turn's LLM call times, and its tool latency to the gap until the next, if every turn has a call."""
     calls = [call for _, call in sorted(_calls(trace).items())]
     if len(calls) != len(turns):
         return turns
@@ -189,7 +189,7 @@ def _time_s(call: Any, key: str) -> float | None:
 
 
 def _reward(trace: Any) -> Any:
-    """Return the weighted sum of the rewards, or None if none was scored."""
+    """Return the weighted sum of the rewards, None if none was scored, or the logged value if it has another form."""
     rewards: Any = value_at(trace, "rewards")
     try:
         terms = [each["score"] * each.get("weight", 1.0) for each in rewards.values() if each is not None]

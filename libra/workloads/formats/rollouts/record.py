@@ -1,7 +1,7 @@
 """The common `Rollout` type for all log formats, and its conversion to a table of turns.
 
-Turns are built from the token counts that a log records. The logged text is used only to identify tools and to
-split counts that cover several turns.
+`turns_of_spans` builds turns from the token counts that a log records. The logged text is then used only to identify
+tools and their failures, and to split counts that cover several turns.
 """
 
 import hashlib

@@ -110,7 +110,7 @@ def _bytes_of(text: str, encoding: str) -> bytes:
 
 
 class _PlainUnpickler(pickle.Unpickler):
-    """An unpickler that builds only plain lists, dicts, strings and numbers, and imports nothing."""
+    """An unpickler that builds only built-in data types and inert placeholders, and imports nothing."""
 
     def find_class(self, module: str, name: str) -> Any:
         if module.startswith("numpy") and name == "scalar":

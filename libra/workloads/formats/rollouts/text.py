@@ -138,7 +138,7 @@ def _start(response: str, opening: re.Match[str]) -> int:
 
 
 def stored_messages(value: Any) -> list[Any] | None:
-    """Decode a message list, possibly stored as JSON or as pandas CSV text, or return None."""
+    """Decode a message list, also from JSON or pandas CSV text (`BadMessage` if corrupt), or return None."""
     value = decoded(value)
     if isinstance(value, str) and value.startswith("[{'"):
         with suppress(ValueError, SyntaxError, RecursionError, MemoryError, TypeError):
@@ -160,7 +160,7 @@ class Texts:
 
     Attributes:
         unclear: A part of the latest completion that either the model or the environment may have written.
-        last: The latest prompt and completion as text, or None if the completion is not a single message.
+        last: The latest prompt and completion as text, or None if the completion lists several messages or none.
     """
 
     def __init__(self, counter: TokenCounter, speakers: Speakers = "output") -> None:
