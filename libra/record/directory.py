@@ -1,7 +1,7 @@
 """The on-disk layout of a run record, shared by single-pipeline and multi-pipeline runs.
 
-A record contains Parquet tables, `summary.json`, `host.json`, and `manifest.json` with the hash of every
-table. It is written under a temporary name and renamed when complete.
+A full record contains Parquet tables, `summary.json`, `host.json`, and `manifest.json` with the hash of every table.
+It is written under a temporary name and moved into place when complete.
 """
 
 import json

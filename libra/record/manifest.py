@@ -1,8 +1,8 @@
 """The run manifest, which records what was run, with which code and config.
 
-Two runs with the same code, config and seed write an identical `manifest.json`. Whatever varies between them
-(wall times, the host) goes into `host.json`. This module never reads the clock or the environment; callers
-pass those values in.
+Two simulations with the same installation, config and seed write an identical `manifest.json`. Whatever varies
+between them (wall times, the host) goes into `host.json`. This module does not read the clock or inspect the machine;
+callers pass those values in.
 """
 
 import hashlib

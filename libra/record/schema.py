@@ -152,7 +152,7 @@ TURNS: Final = (
 )
 """The columns of the `turns` table, which has one row per attempt at generating a turn.
 
-Rows are ordered by when the tool returned or, for a failed attempt, by when it ended.
+Each Parquet row group has finished turns in order of their tools' return, then failed attempts in order of ending.
 
 Columns:
     attempt: The number of earlier failed attempts at this turn. A resumed turn's prompt includes their
@@ -246,8 +246,8 @@ A row lasts from when the replica was first ready to its last stop, so busy + pa
 ready.
 
 Columns:
-    down_s: The time between restarts, or from a permanent failure to the run's end, which is then `end_s`. A
-        failure counts from its detection, or from its occurrence if `usage_source` is `engine`.
+    down_s: The time between restarts, or from a permanent failure until the replica is stopped or the run ends, which
+        is then `end_s`. A failure counts from its detection, or from its occurrence if `usage_source` is `engine`.
     usage_source: `engine` for the engine's own counters, or `events` for derived times. In that case, a
         replica is busy while it has a submitted turn, and paused while it loads weights.
     num_steps: The number of engine steps, or 0 if unreported.
@@ -295,7 +295,7 @@ PLANS: Final = (
 )
 """The columns of the `plans` table, which has one row per search for a GPU allocation plan.
 
-The first row is the initial plan, and the rest are in request order.
+The first row is the initial plan, if the backend reports it, and the rest are in request order.
 
 Columns:
     rollout_tp: The TP size of each replica, largest first, such as `4:2:2`.

@@ -8,8 +8,8 @@ each log it covers, so nothing is counted twice. The files store raw trajectorie
 build its prefix trees with its own settings. Ranks may write concurrently, but the caller must ensure one
 writer per rank.
 
-A killed process loses no lines, and a machine crash loses at most `SYNC_EVERY` lines. A file that is corrupt
-or has an unknown version is renamed and reported, and the run starts without it.
+A killed process loses no lines, and a machine crash loses at most `SYNC_EVERY` lines. `HistoryStore` renames and
+reports a file that is corrupt or has an unknown version, and the run starts without it.
 """
 
 import json

@@ -8,7 +8,7 @@ from libra.core.errors import UserError
 
 VERSION_KEY: Final = "schema_version"
 OUTPUT_VERSION: Final = 1
-"""The format version of the `--json` output of `sim plan`, `sim validate` and `sim route-accuracy`."""
+"""The format version of the simulator's JSON outputs, such as a search's result and `sim plan --json`."""
 
 
 def stored_version(content: Mapping[str, Any], place: Path | str, *, newest: int, oldest: int = 1) -> int:

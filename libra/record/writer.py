@@ -3,9 +3,10 @@
 # pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
 """Writes a run's record directory incrementally during the run.
 
-Everything is written to a sibling directory and then renamed, so a directory under its final name is
-complete. The same events and actions give the same bytes. They are buffered and converted in batches, so
-`append` costs about 0.1 microseconds. Memory use is one batch plus the trajectories in flight.
+Everything is written to a sibling directory and then moved into place, so a record under its final name is complete.
+The same events and actions give the same bytes. They are buffered and converted in batches, so most calls of `append`
+cost about 0.1 microseconds. Memory holds one batch, the trajectories in flight, and a few numbers per turn and
+trajectory for the summary.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -95,8 +96,7 @@ class RunWriter:
     Exiting the block without calling `close` deletes everything written.
 
     Args:
-        level: `full` writes all tables. `summary` writes only `manifest.json`, `host.json` and
-            `summary.json`.
+        level: `full` writes all tables. `summary` writes only the JSON files and those from `add_file`.
         training: Whether a trainer consumes trajectories. If not, they are written and released as they
             finish.
 
@@ -266,7 +266,7 @@ class RunWriter:
         Args:
             usage: The time breakdown reported by each engine, by replica id.
             bounds: Extra metrics that the events cannot supply, such as lower bounds on the makespan
-                (`libra.record.summary.metrics.BOUNDS`).
+                (`libra.record.summary.definitions.BOUNDS`).
             amend: Turns the run's own metrics into those to store, such as estimates for a longer job.
         """
         self._process_steps()

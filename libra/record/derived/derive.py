@@ -1,7 +1,7 @@
 """Derives the turn, trajectory, train step and replica tables from controller events and actions.
 
-The tables depend on nothing else, so simulated and real runs share this code. Memory grows with the work in
-flight, not with the run's length.
+The only other input is the engines' optional usage report, so simulated and real runs share this code. Memory grows
+with the work in flight, plus a row for each train step, replica, plan and change of GPU roles.
 """
 
 from array import array

@@ -21,7 +21,7 @@ from libra.core.ids import Place
 NO_VERSION = -1
 
 OpenTurn = tuple[int, int, int, int, int, str, float]
-"""A finished turn that awaits its tool result: (index among recorded turns, event sequence number, attempt,
+"""A finished turn that awaits its tool result: (index among buffered turns, event sequence number, attempt,
 TP size, prefix tokens or -1 if unknown, tool name, finish time).
 """
 
@@ -161,7 +161,7 @@ class TrajectoryStats:
         """Keep a finished turn until its tool result arrives to complete the turn's table row.
 
         Args:
-            number: The turn's index among all recorded turns.
+            number: The turn's index among the buffered turns.
             seq: The event's sequence number.
         """
         known = self.prefix_tokens

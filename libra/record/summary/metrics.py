@@ -1,7 +1,7 @@
 """Computes a run's summary metrics from its tables of turns, trajectories, train steps and replicas.
 
 The metrics are the same whether or not the tables are written to disk. Only sums are kept in memory, plus
-seven numbers per turn and eight per trajectory for percentiles. A metric that does not apply is nan.
+seven numbers per turn and a few per trajectory and KV copy. A metric that does not apply is nan.
 
 Some metrics show whether the trained samples are biased, compared with the workload. The baseline, called the
 offered samples, covers all prompts up to the last one that the run started or skipped. It includes prompts that a
