@@ -1,7 +1,7 @@
 """Finds the records of a training job's attempts (its first start and each resume).
 
-A running or killed attempt's record is built from its event journal. The record goes into a temporary folder, so
-reading never writes to the run's directory, and resuming the run cannot delete files that a reader is using.
+A running or killed attempt's record is built from its event journal. `last_attempt` builds it in a temporary folder,
+so that nothing is written to the run's directory, and resuming the run cannot delete files that a reader is using.
 """
 
 import atexit
@@ -24,7 +24,7 @@ _HEARTBEAT_TIMEOUT_S: Final = 90.0
 """Time without a heartbeat after which a driver on another host counts as killed. NFS caches attributes for 60 s."""
 
 temporary_folders: Final[set[Path]] = set()
-"""Temporary folders that are deleted along with their result objects, so reports must not be written there."""
+"""Temporary folders that are deleted with their result objects or at exit, so reports must not go there."""
 _snapshot_cache: Final[dict[tuple[Path, bytes, int | None], Path]] = {}
 
 
@@ -36,7 +36,7 @@ def attempts_of(directory: Path) -> list[Path]:
     resumes meanwhile.
 
     Raises:
-        UserError: If the job has no record.
+        UserError: If the job has no record, or the missing one cannot be rebuilt.
     """
     journals = attempts.journals_in(directory / ATTEMPTS)
     if journals and not _has_driver(directory):
@@ -118,7 +118,7 @@ def snapshot(name: str, journal: Path, *, is_running: bool) -> Path | None:
     """Build a temporary run record from a training job's event journal, and return its folder.
 
     The folder lasts until this process exits. A running job's record ends at its last complete train step.
-    Return None if there is no such step yet.
+    Return None if there is no such step yet, or if the journal's header is incomplete.
 
     Raises:
         UserError: If the record cannot be built.

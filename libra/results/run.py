@@ -27,8 +27,7 @@ class RecordedRun:
     """The tables, metrics and plots of a recorded run, common to `sim.run` and `executor.run` results.
 
     Tables are loaded on demand. `libra.record.schema` defines the columns of `turns`, `trajectories`,
-    `train_steps`, `replicas` and `plans`. These tables and the plots raise `UserError` if only a summary was
-    recorded.
+    `train_steps`, `replicas` and `plans`. These tables and most plots raise `UserError` for a summary-only record.
 
     Raises:
         UserError: If `run_dir` does not contain a run.
@@ -116,7 +115,7 @@ class RecordedRun:
 
     @property
     def summary(self) -> pd.Series:
-        """The run's summary metrics by name, in the units of `libra.record.summary.metrics.METRICS`."""
+        """The run's summary metrics by name, in the units of `libra.record.summary.definitions.METRICS`."""
         import pandas as pd
 
         return pd.Series(self.record.summary, name=self.name, dtype="float64")
@@ -125,7 +124,7 @@ class RecordedRun:
     def sources(self) -> Frame:
         """A table of each data source's intended and trained share, staleness, drops, length and reward.
 
-        It is empty if the run has only one data source. Only a `kind: mix` workload has intended shares.
+        Only a `kind: mix` workload has intended shares. For other kinds, a single data source gives an empty table.
         """
         import pandas as pd
 

@@ -1,11 +1,11 @@
 # pyright: standard
 """A Gantt chart of the turns on each rollout replica.
 
-A trajectory keeps one lane (a sub-row of its replica) from its first turn there to its last. A gap inside a
-lane is therefore a tool call, and blank space at the end means that the replica ran out of work.
+A trajectory keeps one lane (a sub-row of its replica) from its first turn there to its last. A gap between its bars
+is therefore time off the replica, usually a tool call. Blank space at the end means the replica ran out of work.
 
 Large runs are reduced to every n-th trajectory, some replicas of each TP size, and a time window, as noted on
-the figure. Each train step's last trajectory to finish is always kept.
+the figure. Each train step's last trajectory to finish is kept if it is in the window.
 """
 
 from collections.abc import Collection
@@ -173,7 +173,7 @@ def plot_gantt(
     """Plot a Gantt chart of turns by replica, largest TP size first, with any train steps on top.
 
     Args:
-        loads: The weight loads, from `libra.results.plots.utilisation.weight_loads`.
+        loads: The weight loads, from `libra.results.steps.weight_loads`.
         colour: `age` colours by seconds since the trajectory started, and `group` by prompt group.
         window_s: The start and end time. The default is the longest window in which single turns are visible.
     """

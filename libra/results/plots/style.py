@@ -1,9 +1,9 @@
 # pyright: standard
 """The shared plot style and layout helpers, and figures that display in notebooks without pyplot.
 
-Drawing never changes matplotlib's global state: pyplot is unused, and settings apply only while drawing.
-Figures follow the user's style, and Libra's style replaces only matplotlib's defaults. Reports use Libra's
-style alone and embed no date or version, so equal figures give identical PNG bytes on one machine.
+Drawing leaves matplotlib's global settings unchanged: pyplot is unused, and settings apply only while drawing.
+Figures follow the user's style: apart from `_FORCED_RC`, Libra's style replaces only matplotlib's defaults. Reports
+use Libra's style alone and embed no date or version, so equal figures give identical PNG bytes on one machine.
 
 A character that matplotlib's font lacks, as in Chinese, is taken from an installed font, instead of appearing as an
 empty box. If no font has it, a bitmap shows its code point, as in ⟨957F⟩, and an SVG file keeps the character for

@@ -2,8 +2,8 @@
 """Plots how runs used their GPUs: by activity, by role over time, and for the replicas of each TP size.
 
 Values are exact means over time bins, not samples. A turn is waiting from its submission to its first engine
-step, and then running until its last token. A failed attempt counts as running from its submission, because
-its first step is not recorded. The GPUs of a replica that is down are excluded.
+step, and then running until its last token. A failed attempt whose first step is not recorded counts as running from
+its submission. The GPUs of a replica that is down are excluded.
 """
 
 from collections.abc import Iterator
