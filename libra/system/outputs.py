@@ -25,7 +25,7 @@ class Output:
     """An output file of a command. Create this object before the work, so that a bad path fails early.
 
     Args:
-        mark: Bytes that every output of this kind contains. A file without them is never overwritten.
+        mark: Bytes that every output of this kind contains. A non-empty file without them is never overwritten.
         inputs: The files that the command reads.
 
     Raises:

@@ -63,8 +63,9 @@ def without_secrets[ValueT](
 ) -> ValueT:
     """Return a config or a text with each secret replaced by `REMOVED`. `value` itself is not changed.
 
-    A config loses the secrets that `secrets_in` finds, wherever it repeats them. A text loses the secrets passed to
-    `remember_secrets`. Both lose secret environment values and API keys in well-known formats.
+    A config loses the secrets that `secrets_in` finds, and also repeats of the distinctive ones (`is_distinctive`). A
+    text loses the distinctive secrets passed to `remember_secrets`. Both lose secret environment values and API keys
+    in well-known formats.
 
     Args:
         also: Further strings to remove.
@@ -197,7 +198,7 @@ def is_flag(word: object) -> bool:
 
 
 def secrets_in_environment() -> set[str]:
-    """Return the values of the environment variables whose names suggest secrets."""
+    """Return the distinctive values of environment variables whose names suggest secrets, except existing paths."""
     values = (os.environ[name] for name in os.environ if _is_secret_variable(name))  # noqa: TID251 - no setting
     # PWD has such a name too.
     return {value for value in values if is_distinctive(value) and not os.path.exists(value)}

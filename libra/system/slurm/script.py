@@ -3,8 +3,7 @@
 Scripts never contain environment values, which the job inherits through `--export=ALL`. No name or path can
 escape its `#SBATCH` line and run as shell code.
 
-sbatch lets `SBATCH_*` environment variables take precedence over the script, so Libra unsets them when it calls
-sbatch.
+`SBATCH_*` environment variables override the script, so Libra unsets the conflicting ones when it calls sbatch.
 """
 
 import os

@@ -3,7 +3,7 @@
 # pyright: reportMissingTypeStubs=false
 """Reads a data file in any supported format, record by record or as a `Table` of selected columns.
 
-Both ways stream the file, so only the data that the caller keeps stays in memory.
+Both ways stream the file, so unwanted data is not kept. Gzipped Parquet and single JSON values are read whole.
 """
 
 import json

@@ -121,8 +121,8 @@ class Table:
 
     Attributes:
         lines: Each row's position in the file: its last line, or its row or record number.
-        unit: What `lines` counts: "line", "row" or "record".
-        labels: The original name of each renamed column.
+        unit: What `lines` counts, such as "line", "row" or "record".
+        labels: The file's own name for each column that was read.
         unused: The file's columns that were not read.
         decimal_comma: Whether numbers may be written like 0,5.
     """
