@@ -409,7 +409,7 @@ def _efficiencies(gpu: Gpu, settings: dict[str, Any]) -> dict[str, float]:
 
 
 def trajectories_in_flight(job: Job, deployment: Deployment) -> int:
-    """Return the maximum number of trajectories that the framework has in flight at once."""
+    """Return the most trajectories that the deployment's schedule has in flight, ignoring `job.max_in_flight`."""
     num_batches = deployment.mode.staleness + 1 if deployment.mode.in_flight else 1
     return math.ceil((job.generated or job.batch_size) * num_batches)
 

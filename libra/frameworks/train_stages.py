@@ -29,7 +29,7 @@ _FLOAT32_BYTES: Final = 4
 _IMBALANCE_FACTOR: Final = 1.25
 """A safety factor for imbalance: the tokens in the largest part of a mini-batch, relative to the mean part."""
 _VALUE_HEAD_VOCAB_SIZE: Final = 128
-"""A small vocabulary size used to model a scalar value head. It costs as little, and every TP size divides it."""
+"""A small vocabulary size that models a scalar value head. It costs as little, and usual TP sizes divide it."""
 
 
 @dataclass(frozen=True, slots=True)
