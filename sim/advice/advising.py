@@ -317,7 +317,7 @@ class _Adviser:
                 self._failures.setdefault(_name(mode), str(error))
 
     def _best(self, study: Study, space: Any, label: str, budget: float) -> Any:
-        """Return the fastest candidate in a search space. Raises UserError if none can run."""
+        """Return the fastest candidate, with near ties going to fewer changes. Raises UserError if none can run."""
         if isinstance(space, FrameworkSpace) and space.mode.staleness > self._job["staleness"] + 1:
             # Skip the search: this mode is never recommended, and is the slowest to simulate.
             with suppress(UserError):

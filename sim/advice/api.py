@@ -36,7 +36,7 @@ def advise(
 ) -> "Advice":
     """Find faster setups for a training job, with their predicted hours, cost and changed flags.
 
-    Response lengths come from `mean_response_tokens`, `workload` or `log`.
+    Response lengths come from `mean_response_tokens`, `workload` or `log`, or else from `file` if it has them.
 
     Args:
         file: A launch script or YAML file for verl, EasyR1, slime, NeMo RL or TRL, a Python file with a TRL
@@ -45,7 +45,7 @@ def advise(
         workload: A preset or a trace.
         log: A training log, whose stage times also calibrate the costs.
         price: The cost of one GPU-hour.
-        max_staleness: The largest staleness bound to compare, by default 2.
+        max_staleness: The largest staleness bound to compare, by default 2. The job's own is compared too.
         set: Overrides for script variables or framework keys.
         out: The folder for the modified files and the report. If omitted, nothing is written.
         acceptance: A file from `libra acceptance`, which lets Libra's executor use speculative decoding.

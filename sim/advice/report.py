@@ -1,6 +1,6 @@
 """Writes the output of `libra advise`: an HTML report, and files for running the suggested configs.
 
-Each file is the user's launch script or YAML config, with the suggested settings applied.
+A setup's file is the user's script or config with the suggested settings applied, or a job for Libra's executor.
 """
 
 import math

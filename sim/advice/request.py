@@ -114,7 +114,7 @@ class Inputs:
     speculation: Mapping[str, Any] = field(default_factory=dict)
     """The speculative decoding settings from the `acceptance` file, by dotted key."""
     logged: Source | None = None
-    """The job that produced the log, possibly `source` itself, or None if the log does not match."""
+    """The job that produced the log, possibly `source` itself, or None without a log that matches `source`."""
 
     @property
     def files(self) -> tuple[Path, ...]:

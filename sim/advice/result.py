@@ -214,7 +214,7 @@ class Advice:
         return text
 
     def choices(self) -> Iterator[tuple[str, Option]]:
-        """Yield (heading, option) for the recommended setup, and for any faster setup with higher staleness."""
+        """Yield (heading, option) for any recommended change, and for one faster setup with higher staleness."""
         advised = self.options[self.advised]
         own = [each for each in self.options[1:] if each.framework == self.job["framework"] and each.step_s]
         if self.advised:

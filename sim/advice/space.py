@@ -25,11 +25,11 @@ from sim.advice.steps import StepTimer
 from sim.advice.trainers import PARALLEL_SIZES, SAFE_MEMORY_SHARE, Trainers
 
 _ENGINE_SHARES: Final = {True: 0.8, False: 0.85}
-"""The largest GPU memory fraction to recommend for rollout engines, by whether they are colocated."""
+"""The largest GPU memory fraction to which rollout engines are raised, by whether they are colocated."""
 _MAX_SEQS: Final = 1024
 _MAX_GRAPH_BATCH: Final = 512
 _PROMISING: Final = 1.1
-"""A setup is simulated only if its analytical step time is within this factor of the best."""
+"""A setup counts as promising if its analytical step time is within this factor of the best."""
 
 
 class FrameworkSpace:

@@ -146,7 +146,7 @@ class Trainers:
     def need_gibs(self, setup: Deployment) -> tuple[float, float]:
         """Return the memory used on a trainer GPU during training and during rollout, in GiB.
 
-        Both values include any colocated rollout engine.
+        A colocated engine counts while it is awake, unless the job's engine settings are fixed.
 
         Raises:
             UserError: If the trainer's layout is invalid.
@@ -234,7 +234,7 @@ class Trainers:
         return cost_model.train_s(layout)
 
     def _best(self, num_gpus: int, colocate: bool, any_loss: bool = False) -> Trainer | None:
-        """Return the fastest valid trainer configuration, or None.
+        """Return the fastest valid trainer, or None. One that needs more memory must save over `least_gain_s`.
 
         Memory-saving optimizations are tried if nothing else fits, and again when refining the winner.
         `any_loss` allows changes to the loss's token weights.

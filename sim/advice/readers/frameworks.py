@@ -36,7 +36,7 @@ def framework_of_keys(keys: Collection[str]) -> Framework | None:
 
 
 def framework_of_command(texts: Sequence[str], folders: Sequence[Path]) -> tuple[Framework, int] | None:
-    """Return the RL framework that a command launches and the index of its entry point in `texts`."""
+    """Return the RL framework that a command launches and the index of its entry point in `texts`, or None."""
     found = _by_words(texts)
     # Several frameworks have this flag.
     if found is None or "--config" in " ".join(texts).replace("=", " ").split():

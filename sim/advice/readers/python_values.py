@@ -1,7 +1,7 @@
 """Static evaluation of the values in a Python program, without importing or running it.
 
 A variable's value is known only if it is assigned once, or always in the same block. An object's field is
-known only if no code could mutate it. Branches and loops are not followed. Unknown values are represented by
+known only if no code could mutate it. `if` statements and loops are not followed. Unknown values are represented by
 `Open`.
 """
 

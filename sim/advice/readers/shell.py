@@ -1,6 +1,6 @@
 """A static shell interpreter that finds a script's training command and its arguments.
 
-Nothing is executed, and the environment is empty. A condition that depends on a command or file is assumed
+Nothing is executed, and the environment is empty. A condition that cannot be decided statically is assumed
 false unless the caller flips it. Variables assigned in a loop with an unknown iteration count become unknown,
 as do all variables after an unknown `eval`. An `exit` inside a block is ignored, so that the script's machine
 checks do not hide the launch.

@@ -565,8 +565,6 @@ def _rewritten_yaml(source: Source, changes: Changes, folder: Path) -> str | Non
 
     Return None if that would copy a secret from a base.
     """
-    # Imported late because it loads the policies, which parsing does not need.
-
     document = Document({"defaults": os.path.relpath(source.path.resolve(), folder.resolve())})
     if not source.framework.DIALECT.inherits:
         document = Document()
