@@ -7,8 +7,8 @@
 
 A policy can be a class (even from a notebook cell), a built-in name, a `package.module:Class` string, a
 mapping as in an experiment file, or a pair of a class or name and its settings. The name of a scheduling
-method, such as `pace`, is accepted in place of a router. Without `out`, results are kept in a temporary
-folder for as long as they are referenced. Invalid input raises `libra.core.errors.UserError`.
+method, such as `pace`, is accepted in place of a router. Without `out`, a run or a local sweep is kept in a temporary
+folder for as long as its result is referenced. Invalid input raises `libra.core.errors.UserError`.
 """
 
 from typing import TYPE_CHECKING, Any, Final

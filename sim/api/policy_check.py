@@ -273,7 +273,7 @@ def check_policy(
         set: Config overrides by dotted key, like `--set`.
 
     Raises:
-        PolicyError: For the first failure. The message names the folder with that run's record.
+        PolicyError: For the first failure. If that run left a record, the message names its folder.
 
     Examples:
         >>> import sim
