@@ -89,8 +89,8 @@ class SimConfig:
     metrics_period_s: float = 5.0
     """The interval between polls of the replicas' metrics. A value of 0 disables polling."""
     tool_timeout_s: float | None = None
-    """The time limit of a tool call. Null means `executor.tool_timeout_s` for a training job or if tool calls may
-    hang, and otherwise no limit.
+    """The time limit of a tool call. Null means `executor.tool_timeout_s` for a training job, if the job sets
+    that key, or if tool calls may hang, and otherwise no limit.
     """
     max_sim_s: float | None = None
     """The simulated time after which the run is cut off. With null, it goes on while it makes progress."""

@@ -156,7 +156,7 @@ class SimDriver:
 
     Args:
         record: Called with every controller step.
-        on_progress: Called periodically with the simulated time.
+        on_progress: Called with the simulated time at each poll of the replicas' metrics.
         episodes: The dict in which to keep live episodes, for callers whose oracle policies read them.
         columns_of: Returns a prompt's dataset columns, if the policies need any.
     """
@@ -399,7 +399,7 @@ def merged(chunk: Chunk, max_turns: int, timeout_s: float) -> Chunk:
     """Return a batch of trajectories with consecutive turns merged, to make simulating them faster.
 
     Args:
-        max_turns: The most turns that a trajectory keeps, which must be at least 2.
+        max_turns: The most turns that a trajectory keeps, at least 2. Multi-agent workloads keep all their turns.
         timeout_s: The tool timeout, which caps each call before the latencies are summed.
     """
     if chunk.turns_back is not None:  # The calls of several agents have no common context.

@@ -1,7 +1,7 @@
 """The simulator's ground truth about the future turns and tool calls of each live trajectory.
 
-Scheduling policies cannot access this data. They learn a turn's length when the turn ends, and a tool's latency when
-the tool returns.
+Only oracle policies can read this data, through `sim.backend.foresight`. Others learn a turn's length when the turn
+ends, and a tool's latency when the tool returns.
 """
 
 import itertools

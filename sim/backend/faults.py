@@ -1,7 +1,7 @@
 """Seeded fault injection: replica crashes, stragglers, and slow or hanging tool calls.
 
-Each kind of fault has its own random generator, seeded per replica or batch of trajectories. Enabling one kind
-therefore changes no other draws, and all variants in a comparison face the same faults.
+Each kind of fault has its own random generator, seeded per run, replica or batch of trajectories. Enabling one kind
+therefore changes no other draws, and variants with the same replicas and workload face the same faults.
 """
 
 import numpy as np

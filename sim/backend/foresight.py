@@ -1,6 +1,6 @@
 """The simulator's `Foresight` interface, which reveals future turn lengths and tool times to oracle policies.
 
-A policy sees exactly what the run will encounter. Tool faults are drawn when the workload is loaded, so slow
+Tool times exclude any wait for a concurrency slot. Tool faults are drawn when the workload is loaded, so slow
 and hanging calls are known when a trajectory arrives. Replica faults are not revealed, because the
 trajectories that they will affect are not yet determined.
 """

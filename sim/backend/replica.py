@@ -29,7 +29,7 @@ class Unnoticed:
     Attributes:
         turns: The turns that the replica was generating when it crashed.
         never_begun: The turns submitted after the crash, with their submission times in seconds.
-        actions: The pending weight loads, drains and stops.
+        actions: The other pending actions, such as weight loads, drains and KV transfers.
     """
 
     __slots__ = ("actions", "never_begun", "turns")
@@ -147,7 +147,7 @@ class Replica:
             self.since_s = now_s
 
     def left(self, now_s: float) -> None:
-        """Record the time at which the replica left the cluster, because it was stopped or the run ended."""
+        """Record the time at which the replica left the cluster, because it stopped or slept, or the run ended."""
         if self.since_s is not None:
             self.present.append((self.since_s, now_s))
             self.since_s = None

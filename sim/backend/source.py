@@ -277,7 +277,7 @@ class MixedPrompts:
         self._sources, self._mixer, self._emit = sources, mixer, emit
 
     def fetch(self, action_id: ActionId, action: FetchPrompts) -> None:
-        """Emit arrivals for at least the requested number of trajectories, in whole groups."""
+        """Emit arrivals in whole groups, until the requested number is reached or a picked source is empty."""
         count, ran_out, draws = 0, "", self._mixer.draws(action.data_source)
         while count < action.num_trajectories and not ran_out:
             index = next(draws)

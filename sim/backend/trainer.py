@@ -28,9 +28,8 @@ class SimTrainer:
     Args:
         plan: The step and publication times from the cost model.
         cluster: The cluster's layouts and resize costs, or None if the trainer is never resized.
-        prompts: The groups' prompts, needed if step times are predicted from whole groups
-            (`TrainerPlan.shared_s`).
-        view: The controller's cluster view, which provides each trajectory's length.
+        prompts: The groups' sequence lengths and prompts. Without it, `TrainerPlan.shared_s` is not used.
+        view: The controller's cluster view, which shows whether a replica has yet to load the published weights.
     """
 
     def __init__(

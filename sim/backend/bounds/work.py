@@ -40,7 +40,7 @@ from sim.engine.cost import CostTable
 from sim.engine.spec import EngineSpec
 
 MAX_TURNS: Final = 2_000_000
-"""The most turns that are stored. At five numbers each, that is about 80 MB, and a hundred times the largest
+"""The most turns that are stored. At four numbers each, that is about 64 MB, and a hundred times the largest
 benchmark.
 """
 
@@ -57,7 +57,7 @@ class Work:
     """The token counts and tool times of a workload, as arrays over its trajectories and its turns.
 
     `owner`, `prompt_tokens`, `output_tokens` and `kept_tokens` have one entry per turn, and the other arrays
-    have one per trajectory.
+    have one per trajectory. Turns that overlap other turns are left out.
 
     Attributes:
         begin_s: The earliest time at which a turn can be submitted, after arrival and environment startup.
