@@ -139,7 +139,7 @@ class Request:
     The metrics are valid once the request has ended. Times are in ticks, and -1 marks a stage never reached.
 
     Attributes:
-        output_tokens: The number of tokens to generate. The simulator knows it, but policies never see it.
+        output_tokens: The number of tokens to generate. Only oracle policies learn it in advance.
         is_resubmission: Whether the request continues an interrupted turn (rule E9 above).
         started_t: The time of the first admission.
         num_emitted: The number of tokens generated.
@@ -249,8 +249,8 @@ class Engine(Protocol):
         """Queue a request, or fail it immediately with `PROMPT_TOO_LONG` if it can never fit.
 
         It cannot fit if prompt + output tokens exceed `max_model_len`, or if prompt + output - 1 tokens need
-        more blocks than the replica has. After `stop`, a request fails immediately with the stop's failure
-        kind.
+        more blocks than the replica has besides the request's `state_blocks`. After `stop`, a request fails
+        immediately with the stop's failure kind.
         """
         ...
 
@@ -328,7 +328,7 @@ class Engine(Protocol):
 
     @property
     def num_waiting(self) -> int:
-        """The number of queued requests."""
+        """The number of waiting requests, including those that the scheduler cannot see yet (rule E5)."""
         ...
 
     def used_blocks(self) -> int:

@@ -2,8 +2,8 @@
 
 A request's context consists of *chains*: runs of consecutive blocks, such as a shared prompt. A chain's
 cached blocks always start at index 0, and each running request references a prefix of them (see "Who may add
-to a chain" in `sim.engine.base`). Only the ends of these ranges are stored, so operations take O(1) per
-chain.
+to a chain" in `sim.engine.base`). Only the ends of these ranges are stored, so an operation's cost does not
+depend on their lengths.
 
 Blocks that no request references wait in an LRU list as *extents*: ranges that were released together.
 """

@@ -18,7 +18,7 @@ class CostTable:
         max(base[B] + per_context[B] * C, decode_host[B])
 
     The methods `mixed` and `host` give the time of a step with prefill. The model is linear in its
-    coefficients, so scaling them all models a straggler. No coefficient may be negative. `floor` and
+    coefficients, so scaling them all models a straggler. No coefficient may be negative. `floor`, `eager` and
     `base[1:]` must be positive, so that every step takes at least one tick. Rule numbers refer to
     `sim.engine.base`.
 

@@ -6,7 +6,7 @@ KV blocks would run out. It is cut short at the step boundary after an abort, pa
 or admissible new request.
 
 The step that completes a prefill also yields a token, so it becomes a segment's longer first step. It is a
-segment by itself only if it leaves a prefill unfinished or a request queued.
+segment by itself if it leaves a prefill unfinished or a request queued.
 
 An *iteration* generates one token for every decoding sequence. With speculative decoding (rule E8 in
 `base.py`), one step can make several iterations, and a step with prefill is always a segment by itself.

@@ -15,7 +15,7 @@ class QueueOrder(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class EngineSpec:
-    """A replica's scheduler settings, with vLLM's names and defaults."""
+    """A replica's scheduler settings, modeled on vLLM's."""
 
     max_num_seqs: int = 256
     max_num_batched_tokens: int = 2048
