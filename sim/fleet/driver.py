@@ -5,7 +5,7 @@ event -> controller.handle -> observers -> commands -> pipelines -> (later) even
 Events are handled to completion in the order sent, so the pipelines, allocator and seed fully determine a
 run.
 
-`PipelineRunner` connects each pipeline's loops to its simulated backend and the pool. The loops, from
+With fluid rollouts, `PipelineRunner` connects a pipeline's loops to its backend and the pool. The loops, from
 `libra.fleet.pipeline_loops`, build the pipeline, run rollout and training concurrently, and then leave the pool. Any
 exception is reported to the pool as a pipeline failure, and the pool deals with the GPUs.
 """

@@ -7,7 +7,7 @@ When the pool wakes replicas or puts them to sleep, these rules hold:
 
 - A replica that goes to sleep aborts its turns, which keep their tokens.
 - A replica wakes with the latest weights, even if they were published while it was waking.
-- Every operation completes exactly once.
+- Every operation completes exactly once, unless the pipeline has stopped or has an injected fault.
 """
 
 from collections.abc import Callable, Sequence

@@ -23,7 +23,7 @@ from sim.fleet.config import FleetFaultConfig
 class PipelineModel(Protocol):
     """The interface of the simulated backend of one pipeline in a shared GPU pool.
 
-    Each operation calls its `ended` callback exactly once, immediately or later.
+    Each operation calls its `ended` callback exactly once, immediately or later, unless a fault is injected.
     """
 
     def perform(self, work: Work, step: int, ended: Ended) -> None:
