@@ -49,7 +49,9 @@ chance does, and blocks of 32 groups made jobs up to 4 % too slow.
 
 _SAMPLE_STEPS: Final = 16
 _SAMPLE_GROUPS: Final = 2_048
-"""A preset is sampled for `_SAMPLE_STEPS` steps or this many groups, whichever is more. A trace is used whole."""
+"""A preset is sampled for `_SAMPLE_STEPS` steps or this many groups, whichever is more, and a trace for at least one
+epoch. No sample exceeds the job's own length.
+"""
 
 _DRIFT_GROUPS: Final = 32
 _DRIFT: Final = 0.15
@@ -244,7 +246,7 @@ def fit_steps(ends_s: Floats, *, cycle: int, period: int, total_steps: int) -> F
 
     Args:
         ends_s: The time at which each step ended.
-        cycle: The most train steps that any sample spans. That many first steps count as warm-up.
+        cycle: The most train steps that any sample spans. That many steps, but at most half, count as warm-up.
         period: The number of steps after which evaluations and weight syncs repeat.
     """
     start_steps = min(cycle, len(ends_s) // 2)
@@ -273,7 +275,8 @@ def _weights(count: int, cycle: int) -> Floats:
 class Estimator:
     """Watches a simulation's train steps, and estimates the whole job's duration as soon as that is reliable.
 
-    It calls `on_ready` once, on setting `fit` or `problem`, but not near the job's end, where little is saved.
+    It calls `on_ready` on setting `fit` or `problem`. Without `num_steps`, it gives up near the job's end, where
+    little is saved.
 
     Args:
         sample: Lazily returns the job's representative prompt groups, or None if another workload is simulated.

@@ -22,7 +22,7 @@ def only_writer(directory: Path) -> Iterator[None]:
     """Hold the exclusive write lock on a run directory, creating its parent directories.
 
     Raises:
-        BusyError: If another process holds the lock.
+        UserError: If the lock file cannot be created, or as `BusyError` if another process holds the lock.
     """
     path = lock_file(directory)
     try:

@@ -94,7 +94,7 @@ def measure(
     evidence: Sequence[CompletedTrajectory] | None = None,
     watch: Watcher | None = None,
 ) -> Measurement:
-    """Return a job's metrics, extrapolated from its first steps if possible. No record is kept.
+    """Return a job's metrics, extrapolated from its first steps if possible, or its error. No record is kept.
 
     Args:
         settings: Config overrides, by dotted key. Settings that Libra chose automatically keep their values.

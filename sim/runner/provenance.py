@@ -17,7 +17,7 @@ _IMPORTED_HASH: Final = code_hash(PACKAGES)
 
 @dataclass(frozen=True, slots=True)
 class Provenance:
-    """Caller-supplied metadata about the code and host, for a run's manifest.
+    """Caller-supplied metadata about the code, sweep cell and cost model, for a run's manifest.
 
     Attributes:
         calibration_id: Identifies the caller's own cost model, if it supplies one.

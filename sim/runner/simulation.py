@@ -1,7 +1,6 @@
 """Runs one simulation, from a resolved config to a run directory.
 
-`simulate` is the only entry point for sweep workers, the command line and notebooks. `sim.backend.cluster`
-builds the simulated backend.
+Sweep workers, the command line and notebooks all call `simulate`. `sim.backend.cluster` builds the simulated backend.
 
 The gain from each plan transition or GPU loan is measured with counterfactual runs (twins). A twin repeats the run
 with the planning policy disabled just before one change, so it has only the earlier changes. A change's gain is the
