@@ -157,15 +157,15 @@ class BenchmarkResult:
         - `distortion`: How much the training data was altered: `untrained` plus the absolute `length_bias`.
         - `status`: `finished`, `failed`, or `refused` by the scenario.
         - `verdict`: `highest` for the scenario's fastest method, and `tied`, `undecided` or `lost` for those
-          compared with it.
+          compared with it. It is `not ranked` after a rule violation, and empty for other methods.
         - `cause`, `broken_rule`, `never_acted`, `warnings`: Failures, rule violations, features that had no
           effect, and warnings, one per line.
         - `is_ranked`: Whether the method kept the rules in every scenario.
         - `track`: The group of scenarios that are ranked together, by placement and staleness bound.
-        - `changes_setup`: Whether the method chose its own replicas or trainer, which excludes it from
-          comparisons.
+        - `changes_setup`: Whether the method chose its own replicas or trainer in a scenario that fixes them, which
+          excludes it from comparisons.
         - `bound_share`: Throughput as a fraction of the upper bound for any method on the same scenario and
-          seed.
+          seed. It is NaN for a method that is not compared.
         - `is_sorted`: Whether the prompts' start order followed their lengths, which counts as altered data.
         - `train_share`: The fraction of the makespan in which the trainer computed.
         - `caveats`: Other possible explanations of the speedup, one per line.

@@ -131,7 +131,7 @@ def entry_lines(
 def overviews(
     track: str, frame: Frame, means: Mapping[str, Ratio], *, with_age: bool = False
 ) -> Iterator[Table]:
-    """Yield two tables for a group of scenarios (`track`): the ranked methods, and those that broke a rule.
+    """Yield up to two tables for a group of scenarios (`track`): the ranked methods, and those that broke a rule.
 
     Methods that all of these scenarios reject are left to the footnotes.
 
