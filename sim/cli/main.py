@@ -36,7 +36,7 @@ _DECLARED_ELSEWHERE = {
     "fleet": "fleet",
     "route-accuracy": "accuracy",
 }
-"""The commands that declare their own arguments, with their modules."""
+"""The commands that add their own subparser, with their modules."""
 
 
 def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:

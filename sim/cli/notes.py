@@ -26,7 +26,7 @@ class Notes:
         self._held: list[str] = []
 
     def add(self, lines: Iterable[str]) -> None:
-        """Defer the lines that begin with `note:`, and print the others to stderr immediately."""
+        """Defer the lines that begin with `note:`, unless `immediate` is set, and print the others to stderr now."""
         for line in lines:
             if line.startswith("note: ") and not self._immediate:
                 self._held.append(line)

@@ -160,7 +160,7 @@ def _may_colocate(resolved: Resolved) -> bool:
 
 
 def _load(args: argparse.Namespace, held: Notes) -> Resolved:
-    """Load the job, leaving the trainer's size for the planner to choose.
+    """Load and validate the job to plan for.
 
     If the config leaves the training or rollout GPUs unset, the cluster is first enlarged to `--gpus`,
     because the job may not fit the configured cluster.
@@ -402,7 +402,7 @@ def _print_details(problem: Problem, solution: Solution, explain: bool, cpu_s: f
 
 
 def _print_faster_colocated_plan(problem: Problem, sizes: TrajectorySizes, best: Option) -> None:
-    """Print the best colocated plan if it is predicted to be faster than `best`."""
+    """Print the best colocated plan, with streaming training where possible, if it is predicted to beat `best`."""
     streams = problem.trainer.mini_batches == 1
     found = best_shared(replace(problem, stream_training=streams), sizes)
     if found is not None and found[1].step_s < best.prediction.step_s:

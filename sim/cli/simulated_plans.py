@@ -31,7 +31,7 @@ DEFAULT_PLANS: Final = 3
 _TURN_BUDGET: Final = 400_000
 """The default budget of agent turns across all simulations of one `plan` command."""
 _MAX_SLOWDOWN_RATIO: Final = 1.3
-"""The ratio to the best predicted step time above which a plan is not simulated.
+"""The ratio to the best predicted step time above which an extra colocated plan is not simulated.
 
 The analytical model's error is smaller than this.
 """
