@@ -59,8 +59,8 @@ def curves_of(
 ) -> Curves:
     """Group a sweep's variants into curves of a metric against `setting`.
 
-    Variants that differ only in the axis that varies `setting` share a curve. A variant without the setting
-    becomes a horizontal line.
+    Variants that differ only in the axis that varies `setting` share a curve. If the setting is a policy's, each
+    policy gets its own. A variant without the setting becomes a horizontal line.
 
     Args:
         others: All swept settings, for labelling the curves.

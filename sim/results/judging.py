@@ -1,4 +1,4 @@
-"""Decides whether a variant of a job beats its baseline. Every command that compares configs calls `judge`.
+"""Decides whether a variant of a job beats its baseline. The entry point is `judge`.
 
 The statistical verdict of `sim.results.stats` is refined:
 
@@ -8,8 +8,8 @@ The statistical verdict of `sim.results.stats` is refined:
 - A gain or loss that comes with different training data is marked as such.
 
 A sweep variant can look faster because it rejects long prompts, drops trajectories or runs out of prompts. No
-winner is declared in that case. The exception is variants that drop trajectories but still train on equally many.
-They are ranked, with a note on how their data differ.
+winner is declared in that case. Variants that drop trajectories are still ranked if they train on equally many, or if
+the metric counts only trained tokens. A note says if their data differ.
 """
 
 from collections.abc import Mapping, Sequence

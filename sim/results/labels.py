@@ -1,7 +1,6 @@
 """The names of metrics, variants and verdicts: how users give them, and how they are ordered and displayed.
 
-Tables, plots and sentences all use this module, so they name and scale each metric alike. Fractions are shown
-in percent.
+Tables, plots and sentences use this module to name and scale metrics alike. Its labels show fractions in percent.
 """
 
 import dataclasses

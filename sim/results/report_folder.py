@@ -10,8 +10,7 @@ from libra.results.attempts import temporary_folders
 def report_folder(out: str | Path | None, own: Path | None, name: str) -> Path:
     """Return the folder to write a report to, which is `out` if given.
 
-    The default is the result's own directory (`own`). If that is missing or temporary, it is
-    `runs/NAME-report`.
+    The default is the result's own directory (`own`). If that is None or temporary, it is `runs/NAME-report`.
     """
     if out is not None:
         if (folder := folder_of("out", out)).suffix in (".html", ".pdf", ".png", ".svg"):

@@ -1,7 +1,7 @@
 """Paired differences between a sweep's variants (arms), with confidence intervals over seeds.
 
-Variants are compared seed by seed. Both see the same random draws under one seed, so their difference is due
-to the policy. A seed that lacks either value is counted, never imputed. Resampling uses its own named random
+Variants are compared seed by seed. Both see the same random draws under one seed, which removes noise from
+their difference. A seed that lacks either value is counted, never imputed. Resampling uses its own named random
 stream, so intervals are bit-for-bit reproducible.
 
 The interval is a 95 % expanded percentile bootstrap over pairs. A plain percentile interval of n values is
@@ -64,7 +64,7 @@ class PairedDifference:
     - `better`, `worse`: The interval excludes 0. A sweep appends `other data` if the training data differ.
     - `higher`, `lower`: The interval excludes 0, for a metric with no better direction.
     - `equal`: Both values are equal on every seed.
-    - `undecided`: The interval includes 0 or is missing. A sweep removes it if all seeds gave the same run.
+    - `undecided`: The interval includes 0 or is missing. A sweep gives no interval if all seeds gave the same run.
     - `unequal work`: The variants did different amounts of work, so cannot be ranked.
     - `too close to call`: The cost model's uncertainty could reverse the result, because the difference is
       within `margin_percent`, or its range across the uncertain costs includes 0.
@@ -75,7 +75,7 @@ class PairedDifference:
         relative_percent: `difference` as a percentage of the baseline's mean, or NaN if that is 0.
         num_missing: The number of seeds that lack either value.
         caveat: The reason for `unequal work` or `too close to call`.
-        data_difference: How much the training data differ, whatever the verdict.
+        data_difference: How much the training data differ, whatever the verdict, or "" if within the tolerances.
     """
 
     metric: str
@@ -108,7 +108,7 @@ class PairedDifference:
     """The difference that the error of the costs could explain."""
     across_costs: str = ""
     """A sentence on how far the difference moves when the uncertain costs are varied, and on which cost
-    decides it. Without such a range, it notes that the interval covers only variation between seeds.
+    decides it. Without such a range, it is empty or notes that the interval covers only variation between seeds.
     """
 
     @property
@@ -243,7 +243,7 @@ def _student_bounds(values: Floats) -> tuple[float, float]:
 
 @lru_cache(maxsize=16)
 def _resamples(count: int) -> npt.NDArray[np.int64]:
-    """Return bootstrap indices of shape (NUM_RESAMPLES, count), one set per sample size for all metrics."""
+    """Return bootstrap indices of shape (_NUM_RESAMPLES, count), one set per sample size for all metrics."""
     return stream(0, "bootstrap", count).integers(0, count, size=(_NUM_RESAMPLES, count))
 
 

@@ -1,1 +1,1 @@
-"""Access to the recorded data and job configs of runs and sweeps, without any interpretation."""
+"""Reads and describes the recorded data and job configs of runs and sweeps."""

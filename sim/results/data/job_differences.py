@@ -180,7 +180,7 @@ def same_outcome(first: Mapping[str, float], second: Mapping[str, float]) -> boo
 
 
 def stored_warnings(runs: Sequence[Run]) -> list[str]:
-    """Return the recorded warnings of one variant, given its runs for all seeds."""
+    """Return a variant's recorded warnings, which `warnings_of_seeds` selects from its runs for all seeds."""
     return warnings_of_seeds([run.manifest.get("warnings", []) for run in runs])
 
 

@@ -16,7 +16,7 @@ from libra.results.run import RecordedRun
 from sim.sweeps.config import CELLS, EARLIER, SWEEP_VERSION
 
 CellKey: TypeAlias = tuple[Any, ...]
-"""The key of one simulation: its value on each sweep axis, then its seed."""
+"""The key of one simulation: its value on each sweep axis, then its seed. A variant's key omits the seed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +25,7 @@ class SweepFile:
 
     Attributes:
         axes: The values of each axis.
-        baseline: For each axis, the value that the others are compared with.
+        baseline: For each axis that has one, the value that the others are compared with.
     """
 
     name: str
@@ -51,7 +51,7 @@ class SweepFile:
 
 @dataclass(frozen=True, slots=True)
 class FailedCell:
-    """A simulation of a sweep that failed, with its one-line error message."""
+    """A simulation of a sweep that failed, with its error message."""
 
     key: CellKey
     point: Mapping[str, str]

@@ -95,7 +95,7 @@ def _format_value(value: Any) -> str:
 
 
 def find_bottleneck(metrics: Mapping[str, float], run: Run) -> Bottleneck | None:
-    """Return the largest bottleneck that `metrics` show, or None if the run has no recorded config.
+    """Return the largest bottleneck that `metrics` show, or None if no rule applies or the run has no config.
 
     `metrics` may be means over seeds.
     """

@@ -74,7 +74,7 @@ def gpu_time_rows(frame: Frame) -> list[list[str]]:
 def mean_bottleneck(runs: Sequence[Run], *, simulate: bool = True) -> Bottleneck | None:
     """Return an experiment's bottleneck, diagnosed from its mean metrics over seeds.
 
-    The suggested fix is simulated on the first seed.
+    With `simulate`, the suggested fix is simulated on the first seed, if `reruns.checked` can repeat that run.
     """
     if not runs:
         return None
@@ -97,7 +97,7 @@ def _means(summaries: Sequence[Mapping[str, float]]) -> dict[str, float]:
 def featured(sweep: Sweep) -> PairedDifference | None:
     """Return the comparison with the baseline that a sweep's report should highlight.
 
-    The order of preference is:
+    The result is None if none qualifies (2 to 4 skip `equal` and `unequal work`). The order of preference is:
 
     1. The variant that the user asked about, or else the best with a user-defined policy.
     2. The largest win.

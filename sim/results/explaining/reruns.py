@@ -45,7 +45,7 @@ twice, with and without a change.
 
 
 def first_prompts(run: Run) -> dict[str, Any]:
-    """Return config overrides that limit a long rollout-only run to its first prompts, or {} for any other run."""
+    """Return overrides that limit a long rollout-only run to its first prompts, or {} if that does not apply."""
     if setting(run, "train_gpus"):
         return {}
     count = max(_MIN_TRAJECTORIES, 8 * setting(run, "max_concurrent_rollouts"))
@@ -88,7 +88,7 @@ def baseline(run: Run, settings: Mapping[str, Any] | None = None) -> Measurement
 
 
 def rerun(run: Run, settings: Mapping[str, Any]) -> Measurement:
-    """Simulate a recorded run's job again with the config overrides `settings`, and return its metrics."""
+    """Simulate a run again with the overrides `settings`, and return its metrics. A long run may be shortened."""
     try:
         job = variant(run, {**first_prompts(run), **settings})
     except UserError as error:
@@ -141,7 +141,7 @@ def checked(found: Bottleneck, run: Run) -> Bottleneck:
 
 
 def _first_gain(suggestions: list[dict[str, Any]], run: Run) -> tuple[dict[str, Any], str]:
-    """Return the first suggested settings that shorten the job and raise throughput, with the gain as text."""
+    """Return the first suggestion that shortens the job and raises throughput, or {}, with the outcome as text."""
     if (before := baseline(run)).error:
         raise UserError(before.error)
     for settings in suggestions:

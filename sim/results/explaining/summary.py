@@ -1,4 +1,4 @@
-"""The summary lines printed under a result's metrics. This module does not load matplotlib."""
+"""The lines of a result's printed summary. This module does not load matplotlib."""
 
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence

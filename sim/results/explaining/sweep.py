@@ -172,7 +172,7 @@ def arms_by_difference(
 def difference_lines(sweep: JudgedSweep[RecordedRun]) -> list[str]:
     """Return a line for each way in which the variants' configs differ from their baseline.
 
-    Differences that involve both policies and other settings come first.
+    Differences that involve both policies and other settings come first. Any beyond `_MAX_LINES` are only counted.
     """
     arms = arms_by_difference(sweep)
     lines: list[str] = []
