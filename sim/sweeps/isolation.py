@@ -1,7 +1,7 @@
 """Isolates user-defined scheduling policies, so that their state cannot leak between a sweep's simulations.
 
-Each simulation gets a copy of the policy's class and module, seeded global random generators, and the
-process's original environment variables.
+Each simulation gets a copy of the policy's class and module if they can be pickled, seeded global random generators,
+and the process's original environment variables.
 """
 
 import os

@@ -25,7 +25,7 @@ def write_share(folder: Path, index: int, output: Output, inputs: Inputs, cells:
 
 
 def cell_names(folder: Path, index: int) -> list[str]:
-    """Return the names of the simulations assigned to an array task, or [] if its folder was removed."""
+    """Return the names of the simulations assigned to an array task, or [] if their list was removed."""
     try:
         return (folder / f"{index}.cells").read_text(encoding="utf-8").split()
     except FileNotFoundError:

@@ -79,7 +79,7 @@ def _num_trajectories(cell: Cell) -> int:
 def _can_be_copied(cells: Sequence[Cell]) -> bool:
     """Return whether all user-defined policies can be copied to a worker without rerunning the user's script.
 
-    A policy with a torch model does not count, since a copy for each core may not fit in memory.
+    The result is False if a policy has a torch model, since a copy for each core may not fit in memory.
     """
     carried = {id(cell.document.policies): cell.document.policies for cell in cells}
     own = [each for each in carried.values() if isinstance(each, CapturedPolicies)]
