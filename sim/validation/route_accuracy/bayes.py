@@ -104,7 +104,7 @@ class Sums:
 
 
 def _z_score(distribution: Distribution, value: Floats) -> Floats:
-    """Map values of `distribution` to standard normal z-scores. Its minimum and maximum map to +/-`FAR`."""
+    """Map values of `distribution` to standard normal z-scores, with -`FAR` and `FAR` at its two ends."""
     points = np.array(distribution.points)
     z = np.interp(np.log(np.maximum(value, 1e-9)), points[:, 1], points[:, 0])
     return np.where(value <= distribution.minimum, -FAR, np.where(value >= distribution.maximum, FAR, z))
@@ -280,8 +280,8 @@ class BayesAnswers:
     Attributes:
         guess: The most probable bucket.
         certainty: That bucket's probability. On average, it should match the accuracy.
-        split: Whether two halves of the Monte Carlo samples pick different buckets. Only then could more
-            samples change the guess, so this bounds the sampling error.
+        split: Whether two halves of the Monte Carlo samples pick different buckets. More samples would mainly
+            change those guesses, so this estimates the sampling error.
     """
 
     guess: Ints
