@@ -171,7 +171,7 @@ class JobModel:
                     shutil.rmtree(each, ignore_errors=True)
 
     def is_other_copy(self, first: str | None) -> bool:
-        """Return whether this call's in-memory model differs from the run's initial model, saved at `first`."""
+        """Return whether this call uses a saved copy of model and tokenizer other than `first`, the run's own."""
         return self._copy is not None and first not in (None, str(self._copy))
 
     def out_of_the_way(self) -> AbstractContextManager[None]:

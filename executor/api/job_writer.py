@@ -425,7 +425,7 @@ class WrittenRows:
 
     Attributes:
         is_cut: Whether a streaming dataset was cut off at the row limit.
-        converted: The columns whose values change in a JSON round trip.
+        converted: The columns that a JSON round trip changes, in the first such row among the first 100.
     """
 
     count: int = 0

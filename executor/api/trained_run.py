@@ -35,7 +35,7 @@ class TrainedRun(RecordedRun):
 
     Attributes:
         folder: The results folder.
-        job: The experiment's YAML file, which every CLI command accepts.
+        job: The experiment's YAML file, for CLI commands that take a job.
     """
 
     folder: Path

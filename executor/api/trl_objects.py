@@ -158,7 +158,7 @@ def pretrained(loader: str, model: str, fix: str) -> Any:
 
 
 def described(tokenizer: Any) -> str:
-    """Serialize everything that determines a tokenizer's output, except padding, which Libra never uses."""
+    """Serialize a tokenizer's templates, BOS, EOS, vocabulary and a sample encoding. Libra never uses padding."""
     names = ("chat_template", "response_template", "bos_token", "eos_token")
     parts = [getattr(tokenizer, name, None) for name in names]
     return json.dumps([*parts, tokenizer.get_vocab(), tokenizer.encode("A 1.")], sort_keys=True, default=str)
