@@ -312,7 +312,7 @@ def run_in_job(
     timeout_s: float | None = None,
     meanwhile: Callable[[], None] = lambda: None,
 ) -> tuple[str, Job | None]:
-    """Submit the batch script `text`, wait for it to end, and return the job's id and final state.
+    """Submit the batch script `text`, wait for it to end, and return the job's id and final state, if known.
 
     The job is cancelled if the wait is interrupted or fails.
 
@@ -347,7 +347,7 @@ def run_in_job(
 def _why_plan_only(resolved: Resolved) -> str:
     """Return what this machine lacks for a full check, such as vLLM, or "" if the full check should run.
 
-    A machine that could run or submit the job always gets the full check.
+    A machine that has GPUs, or can request them through the job's launcher, always gets the full check.
     """
     return _lacking(resolved) if _runs_on_another_machine(resolved) else ""
 
@@ -418,7 +418,7 @@ def _one_machine_warning(plan: planning.RunPlan) -> str:
 
 
 def _runs_on_another_machine(resolved: Resolved) -> bool:
-    """Return whether the job needs GPUs that this machine neither has nor can request from Slurm."""
+    """Return whether the job needs GPUs that this machine neither has nor can request through the job's launcher."""
     launcher = abilities_of(resolved.private["executor"].launcher)
     if (
         resolved.experiment.hardware_config == "CPU"

@@ -18,7 +18,7 @@ _WITHOUT_DRIVER = ("queued", "starting", "suspended", "dead")
 def find_run(run: str) -> tuple[Path | None, Job | None]:
     """Return a run's folder and latest Slurm job, given its folder or a job id.
 
-    The folder is None for a job submitted directly with sbatch that has not started.
+    The folder is None for a job with no known run, such as one submitted directly with sbatch that has not started.
     """
     root = fleet_root(Path(run)) or Path(run)
     if not (root / RUN_FILE).is_file():
