@@ -208,7 +208,7 @@ async def renames(site: Site, logs: Path) -> Verdict:
 
 
 async def gpus(site: Site, logs: Path) -> Verdict:
-    """Check each node's free GPUs, and run a test kernel on one GPU."""
+    """Check each node's free GPUs, and run test kernels on one GPU of each node in use."""
     async with _open_site(site) as (plan, launcher):
         found = await await_all(node.look(()) for node in launcher.nodes)
         counted, *_ = check_gpus(plan, dict(zip(launcher.nodes, found, strict=True)))

@@ -200,7 +200,7 @@ async def loan(site: Site, folder: Path) -> Verdict:
 
 
 async def whole_nodes(site: Site, folder: Path) -> Verdict:
-    """Check MoE training on all GPUs of up to two nodes, with every kind of parallelism that fits."""
+    """Check MoE training on up to two whole nodes, with TP, EP and, if it fits, PP."""
     layout = site.plan().layout
     num_nodes, per_node = min(2, len(layout.train_gpus)), layout.gpus_per_node // 2 * 2
     if not per_node:
