@@ -103,7 +103,7 @@ _CONFIG_WITHOUT_COST_MODEL: Final = {
     "n_samples": 4,
     "heterogeneous_rollout": {"instances": [{"tp": 1}], "max_model_len": 40_960},
 }
-"""Placeholders for a job that the cost model cannot describe. Recording alone uses none of them."""
+"""Placeholders for a job that the cost model cannot describe, so that it can still be recorded."""
 
 
 def check_program() -> None:

@@ -16,8 +16,8 @@ Key: TypeAlias = tuple[str, int]
 """A sample's identifier: verl's group ID and the index within the group."""
 _HELD_POLL_S: Final = 0.02
 _IDLE_POLL_S: Final = 0.5
-"""The polling interval when no turn is waiting. The driver has no clock, so it needs calls to fire timers and
-process engine metrics.
+"""The polling interval when no turn is waiting. The driver has no event loop, so it needs calls to fire timers
+and process engine metrics.
 """
 _NUM_TIMEOUT_SLICES: Final = 60
 """The number of slices in a timeout, so that a blocked event loop in the worker uses up only one."""
