@@ -1,1 +1,1 @@
-"""The trainer's worker processes and the driver's client for them. Only worker code imports torch."""
+"""The trainer's worker processes and the driver's client for them. The client does not import torch."""

@@ -1,8 +1,8 @@
 """The driver's HTTP client for the trainer, with one method per command.
 
-A rejected command raises a one-line UserError. A dead trainer raises TrainerLost, with its last log line if
-the caller monitors its processes (`TrainerProcesses.died`). Commands are never retried, because a step must
-not run twice.
+A rejected command raises a one-line UserError. A dead trainer raises TrainerLost with its last log line if the caller
+monitors its processes (`TrainerProcesses.died`), and otherwise fails a command with a plain UserError. Commands are
+never retried, because a step must not run twice.
 """
 
 import asyncio
@@ -143,10 +143,10 @@ class TrainerClient:
         """Export the current weights, which must have the given version.
 
         Args:
-            mode: "disk" writes a Hugging Face model to `weights_folder(folder, version)`. "direct" keeps the
-                weights in memory for `push` to broadcast. "final" is like "disk", but merges a LoRA adapter
-                into the model and also saves the adapter in `adapter/`. "final_float32" does that merge in
-                float32.
+            mode: "disk" writes a Hugging Face model, or with LoRA only the adapter, to
+                `weights_folder(folder, version)`. "direct" keeps the weights in memory for `push` to broadcast.
+                "final" is like "disk", but merges a LoRA adapter into the model and also saves the adapter in
+                `adapter/`. "final_float32" does that merge in float32.
         """
         path = str(weights_folder(folder, version)) if folder is not None else ""
         if mode != "direct" and not path:

@@ -1,7 +1,7 @@
 """A check that this Python interpreter can train on a GPU.
 
 Usage: `python -m executor.trainer.gpu_probe [FSDP_MODEL]`, which prints its result after `trainer: `. The
-`check` command runs it on each trainer node, and each rank calls `check_gpu` at startup.
+`check` command runs it on each node that the run uses, and each GPU rank calls `check_gpu` at startup.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Offloading of a trainer rank's GPU memory between train steps.
 
-The policy's weights stay, so publishing, scoring and exporting work at any time. A colocated optimizer's
-state is always on the host. On a CPU, only the gradients are freed.
+The policy's weights stay, so publishing, scoring and exporting work at any time. The optimizer's state is
+not moved here: its own config decides whether it is on the host. On a CPU, only the gradients are freed.
 """
 
 import contextlib

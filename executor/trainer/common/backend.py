@@ -1,7 +1,7 @@
 """The interface between the training loop and a training backend. Does not import Megatron.
 
-A training pass divides its batch among the data-parallel ranks. Token weights sum to 1 over a mini-batch, so the
-gradients from any number of partitions simply add up.
+A training pass divides its batch among the data-parallel ranks. Token weights are normalized over a mini-batch, so
+the gradients from any number of partitions simply add up.
 """
 
 from abc import ABC, abstractmethod
@@ -207,7 +207,7 @@ class Offloading(Protocol):
 class Backend(ABC):
     """One rank's shard of a model, which computes log-probs and gradients and updates and saves weights.
 
-    All ranks must call each method together.
+    All ranks must call each method together. Only with Megatron may some DP ranks `accumulate` without the others.
 
     Attributes:
         weights: This rank's trainable tensors.

@@ -86,7 +86,7 @@ def write_gathered(
 ) -> None:
     """Gather weights across all ranks and write them on rank 0.
 
-    If the write fails, every rank raises `UserError`.
+    If the write fails with an `OSError`, every rank raises `UserError`.
     """
     tensors = (tensor for _, tensor in weights)
 

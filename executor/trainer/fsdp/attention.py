@@ -1,6 +1,6 @@
 """A transformers attention function for packed sequences: causal, and isolated per sequence.
 
-In bfloat16 on a GPU, one variable-length FlashAttention call handles the whole micro-batch. Otherwise each
+In bfloat16 on a GPU, one variable-length FlashAttention call normally handles the whole micro-batch. Otherwise each
 sequence is a separate call. PyTorch's kernels lack attention sinks and soft-capping, so those cases are
 computed blockwise.
 """

@@ -1,7 +1,7 @@
 """One rank of a joiner, a temporary trainer replica on GPUs lent by rollout.
 
-Between loans, the rank keeps its process, process groups and compiled kernels, but no GPU tensors. Any
-failure terminates the rank and thus the whole joiner, which the core trainer drops.
+Between loans, the rank keeps its process, process groups and compiled kernels, but no GPU tensors. A failure during
+a loan terminates the rank and thus the whole joiner, which the core trainer drops.
 """
 
 from typing import Any

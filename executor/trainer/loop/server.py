@@ -49,14 +49,14 @@ class Command(NamedTuple):
 class Server:
     """The HTTP server on trainer rank 0, which responds to each command once it completes.
 
-    Commands for all ranks are queued in order. Rank-0 commands (health, opening or aborting a weight
+    Commands for all ranks are queued in order. Rank-0 commands (health, members, opening or aborting a weight
     broadcast group, awaiting a checkpoint) bypass the queue. Errors are one line of JSON, with status 400 if
     the user can fix them.
 
     Args:
         health: Returns the response to `GET /health`.
         secret: The access token that all other requests must carry.
-        members: Reports which rollout replicas are lent to training (`executor.trainer.hybrid`).
+        members: Reports the active and lost temporary trainer replicas (`executor.trainer.hybrid`).
     """
 
     def __init__(

@@ -309,7 +309,7 @@ class Trainer:
     def _apply(self) -> float:
         """Reduce the gradients, take an optimizer step and return the gradient norm.
 
-        Rollout replicas that are lent to training also get the new weights.
+        Temporary trainer replicas on lent GPUs also get the new weights.
         """
         self._backend.reduce_gradients()
         if self._writing is not None and self.optimizer.is_offloaded:

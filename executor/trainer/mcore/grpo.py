@@ -1,7 +1,7 @@
 """Megatron forward and backward passes for GRPO, with vocabulary-parallel token log-probs.
 
 Any number of `accumulate_pass` calls followed by one `reduce_gradients` gives the whole batch's gradient,
-however it was split. Logits are computed only for trained tokens and stored once, in the model's dtype.
+however it was split. Logits are computed only for scored tokens and stored at most once, in the model's dtype.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,7 +1,6 @@
 """Patches that let Megatron-Core run on a machine without GPUs.
 
-The patches redirect only Megatron's GPU references, never its arithmetic, and are skipped if CUDA is
-available.
+The patches leave Megatron's arithmetic unchanged, and are skipped if CUDA is available.
 """
 
 import contextlib

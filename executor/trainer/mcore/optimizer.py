@@ -1,6 +1,6 @@
 """AdamW with float32 master weights, whose state can be sharded, offloaded and stored compactly.
 
-The update is always PyTorch's fused AdamW on the weights' device, so these options do not change the result.
+The update is always PyTorch's fused AdamW on the weights' device, so these options affect only rounding.
 Megatron's optimizers are not used, because they cannot reload sharded state without TransformerEngine.
 """
 

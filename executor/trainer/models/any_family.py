@@ -1,4 +1,4 @@
-"""Inspection of any model family for the FSDP backend, before transformers loads the model.
+"""Sizes, log-prob test sequences and weight digests for a model of any family, without loading it.
 
 This module does not import torch.
 """
@@ -20,10 +20,10 @@ from libra.cost.model_config import QUANTIZATION_KEYS, QUANTIZED, ModelConfig, U
 
 _SAMPLED_BYTES: Final = 4096
 MAX_PROBE_ERROR: Final = {"float32": 1e-3, "bfloat16": 0.25}
-"""The largest log-prob difference between trainer and engine that counts as rounding error, by dtype.
+"""The largest log-prob difference between two implementations of a model that counts as rounding error, by dtype.
 
-The float32 limit applies to each token. The bfloat16 limit applies to the mean, because single tokens of a
-pretrained model can differ by 1 or more.
+Against engines, the float32 limit applies to each token. The bfloat16 limit applies to the mean, because single
+tokens of a pretrained model can differ by 1 or more.
 """
 PROBE_TOKENS: Final = 96
 """The number of tokens compared at the end of a test sequence. A long test sequence also extends this far

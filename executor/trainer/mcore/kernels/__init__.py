@@ -1,6 +1,6 @@
 """Custom GPU kernels for the Megatron backend.
 
-Kernel modules import Triton, so only each kernel's startup check imports them. No kernel recompiles for a new
+Modules that need Triton are imported only by their kernel's startup check. No kernel recompiles for a new
 token count, and all support tensors above 2^31 elements.
 """
 
