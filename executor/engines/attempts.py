@@ -4,7 +4,7 @@ A turn can fail because of the engine or because of its own prompt. Test request
 a broken engine loses no trajectory and a bad prompt causes no restart. An engine that stops sending tokens is
 also at fault.
 
-A short test request follows every failure. Before a turn is abandoned, its request is replayed on this engine
+A short test request follows an engine error. Before a turn is abandoned, its request is replayed on this engine
 and then on the others.
 
 A watchdog checks an engine only while it has requests in flight.
@@ -115,7 +115,7 @@ class Attempts:
         return False
 
     async def trial(self, request: GenerateRequest) -> str:
-        """Run a copy of a request as a test, discarding its tokens. Return the error message, or "" on success."""
+        """Run a copy of a request as a test, discarding its tokens. Return the error, or "" if the engine works."""
         try:
             return await self._run_trial(self._open_copy(request))
         except EngineError as error:

@@ -19,7 +19,7 @@ class EngineTimeout(EngineError):
 
 
 class RequestRefused(EngineError):
-    """The engine returned an error, with the HTTP code in `status`."""
+    """The engine returned an error or an unusable response, with the HTTP code in `status`."""
 
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
@@ -27,7 +27,7 @@ class RequestRefused(EngineError):
 
 
 class PromptTooLong(RequestRefused):
-    """The prompt fills the model's context, so no token can be generated."""
+    """The engine rejected a request because it does not fit in the model's context."""
 
 
 class FeatureMissing(EngineError):

@@ -51,7 +51,7 @@ class VllmEngines:
     can respond by restarting it.
 
     Args:
-        load_deadline_s: The time limit for all stages of one weight update.
+        load_deadline_s: The time limit for a sleep, or for one weight update apart from a shared transfer.
         fail: Called with an exception caused by a bug. It must end the run.
         kv_folder: The directory for KV cache transfers, or None.
         gpus: The GPU indices that replicas may use on each node, empty on CPU.

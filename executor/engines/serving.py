@@ -1,7 +1,7 @@
 """Runs generation turns on engines as background tasks: sends their requests, awaits them and aborts them.
 
-Each turn ends with exactly one event, after its tokens are stored. A failed turn waits for its engine's
-health check, so that a replica loss is reported first.
+Each turn ends with exactly one event, after its tokens are stored. After an engine error, it waits for the
+engine's health check, so that a replica loss is reported first.
 """
 
 import asyncio
@@ -316,7 +316,7 @@ class TurnRunner:
     ) -> GenerateResult | Interrupted:
         """Run a turn's request, and return the turn's output with its parsed tool calls, or why it is incomplete.
 
-        A failed request waits for its engine's health check, and the loss of the replica cancels the caller.
+        After an engine error, this waits for the engine's health check. The loss of the replica cancels the caller.
 
         Args:
             is_last_try: Returns whether one more failure would get the trajectory dropped.

@@ -1,7 +1,7 @@
 """The HTTP client of one engine: streamed generation and control endpoints.
 
-It exchanges token ids, never text, and picks endpoints from the engine's `features`. Every failure except
-cancellation is a one-line `EngineError` that begins with the engine's address. `Generation.so_far` returns
+It exchanges token ids, never text, and picks endpoints from the engine's `features`. A failed request
+raises a one-line `EngineError` that begins with the engine's address. `Generation.so_far` returns
 the tokens and log-probs received, even after a failure. Timestamps use the caller's clock.
 """
 

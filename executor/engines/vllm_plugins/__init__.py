@@ -1,1 +1,1 @@
-"""Code that vLLM loads into its own processes by module path."""
+"""Code that runs in the engines' Python environment, mostly as plugins that vLLM loads by module path."""

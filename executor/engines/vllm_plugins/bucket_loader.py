@@ -1,6 +1,6 @@
 """The engine side of colocated weight sync, whose protocol `executor.trainer.colocation.bucket_sender` describes.
 
-Weights stream directly into the model's parameters, so that no large tensor is materialized. vLLM's weight reload
+Weights stream directly into the model's parameters, to avoid materializing large tensors. vLLM's weight reload
 rebuilds each module in order to quantize or repack it. Modules that need neither skip the rebuild. vLLM's weight
 loaders get a placeholder for each large tensor, and still decide where it goes. The copies that they request run
 when the tensor's bytes arrive.
