@@ -416,7 +416,7 @@ class RealBackend(Assembly):
         self._check_policy_health(step)
 
     def _check_policy_health(self, step: Step) -> None:
-        """End the run if the scheduling policies abort, make no progress, or have state that cannot be saved."""
+        """End the run on bad samples, no learning signal, or policies that abort, stall or cannot save state."""
         if isinstance(step.event, ev.TrainStepFinished):
             self._checkpoints.heard.set()
             if self.monitors.bad_samples:
@@ -450,7 +450,7 @@ class RealBackend(Assembly):
         return bool(error or self._solved_note)
 
     def _fail_run(self, error: UserError) -> None:
-        """Write a last checkpoint, and then fail the run with `error`."""
+        """Fail the run with `error`, after a last checkpoint if its weights can still be saved."""
         self._is_hopeless = True
         self.driver.fail(error)
 

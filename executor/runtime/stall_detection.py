@@ -34,7 +34,7 @@ class StallDetector:
     """A watchdog that detects when too many trajectories are dropped without progress.
 
     It keeps two counts: trajectories dropped since one last finished, and trajectories dropped for errors
-    since the last train step.
+    or late batches since the last train step.
 
     Args:
         limit: The number of consecutive drops that ends the run.
@@ -102,7 +102,7 @@ class Retries:
 
     Args:
         recovery: The recovery policy's config.
-        warn: Called for every late batch, and for the 1st, 2nd, 4th and so on of each frequent fault.
+        warn: Called for late batches and abandoned replicas, and for the 1st, 2nd, 4th and so on of other faults.
     """
 
     def __init__(self, view: ClusterView, recovery: object, warn: Callable[[str], None]) -> None:

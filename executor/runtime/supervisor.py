@@ -76,7 +76,7 @@ class Ending:
 
     Attributes:
         why: A message for the user, empty on success.
-        outcome: The last attempt's result, or None if it never started.
+        outcome: The last attempt's result, or None if it failed to start, was cancelled or filled the disk.
         wants_allocation: Whether the run could resume in a new allocation.
         error: The structured form of `why`, if any.
     """
