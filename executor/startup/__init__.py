@@ -1,1 +1,1 @@
-"""Planning and validation that happen before a training run starts any process."""
+"""Planning, validation and launch settings of a training run."""

@@ -119,7 +119,7 @@ def plan_trainer(
     num_gpus: int = 0,
     gpu_gib: float = 0.0,
 ) -> tuple[TrainerConfig, MemoryPlan]:
-    """Return the trainer config `own` with unset values filled in, and its GPU memory plan.
+    """Return the trainer config `own` with the experiment's settings and layout applied, and its GPU memory plan.
 
     If set, `planned` (a parallel layout), `num_gpus` and `gpu_gib` (memory per GPU) override the experiment's.
     """

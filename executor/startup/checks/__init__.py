@@ -1,1 +1,1 @@
-"""Checks that reject an invalid run before it uses any GPU. Start reading at `preflight`."""
+"""Checks that reject an invalid run before its trainer and engines start. Start reading at `preflight`."""

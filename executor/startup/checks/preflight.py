@@ -165,7 +165,7 @@ def check_correction(plan: RunPlan) -> list[Verdict]:
 
 
 def check_settings(plan: RunPlan) -> list[Verdict]:
-    """Return all warnings that can be derived from the run's settings alone."""
+    """Return warnings that need only the run's settings. Raise UserError for a wrong cost model or tiny KV cache."""
     caches = [Verdict("KV cache", "warning", line) for line in plan.check_caches()]
     on_cpus = device_mismatch(plan.resolved, plan.installed) if plan.on_slurm else ""
     return [

@@ -291,7 +291,7 @@ class Trial:
 
 
 def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
-    """Warn about overlong prompts. Raise UserError for a task that cannot be used, unless `skip_bad_rows` is set.
+    """Warn about overlong prompts. Raise UserError for template errors or unusable tasks (see `skip_bad_rows`).
 
     Tokenizing a large dataset takes minutes, so prompts that are certain to fit are mostly skipped.
     """
