@@ -228,13 +228,13 @@ class Checkpoints:
         return self._writing
 
     async def finish(self) -> None:
-        """Wait for any checkpoint in progress, and raise its error if it failed."""
+        """Wait for the latest background save, if any, and raise its error if it failed."""
         if self._writing is not None:
             with progress_module.stage("trainer", "writing a checkpoint"):
                 await asyncio.shield(self._writing)
 
     def abandon(self) -> None:
-        """Cancel any save in progress, without waiting for the trainer."""
+        """Cancel any background save, without waiting for the trainer."""
         if self._writing is not None:
             self._writing.cancel()
 

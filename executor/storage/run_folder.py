@@ -12,7 +12,7 @@ run.json            the config and its hash, auto-chosen keys, source hashes, wa
     plans.json          `executor.storage.plan_file`
     steps.jsonl         prompts, reward, loss and times of each train step that led to the current weights
 
-Only one driver uses a folder at a time, and files that Libra did not write are never touched.
+Only one driver uses a folder at a time, and a user's files are left alone unless they are in Libra's subfolders.
 
 A resume may change only the config keys listed here, mainly those of placement and speed. The others form the run's
 identity, as does any new key. `executor.runtime.changes` compares file contents, and warns of permitted changes
@@ -285,7 +285,7 @@ class RunFolder:
                 self.logs.chmod(self.logs.stat().st_mode & ~0o077)
 
     def _clear(self) -> None:
-        """Delete the run's files, but no user files. `run.json` stays, to identify a half-deleted run."""
+        """Delete the run's own files and subfolders. `run.json` stays, to identify a half-deleted run."""
         for path in _own_entries(self.root):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
@@ -562,7 +562,7 @@ _CHANGEABLE_WITH_WARNING: Final = (
     ),
 )
 """The keys that can affect learning, but may need changing to rescue a failed run.
-`executor.runtime.changes` warns if they change.
+`executor.runtime.changes` warns if they change. A new step count gets a warning only if it can affect learning.
 """
 
 CHANGEABLE: Final = (

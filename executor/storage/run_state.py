@@ -1,6 +1,6 @@
 """A run's status (`status.json`) and stop requests, exchanged through files in the run folder.
 
-Only the owner of the folder's lock writes the status, atomically. The `status` and `stop` commands work from
+The status is written atomically, and by the driver while there is one. The `status` and `stop` commands work from
 any machine that sees the folder, with or without Slurm.
 """
 
