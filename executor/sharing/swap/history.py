@@ -1,7 +1,7 @@
 """The history of a run's plan transitions and loans, with their measured cost, in `plans.json`.
 
-A plan takes effect once all its actions have succeeded. A run resumes under the old plan if it is killed
-before then, or if the new trainer fails before its first step, for example from lack of memory.
+A plan takes effect once all its actions have ended without a failed start or resize. A run resumes under the old plan
+if it is killed before then, or if the new trainer fails before its first step, for example from lack of memory.
 """
 
 import asyncio
