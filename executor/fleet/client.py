@@ -67,7 +67,7 @@ class PoolClient:
             pipeline's failure, or "" if the pipeline already knows it.
 
     Attributes:
-        failed_s: When the pipeline's last run attempt failed, on the pool's clock.
+        failed_s: When the pipeline's last run attempt failed, on the pool's clock, or infinity if it has not.
     """
 
     def __init__(

@@ -59,7 +59,7 @@ class FleetEnding:
     """The result of running a fleet of pipelines on a shared GPU pool.
 
     Attributes:
-        first_error: The first error message, which names the failed pipeline.
+        first_error: The first error message, with the name of the failed pipeline if there is one, or "".
         record: The directory of the pool's run record.
     """
 
