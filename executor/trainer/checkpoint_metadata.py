@@ -124,5 +124,5 @@ def check_resumable(folder: Path, config: TrainerConfig, model_path: str | Path,
     if trains and stored.get("start") != wanted.get("start"):
         now = (config.lora and config.lora.adapter_path) or "a new one"
         raise UserError(
-            f"{folder}: started from another adapter than {now}; restore that adapter to resume, {fix}"
+            (f"{folder}: started from another adapter than {now}; restore that adapter to resume, ", fix)
         )

@@ -151,6 +151,11 @@ class SimConfig:
         """`tool_timeout_s`, or infinity if there is no limit."""
         return inf if self.tool_timeout_s is None else self.tool_timeout_s
 
+    @property
+    def wait_limit_s(self) -> float:
+        """The limit on the wait after a simulated turn. Merged turns have none, as each of their calls had its own."""
+        return inf if self.merged_turns else self.call_limit_s
+
 
 def _fraction(config: object, *names: str) -> None:
     for name in names:

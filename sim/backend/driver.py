@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from math import inf
 
 import numpy as np
 
@@ -185,13 +184,11 @@ class SimDriver:
         self.emit = judge.send = emit = self._events.emit
         episodes = {} if episodes is None else episodes
         merge = partial(merged, max_turns=config.merged_turns, timeout_s=config.call_limit_s)
-        # Merging turns already applies the timeout to each original call.
-        timeout_s = inf if config.merged_turns else config.call_limit_s
         self._evaluator = evaluator = _evaluator(clock, backend, config)
         from_episodes: Emit = judge.emit if is_judged else emit
         if evaluator and backend.evaluation and backend.evaluation.drain_interval:
             from_episodes = partial(evaluator.after_drain, from_episodes)
-        self._environment = SimEnvironment(clock, episodes, timeout_s, from_episodes, queues)
+        self._environment = SimEnvironment(clock, episodes, config.wait_limit_s, from_episodes, queues)
         self._cluster = backend.cluster
         self._colocated, self._dedicated = backend.colocated, backend.dedicated_replicas
         self._train_layout = backend.train_layout
@@ -217,7 +214,7 @@ class SimDriver:
         self.engines.serves_aborts = config.host != "verl"
         block_size = backend.replicas[0].spec.block_size
         tool_faults = ToolFaults(config.faults.slow_tool, backend.seed)
-        self.work = WorkColumns(timeout_s)
+        self.work = WorkColumns(config.wait_limit_s)
 
         def source(workload: WorkloadSource, max_prompts: int | None) -> SimSource:
             return SimSource(

@@ -94,8 +94,8 @@ def _check_experiment(args: argparse.Namespace) -> int:
     from sim.cli.loading import load_job
     from sim.cli.notes import notes_for
 
-    of_traces = (args.column, args.limit, args.tokenizer, args.time_unit, args.block_tokens != BLOCK_TOKENS)
-    if any(each not in (None, False, []) for each in of_traces):
+    of_traces = (args.column, args.limit, args.tokenizer, args.time_unit)
+    if args.block_tokens != BLOCK_TOKENS or any(each not in (None, []) for each in of_traces):
         raise UserError(
             "is an experiment, and the options given are for traces",
             place=args.trace,

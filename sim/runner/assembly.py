@@ -79,7 +79,7 @@ def make_driver(
     config = sim_config(resolved)
     check_host(resolved)
     episodes: dict[int, Episode] = {}
-    given: dict[str, object] = {"foresight": EpisodeForesight(episodes, config.call_limit_s)}
+    given: dict[str, object] = {"foresight": EpisodeForesight(episodes, config.wait_limit_s)}
     if learnt is not None:
         given["evidence"] = learnt.given
     controller = resolved.build_controller(given, debug=config.debug)

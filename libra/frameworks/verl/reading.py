@@ -302,7 +302,7 @@ def _has_reference(settings: Settings) -> bool:
 
 def _cost_settings(settings: Settings, program: str) -> dict[str, Any]:
     engine = "heterogeneous_rollout.engine."
-    is_sglang = settings.setting(f"{ROLLOUT}name") == "sglang"
+    is_sglang = settings.setting(f"{ROLLOUT}name").startswith("sglang")
     cost_settings: dict[str, Any] = {
         **verl_costs(minor_of(settings), fsdp=strategy_of(settings) != "megatron", is_sglang=is_sglang),
         "trainer.reference_model": _has_reference(settings),
@@ -337,7 +337,7 @@ def _assumptions(settings: Settings, program: str, strategy: str, deployment: De
     engine = settings.setting(f"{ROLLOUT}name")
     facts = {
         "the job trains, although trainer.val_only is set": is_true(settings, "trainer.val_only"),
-        f"{engine} is modelled as vLLM": engine in ("sglang", "trtllm", "hf"),
+        f"{engine} is modelled as vLLM": engine.startswith(("sglang", "trtllm", "hf")),
         f"the {strategy} trainer is modelled as Megatron or FSDP": strategy not in ("megatron", "fsdp"),
         f"{settings.peek(ENTRY)} steps like main_ppo, and has no asynchronous mode": program == "recipe",
         "CUDA graphs need vLLM 0.7 or newer": minor_of(settings) in (3, 4) and deployment.engines.eager,

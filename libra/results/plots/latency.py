@@ -78,7 +78,7 @@ def plot_latency_cdf(
         if tail is not None:
             # No turn exceeds the longest, so draw it at 1/n instead of 0.
             tail.plot(values[rank], np.maximum(1.0 - share, 1.0 / len(values)), **style)
-    least = min(float(values[values > 0][0]) for values in known.values() if (values > 0).any())
+    least = min((float(each[each > 0][0]) for each in known.values() if (each > 0).any()), default=1.0)
     _axis(body, least)
     body.set_ylim(0.0, 1.02)
     body.set_ylabel("share of turns done within it")

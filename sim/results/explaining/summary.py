@@ -131,7 +131,9 @@ def ending_of(run: Run) -> str:
 
 def wrapped(paragraphs: Iterable[str]) -> list[str]:
     """Wrap non-empty paragraphs to `MAX_WIDTH`, never at hyphens, so that keys and paths stay whole."""
-    wrapper = textwrap.TextWrapper(MAX_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+    wrapper = textwrap.TextWrapper(
+        MAX_WIDTH, subsequent_indent="  ", break_on_hyphens=False, break_long_words=False
+    )
     return [line for paragraph in paragraphs for line in wrapper.wrap(paragraph)]
 
 

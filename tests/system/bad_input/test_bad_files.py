@@ -163,7 +163,7 @@ def test_a_verb_that_reads_finds_nothing_to_read(refused, tmp_path, verb, given)
         "check",
         "tiny.yaml",
     ):  # It reads experiments, but takes no option of a trace for them.
-        assert "options given are for traces; " in refused(verb, given, "--limit", "3")
+        assert "options given are for traces; " in refused(verb, given, "--limit", "0")
         return
     if verb == "check":  # It would read the folder's table.
         for table in tmp_path.glob("*.csv"):

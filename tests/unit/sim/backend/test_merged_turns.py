@@ -8,6 +8,7 @@ from libra.core.errors import UserError
 from libra.workloads.preset import preset_names
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from sim.backend.driver import merged
+from sim.backend.foresight import EpisodeForesight
 
 SMALL = {"total_steps": 2, "batch_size": 16, "max_concurrent_rollouts": 16}
 
@@ -51,3 +52,15 @@ def test_a_merged_run_trains_the_same_tokens_nearly_as_fast_with_far_fewer_turns
 def test_bad_settings_are_rejected(settings, message):
     with pytest.raises(UserError, match=message):
         sim.run("coding_agent", set=settings)
+
+
+def test_an_oracle_foresees_merged_waits_that_exceed_the_timeout_of_one_call(monkeypatch):
+    longest_s, output_tokens = [], EpisodeForesight.output_tokens
+
+    def watching(self, trajectory_id):
+        longest_s.append(max(self.tool_latency_s(trajectory_id), default=0))
+        return output_tokens(self, trajectory_id)
+
+    monkeypatch.setattr(EpisodeForesight, "output_tokens", watching)
+    sim.run("coding_agent", policy="oracle", set=SMALL | {"sim.tool_timeout_s": 5, "sim.merged_turns": 2})
+    assert max(longest_s) > 5

@@ -219,3 +219,8 @@ def test_equal_figures_are_equal_bytes_and_show_themselves(run_dir):
     shown = first._repr_png_()
     assert shown == png_bytes(second)
     assert b"Software" not in shown
+
+
+def test_turns_that_all_took_no_time_still_get_their_latency_curve():
+    (body, _) = plot_latency_cdf({"instant": np.zeros(3)}).axes
+    assert "instant" in [line.get_label() for line in body.lines]
