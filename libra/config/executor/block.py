@@ -112,7 +112,9 @@ class EnginesConfig:
     stream_interval_tokens: int = 16
     """Tokens per stream message after the first; unsent tokens are lost if the engine dies."""
     omp_threads: int = 1
-    """OpenMP threads per worker process on a CPU. If it is not set, colocated engines with TP 1 share all cores."""
+    """OpenMP threads per worker process on a CPU. If unset, TP 1 engines that run only while the trainer is idle
+    share all cores.
+    """
     tool_call_parser: str = ""
     """Name of a vLLM tool call parser, such as `hermes`; the fallback is Libra's own text parser."""
     api_key_variable: str = ""
@@ -290,8 +292,8 @@ class CheckpointConfig:
     """Settings for saving, retaining and resuming from checkpoints."""
 
     interval_steps: int = 10
-    """Train steps between checkpoints. One is also written whenever 15 minutes of work are unsaved. With 0, a
-    run saves only when it ends.
+    """Train steps between checkpoints. One is also written once 15 minutes of work are unsaved, if the pause costs
+    at most 5 % of the time. With 0, a run saves only when it ends or its allocation is about to.
     """
     keep: int = 2
     """Number of most recent checkpoints to keep."""
@@ -410,7 +412,7 @@ class ExecutorConfig:
 
     @property
     def step_timeout_s(self) -> float:
-        """The time limit of an environment's synchronous `step`.
+        """The time limit of each synchronous call to an environment, such as `step`.
 
         It is half of `hang_timeout_s`, so that a stuck step times out before the run's main process is killed
         as hung.

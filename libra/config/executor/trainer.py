@@ -33,7 +33,7 @@ class OptimizerConfig(TrainerOptimizerConfig):
     clip_grad: float = 1.0
     """Largest global gradient norm, 0 for no clipping."""
     optimizer_cpu_offload: bool | None = None
-    """Alias of `trainer.optimizer.optimizer_cpu_offload`. With null, a colocated trainer offloads its optimizer."""
+    """Alias of `trainer.optimizer.optimizer_cpu_offload`, whose default applies."""
     optimizer_offload_fraction: float = 0.0
     """Alias of `trainer.optimizer.optimizer_offload_fraction`, whose default applies."""
     use_distributed_optimizer: bool = False
@@ -112,7 +112,7 @@ class GrpoConfig:
     """Upper limit of the trainer-to-engine importance weight; null disables the weighting."""
     max_empty_batches: int = 5
     """End the run, with a checkpoint, after this many consecutive batches in which every group has equal
-    rewards. If the task is solved, the run also writes its final model.
+    rewards or every trajectory is masked. If the task is solved, the run also writes its final model.
     """
     normalize_advantage_std: bool = True
     """Divide a group's advantages by the standard deviation of its rewards."""
@@ -218,7 +218,7 @@ class TrainerConfig(TrainerKeys):
         return self.train_tp_size * self.train_pp_size * self.train_cp_size
 
     def decay_steps(self, given: int, total_steps: int) -> int:
-        """Return the length of the learning rate decay in steps, which defaults to the whole run.
+        """Return the steps of learning rate decay: `given`, else the whole run, or 0 for a constant schedule.
 
         Args:
             given: The configured `lr_decay_steps`, or 0 for the default.

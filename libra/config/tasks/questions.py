@@ -17,7 +17,7 @@ CODE_CHARACTERS: Final = string.ascii_lowercase + string.digits + string.ascii_u
 _MAX_NUMBER: Final = 999
 COLORS: Final = ("red", "blue", "green", "yellow", "black", "white", "pink", "brown", "purple", "gray")
 _MAX_TASKS: Final = 4096
-"""The maximum tasks per split. With two facts, only about 5,400 test questions exist."""
+"""The maximum tasks per split of `lookup`. With two facts, only about 5,400 test questions exist."""
 
 
 @dataclass(frozen=True, slots=True)
