@@ -63,7 +63,7 @@ def is_left_to_plan(document: Document, key: str) -> bool:
 
 
 def recorded_choices(document: Document) -> dict[str, Kind]:
-    """Return the kind of choice, such as `placement`, for each key that Libra set. A run saves this to resume."""
+    """Return the kind of choice, such as `placement`, of each key that Libra chose. A run saves this to resume."""
     chosen = ((path, typed(origin)) for path, origin in document.origins.items())
     return {dotted(path): _KINDS.get(origin, "job") for path, origin in chosen if origin in _ORIGIN_PHRASES}
 
@@ -100,7 +100,7 @@ def stored_choice(label: str) -> Origin:
 
 
 def with_choices_named(error: UserError, chosen: Mapping[str, tuple[Any, Origin]], source: str) -> UserError:
-    """Return the error with a note on which of the values it mentions were chosen by Libra, not the user."""
+    """Return the error with a note on which integer or boolean settings that it mentions were chosen by Libra."""
     text = "".join(map(str, error.statement)).replace("colocated", "colocate")
     words = set(re.findall(r"[\w.]+", text))
     remarks = [

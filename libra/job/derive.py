@@ -25,7 +25,7 @@ from libra.job.spec import Spec
 
 
 def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
-    """Fill in every unset key of `spec`, in place, and return the resolved job. The user's values never change.
+    """Derive the unset keys of `spec`, which is modified in place, and return the resolved job.
 
     Args:
         has_lengths: Whether the caller supplies trajectory lengths, which omits the note on assumed lengths.

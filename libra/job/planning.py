@@ -23,9 +23,7 @@ from libra.planner.step_model import trajectory_s
 from libra.workloads.mix import MixedSource, MixWorkload
 
 PLANNED_BEFORE: Final = Origin("the split of the resumed run")
-"""The origin label for settings that a resumed run keeps from its initial plan. Settings from any other plan
-have `PLANNED`.
-"""
+"""The origin of settings that a resumed run keeps from its initial plan. Those of a new plan have `PLANNED`."""
 
 _NUM_SAMPLED: Final = 1024
 

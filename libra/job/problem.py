@@ -28,7 +28,7 @@ _UNBOUNDED_STALENESS: Final = 1000
 """A staleness limit that means unlimited, for runs without weight sync."""
 
 ROUTING: Final[dict[str, Routing]] = {"cmlfq_cost": "by_length", "oracle": "by_length", "cmlfq": "evenly"}
-"""The planner's model of each router that does not distribute trajectories by replica size, based on
+"""The planner's model of the length-aware routers that do not distribute trajectories by replica size, based on
 simulations (docs/reference/planner.md). `cmlfq` starts most trajectories in its smallest bucket, unless it
 spills from crowded buckets.
 """
@@ -167,7 +167,7 @@ def _allowed_tp_combinations(
 def _replicas(
     experiment: ExperimentConfig, gpu: Gpu, model: Model, gpus_per_node: int
 ) -> tuple[ReplicaCost, ...]:
-    """Return a cost model for each rollout TP size that the planner may choose or the experiment uses."""
+    """Return a cost model for each rollout TP size that fits, and that the planner may choose or the job uses."""
     rollout, planner = experiment.heterogeneous_rollout, experiment.global_resource_planner
     named = [*planner.allowed_rollout_tp, *planner.rollout_node_tp_pattern, *planner.force_rollout_tp_list]
     if misfit := planner.constraints().misfit(gpus_per_node):

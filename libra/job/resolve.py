@@ -1,4 +1,4 @@
-"""Turns a config tree into a job. Every command and Python call of the simulator and executor uses `resolve`.
+"""Turns a config tree into a job. The simulator and the executor both do so with `resolve`.
 
 The caller first merges all user input (files, environment variables, overrides, policies and sweep values) into
 one tree. That tree is loaded, validated once into a typed spec, and only then are defaults derived. So the job

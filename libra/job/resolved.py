@@ -60,7 +60,7 @@ class Resolved:
         private: The extra config sections that the caller asked to validate, such as `sim`, by name.
         document: The config tree with the values chosen from the rollout table or by the planner, and each value's
             origin.
-        spec: The validated values of that tree, in which `None` means unset.
+        spec: The validated settings before any default was derived, in which `None` means unset.
         notes: Messages for the user about what was chosen and assumed.
         resolve_again: Resolves another config tree with the same extra sections.
     """

@@ -350,7 +350,7 @@ class ExecutorSpec(Section[ExecutorConfig]):
 
 @dataclass(slots=True)
 class Spec:
-    """A job's validated settings, in which `None` means unset. Defaults are later derived on a copy.
+    """A job's validated settings, in which `None` means unset. `libra.job.derive` later fills them in.
 
     Attributes:
         task: The settings of a built-in task, or None for any other workload.
@@ -479,7 +479,7 @@ def parse(document: Document, blocks: Mapping[str, type[Any]], tree: Tree) -> Sp
         tree: The values to validate, from `tree_to_validate`.
 
     Raises:
-        UserError: If a key is unknown or a value has the wrong type. The error lists each such key.
+        UserError: If a key is unknown or a value has the wrong type. The error lists up to ten per block.
     """
     classes = {**blocks, "executor": ExecutorSpec, "slurm": SlurmConfig}
     found: dict[str, Any] = {}

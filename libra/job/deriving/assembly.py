@@ -119,7 +119,7 @@ def _with_plans_as_applied(experiment: ExperimentConfig, spec: Spec) -> Experime
 
 
 def _derive_planner(spec: Spec) -> None:
-    """Enable planning if the job names a custom planner. Raises UserError if such a job has no trainer."""
+    """Enable planning by default if the job names a custom planner. Raises UserError if such a job has no trainer."""
     experiment = spec.experiment
     if ":" not in str((experiment.policies.planning or {}).get("kind")):
         return
@@ -136,7 +136,7 @@ def _derive_planner(spec: Spec) -> None:
 
 
 def _choose_policies(experiment: ExperimentConfig, spec: Spec) -> dict[Role, ChosenPolicy]:
-    """Return the scheduling policy and config for each role. Raises UserError if either is invalid."""
+    """Return the scheduling policy and config for each role in use. Raises UserError if either is invalid."""
     policies: dict[Role, ChosenPolicy] = {}
     for role, section in SECTIONS.items():
         if role == "planning" and not experiment.global_resource_planner.changes_runs:

@@ -34,7 +34,7 @@ def batches_ahead(spec: Spec) -> float:
 
 
 def derive_limits(spec: Spec) -> None:
-    """Set an unset staleness bound, and default `max_concurrent_rollouts` to a value that never throttles."""
+    """Set an unset staleness bound, and default `max_concurrent_rollouts` to what that bound allows."""
     experiment = spec.experiment
     if experiment.max_head_offpolicyness is None:
         experiment.max_head_offpolicyness = _staleness_bound(spec)

@@ -210,7 +210,7 @@ def _simulated_turn_tokens(spec: Spec, table: RecordedSizes | None) -> int:
 
 
 def _task_contexts(spec: Spec, table: RecordedSizes | None, new_tokens: int) -> list[int]:
-    """Return the context lengths to try, longest first: the most that the task can use, then powers of two."""
+    """Return the context lengths to try, longest first: the most that is useful, powers of two, and a minimum."""
     limits = task_limits(spec.task)
     turn_tokens = min(new_tokens, limits.max_turn_tokens or new_tokens)
     least = PROMPT_TOKENS + (spec.executor.sampling.max_new_tokens or _PLAIN_TURN_TOKENS)
@@ -254,7 +254,7 @@ def _stated_context(spec: Spec) -> int:
 
 
 def longest_context(spec: Spec) -> int:
-    """Return the model's maximum context length, from its `config.json` if possible, or from its model family."""
+    """Return the model's maximum context length, from its `config.json`, else from its family, else 32,768."""
     known = (
         tokens for name in _names(spec) for pattern, tokens in _CONTEXTS.items() if re.search(pattern, name)
     )

@@ -146,7 +146,7 @@ def _grown_trainer(spec: Spec, least: int, free_gpus: int) -> int:
 
 
 def trained_folder(spec: Spec) -> Path | None:
-    """Return the local folder of `executor.model_path`, or None if it is unset or not available locally."""
+    """Return the folder of `executor.model_path`, or None if it is unset, or an uncached or catalogue hub id."""
     name, base = spec.executor.model_path, spec.document.folder_of(("executor", "model_path"))
     return model_folder(name, base) if name else None
 
@@ -207,7 +207,7 @@ def _closest_hub_id(name: str) -> str | None:
 def other_model(spec: Spec) -> str:
     """Return an error message if the simulated model is not the trained model, or "".
 
-    A trained model that is not available locally is assumed to match. A real run checks once it has the files.
+    A trained model that is neither local nor in the catalogue is assumed to match. A real run checks its files later.
     """
     name, simulated = spec.executor.model_path, spec.experiment.model_arch_config
     path = name and str(trained_folder(spec) or catalogue_name_of_hub_id(name) or "")

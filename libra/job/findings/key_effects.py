@@ -89,7 +89,7 @@ NEUTRAL: Final = (
     | _under("executor.overlong", "mask mask_endings buffer_fraction")
     | _under(TASK, "max_body_bytes searxng.outage_limit_s sandbox.allow_unconfined")
 )
-"""The config keys that cannot affect step time, except through failures or what the model learns."""
+"""The config keys that affect step time only through failures, what the model learns or which groups are skipped."""
 
 UNPRICED: Final[dict[str, tuple[object, ...]]] = {
     "executor.engines.extra_args": ([], ()),

@@ -1,4 +1,4 @@
-"""Fills in an experiment that replays a run record, using the recorded job's settings."""
+"""Fills in an experiment that replays the record of a verl job, using that job's settings."""
 
 from dataclasses import replace
 from math import ceil, inf
@@ -25,7 +25,7 @@ _MAX_STEPS: Final = 6
 
 
 def fill_from_record(document: Document) -> None:
-    """Fill in the config from the recorded job's settings, if the workload is a run record.
+    """Fill in the config from the recorded job's settings, if the workload is the record of a verl job.
 
     Raises UserError if the record is unreadable.
     """
@@ -39,7 +39,7 @@ def fill_from_record(document: Document) -> None:
 
 
 def complete_from_record(document: Document, path: Path, *, fills: bool) -> None:
-    """Fill in a config's unset keys with the settings of the recorded job at `path`.
+    """Fill in a config's unset keys with the settings of the recorded job at `path`, if it is a verl job.
 
     If that job was killed, its record is rebuilt first. A config that sets `cluster` does not inherit the GPU
     placement. A config that sets both its model and its replicas is a separate job, and inherits nothing.

@@ -1,4 +1,4 @@
-"""Prepares a config tree for validation. Nothing here computes a default from other settings."""
+"""Prepares a config tree for validation. `libra.job.derive` later computes the defaults that depend on other keys."""
 
 from pathlib import Path
 
@@ -71,7 +71,7 @@ def name_of(document: Document) -> str:
 
 
 def read_age_limit(document: Document) -> None:
-    """Replace a staleness bound of `none` or null, meaning unlimited staleness, with `NO_AGE_LIMIT`."""
+    """Replace a staleness bound of `none` or null with `NO_AGE_LIMIT`, if `max_batches_ahead` is set."""
     bound = document.tree.get(AGE, 0)
     if str(bound).lower() != "none":
         return

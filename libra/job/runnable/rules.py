@@ -63,7 +63,7 @@ def require_model_and_engines(resolved: Resolved, model: Model, installed: Insta
 
 
 def obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError]:
-    """Return all errors that would stop the real executor from running this job.
+    """Return the config errors that would stop the real executor from running this job.
 
     The checks use the simulated model and assume no particular vLLM version.
 
@@ -194,7 +194,7 @@ def _check_sync_waiver(resolved: Resolved) -> None:
 def faults(resolved: Resolved) -> list[UserError]:
     """Return the config errors that make a simulation misleading, because the job could not really run.
 
-    A job with a model path is meant for the executor, so it gets all of the executor's checks. A job that
+    A job with a model path is meant for the executor, so it gets all checks of `obstacles`. A job that
     only simulates Libra's trainer gets the same checks, except those for tasks and training GPUs. Any other
     job may describe another RL framework, so only its vLLM settings are checked.
     """

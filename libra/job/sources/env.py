@@ -327,7 +327,7 @@ def _check_tp_lists(document: Document) -> None:
 
 
 def shrink(document: Document, scale: int) -> None:
-    """Divide every TP size and GPU count in the config by `scale`, regardless of where it was set.
+    """Divide the config's GPU counts, TP sizes and EP size by `scale`, regardless of where they were set.
 
     Positive values never fall below 1, and 0 stays 0.
     """
