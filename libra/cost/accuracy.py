@@ -1,8 +1,8 @@
 """The expected error of the cost models for a GPU, model and TP size (docs/evidence.md).
 
-Each error is the 80th percentile of the absolute percentage error against measurements, on held-out data if
-there is any. A prediction counts as checked only if a model of similar size was measured at the same TP size
-on the same GPU.
+A checked error is the 80th percentile of the absolute percentage error against measurements, on held-out data if
+there is any. A prediction counts as checked only if a model of similar size was measured on the same GPU and, without
+data-parallel attention, at the same TP size.
 """
 
 from collections.abc import Iterable

@@ -369,7 +369,7 @@ def _with_engine_memory(job: Sizing, memory: EngineMemory) -> Sizing:
 def _with_micro_batch(
     config: TrainerLayoutConfig, parallel_sizes: ParallelSizes, job: Sizing, gpu: Gpu
 ) -> TrainLayout:
-    """Return the trainer's layout, choosing the micro-batch size if the config leaves it unset.
+    """Return the trainer's layout, choosing the micro-batch size if it is unset and `plan_memory` is on.
 
     The micro-batch starts at one maximum-length sequence, and grows while it fits and shortens the step. The
     memory of `gpu` must already exclude a colocated engine's part.

@@ -1,7 +1,7 @@
 """The conversion of a `config.json` into the fields of `Model`, for all supported model families.
 
-Each module's `LAYERS` maps model types to the function that reads their layers, and is collected in
-`_LAYERS`. Llama, Qwen2 and Qwen3, which the executor can also train, are read by `ModelConfig.model_fields`.
+A family module's `LAYERS` maps model types to the function that reads their layers, and is collected in
+`_LAYERS`. Llama, Qwen2 and Qwen3, which the Megatron backend can train, are read by `ModelConfig.model_fields`.
 """
 
 import difflib
@@ -23,7 +23,7 @@ _TRAINABLE: Final = {
     **{name: name for name in ("llama", "qwen2", "qwen3", "qwen3_moe")},
     **{"qwen2_vl": "qwen2", "qwen2_5_vl": "qwen2", "qwen3_vl": "qwen3", "qwen3_vl_moe": "qwen3_moe"},
 }
-"""The model types whose language model matches a family that the executor can train, mapped to that family."""
+"""The model types whose language model matches a family that the Megatron backend trains, mapped to that family."""
 _BY_CLASS: Final = {name.replace("_", ""): name for name in (*_TRAINABLE, *_LAYERS)}
 
 

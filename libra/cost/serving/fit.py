@@ -1,8 +1,8 @@
 """Fitting of the `ReplicaCost` coefficients to engine step times measured in CSV files.
 
-The fit is non-negative least squares on the relative error, so a 3 ms step counts as much as a 50 ms step. A
-coefficient that the data does not determine keeps its analytic value. Errors are reported in-sample and
-leave-one-out.
+The fits minimize the relative error, so a 3 ms step counts as much as a 50 ms step. Decoding uses non-negative least
+squares, and prefill a robust nonlinear fit. A coefficient that the data does not determine keeps its analytic value.
+Errors are reported in-sample and leave-one-out.
 
 The grid format has the columns kind, batch, prompt_tokens, output_tokens, value_s and aux1:
 
@@ -178,7 +178,7 @@ def _read_mixed_points(table: Table) -> Points:
 
 
 PRIOR_WEIGHT: Final = 0.05
-"""The weight that pulls coefficients toward their initial values, which settles those that the data does not
+"""The weight that pulls prefill coefficients toward their initial values, which settles those that the data does not
 determine. Doubling a coefficient costs as much as a 5 % error on one point.
 """
 

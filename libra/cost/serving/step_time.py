@@ -43,9 +43,7 @@ from statistics import NormalDist
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 CostMethod: TypeAlias = Literal["measured", "transferred", "table", "analytic"]
-"""The origin of a cost model: a fit to a real engine, such a fit scaled from another GPU, operator tables, or
-datasheets.
-"""
+"""A cost model's origin: an engine fit, one scaled to another GPU or precision, operator tables or datasheets."""
 
 _HASH_PER_TOKEN_S: Final = 0.5e-6
 """The `admission_per_token_s` measured on an H200 host."""
