@@ -52,7 +52,7 @@ class OldDefault:
               the key.
             - `replayed`: It changes only speed or safety, so a resumed run gets the current default.
             - `estimate`: It belongs to the cost model, so calibration and validation also get the current default.
-        applies: Returns whether the default applies to a stored config, for a key of only one policy or task.
+        applies: Returns whether the default applies to a stored config, such as one with a given policy or task.
     """
 
     key: str
