@@ -27,8 +27,8 @@ def located(name: str, folder: Path) -> str:
 def module_name(source: str) -> str:
     """Return the `sys.modules` name for a file path or module name.
 
-    A file uses its stem unless another module has that name, so that a user's `math_verify.py` can still
-    import the `math_verify` package.
+    A file uses its stem if that is a valid module name that no other module has. So a user's `math_verify.py` can
+    still import the `math_verify` package.
     """
     if not is_file(source):
         return source

@@ -106,7 +106,7 @@ def _source(file: Path) -> bytes:
 
 
 def _code(file: Path) -> bytes:
-    """Return a file's code without comments, docstrings and formatting."""
+    """Return a file's code without comments, docstrings and formatting, or its raw source if it does not parse."""
     source = _source(file)
     if file.parent.suffix == ".job":  # `executor.train` generates these files, which only load snapshots.
         return b"".join(re.findall(rb"# snapshot:\w+", source))
