@@ -581,7 +581,7 @@ def _paused_cache_bytes(leanest: MemoryPlan, job: Sizing, engines: SharedEngines
 
 def _colocation_cost(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> ColocationCost:
     sync = SyncCost(job.pool.gpu, job.model, SyncCostConfig(mode="direct"), job.pool.gpus_per_node)
-    return ColocationCost(TransitionCost(sync), plan.layout, min(engines.sizes), pauses=plan.pauses)
+    return ColocationCost(TransitionCost(sync), plan.layout, pauses=plan.pauses)
 
 
 def _step_s(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> float:

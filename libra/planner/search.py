@@ -389,9 +389,7 @@ class SharedModel:
         cost = TrainCost(problem.gpu, problem.model, plan.train, problem.train_cost, problem.gpus_per_node)
         transitions = TransitionCost(problem.sync)
         pauses = _memory_plan(problem, plan, plan.train.micro_batch_tokens).pauses
-        colocation_cost = ColocationCost(
-            transitions, plan.train, tp, plan.train_gpus < plan.rollout_gpus, pauses
-        )
+        colocation_cost = ColocationCost(transitions, plan.train, plan.train_gpus < plan.rollout_gpus, pauses)
         handover_s = (
             colocation_cost.sleep_s(tp)
             + colocation_cost.offload_s()
@@ -506,7 +504,7 @@ def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:
         problem = replace(problem, trainer=leanest)
     layouts = train_layouts(problem, problem.num_gpus)
     transitions = TransitionCost(problem.sync)
-    return {each: ColocationCost(transitions, each, 1).resident_gib for each in layouts}
+    return {each: ColocationCost(transitions, each).resident_gib for each in layouts}
 
 
 def _kv_cache_fits(problem: Problem, tp: int, idle_gib: float) -> bool:

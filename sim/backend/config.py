@@ -153,7 +153,7 @@ class SimConfig:
 
     @property
     def wait_limit_s(self) -> float:
-        """The limit on the wait after a simulated turn. Merged turns have none, as each of their calls had its own."""
+        """The limit on the wait after a simulated turn. Merged turns have none, as each call had its own."""
         return inf if self.merged_turns else self.call_limit_s
 
 

@@ -59,8 +59,8 @@ def plot_latency_cdf(
         figure, axes = place(ax, width, 3.4)[0], [ax]
     body, tail = axes[0], axes[1] if len(axes) > 1 else None
     known = {label: np.sort(values) for label, values in latencies.items() if len(values)}
-    if not known:
-        empty(body, "no finished turn")
+    if not any(values[-1] > 0 for values in known.values()):  # The axis is logarithmic.
+        empty(body, "no finished turn took any time" if known else "no finished turn")
         return figure
     handles = []
     for number, ((label, values), (colour, dash)) in enumerate(
@@ -78,7 +78,7 @@ def plot_latency_cdf(
         if tail is not None:
             # No turn exceeds the longest, so draw it at 1/n instead of 0.
             tail.plot(values[rank], np.maximum(1.0 - share, 1.0 / len(values)), **style)
-    least = min((float(each[each > 0][0]) for each in known.values() if (each > 0).any()), default=1.0)
+    least = min(float(values[values > 0][0]) for values in known.values() if (values > 0).any())
     _axis(body, least)
     body.set_ylim(0.0, 1.02)
     body.set_ylabel("share of turns done within it")

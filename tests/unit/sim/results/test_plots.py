@@ -221,6 +221,6 @@ def test_equal_figures_are_equal_bytes_and_show_themselves(run_dir):
     assert b"Software" not in shown
 
 
-def test_turns_that_all_took_no_time_still_get_their_latency_curve():
+def test_turns_that_all_took_no_time_get_a_note_in_place_of_a_curve():
     (body, _) = plot_latency_cdf({"instant": np.zeros(3)}).axes
-    assert "instant" in [line.get_label() for line in body.lines]
+    assert [text.get_text() for text in body.texts] == ["no finished turn took any time"]
