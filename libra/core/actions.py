@@ -310,7 +310,7 @@ class ResizeTrainer:
 
 @value
 class SolvePlan:
-    """Search for the best split of GPUs between training and rollout, given recent trajectories.
+    """Search for the best split of GPUs between training and rollout, or check one, given recent trajectories.
 
     The run continues during the search, and the plan is not applied. Each `recent_*` tuple has one entry per
     finished trajectory, in the same order.

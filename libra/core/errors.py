@@ -1,7 +1,7 @@
 """Exceptions with one-line messages, for invalid user input and for bugs in scheduling policies.
 
 `UserError` is for input that the user can fix, such as a key, a file or a number. Commands print it to stderr
-and exit with status 2. `PolicyError` is a bug in a policy, and exits with status 1. Any other exception is a
+and exit with status 2. `PolicyError` is a bug in a policy, and exits with status 1. An unexpected exception is a
 bug in Libra and shows its traceback.
 
 A `UserError` keeps the location, config key and options in its message as structured parts, whose `str` is the

@@ -65,7 +65,7 @@ class RunStarted:
 
 @value
 class PlanReady:
-    """The planner has found the best trainer layout and rollout replica sizes, in reply to `SolvePlan`.
+    """The planner has found or checked a trainer layout and rollout replica sizes, in reply to `SolvePlan`.
 
     Times come from an analytical model. If the planner also simulated the best candidates, or the plan given in
     `SolvePlan.checked_layout`, `step_s` and `current_step_s` are simulated times. The `modelled_*` fields are empty

@@ -25,8 +25,8 @@ WeightVersion = NewType("WeightVersion", int)
 """The version of the model's weights, which counts the finished train steps."""
 
 NO_REPLICA: Final = ReplicaId(-1)
-"""The `replica_id` of a trajectory that is not assigned to a replica, because it has not been served yet, its
-replica is no longer ready, or it has finished.
+"""The `replica_id` of a trajectory that is not assigned to a replica, because it has not been served yet, it
+was evicted, its replica is no longer ready, or it has finished.
 """
 NO_ACTION: Final = ActionId(-1)
 """The `closes` value of an event that no action caused. For example, a replica was up when the run began, or

@@ -1,6 +1,6 @@
 """The numbered invariants that the controller enforces, and the error for violating one.
 
-All but I10 are always on, in both simulated and real runs, and cost O(1) per event. In tests and in `debug`
+All but I10 are always on, in both simulated and real runs, and are checked incrementally. In tests and in `debug`
 mode, the controller also checks I10 and recomputes its counters after every event (`recount`).
 
 - I1, conservation: Every trajectory that arrived is still tracked, or was trained on, dropped or skipped.
@@ -17,14 +17,14 @@ mode, the controller also checks I10 and recomputes its counters after every eve
 - I7, serving: Turns go only to ready replicas. A trajectory has at most one turn in flight, and none while
   its KV cache is being copied (`MigrateTrajectory`).
 - I8, causality: A turn's timestamps satisfy submitted <= started <= first token <= finished <= now.
-- I9, no foresight: Policies see nothing about the future. This holds by construction, and
-  `tests/unit/libra/core/test_vocabulary.py` checks that no view exposes a workload's future values.
+- I9, no foresight: No event or view reveals the future (`tests/unit/libra/core/test_vocabulary.py` checks the
+  views). A policy sees it only by requesting `libra.core.ports.Foresight`, which only the simulator provides.
 - I10, read-only views: A policy modifies neither its view nor the event. Without `debug`, only the type
   checker enforces this.
 - I11, no GPU oversubscription: The trainer and replicas never use more GPUs than a node has. A replica owns
   its GPUs from `StartReplica` until it has stopped or is found lost, even while asleep. A resizing trainer
   owns the GPUs of both layouts. GPUs are not counted if the backend does not report its cluster, for example
-  a shared one. A colocated trainer owns no GPUs, and computes only on those of sleeping replicas. Only
+  a shared one. A colocated trainer owns no GPUs, and computes only where replicas are asleep or down. Only
   dedicated replicas may start between a step's first gradient and the publication of its weights.
 - I12, environments: Active trajectories plus prewarmed environments stay within the prewarming limit
   (`start_ahead`). Without that setting, nothing is prewarmed.
@@ -49,8 +49,8 @@ MOVES: Final[dict[Place, frozenset[Place]]] = {
     Place.DROPPED: frozenset(),
     Place.SKIPPED: frozenset(),
 }
-"""The allowed state transitions of a trajectory. A run without a trainer moves FINISHED to TRAINED
-immediately, since nothing consumes the trajectory.
+"""The allowed state transitions of a trajectory. A run without a trainer moves FINISHED to TRAINED as soon as
+the reward is known, since nothing consumes the trajectory.
 """
 
 _BY_NUMBER: Final = {

@@ -1,7 +1,7 @@
 """Read-only views of the controller's state, for scheduling policies.
 
 Nothing is copied: the state's own objects satisfy these protocols, and the type checker rejects writes.
-`ReplicaView.sampled` dates from the last `MetricsSampled` event. Everything else is current.
+`ReplicaView.sampled` and the `peer_*` counts date from their last report. Everything else is current.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -242,9 +242,9 @@ class TrajectoryView(Protocol):
 
     @property
     def replica_id(self) -> ReplicaId:
-        """The replica that is serving or last served the trajectory, and so has its prefix cached.
+        """The replica that is serving the trajectory, or that last served it or received its KV cache.
 
-        It is `NO_REPLICA` before the first turn, after the last, and between turns if that replica is gone.
+        It is `NO_REPLICA` before the first turn, once finished or evicted, and once its replica is found to be gone.
         """
         ...
 
@@ -417,7 +417,7 @@ class ClusterView(Protocol):
     def complete_groups(self) -> Mapping[GroupId, GroupView]:
         """The groups that are ready for training, in order of completion.
 
-        Each of their trajectories is either finished and scored, or dropped.
+        Each of their trajectories is either finished and scored, or dropped. Without a trainer, there are none.
         """
         ...
 
@@ -478,7 +478,7 @@ class ClusterView(Protocol):
 
     @property
     def num_groups_discarded(self) -> int:
-        """The number of started groups that were dropped without being trained on."""
+        """The number of started groups that were dropped without being trained on. It stays 0 without a trainer."""
         ...
 
     @property

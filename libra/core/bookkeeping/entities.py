@@ -1,4 +1,4 @@
-"""The controller's mutable records of trajectories, groups, replicas and the trainer.
+"""The controller's mutable records of trajectories, groups, data sources, replicas and the trainer.
 
 Only `reduce` and `apply` modify them.
 """

@@ -1,6 +1,6 @@
 """Indexes that spare scheduling policies a scan: the least loaded replica, and prompt group counts by progress.
 
-Loads are small integers that usually change by one, so the index keeps one ordered set per load and tracks
+Loads are small integers that usually change by one, so `LoadIndex` keeps one ordered set per load and tracks
 the lowest load. Ties go to the replica that has had its load the longest, which spreads new work instead of
 favoring the lowest id.
 """

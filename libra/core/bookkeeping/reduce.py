@@ -1,6 +1,6 @@
 """Validation of events, and their effects on the controller's state.
 
-`reduce` checks an event against invariants I3, I4, I6 and I8, and then updates the state. It makes no
+`reduce` checks an event against invariants I1 to I4, I6 to I8 and I11 as it updates the state. It makes no
 decisions. Its cases are ordered by frequency.
 
 In a fleet (several pipelines that share a GPU pool), the pool owns the GPUs and each pipeline runs its own
