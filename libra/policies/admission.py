@@ -128,9 +128,9 @@ class Intake:
         """Return actions that start waiting trajectories in the given order, up to the concurrency limit.
 
         Args:
-            new_groups: The maximum number of groups that may start their first trajectory. The list ends
-                before the first group that would exceed it. A group held back by its data source's `max_in_flight`
-                counts too, so that other data sources do not take its place in a batch.
+            new_groups: The maximum number of groups that may start their first trajectory. Further groups are
+                not started. A group held back by its data source's `max_in_flight` counts too, so that other data
+                sources do not take its place in a batch.
         """
         actions: list[Action] = []
         room = self.room(view)  # Read once, since the view does not change during this call.

@@ -2,8 +2,8 @@
 
 When contexts outgrow a cache, they evict each other between turns, and every turn recomputes its whole
 prompt. This policy totals each replica's contexts and pauses the newest trajectories when they no longer fit,
-by withholding their next turn from the router. The oldest are never paused, so long trajectories cannot
-starve. No group starts while the paused contexts alone would fill the caches.
+by withholding their next turn from the router. The oldest are paused last and resume first, so long trajectories
+cannot starve. No group starts while the paused contexts alone would fill the caches.
 
 The policy behaves like `concurrency_and_staleness` while everything fits, and for single-turn trajectories,
 which the engine's own scheduler handles.

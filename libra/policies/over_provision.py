@@ -1,4 +1,4 @@
-"""Admission policies that start more groups than a batch needs: `over_provision`, `tail_batching` and `verl_refill`.
+"""Admission policies that oversample or reorder groups: `over_provision`, `tail_batching` and `verl_refill`.
 
 `verl_refill` imitates verl's synchronous trainer under `filter_groups`. verl starts a batch, and then two more
 groups for each group that it filters out, until it has kept a full batch. It then waits for the groups still
@@ -73,15 +73,15 @@ class OverProvisionConfig:
 class OverProvision:
     """Starts more groups than a train step needs, so that the step can use the first to complete.
 
-    At most `over_provision_factor` x (batch_size / n_samples) started groups await training at any time. Once
+    At most ceil(`over_provision_factor` x batch_size / n_samples) started groups await training at any time. Once
     a step has its groups, the setting `surplus` decides what happens to the others:
 
     - `carry`: They continue, even across a weight sync, and new groups start beside them (partial rollout as
       in APRIL, arXiv 2509.18521). Their tokens are then one version older, which requires a staleness bound
       of at least 1. Admission still starts nothing that could not be trained on in time. With `on_stale:
       wait`, the trainer still waits for groups that would become too stale.
-    - `drop`: They are aborted and dropped as whole groups (`DropReason.SURPLUS`), so no group is partly
-      trained on. A group may start only if it would be fresh enough for the next step. Dropped prompts are
+    - `drop`: The unfinished ones are aborted and dropped as whole groups (`DropReason.SURPLUS`), so no group is
+      partly trained on. A group may start only if it would be fresh enough for the next step. Dropped prompts are
       lost to the run, and long ones are lost more often.
 
     The policy stores only the trajectories being aborted, and the dropped groups that are not yet gone.

@@ -221,7 +221,7 @@ def _check_methods(policy: type[Any], kind: str) -> None:
 
 
 def source_of(entry: PolicyEntry) -> str:
-    """Return the source code of a scheduling policy's module, or of its methods if it is defined in a notebook.
+    """Return the source code of a scheduling policy's module, or of its methods if that module is `__main__`.
 
     Raises:
         UserError: If the source is unavailable.

@@ -121,7 +121,7 @@ class PromptLengths:
         self.all.add(done.output_tokens)
 
     def of_prompt(self, prompt_id: PromptId) -> float | None:
-        """Return the mean output tokens of the prompt's recent trajectories, or None if none has finished."""
+        """Return the mean output tokens of the prompt's recent trajectories, or None if none is stored."""
         recent = self._prompts.get(prompt_id)
         return None if recent is None else sum(recent) / len(recent)
 

@@ -431,8 +431,8 @@ class GroupProgress:
     step of expectation maximization for censored data (Dempster, Laird and Rubin 1977). It is applied per
     prompt, and also over all prompts, which matters early in a run and after lengths drift.
 
-    A trajectory's own progress is excluded from its per-prompt correction, and progress never shortens a
-    prediction. Unlike in `RemainingLengthPredictor`, a query changes state: it records the trajectory's progress.
+    A trajectory's own progress is excluded from its per-prompt correction. Unlike in `RemainingLengthPredictor`, a
+    query changes state: it records the trajectory's progress.
     """
 
     __slots__ = ("_excess", "_groups", "_known", "_predictor")

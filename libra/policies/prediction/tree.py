@@ -181,9 +181,9 @@ class PrefixTrees:
 
     There is one tree per prompt and one global tree. A node represents a sequence of tool result categories
     (`CausalState`), or only the last one if `ordered` is false. Each node keeps the remaining lengths of the
-    last `window` trajectories that reached it, and gives their mean and 90th percentile (nearest rank). Both
-    are exact, and cover the same trajectories. The root stores total lengths, so it is used only before the
-    first tool result.
+    last `window` (or `global_window`) trajectories that reached it, and gives their mean and 90th percentile (nearest
+    rank). Both are exact, and cover the same trajectories. The root stores total lengths, so it is used only before
+    the first tool result.
 
     A lookup uses the deepest matching node with at least `min_support` visits, so that a single sample cannot
     outweigh all other data. It tries the prompt's tree first, and then the global tree.

@@ -10,8 +10,8 @@
 
 Actions are derived from the current state, so a late or missing event leaves nothing half done. One resize
 either adds or removes whole data-parallel replicas. A loan is recalled if the trainer fails to grow, or one
-of its engines or trainer ranks is lost. All loans are recalled if the last serving replica is lost. A backend
-that rejects a resize is not asked again.
+of its engines or trainer ranks is lost. All loans are recalled if the last serving replica is lost. Once a backend
+has rejected a resize, nothing more is lent.
 
 Draining ends when waiting costs more than recomputing the remaining contexts (`worthwhile_drain_s`), or after
 half of `elastic_hybrid_join_timeout_s`. After the full timeout the loan is recalled, unless a resize is

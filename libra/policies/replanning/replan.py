@@ -252,9 +252,9 @@ class Replan:
     `plan_interval` and at most to the end of the run. A gain of `plain_gain_ratio` or more is assumed to last
     until drifting lengths could undo it.
 
-    The cost covers the whole stall and the recomputed contexts, and as much again for switching back. A
-    training job uses its measured reconfiguration times, and every run calibrates predicted step times
-    against measured ones. A change that makes steps clearly slower is undone. A trainer layout that failed to
+    The cost covers the whole stall and the recomputed contexts, and as much again for switching back. A job with
+    Libra's own trainer uses its measured reconfiguration times. By default, predicted step times are calibrated
+    against measured ones, and a change that makes steps clearly slower is undone. A trainer layout that failed to
     start twice is not tried again.
 
     Between changes, rollout replicas may be lent to the trainer. A new plan must beat the step time with

@@ -87,8 +87,8 @@ class Splitter:
     def on_event(self, now: float, event: Event, view: ClusterView, choose: ChooseSplit) -> Iterable[Action]:
         """Handle an event, and return the actions that move the cluster to the split that `choose` returns.
 
-        `choose` is called after each train step but the last, unless a transition is running or a replica is
-        down.
+        `choose` is called after each train step but the last, unless an earlier split is still being solved or
+        applied, a replica is down, or lent replicas are joining or leaving the trainer.
         """
         self._replan.choose = choose
         return self._replan.on_event(now, event, view)
@@ -117,7 +117,7 @@ class _ChosenPlans(Replan):
 
 
 def _check(choose: ChooseSplit, chosen: object, view: ClusterView) -> None:
-    """Raise `WrongAnswer` if `chosen` is not a `Split` that could ever fit this cluster, which is a policy bug."""
+    """Raise `WrongAnswer` if `chosen` is not a `Split` that fits this cluster with each replica on one node."""
     if not isinstance(chosen, Split):
         raise WrongAnswer.of(choose, chosen, "it must return a Split(train_gpus, rollout_tp), or None")
     per_node = view.gpus_per_node

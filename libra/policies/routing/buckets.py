@@ -25,7 +25,7 @@ class Bucket:
     tp: tuple[int, ...]
     """The TP sizes of the replicas that serve this bucket."""
     max_tokens: int
-    """The bucket's upper limit in output tokens. The last bucket also takes anything longer."""
+    """The bucket's upper limit in tokens. The last bucket also takes anything longer."""
 
     def __post_init__(self) -> None:
         if not self.name:
@@ -94,7 +94,7 @@ def first_with_room(view: ClusterView, tp_sizes: Iterable[int], cap: int) -> Rep
 def least_for_weight(
     view: ClusterView, least_of: LeastOf, cap: int, weight_of: Callable[[int], float] = float
 ) -> ReplicaId | None:
-    """Return the ready replica with the lowest load per unit of weight, or None if none is below `cap`.
+    """Return the ready replica with the lowest (load + 1) per unit of weight, or None if none is below `cap`.
 
     Args:
         least_of: Returns the least loaded replica of a TP size, and its load.

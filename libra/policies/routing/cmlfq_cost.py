@@ -1,7 +1,7 @@
 """The `cmlfq_cost` and `oracle` routers, which minimize finish times from predicted and from true lengths.
 
-`cmlfq_cost` supplies estimated lengths and `oracle` true ones, so comparing them isolates the value of knowing the
-lengths.
+`cmlfq_cost` supplies estimated lengths and `oracle` true ones, so comparing them shows the value of knowing the
+lengths. By default, they also differ in the exponent on finish times (`OracleConfig.power`).
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -100,7 +100,7 @@ class CmlfqCost:
       (`libra.policies.prediction.predictor`), and the progress of the trajectory and its group.
     - It chooses the replica by modelling queueing, decoding under load and migration cost
       (`libra.policies.routing.finish_time`), not from a table of lengths and TP sizes.
-    - A trajectory never migrates for a gain below the migration cost. If engines can copy KV caches, a
+    - A trajectory leaves a ready replica only for a gain above the migration cost. If engines can copy KV caches, a
       migration can overlap a tool call (`libra.policies.routing.cache_moves`).
 
     It needs no tuning per cluster: speeds come from the experiment's cost model, calibrated by measured
@@ -328,8 +328,8 @@ class Oracle:
     """Routes like `cmlfq_cost`, but with true trajectory lengths, which only the simulator knows.
 
     It shows what true lengths add to that heuristic, which is sometimes nothing: other routers can beat it.
-    It does not foresee arrivals, tool calls or new replicas, so it is not a bound. For bounds, see
-    docs/how-to/comparing.md.
+    It does not foresee arrivals or new replicas, and uses tool latencies only to time KV copies, so it is not a
+    bound. For bounds, see docs/how-to/comparing.md.
 
     It minimizes the sum of finish times, each raised to an exponent. While trajectories wait to start,
     `backlog_power` applies, to free capacity early. Afterwards the longest trajectories determine the end

@@ -96,7 +96,7 @@ class Load:
         self.remaining_tokens = remaining_tokens
         self.context_tokens = context_tokens
         self.since_s = since_s
-        self.weight = 0.0  # Set to rest_tokens ** power by `ReplicaLoads.book`.
+        self.weight = 0.0  # Set to remaining_tokens ** power by `ReplicaLoads.book`.
 
 
 class ReplicaLoads:
@@ -333,7 +333,7 @@ class Chosen(NamedTuple):
     """The replica chosen for a trajectory's next turn.
 
     Attributes:
-        gain: The fraction of the cost of staying that the move saves, or 0 without a move.
+        gain: The fraction of the cost of staying that the move saves, or 0 unless it leaves a ready replica.
         by_copy: Whether the gain assumes copying the KV cache first, which is cheaper than a prefill.
     """
 

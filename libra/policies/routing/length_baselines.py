@@ -88,8 +88,8 @@ class LengthAwareConfig:
     enable_fallback: bool = True
     """Use other TP sizes when the preferred ones are full."""
     max_queue_length: int = field(default=100, metadata={"spills": True})
-    """The maximum number of trajectories per replica. A full replica passes work on to others. The default
-    rises to a replica's share of `max_concurrent_rollouts`, so that it holds nothing back.
+    """The maximum number of trajectories per replica, or of turns under `every_turn`. A full replica passes work on
+    to others. The default rises to a replica's share of `max_concurrent_rollouts`, so that it holds nothing back.
     """
     cmlfq_tree_path: str = ""
     """The file stem for saving the trajectory history. A relative path is under the run's `evidence/`."""
@@ -113,8 +113,8 @@ class LengthAware:
       migration for the last few tokens. Until some trajectory has finished, the lowest load per GPU decides.
     - `input_tokens` is the next prompt's length, as in the Libra paper's public code.
 
-    Each category tries its preferred TP sizes, then its fallback sizes, then all replicas, and takes the
-    least loaded replica. The thresholds and sizes come from the public code's `length_aware` scheduler.
+    Each category tries its preferred TP sizes, then (with `enable_fallback`) its fallback sizes and all replicas, and
+    takes the least loaded one. The thresholds and sizes come from the public code's `length_aware` scheduler.
 
     `reroute` sets when a running trajectory may move and lose its prefix cache: `on_category_change` (only if
     its category does not prefer its replica's TP size), `never` or `every_turn`. The last is the public

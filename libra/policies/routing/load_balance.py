@@ -30,7 +30,7 @@ class LoadBalanceConfig:
     weights: dict[int, float] = field(default_factory=dict[int, float])
     """The relative capacity of each TP size, for the `weighted` strategy. The default is the TP size itself."""
     rotate_ties: bool = False
-    """Make `least_connections` break ties round-robin, instead of taking the first replica."""
+    """Make `least_connections` break ties round-robin, instead of by which replica has had its load longest."""
 
     def __post_init__(self) -> None:
         if self.max_queue_length < 1:
@@ -125,9 +125,9 @@ class VerlRouterConfig:
 class VerlRouter:
     """Routes as verl does: a trajectory stays on the replica that had the fewest requests at its start.
 
-    Unlike `load_balance`, it does not count trajectories that are in a tool call, and never delays a turn. It
-    breaks ties round-robin, whereas verl breaks them at random. When only recording a verl job, it follows
-    verl's own choices.
+    Unlike `load_balance`, it does not count trajectories that are in a tool call, and never delays a turn. Ties go to
+    the replica that has had its load longest, whereas verl breaks them at random. When only recording a verl job, it
+    follows verl's own choices.
     """
 
     def __init__(self, config: VerlRouterConfig, rng: np.random.Generator) -> None:

@@ -1,6 +1,6 @@
 """The dispatch loop that routers share, which submits ready turns and queues those without a replica.
 
-A router supplies `choose(trajectory, view)`, which is called when a turn is ready. Queued trajectories are
+A router supplies `choose(trajectory, view)`, which picks the replica for a ready turn. Queued trajectories are
 retried by `rank`, then by arrival, whenever capacity may have been freed. The first failure ends the pass,
 which bounds its cost and keeps later arrivals from overtaking.
 """
