@@ -1,9 +1,9 @@
 """GRESO (arXiv 2506.02177), which skips prompts whose recent groups had all-equal rewards.
 
 This is an admission policy for `dynamic_sampling`. A prompt whose last z groups all had equal rewards is
-rolled out with probability p ** z. Easy prompts (high rewards) and hard prompts (low rewards) each have their
-own p. After every step, p is adjusted to steer the fraction of equal-reward groups toward a target. The
-constants come from the authors' code.
+rolled out with probability p ** z, but at least 1 %. Easy prompts (high rewards) and hard prompts (low rewards) each
+have their own p. After every step, p is adjusted to steer the fraction of equal-reward groups toward a target.
+The constants come from the authors' code.
 
 Differences from the paper: Libra replaces each dropped group immediately, so there are no sampling rounds
 whose size could adapt. The decision to skip a prompt is made when it is fetched, which may be a batch before

@@ -30,7 +30,7 @@ class OverlapConfig(api.TrainLoopConfig):
 class OverlapTraining(api.TrainLoop):
     """A training policy that takes colocated GPUs back from rollout early, to train on finished groups.
 
-    It always assumes that the batch will be complete soon, whatever the stragglers' progress.
+    After the first step, it assumes that the batch will be complete soon, whatever the stragglers' progress.
     """
 
     def __init__(self, config: OverlapConfig, rng: Any) -> None:

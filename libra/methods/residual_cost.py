@@ -102,7 +102,7 @@ class ResidualCost:
     def histogram(self, t: api.TrajectoryView) -> list[tuple[int, float, float]]:
         """Predict a trajectory's remaining length, as (length bucket, probability, mean tokens) tuples.
 
-        The prediction uses the earlier trajectories that share the longest prefix of tool results with `t`.
+        The prediction uses the longest matching prefix of tool results in the prompt's tree, or else the global one.
         """
         tree = self.of_prompt.get(t.prompt_id, self.everybody)
         states = tuple(state for state, _ in self.paths.get(t.trajectory_id, ())[:_MAX_DEPTH])

@@ -29,7 +29,7 @@ cache, in multiples of the KV tokens that the trajectory needs.
 class SeerConfig:
     chunk_tokens: int = 4096
     context: bool = True
-    """Whether to schedule by estimated group length. If false, chunks run in order of arrival."""
+    """Whether to schedule by estimated group length. If false, chunks run in order of trajectory id."""
 
     def __post_init__(self) -> None:
         if self.chunk_tokens < 1:
