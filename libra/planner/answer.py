@@ -28,7 +28,7 @@ _NUM_SCALES: Final = 33
 
 
 def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = None) -> Solution:
-    """Find the best GPU allocation for a scheduling policy's request, and compare it with the current one.
+    """Find the best GPU allocation, or check the one that a policy names, and compare it with the current one.
 
     Args:
         asked: The request, with the current allocation and the lengths of recent trajectories.

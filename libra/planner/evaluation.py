@@ -157,7 +157,7 @@ def solve_and_simulate(
             budget covers fewer than two plans.
 
     Raises:
-        UserError: If no plan is feasible.
+        UserError: If no plan is feasible, or the simulation fails.
     """
     num_plans = 0 if evaluation is None else int(evaluation.max_turns / turns_of_a_plan(problem, sizes))
     if evaluation is None or num_plans < 2:

@@ -50,7 +50,7 @@ class TrajectorySizes:
         context_tokens: The final context length, including prompts, tool results and outputs.
         output_tokens: The number of generated tokens.
         num_turns: The number of engine requests.
-        waits_s: The time spent in environment start-up and tools, excluding queueing for concurrency limits.
+        waits_s: The time spent in environment start-up, tools and rewards, excluding queueing for concurrency limits.
         start_s: The part of `waits_s` before the first turn. Defaults to 0.
         reward_s: The part of `waits_s` after the last turn. Defaults to 0.
         trained_tokens: The total length of the training sequences. Defaults to `context_tokens`.

@@ -1,9 +1,8 @@
 """Decides how many rollout replicas to lend to the trainer in each of a run's final steps.
 
 Once all trajectories that those steps will train on have started, the steady state of
-`libra.planner.step_model` no longer holds. Replicas run out of work while the trainer has up to
-`max_head_offpolicyness` batches left. Lending too early delays incomplete batches, and lending too late
-leaves GPUs idle.
+`libra.planner.step_model` no longer holds. Replicas run out of work while the trainer still has batches left. Lending
+too early delays incomplete batches, and lending too late leaves GPUs idle.
 
 The model assumes that all trajectories in flight advance at the same speed. Their *progress* x is the number
 of tokens that each generates from now on, divided by the mean output length. One unit of x takes as long as a

@@ -5,7 +5,8 @@ When the plan changes, the trainer and the replicas that are still needed keep t
 must make room for a larger replica or group of trainer GPUs.
 
 `place` uses deterministic best-fit decreasing bin packing. If the sizes divide one another, as powers of two
-do, it finds a placement whenever one exists. With other sizes it may miss one.
+do, it finds a placement whenever one exists. With other sizes it may miss one, as it may for a replica that
+spans nodes, for which nothing is moved aside.
 """
 
 import math

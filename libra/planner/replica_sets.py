@@ -3,9 +3,8 @@
 Each replica lies within one node or fills whole nodes. The best set is never omitted.
 
 No bin packing is needed to check that a set fits. The trainer fills nodes in sequence, so it shares at most
-one. Each TP size divides the next larger one and the node size, so the placement order wastes no GPUs. It is
-enough that, for each size t, the replicas of size t or larger use no more GPUs than size-t replicas alone
-could fill.
+one. Among the TP sizes and the node size, each divides the next larger, so the placement order wastes no GPUs. It is
+enough that, for each size t, the replicas of size t or larger use no more GPUs than size-t replicas alone could fill.
 """
 
 from dataclasses import dataclass

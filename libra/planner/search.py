@@ -72,8 +72,8 @@ class Solution:
     """The result of a plan search: the best plan, a bound on its optimality and the runners-up.
 
     Attributes:
-        lower_bound_s: A lower bound on any plan's modelled step time. It equals this plan's time if all other
-            plans were ruled out.
+        lower_bound_s: A lower bound on any plan's modelled step time. If all other plans were ruled out, it is the
+            fastest one's time. That is below this plan's if a shallower training pipeline was preferred.
         idle_gpus: The number of GPUs that the plan leaves unused.
         runners_up: The best plans with fewer training GPUs, more training GPUs and other replica TP sizes,
             fastest first.

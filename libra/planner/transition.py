@@ -299,7 +299,7 @@ class TransitionRun:
     def start(self) -> tuple[Step, ...]:
         """Start the transition and return the first steps to execute.
 
-        If the two plans are the same, there are no steps and the transition is finished.
+        A transition without steps is finished at once.
         """
         self._begun = True
         return () if self._undoing else self._begin_ready_steps(range(len(self._steps)))
@@ -310,7 +310,7 @@ class TransitionRun:
         return () if number is None else self._succeed(step.change, number)
 
     def failed(self, step: Step) -> tuple[Step, ...]:
-        """Record that a step of the GPU transition failed without effect, and return the rollback steps to begin."""
+        """Record that a step of the GPU transition failed without effect, and return the steps to begin next."""
         number = self._end(step)
         if number is None:
             return ()

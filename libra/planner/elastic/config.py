@@ -35,7 +35,7 @@ class ElasticHybridConfig:
     larger of queued requests per engine sequence slot and the fraction of the concurrency limit in use.
     """
     elastic_hybrid_min_gain_ratio: float = 0.05
-    """The fraction of step time that the `paying` rule must expect to save before it lends or recalls GPUs."""
+    """The fraction of step time that the `paying` rule must expect to save by a change, except in the last steps."""
     elastic_hybrid_join_timeout_s: float = 180.0
     """The time allowed for the engines on lent GPUs to stop. Real runs allow the same time again for the
     trainer ranks to start and fetch weights.
