@@ -285,8 +285,8 @@ class FleetController:
 
 
 SETTLE_S: Final = 1.0
-"""The window in which replica wake-ups are batched into one allocator call. It is at most a tenth of the time
-to wake a replica.
+"""The window in which replica wake-ups are batched into one allocator call. It suits replicas that take at least
+ten times as long to wake.
 """
 
 

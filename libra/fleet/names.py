@@ -28,7 +28,7 @@ GPU_ROLES: Final = (Role.ACTOR_TRAIN, Role.ACTOR_INFER, Role.CRITIC, Role.REFERE
 
 
 class Priority(IntEnum):
-    """The priority of a GPU request. Lower values go first.
+    """The priority of a GPU request. Lower values are more urgent, though an allocator may ignore that.
 
     Requests other than `GENERATION` are gang-scheduled: all-or-nothing, on specific GPUs, and never
     preempted.

@@ -8,7 +8,7 @@ cleanup are thus plain Python, testable without a backend.
 
     get GPUs -> train -> (save) -> publish weights and offload trainer -> sync awake engines -> release
 
-The pool is notified before a rollout is dispatched. The trainer's GPUs are released exactly once, even after
+The pool is notified before a rollout is dispatched. A step releases its GPUs exactly once, even after
 a failure or cancellation. Engines serve only published weights.
 """
 

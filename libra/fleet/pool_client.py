@@ -42,8 +42,8 @@ most of the rollout.
 class DemandReporter:
     """Reports a pipeline's need for rollout GPUs (its demand) and its progress to the shared GPU pool.
 
-    The pipeline has demand while any trajectory is active, so the pool is notified before the first
-    generation request needs an engine.
+    Until its last train step starts, the pipeline has demand while any trajectory is active, so the pool is notified
+    before the first generation request needs an engine.
 
     Args:
         tell: Sends an event to the pool.

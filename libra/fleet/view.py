@@ -224,11 +224,11 @@ class FleetView(Protocol):
         stopping: The GPUs of pipelines that were ordered to stop.
         unhealthy: The stopping GPUs whose pipeline has failed or is unresponsive, and may not free them
             itself.
-        pipelines: The pipelines, in registration order.
+        pipelines: The admitted pipelines that are not stopping, in order of admission.
         gangs: The all-or-nothing GPU requests by cluster id, in request order.
         owed_gpu_s: The GPU-seconds by which each pipeline is behind its fair share
             (`libra.fleet.fair_shares.Deficits`). Every change creates a new mapping.
-        news: The number of events since the last plan, excluding acknowledgements, timers and routine reports.
+        news: The accepted events since the last non-empty plan, excluding `events.QUIET` and `events.ANSWERS`.
         revision: A counter of changes that may affect an allocator's decision. Passing time does not count,
             nor does a replica vacating promised GPUs. Progress does not count while a pipeline has more
             trajectories left than awake replicas.

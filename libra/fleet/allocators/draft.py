@@ -3,7 +3,7 @@
 The builder tracks the available GPUs, so that a plan never assigns a GPU twice. Only replicas that were
 asleep beforehand are picked for waking.
 
-Gangs, which ask for specific GPUs, are scheduled with reservations and backfilling:
+`serve_gangs` schedules gangs, which ask for specific GPUs, with reservations and backfilling:
 
 1. Earlier requests go first. Higher priority gives only a fixed head start, so no gang starves.
 2. If a gang's GPUs are free or used for rollout, one plan puts the replicas there to sleep and grants it.
@@ -106,7 +106,7 @@ class Draft:
     def in_the_way(self, gpus: GpuSet) -> list[tuple[str, int]]:
         """Return the replicas on `gpus` that can still be put to sleep, as (pipeline id, rank) pairs.
 
-        Pipelines are listed in registration order.
+        Pipelines are listed in order of admission.
         """
         found: list[tuple[str, int]] = []
         gpus &= ~self._revoked

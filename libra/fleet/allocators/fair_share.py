@@ -20,7 +20,7 @@ class FairShareConfig:
     """Options of the allocator that divides rollout GPUs by the pipelines' weights."""
 
     min_hold_s: float = 20.0
-    """The minimum time that a woken replica serves before another pipeline's rollout may take its GPUs."""
+    """The minimum time that a replica still in demand serves before another pipeline's rollout may take its GPUs."""
     turn_s: float = 90.0
     """The time slice of replicas that rotate between pipelines. It is extended to at least nine times the
     time to sleep and wake.
@@ -54,7 +54,7 @@ class FairShare:
        pipelines than replicas, all replicas rotate, so no pipeline starves.
     5. A pipeline gets a second or later replica only if its rollout then finishes sooner. A replica taken
        from another pipeline must also be useful for longer than the move takes. A first replica needs to meet
-       neither condition. A woken replica stays for at least `min_hold_s`.
+       neither condition. Another rollout may take a needed replica's GPUs only once it has served for `min_hold_s`.
     6. Placement prefers GPUs that no other pipeline may use, then GPUs on which no other pipeline trains,
        then GPUs with the fewest in-flight tokens.
 
@@ -85,7 +85,7 @@ class Rollout:
 
     Args:
         barred: The GPUs on which no replica may wake.
-        min_hold_s: The minimum time that a replica serves before it may be preempted.
+        min_hold_s: The minimum time that a needed replica serves before another rollout may preempt it.
 
     Attributes:
         look_again_s: When to rerun the allocator, because a move that is not allowed yet may be by then.

@@ -34,7 +34,7 @@ class Holder:
     """The fair-share allocator's cached state of one pipeline.
 
     Attributes:
-        order: Its registration index.
+        order: Its index in order of admission.
         have, wants: Its current and desired replica counts.
         level: Its GPUs divided by its weight, which the allocator equalizes. The `owed` replicas are
             subtracted first, but a pipeline that has replicas counts at least one.
