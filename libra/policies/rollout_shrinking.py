@@ -26,8 +26,6 @@ _GPU_HEADROOM: Final = 1.5
 """The GPUs to reclaim per GPU that the complete groups would keep busy for the expected wait. It exceeds 1
 because more groups will complete.
 """
-_CHUNK_TIME_FRACTION: Final = 0.3
-"""The maximum duration of a gradient accumulation pass, as a fraction of the expected wait for the batch."""
 _FIRST_STEP_MAX_LOAD: Final = 0.25
 """In the first step, the maximum load on a replica left awake, as a fraction of its load under a full batch."""
 _FIRST_STEP_KV_FRACTION: Final = 0.05
@@ -140,22 +138,6 @@ class RolloutShrinker:
             taken += block
             missing_gpus -= gpus
         return taken
-
-    def chunk_tokens(self, num_ranks: int, view: ClusterView) -> float:
-        """Return how many tokens `num_ranks` DP ranks can train on before rollout is likely to free more ranks."""
-        remaining_s = self._wait_s(view)
-        if remaining_s is None:
-            remaining_s = float(self._remaining_s[self._progress[-1].finished])
-        if not (remaining_s > 0 and self._token_gpu_s):
-            return 0.0
-        return (
-            _CHUNK_TIME_FRACTION
-            * remaining_s
-            * num_ranks
-            / _dp_size(view)
-            * _train_gpus(view)
-            / self._token_gpu_s
-        )
 
     def _wanted_gpus(self, waiting: Sequence[GroupView], view: ClusterView) -> float:
         """Return the most GPUs that the trainer could keep busy until the batch is complete.

@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+import sim
+from libra.api import TrainLoop
 from libra.record.reader import Run
 from sim.cli.main import main
 from sim.validation.replay import replay
@@ -126,3 +128,14 @@ def test_the_other_cells_of_a_sweep_go_on(defective, tmp_path, capsys, defect):
     assert "1 cells done, 0 were finished before, 1 failed" in capsys.readouterr().err
     (note,) = (tmp_path / "out" / "failed").iterdir()
     assert expected in json.loads(note.read_text(encoding="utf-8"))["error"]
+
+
+class ChoosesLazily(TrainLoop):
+    def choose_batch(self, view):
+        yield from super().choose_batch(view)
+
+
+def test_a_batch_that_is_chosen_by_a_generator_is_trained_on_like_a_list():
+    settings = {"total_steps": 2, "batch_size": 16}
+    lazy, plain = (sim.run("reasoning", training=each, set=settings) for each in (ChoosesLazily, TrainLoop))
+    assert lazy.summary["trained_output_tokens"] == plain.summary["trained_output_tokens"] > 0
