@@ -72,11 +72,13 @@ def explanation(runs: Mapping[str, Run], files: dict[str, bytes], suffix: str = 
         return [
             page.notes(["The runs were recorded as summaries only, so there is no picture of their steps."])
         ]
-    picture = steps_picture(runs, suffix)
     ends = ["", "_arm", *(f"_arm{place}" for place in range(2, len(runs)))]
     names = [TIMELINE.replace(".", f"{suffix}{end}.") for end in ends]
     traced = traces(dict(zip(names, runs.values(), strict=False)))
     files |= traced
+    picture = steps_picture(
+        runs, suffix
+    )  # Loads every run's turns, so it follows the traces' peak of memory.
     tables = [stragglers_table(title, run) for title, run in runs.items()]
     return [
         render(picture, files),
