@@ -42,7 +42,7 @@ def default_steps(space: Space) -> int:
     Agentic workloads get fewer steps, because each step has thousands of turns to simulate.
     """
     experiment = space.given.experiment
-    turns, ahead = experiment.batch_size * _mean_turns(space), ceil(experiment.batches_ahead)
+    turns, ahead = step_turns(space), ceil(experiment.batches_ahead)
     steady = (
         _STEADY_STEPS if ahead else min(_STEADY_STEPS, max(_MIN_STEPS, int(_MAX_ON_POLICY_TURNS / turns)))
     )
@@ -75,6 +75,11 @@ def expected_duration(
         return text
     confirming_s = _NUM_CONFIRMED_CHOICES * setup_s
     return f"{text}, and the choices after {duration(winner_s + _CHOICES_PER_RANKING * ranking_s + confirming_s)}"
+
+
+def step_turns(space: Space) -> float:
+    """Return the mean number of turns in the batch of one train step."""
+    return space.given.experiment.batch_size * _mean_turns(space)
 
 
 def _mean_turns(space: Space) -> float:

@@ -27,6 +27,8 @@ KEPT_SHARE: Final = 0.9
 """The fraction of the throughput that a smaller cluster must retain to be recommended."""
 _PROMISING_SHARE: Final = 0.86
 """A smaller cluster gets a search, and then exact runs, while rough runs keep this fraction of the throughput."""
+_SCREENED_SETUPS: Final = 3
+"""The planner's setups that screen a cluster. By default, they are one of each placement, with streaming."""
 _MAX_CONSECUTIVE_MISSES: Final = 2
 """Stop shrinking the cluster after this many consecutive sizes fail, or once a power of two fails. One
 failure is not conclusive, because two nodes may beat three.
@@ -136,20 +138,25 @@ class Chooser:
         experiment = parent.space.given.experiment
         name = f"{parent.name}, fewer GPUs" if parent.changes else "fewer GPUs"
         sizes = [{**parent.changes, **each} for each in smaller_clusters(experiment)]
-        promising: list[dict[str, Any]] = []
+        promising: list[tuple[dict[str, Any], Setup]] = []
         misses: list[str] = []
         for changes in sizes:
-            if miss := self._screen_cluster(parent, changes):
-                misses.append(miss)
-            else:
-                promising, misses = [changes, *promising], []
-            if len(misses) == _MAX_CONSECUTIVE_MISSES or (miss and num_gpus_of(changes).bit_count() == 1):
+            screened = self._screen_cluster(parent, changes)
+            if isinstance(screened, Setup):
+                promising, misses = [(changes, screened), *promising], []
+                continue
+            misses.append(screened)
+            if len(misses) == _MAX_CONSECUTIVE_MISSES or num_gpus_of(changes).bit_count() == 1:
                 break
-        for changes in promising:
+        for changes, setup in promising:
+            race = self._race(name, parent, changes)
             try:
-                if not self._stays_promising(name, parent, changes):
+                if not self._stays_promising(parent, race.space, setup):
                     continue
-                found = self._best(name, file, parent, changes)
+                standings = race.ranked(self._checked(race.space))
+                if not self._stays_promising(parent, race.space, standings.ranking()[0]):
+                    continue
+                found = self._confirmed(race, standings, file, changes)
             except UserError:  # The longer runs failed at this size.
                 continue
             if found.confirmed.rate >= KEPT_SHARE * parent.confirmed.rate:
@@ -160,34 +167,34 @@ class Chooser:
             self.notes.append(f"{subject} smaller cluster keeps nine tenths of the throughput{nearest}")
         return None
 
-    def _screen_cluster(self, parent: Choice, changes: Mapping[str, Any]) -> str:
+    def _screen_cluster(self, parent: Choice, changes: Mapping[str, Any]) -> Setup | str:
         """Check with short runs whether a smaller cluster nearly matches the throughput of `parent`.
 
-        Returns why the cluster falls short, or "" if it passes.
+        Returns the setup that does, or why the cluster falls short.
         """
         first, size = self._rounds(parent.space)[0], f"on {num_gpus_of(changes)} GPUs"
         try:
             space = self._space(changes)
-            setups = list(dict.fromkeys([*_setups_like(parent, space), *space.first(len(FAMILIES))]))
+            setups = list(dict.fromkeys([*_setups_like(parent, space), *space.first(_SCREENED_SETUPS)]))
         except UserError as error:
             return f"{size}: {error}"
         reference = Trial(str(parent.setup), parent.space.settings(parent.setup), first.num_steps, first.seed)
-        whole, best = throughput(self._checked(parent.space).trials.run([reference])), 0.0
+        whole, rates = throughput(self._checked(parent.space).trials.run([reference])), dict[Setup, float]()
         for batch in (setups[:1], setups[1:]):  # The first resembles the parent and usually suffices.
             trials = [
                 Trial(str(setup), space.settings(setup), first.num_steps, first.seed) for setup in batch
             ]
-            best = max([best, *(throughput([each]) for each in self._checked(space).run(trials))])
-            if best >= _PROMISING_SHARE * whole:
-                return ""
-        return f"{size}, a first round keeps {100 * best / whole:.0f} % of it"
+            rates |= zip(
+                batch, (throughput([each]) for each in self._checked(space).run(trials)), strict=True
+            )
+            if max(rates.values()) >= _PROMISING_SHARE * whole:
+                return max(rates, key=rates.__getitem__)
+        return f"{size}, a first round keeps {100 * max(rates.values()) / whole:.0f} % of it"
 
-    def _stays_promising(self, name: str, parent: Choice, changes: Mapping[str, Any]) -> bool:
-        """Return whether a smaller cluster's best setup is worth simulating exactly, by a rough run of the job."""
+    def _stays_promising(self, parent: Choice, space: Space, best: Setup) -> bool:
+        """Return whether a smaller cluster is worth more simulations, by a rough run of its best setup so far."""
         if not self.checked.trials.is_rough:
             return True
-        space = self._space(changes)
-        best = self._race(name, parent, space).ranked(self._checked(space)).ranking()[0]
         smaller, whole = together(
             *(
                 partial(self.fresh.first(1).run, self._checked(own).trials, str(setup), own.settings(setup))
@@ -223,14 +230,20 @@ class Chooser:
 
         Raises UserError if the search fails, or its best setup fails on a held-out seed.
         """
-        space = self._space(changes)
-        standings, confirmed, _ = self._race(name, parent, space).run(self._checked(space))
+        race = self._race(name, parent, changes)
+        return self._confirmed(race, race.ranked(self._checked(race.space)), file, changes)
+
+    def _confirmed(
+        self, race: Race, standings: Standings[Setup], file: str, changes: Mapping[str, Any]
+    ) -> Choice:
+        standings, confirmed, _ = race.confirmed(self._checked(race.space), standings)
         setup = standings.ranking()[0]
         if confirmed.error:
             raise UserError(f"the best ({setup}) failed on a fresh seed: {confirmed.error}")
-        return Choice(name, file, space, setup, confirmed, changes)
+        return Choice(race.name, file, race.space, setup, confirmed, changes)
 
-    def _race(self, name: str, parent: Choice, space: Space) -> Race:
+    def _race(self, name: str, parent: Choice, changes: Mapping[str, Any]) -> Race:
+        space = self._space(changes)
         is_brief = parent.setup.sync == space.sync_modes[0]  # No other sync mode helped the parent.
         also = _setups_like(parent, space)
         return Race(space, self._rounds(space), self.fresh, self.progress, name, also, is_brief)
@@ -244,7 +257,8 @@ class Chooser:
     def _rounds(self, space: Space) -> list[Round]:
         experiment = space.given.experiment
         count, ahead = ceil(self.rounds[0].num_setups / 4), ceil(experiment.batches_ahead)
-        return rounds_of(count, max(self.rounds[-1].num_steps, 2 * (ahead + 1)), ahead, experiment.seed)[:2]
+        num_steps = max(self.rounds[-1].num_steps, min(experiment.total_steps, 2 * (ahead + 1)))
+        return rounds_of(count, num_steps, ahead, experiment.seed, experiment.total_steps)[:2]
 
     def _checked(self, space: Space) -> SameData:
         trials = replace(self.checked.trials, document=space.document, given=space.given)

@@ -67,18 +67,26 @@ class Round:
     seed: int
 
 
-def rounds_of(num_candidates: int, num_steps: int, staleness: int, seed: int) -> list[Round]:
+def rounds_of(
+    num_candidates: int, num_steps: int, staleness: int, seed: int, job_steps: int = 0
+) -> list[Round]:
     """Return the three rounds of successive halving, each with fewer setups and more steps.
 
     Even the first round has at least `2 * (staleness + 1)` steps, which is two cycles of the staleness bound,
     if `num_steps` allows.
+
+    Args:
+        job_steps: The job's own steps. If they equal `num_steps`, a round whose rollout would run ahead to the
+            last batch anyway runs the whole job. Its end, where the pipeline empties, can reorder setups.
     """
     shortest = min(num_steps, max(_MIN_STEPS, 2 * (staleness + 1)))
+    first, second = (
+        num_steps if num_steps == job_steps <= each + staleness else each
+        for each in (shortest, round(sqrt(shortest * num_steps)))
+    )
     return [
-        Round(num_candidates, shortest, seed),
-        Round(
-            min(num_candidates, max(2, ceil(num_candidates / 4))), round(sqrt(shortest * num_steps)), seed + 1
-        ),
+        Round(num_candidates, first, seed),
+        Round(min(num_candidates, max(2, ceil(num_candidates / 4))), second, seed + 1),
         Round(min(num_candidates, max(2, ceil(num_candidates / 12))), num_steps, seed + 2),
     ]
 

@@ -5,7 +5,7 @@ job by some of its replicas (a scale model).
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -14,6 +14,7 @@ from libra.workloads.environment import episode_slots
 from sim.results.judging import judge
 from sim.runner.estimating.sample import expected_steps
 from sim.searches.batching import together
+from sim.searches.budget import step_turns
 from sim.searches.confirming import Confirmed, FreshSeeds
 from sim.searches.halving import Round, Standings, search
 from sim.searches.measurements import throughput
@@ -34,6 +35,8 @@ _MAX_SCALED_INFLATION: Final = 0.12
 _CLOSE_RATIO: Final = 0.92
 """With asynchronous rollout, one short run cannot rank two placements whose throughput ratio is above this."""
 _PLAYOFF_SEEDS: Final = 3
+_MAX_EXACT_PLAYOFF_TURNS: Final = 10_000
+"""A run of the playoff keeps every turn if it has at most this many, which take about a CPU second."""
 _SHORT_JOB_ROUNDS: Final = 2
 """A job of at most this many times the last round's steps is simulated whole to break a tie."""
 _TIE_BREAK_SEED_OFFSET: Final = 2_000
@@ -113,8 +116,8 @@ class Race:
     also: Sequence[Setup] = ()
     is_brief: bool = False
 
-    def run(self, checked: SameData) -> Raced:
-        """Rank the setups, and confirm the best on held-out seeds.
+    def confirmed(self, checked: SameData, standings: Standings[Setup]) -> Raced:
+        """Confirm the best setup of a ranking on held-out seeds.
 
         If a rough ranking overstated the best setup's throughput, it is repeated with every turn and replica.
 
@@ -124,12 +127,11 @@ class Race:
         Raises:
             UserError: If every setup fails.
         """
-        standings = self.ranked(checked)
         setup, whole = standings.ranking()[0], checked.trials.exact()
         label, settings = f"{self.name}, {setup}".removeprefix(", "), self.space.settings(setup)
         if not self.name:
             self.progress.begin(
-                "confirming the winner", len(self.fresh.seeds) * expected_steps(self.space.given)
+                "confirming the winner", 2 * len(self.fresh.seeds) * expected_steps(self.space.given)
             )
         confirmed, rough = together(
             partial(self.fresh.run, whole, label, settings, records=not self.name),
@@ -141,8 +143,7 @@ class Race:
         self.progress.say(
             f"progress: {cause} {label}, so the ranking is repeated with every turn and replica"
         )
-        given_trials = checked.given_trials and checked.given_trials.exact()
-        return self.run(replace(checked, trials=whole, given_trials=given_trials))
+        return self.confirmed(checked.exact(), self.ranked(checked.exact()))
 
     def _against_finalist(self, raced: Raced, rough: Confirmed) -> Raced:
         """Also confirm a finalist that may have lost only to the error of the leader's scale model.
@@ -176,23 +177,29 @@ class Race:
         return standings
 
     def _break_placement_tie(self, checked: SameData, standings: Standings[Setup]) -> None:
-        """Use extra seeds to break a near tie between the best colocated and disaggregated setups."""
+        """Use extra seeds to break a near tie between the best colocated and disaggregated setups.
+
+        Merged turns can favour one placement by 5 %, so exact runs alone decide if they are cheap.
+        """
         leader, *others = standings.ranking()
         runner_up = next((each for each in others if each.colocated != leader.colocated), None)
         if runner_up is None or len(standings.measured[runner_up]) < len(self.rounds):
             return
         if standings.score(runner_up) < _CLOSE_RATIO * standings.score(leader):
             return
-        rounds = list(zip(standings.measured[runner_up], standings.measured[leader], strict=True))
-        if judge(rounds).statistics["verdict"] == "better":  # More seeds would not change that.
-            return
-        seeds = [self.rounds[0].seed + _TIE_BREAK_SEED_OFFSET + number for number in range(_PLAYOFF_SEEDS)]
         # The end of a short job, where the pipeline empties, is much of its time and differs between placements.
         is_short = 0 < self.fresh.num_steps <= _SHORT_JOB_ROUNDS * self.rounds[-1].num_steps
         num_steps = self.fresh.num_steps if is_short else self.rounds[-1].num_steps
+        is_exact = checked.trials.is_rough and num_steps * step_turns(self.space) <= _MAX_EXACT_PLAYOFF_TURNS
+        rounds = list(zip(standings.measured[runner_up], standings.measured[leader], strict=True))
+        if not is_exact and judge(rounds).statistics["verdict"] == "better":
+            return  # More of the same runs would not change that.
+        seeds = [self.rounds[0].seed + _TIE_BREAK_SEED_OFFSET + number for number in range(_PLAYOFF_SEEDS)]
 
         def rate(setup: Setup) -> float:
             trials = [Trial(str(setup), self.space.settings(setup), num_steps, seed) for seed in seeds]
+            if is_exact:
+                return throughput(checked.exact().run(trials))
             return throughput([*standings.measured[setup][-2:], *checked.run(trials)])
 
         own, other = together(partial(rate, leader), partial(rate, runner_up))

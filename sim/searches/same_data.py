@@ -36,6 +36,12 @@ class SameData:
         """Simulate the trials, and mark as failed those that do not train on the baseline's data."""
         return [self._checked(*pair) for pair in zip(trials, self.trials.run(trials), strict=True)]
 
+    def exact(self) -> "SameData":
+        """Return a copy of the runner that simulates every turn on every replica."""
+        return replace(
+            self, trials=self.trials.exact(), given_trials=self.given_trials and self.given_trials.exact()
+        )
+
     def _checked(self, trial: Trial, found: Measurement) -> Measurement:
         error = self._check_rejections(trial, found) or self._check_data_bias(trial, found)
         if error is None:

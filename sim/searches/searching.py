@@ -118,7 +118,9 @@ def run_search(
     source, files = Path(original.source), (TRAINABLE_FILE, *CHOICE_FILES)
     check_outputs(directory, source, (BEST_FILE, *(files if args.choices else files[:1])))
     num_steps = args.steps or default_steps(space)
-    rounds = rounds_of(args.candidates, num_steps, ceil(experiment.batches_ahead), experiment.seed)
+    rounds = rounds_of(
+        args.candidates, num_steps, ceil(experiment.batches_ahead), experiment.seed, experiment.total_steps
+    )
     whole_steps = experiment.total_steps if reason_for_whole(space.given) else 0
     merged_turns, scale = merged_turns_of(space), usual_scale(experiment)
     fresh = FreshSeeds(

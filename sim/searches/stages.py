@@ -75,9 +75,11 @@ class Stages:
         """
         space, whole, first = self.space, ranking.exact(), self.fresh.at_first()
         checked = SameData(ranking, (AS_GIVEN, {}), self.progress.on_barred, allows_other_data)
+        race = Race(space, self.rounds, first, self.progress)
+        # The exact runs take longest. In one batch, they keep the other workers waiting only once.
         given, raced = together(
             partial(first.run, whole, AS_GIVEN, {}, records=True),
-            partial(Race(space, self.rounds, first, self.progress).run, checked),
+            partial(race.confirmed, checked, race.ranked(checked)),
         )
         given, leader = self.fresh.until_clear(given, raced.confirmed)
         raced = raced._replace(confirmed=leader)

@@ -45,11 +45,11 @@ def configs(folder):
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory):
-    """The search of a small coding agent, all that it printed, and the size of each batch."""
+    """The search of a small coding agent, all that it printed, and the seeds in each batch."""
     printed, batches, run = io.StringIO(), [], execute.LocalProcesses.map
 
     def counting(self, output, cells):
-        batches.append(len(cells))
+        batches.append([each.seed for each in cells])
         return run(self, output, cells)
 
     with (
@@ -116,8 +116,15 @@ def test_setups_are_ranked_on_merged_turns_and_every_printed_throughput_has_whol
 def test_no_job_is_simulated_twice_and_most_simulations_share_a_batch(agent):
     found, _, batches = agent
     jobs = [json.dumps(each, sort_keys=True) for each in configs(found.directory)]
-    assert len(set(jobs)) == len(jobs) == sum(batches)
-    assert sum(batches) > 2 * len(batches)
+    assert len(set(jobs)) == len(jobs) == sum(map(len, batches))
+    assert len(jobs) > 2 * len(batches)
+
+
+def test_the_ranking_does_not_wait_for_the_given_jobs_exact_runs(agent):
+    found, _, batches = agent
+    seed = found.confirmation["seeds"][0]
+    first = next(each for each in batches if seed in each)
+    assert first.count(seed) == 3, "the given job, the leader, and the leader with merged turns"
 
 
 def test_a_colocated_winner_is_not_confirmed_again_under_another_name_for_its_sync(tmp_path):

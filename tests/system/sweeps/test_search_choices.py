@@ -84,6 +84,11 @@ def test_work_ahead_and_fewer_gpus_stand_beside_a_winner_that_keeps_the_jobs_lim
     assert rows.loc[["winner", "1 batch ahead"], "live_sandboxes"].tolist() == [8, 16]
 
 
+def test_a_short_jobs_choices_are_ranked_with_its_end(found):
+    configs = [json.loads(each.read_text())["config"] for each in found.directory.rglob("manifest.json")]
+    assert {each["total_steps"] for each in configs if each["max_head_offpolicyness"] == 2} == {8}
+
+
 def test_each_choices_file_runs_with_its_figures(found):
     for row in found.choices.iloc[1:].itertuples():
         runs = [sim.run(row.file, seed=seed, record="summary") for seed in found.confirmation["seeds"]]
@@ -198,7 +203,7 @@ def test_if_none_can_the_search_says_so_first_and_writes_nothing(tmp_path, refus
     assert "75,776, but the cache of a replica of TP 1 holds" in said
 
 
-def test_a_smaller_cluster_that_a_rough_run_rules_out_is_not_simulated_exactly(tmp_path):
+def test_a_smaller_cluster_that_a_rough_run_rules_out_is_neither_ranked_nor_simulated_exactly(tmp_path):
     job = {
         "hardware_config": "H100",
         "model_arch_config": "Qwen3-0.6B",
@@ -210,23 +215,21 @@ def test_a_smaller_cluster_that_a_rough_run_rules_out_is_not_simulated_exactly(t
     }
     rate = Confirmed.rate.fget
 
-    def exact_runs_on_one_gpu(name, rough_factor):
+    def runs_on_one_gpu(name, rough_factor):
         def scaled(self):
             is_smaller = self.source.given.experiment.cluster.num_gpus == 1
             return rate(self) * (rough_factor if is_smaller and self.source.is_rough else 1)
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Confirmed, "rate", property(scaled))
-            patch.setattr("sim.searches.choices.Chooser._screen_cluster", lambda *_: "")
             patch.setattr("sim.searches.choices._AHEAD", {})
             patch.setattr("sim.searches.choices._PROMISING_SHARE", 0.2)
             sim.search(job, out=tmp_path / name, candidates=2, seeds=1, static=True, jobs=1)
         configs = [
             json.loads(each.read_text())["config"] for each in (tmp_path / name).rglob("manifest.json")
         ]
-        return sum(
-            each["cluster"]["gpus_per_node"] == 1 and not each["sim"]["merged_turns"] for each in configs
-        )
+        smaller = [each for each in configs if each["cluster"]["gpus_per_node"] == 1]
+        return {(each["seed"], each["sim"]["merged_turns"]) for each in smaller}
 
-    assert exact_runs_on_one_gpu("slow", 0.1) == 0
-    assert exact_runs_on_one_gpu("promising", 1.0) > 0
+    assert runs_on_one_gpu("slow", 0.1) == {(0, 2), (3, 2)}
+    assert runs_on_one_gpu("promising", 1.0) == {(0, 2), (1, 2), (3, 2), (3, 0)}

@@ -124,6 +124,14 @@ def test_the_search_combines_changes_that_pay_within_its_budget():
     assert fresh_seeds(rounds, 2) == [10, 11]
 
 
+@pytest.mark.parametrize(
+    ("ahead", "job_steps", "steps"),
+    [(0, 8, [6, 7, 8]), (1, 8, [6, 8, 8]), (2, 8, [8, 8, 8]), (2, 9, [6, 7, 8]), (2, 4, [6, 7, 8])],
+)
+def test_a_round_that_would_generate_the_last_batch_runs_the_whole_job(ahead, job_steps, steps):
+    assert [each.num_steps for each in rounds_of(8, 8, ahead, 0, job_steps)] == steps
+
+
 def test_pace_is_offered_in_place_of_another_router_unless_the_router_is_kept():
     space = space_of()
     winner = search(
