@@ -40,14 +40,14 @@ def _placed(job: dict[str, Any], replicas: dict[int, int], **settings: Any) -> d
 _SMALL: Final = _job(
     "H100", 8, "Qwen3-4B", "tau_dialogue", 256, batch_size=128, total_steps=4, max_head_offpolicyness=0
 )
-_AGENT: Final = _job("H100", 32, "Qwen3-30B-A3B", "terminal_agent_prebuilt", 2048, batch_size=512)
+AGENT: Final = _job("H100", 32, "Qwen3-30B-A3B", "terminal_agent_prebuilt", 2048, batch_size=512)
 _LARGE: Final = _job("H200", 256, "Qwen3-235B-A22B", "dapo_math", 16_384, batch_size=4096)
 _JOBS: Final = {
     "j8": _SMALL,
-    "j32": _AGENT,
+    "j32": AGENT,
     "j256": _LARGE,
     "j8_named": _placed(_SMALL, {1: 8}, train_gpus=8, colocate=True),
-    "j32_named": _placed(_AGENT, {8: 2, 4: 1}, train_gpus=12),
+    "j32_named": _placed(AGENT, {8: 2, 4: 1}, train_gpus=12),
     "j256_named": _placed(
         _LARGE,
         {4: 56},
