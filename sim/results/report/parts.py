@@ -204,11 +204,12 @@ def explanation(runs: Mapping[str, Run], files: dict[str, bytes], suffix: str = 
         return [
             page.notes(["The runs were recorded as summaries only, so there is no picture of their steps."])
         ]
-    picture = _steps_picture(runs, suffix)
     ends = ["", "_arm", *(f"_arm{place}" for place in range(2, len(runs)))]
     names = [TIMELINE.replace(".", f"{suffix}{end}.") for end in ends]
     traced = traces(dict(zip(names, runs.values(), strict=False)))
     files |= traced
+    # This loads every run's turns, so it comes after the traces' peak of memory.
+    picture = _steps_picture(runs, suffix)
     tables = [stragglers_table(title, run) for title, run in runs.items()]
     return [
         render(picture, files),
