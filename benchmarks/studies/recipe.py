@@ -8,7 +8,7 @@ from typing import Any, Final
 import sim
 from benchmarks.publishing.store import ROOT, SIMULATOR, Result, hashes
 from benchmarks.publishing.wording import signed, span
-from sim.searches.tables import changes_table
+from sim.searches.text import changes_table
 
 JOB: Final = "experiments/skyrl_r2e_gym.yaml"
 PUBLISHED_STEP_S: Final = 8.84 * 3600 / 40

@@ -11,7 +11,7 @@ from libra.job.findings.statement import placement_of
 from libra.record.reader import Run
 from sim.results.data.job_differences import job_difference
 from sim.searches.result import TRIALS
-from sim.searches.tables import changes_table, choices_table, files_table
+from sim.searches.text import changes_table, choices_table, files_table
 from sim.sweeps.config import CELLS
 
 _JOB: Final = "experiments/coding_agent.yaml"

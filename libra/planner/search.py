@@ -497,7 +497,8 @@ def _with_colocated_memory(problem: Problem, plan: Plan) -> Plan:
 def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:
     """Map each feasible colocated trainer layout to the GiB per GPU that it occupies between steps.
 
-    A layout of Libra's own trainer is feasible if it fits with all memory savings that the job allows.
+    Layouts of Libra's own trainer are judged with all memory savings that the job allows. They must leave a safety
+    margin of GPU memory, or merely fit if none can.
     """
     if problem.trainer.implementation == "libra":
         leanest = replace(with_open_savings(problem.trainer, is_colocated=True), plan_memory=False)

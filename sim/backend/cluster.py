@@ -266,7 +266,8 @@ class _Replicas:
 class _Trainers:
     """A factory for simulated trainers of any parallel layout.
 
-    Only the parallel sizes and the micro-batch size vary. All other settings come from the experiment.
+    The caller chooses the parallel sizes and the micro-batch size. Other settings come from the experiment, but
+    Libra's own trainer plans its automatic memory settings for each layout.
     """
 
     def __init__(self, experiment: ExperimentConfig) -> None:

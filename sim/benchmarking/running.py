@@ -43,10 +43,9 @@ from sim.benchmarking.suite import BASELINE, METHOD_KEYS, STALENESS, Scenario, r
 from sim.results.data.job_differences import Config, job_difference, other_settings
 from sim.runner.extent import first_steps
 from sim.runner.provenance import provenance
-from sim.searches import placements
 from sim.searches.halving import DEFAULT_CANDIDATES, DEFAULT_STEPS, rounds_of, search
 from sim.searches.setups import STREAMING, Setup, with_settings
-from sim.searches.space import Space
+from sim.searches.space import Space, ranked
 from sim.searches.trials import opened_trials
 from sim.sweeps.execute import Backend
 from sim.sweeps.workers.parallelism import local_backend, num_jobs
@@ -443,7 +442,7 @@ def _best_setups(space: Space, searched: Setup | None) -> Iterator[tuple[str, bo
     """
     for is_colocated, plans in (
         (True, space.colocations),
-        (False, placements.ranked(space.splits, space.model)),
+        (False, ranked(space.splits, space.model)),
     ):
         equal = [plan for plan in plans if len(set(plan.rollout_tp)) == 1]
         is_winners = searched is not None and searched.colocated == is_colocated

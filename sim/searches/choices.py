@@ -1,29 +1,46 @@
 """Searches for alternatives to the winning setup: more staleness, fewer GPUs or more tool slots."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import ceil
 from typing import Any, Final
 
+from libra.config.document import apply_overrides
+from libra.config.reading.tree import Document
+from libra.config.schema import ExperimentConfig
+from libra.core.asynchrony import AGE, AHEAD
 from libra.core.errors import UserError
+from libra.job.choices import is_chosen
 from libra.job.resolved import hash_tree
+from libra.job.spec import SEQUENCES
 from sim.results.explaining.bottleneck import own_time_cause, slot_cause
 from sim.runner.estimating import expected_steps
 from sim.searches.batching import together
-from sim.searches.confirming import Confirmed, FreshSeeds
+from sim.searches.confirming import Confirmed, FreshSeeds, SameData
 from sim.searches.halving import Round, Standings, rounds_of
 from sim.searches.measurements import throughput
 from sim.searches.progress import Progress
-from sim.searches.racing import Race
-from sim.searches.same_data import SameData
+from sim.searches.racing import TIE, Race, best_plain
 from sim.searches.setups import Setup
-from sim.searches.simplest import TIE, best_plain
 from sim.searches.space import FAMILIES, Space
 from sim.searches.trials import Trial
-from sim.searches.variants import Scope, VariedSpace, num_gpus_of, smaller_clusters, with_batches_ahead
 
-KEPT_SHARE: Final = 0.9
+_NODES: Final = "cluster.num_nodes"
+_PER_NODE: Final = "cluster.gpus_per_node"
+_PLACEMENT_KEYS: Final = (
+    "train_gpus",
+    "colocate",
+    "heterogeneous_rollout.instances",
+    "trainer.train_dp_size",
+)
+_REPLANNED_UNLESS_SET: Final = (
+    *(f"trainer.train_{size}_size" for size in ("tp", "pp", "cp", "ep")),
+    "trainer.micro_batch_tokens",
+    SEQUENCES,
+)
+
+_KEPT_SHARE: Final = 0.9
 """The fraction of the throughput that a smaller cluster must retain to be recommended."""
 _PROMISING_SHARE: Final = 0.86
 """A smaller cluster gets a search, and then exact runs, while rough runs keep this fraction of the throughput."""
@@ -43,6 +60,73 @@ _SLOTS_FILE: Final = "choice_more_slots.yaml"
 _AHEAD_FILE: Final = "choice_ahead_{}.yaml"
 _FEWER_FILES: Final = ("choice_fewer_gpus.yaml", "choice_ahead_fewer_gpus.yaml")
 CHOICE_FILES: Final = (_PLAIN_FILE, _SLOTS_FILE, *map(_AHEAD_FILE.format, _AHEAD), *_FEWER_FILES)
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """The options that limit what a search may vary, passed on to `Space`."""
+
+    keep: Collection[str]
+    static: bool
+    fp8: bool
+
+
+class VariedSpace(Space):
+    """The search space of a job with config overrides applied.
+
+    Each setup's settings include the overrides, so its results are stored apart from the original job's.
+    """
+
+    def __init__(self, document: Document, changes: Mapping[str, Any], scope: Scope) -> None:
+        self.changes = dict(changes)
+        super().__init__(
+            _changed(document, changes, scope), keep=scope.keep, static=scope.static, fp8=scope.fp8
+        )
+
+    def settings(self, setup: Setup) -> dict[str, Any]:
+        """Return the config overrides for a setup, including this space's own changes."""
+        return self.changes | super().settings(setup)
+
+
+def _changed(given: Document, changes: Mapping[str, Any], scope: Scope) -> Document:
+    """Return a copy of the config with `changes` applied. May raise UserError.
+
+    If the cluster size changes, the planner chooses a new placement that fits.
+    """
+    document = given.copy()
+    apply_overrides(document, changes, "the search")
+    if _NODES not in changes:
+        return document
+    for key in (*_PLACEMENT_KEYS, *(key for key in _REPLANNED_UNLESS_SET if is_chosen(given, key))):
+        document.remove(key)
+    if "colocate" in scope.keep:
+        apply_overrides(document, {"colocate": bool(given.tree.get("colocate"))}, "the search")
+    return document
+
+
+def _with_batches_ahead(experiment: ExperimentConfig, ahead: int) -> dict[str, Any]:
+    """Return config overrides that let rollout run `ahead` batches ahead of training.
+
+    A separately configured limit on sample age is never lowered.
+    """
+    if experiment.max_batches_ahead is None:
+        return {AGE: ahead}
+    return {AHEAD: ahead, AGE: max(ahead, experiment.max_head_offpolicyness)}
+
+
+def _smaller_clusters(experiment: ExperimentConfig) -> list[dict[str, Any]]:
+    """Return config overrides for smaller clusters, largest first: whole nodes, then parts of a node."""
+    num_nodes, per_node = experiment.cluster.num_nodes, experiment.cluster.gpus_per_node
+    eighths = {ceil(num_nodes * part / 8) for part in range(1, 8)}
+    halves = {num_nodes >> times for times in range(1, num_nodes.bit_length())}
+    sizes = [(count, per_node) for count in sorted((eighths | halves) - {num_nodes}, reverse=True)]
+    sizes += [(1, count) for count in range(per_node - 1, 0, -1) if count % 2 == 0 or count == 1]
+    return [{_NODES: count, _PER_NODE: gpus} for count, gpus in sizes]
+
+
+def _num_gpus_of(changes: Mapping[str, Any]) -> int:
+    """Return the total GPU count in a set of cluster size overrides."""
+    return changes[_NODES] * changes[_PER_NODE]
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +206,7 @@ class Chooser:
         return None if confirmed.error else Choice("no mechanisms", _PLAIN_FILE, space, setup, confirmed)
 
     def _search_batches_ahead(self, winner: Choice, ahead: int) -> Choice | None:
-        changes = with_batches_ahead(winner.space.given.experiment, ahead)
+        changes = _with_batches_ahead(winner.space.given.experiment, ahead)
         try:
             return self._best(_AHEAD[ahead], _AHEAD_FILE.format(ahead), winner, changes)
         except UserError as error:
@@ -130,14 +214,14 @@ class Chooser:
             return None
 
     def _on_fewer_gpus(self, parent: Choice, file: str) -> Choice | None:
-        """Find a setup on the fewest GPUs that keeps `KEPT_SHARE` of the throughput of `parent`, or None.
+        """Find a setup on the fewest GPUs that keeps `_KEPT_SHARE` of the throughput of `parent`, or None.
 
         Short runs first screen ever smaller clusters. The promising clusters are then searched in full,
         smallest first, until one passes on held-out seeds.
         """
         experiment = parent.space.given.experiment
         name = f"{parent.name}, fewer GPUs" if parent.changes else "fewer GPUs"
-        sizes = [{**parent.changes, **each} for each in smaller_clusters(experiment)]
+        sizes = [{**parent.changes, **each} for each in _smaller_clusters(experiment)]
         promising: list[tuple[dict[str, Any], Setup]] = []
         misses: list[str] = []
         for changes in sizes:
@@ -146,7 +230,7 @@ class Chooser:
                 promising, misses = [(changes, screened), *promising], []
                 continue
             misses.append(screened)
-            if len(misses) == _MAX_CONSECUTIVE_MISSES or num_gpus_of(changes).bit_count() == 1:
+            if len(misses) == _MAX_CONSECUTIVE_MISSES or _num_gpus_of(changes).bit_count() == 1:
                 break
         for changes, setup in promising:
             race = self._race(name, parent, changes)
@@ -159,7 +243,7 @@ class Chooser:
                 found = self._confirmed(race, standings, file, changes)
             except UserError:  # The longer runs failed at this size.
                 continue
-            if found.confirmed.rate >= KEPT_SHARE * parent.confirmed.rate:
+            if found.confirmed.rate >= _KEPT_SHARE * parent.confirmed.rate:
                 return found
         if sizes:
             subject = f"with {parent.name}, no" if parent.changes else "at the job's own staleness, no"
@@ -172,7 +256,7 @@ class Chooser:
 
         Returns the setup that does, or why the cluster falls short.
         """
-        first, size = self._rounds(parent.space)[0], f"on {num_gpus_of(changes)} GPUs"
+        first, size = self._rounds(parent.space)[0], f"on {_num_gpus_of(changes)} GPUs"
         try:
             space = self._space(changes)
             setups = list(dict.fromkeys([*_setups_like(parent, space), *space.first(_SCREENED_SETUPS)]))

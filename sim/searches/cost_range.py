@@ -1,20 +1,27 @@
 """Estimates the uncertainty of the winner's gain by varying simulator costs and the workload."""
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass
 from functools import partial
 from math import exp, log
-from typing import Any
+from typing import Any, Final
 
+from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.core.names import listed
 from libra.job.findings.margins import moves_of, notable_in_any
 from libra.job.resolved import Resolved
+from libra.workloads.mix import MixWorkload
+from libra.workloads.preset import load_preset
+from libra.workloads.synthetic import PresetWorkload
 from sim.results.cost_range import CostRange, Effect, differ_in_policy, effect_of
 from sim.searches.batching import together
 from sim.searches.confirming import Confirmed, FreshSeeds
 from sim.searches.trials import Trials
-from sim.searches.workload_variants import workload_variants
+
+_FACTORS: Final = {"halved": 0.5, "doubled": 2.0}
+_NEGLIGIBLE_SHARE: Final = 0.002
+"""Doubling a time that is this fraction of the slowest trajectories cannot move a gain by a percent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,3 +139,56 @@ def _effects(setup: Confirmed, trials: Trials, few: FreshSeeds, notable: Collect
         effect_of(cost, unmoved.rates, each.rates) for (cost, _), each in zip(moves, moved, strict=True)
     ]
     return [] if None in effects else [each for each in effects if each is not None]
+
+
+def _simulated_workload(experiment: ExperimentConfig) -> tuple[Any, str]:
+    """Return the config of the simulated workload, and its config key."""
+    workload = experiment.workload
+    return (
+        (workload.simulated, "workload.simulated")
+        if workload.kind == "environment"
+        else (workload, "workload")
+    )
+
+
+def workload_source(experiment: ExperimentConfig) -> str:
+    """Return a sentence naming the preset or file that provides the trajectory lengths."""
+    workload, key = _simulated_workload(experiment)
+    if isinstance(workload, MixWorkload):
+        return f"those of the sources {', '.join(workload.sources)}"
+    if isinstance(workload, PresetWorkload):
+        return f"assumed from the preset {workload.preset}; give your own rollouts in {key}"
+    return f"read from {workload.path}"
+
+
+def workload_variants(
+    runs: Sequence[tuple[ExperimentConfig, Mapping[str, float]]],
+) -> dict[str, dict[str, Any]]:
+    """Return named overrides that halve or double a preset's lengths, tool times or start times.
+
+    A recorded workload has no variants, and neither has a time that is negligible in all runs.
+
+    Args:
+        runs: The config and the metrics of each setup that is compared.
+    """
+
+    def is_negligible(part: str) -> bool:
+        return all(metrics[f"straggler_{part}_share"] < _NEGLIGIBLE_SHARE for _, metrics in runs)
+
+    workload, key = _simulated_workload(runs[0][0])
+    if not isinstance(workload, PresetWorkload):
+        return {}
+    preset, drift = load_preset(workload.preset), workload.drift
+    scaled = {"lengths": {"length_scale": workload.length_scale}}
+    if drift is not None and drift.to_mean_tokens is not None:
+        scaled["lengths"] = {f"drift.{name}": mean for name, mean in asdict(drift).items() if "mean" in name}
+    if any(tool.latency_s.maximum > 0 for tool in preset.tools) and not is_negligible("tool"):
+        scaled["tool times"] = {"tool_time_scale": workload.tool_time_scale}
+    may_hide_starts = any(experiment.start_ahead.enabled for experiment, _ in runs)
+    if preset.start_latency_s.maximum > 0 and (may_hide_starts or not is_negligible("start")):
+        scaled["start times"] = {"start_time_scale": workload.start_time_scale}
+    return {
+        f"{word} {subject}": {f"{key}.{name}": factor * value for name, value in values.items()}
+        for subject, values in scaled.items()
+        for word, factor in _FACTORS.items()
+    }

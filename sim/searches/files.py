@@ -15,11 +15,10 @@ from libra.record.directory import move, remove, report_files
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
 from libra.system.outputs import is_unedited, keep_numbered, refuse_inputs, write_own_file
-from sim.searches.given import GivenSetup
 from sim.searches.halving import Standings
 from sim.searches.report import rates_of
 from sim.searches.result import RESULT_FILE
-from sim.searches.setups import Setup, with_settings
+from sim.searches.setups import GivenSetup, Setup, with_settings
 from sim.searches.space import Space
 from sim.sweeps.stored import readable_object
 

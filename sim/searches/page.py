@@ -16,9 +16,9 @@ from sim.results.plots.choices import plot_choices
 from sim.results.report import page
 from sim.results.report.parts import Picture, explanation, render
 from sim.results.text import markup, paragraphs
-from sim.searches.answer import INTERRUPTED
-from sim.searches.tables import (
+from sim.searches.text import (
     CHANGES_TITLE,
+    INTERRUPTED,
     LEGEND,
     best_choices,
     changes_table,

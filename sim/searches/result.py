@@ -18,9 +18,8 @@ from libra.results.arguments import folder_of
 from sim.results.explaining.summary import wrapped
 from sim.results.report_folder import report_folder
 from sim.results.text import columns_of_text
-from sim.searches.answer import answer_lines, warning_lines
 from sim.searches.report import ranking_table
-from sim.searches.tables import detailed_lines
+from sim.searches.text import answer_lines, detailed_lines, warning_lines
 from sim.sweeps.config import CELLS
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from sim.runner.estimating import expected_steps, reason_for_whole
 from sim.runner.locks import next_writer
 from sim.runner.measuring import usual_scale
 from sim.searches.budget import default_steps, expected_duration
-from sim.searches.choices import CHOICE_FILES
+from sim.searches.choices import CHOICE_FILES, Scope
 from sim.searches.confirming import FreshSeeds
 from sim.searches.files import archive_earlier, check_outputs, remove_earlier
 from sim.searches.halving import MOST_SEEDS, fresh_seeds, rounds_of
@@ -28,10 +28,8 @@ from sim.searches.progress import Progress
 from sim.searches.racing import merged_turns_of
 from sim.searches.result import BEST_FILE, RESULT_FILE, TRIALS, SearchResult
 from sim.searches.space import Space
-from sim.searches.stages import Stages
-from sim.searches.trainable import TRAINABLE_FILE
+from sim.searches.stages import TRAINABLE_FILE, Stages
 from sim.searches.trials import ONLY_ARM, Trial, opened_trials
-from sim.searches.variants import Scope
 from sim.sweeps.choices import Begun
 from sim.sweeps.execute import Backend
 from sim.sweeps.grid import sweep_name

@@ -4,7 +4,7 @@ Each stage writes and prints its result before the next starts, so an interrupt 
 """
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -12,30 +12,32 @@ from typing import Any, Final
 
 from libra.core.errors import UserError
 from libra.job.findings.margins import NUM_SEEDS
+from libra.job.loading.profiles import PROFILE
+from libra.job.resolve import resolve
+from libra.job.runnable.rules import setup_obstacles
+from sim.backend.config import SimConfig
 from sim.results.judging import NEGLIGIBLE_PERCENT, copies_warning, seeds_are_copies
-from sim.searches.answer import closing_lines, reason_lines, warning_lines, winner_lines
 from sim.searches.batching import together
 from sim.searches.changes import changes_of
-from sim.searches.choice_rows import overview_of
-from sim.searches.choices import Choice, Chooser
-from sim.searches.confirming import Confirmed, FreshSeeds
+from sim.searches.choices import Choice, Chooser, Scope
+from sim.searches.confirming import Confirmed, FreshSeeds, SameData
 from sim.searches.cost_range import GainRange, gain_range
 from sim.searches.files import write_result, write_setup
-from sim.searches.given import AS_GIVEN, GivenSetup, given_setup, is_static
 from sim.searches.halving import Round
 from sim.searches.progress import Progress
 from sim.searches.racing import Race, Raced
-from sim.searches.report import baseline_name, confirm, described_winner
+from sim.searches.report import baseline_name, confirm, described_winner, overview_of
 from sim.searches.result import BEST_FILE
-from sim.searches.same_data import SameData
+from sim.searches.setups import AS_GIVEN, GivenSetup, Setup, given_setup, is_static, with_settings
 from sim.searches.space import Space
-from sim.searches.trainable import TRAINABLE_FILE, first_trainable, launch_of
+from sim.searches.text import closing_lines, reason_lines, warning_lines, winner_lines
 from sim.searches.trials import Trials
-from sim.searches.variants import Scope
 
 _USUAL_EXPLAINING_RUNS: Final = 50
 _MOST_CHOICE_SEEDS: Final = 3
 _NO_RANGE: Final = "its interval covers only seeds, because a run with a raised cost failed"
+
+TRAINABLE_FILE: Final = "trainable.yaml"
 
 
 @dataclass(slots=True)
@@ -97,7 +99,7 @@ class Stages:
             "cells": {each.trials[0].label: whole.folder(each.trials[0]).name for each in (given, best)},
             "changes": [],
             "trainable": "",
-            "launch": launch_of(space, setup, None),
+            "launch": _launch_of(space, setup, None),
             **overview_of(given, [found.winner], None, []),
         }
         write_setup(self.directory / BEST_FILE, space, setup)
@@ -125,7 +127,7 @@ class Stages:
         changes, found.across, (trainable, on_training) = together(
             lambda: changes_of(space, setup, given, best, ranking_runs, rough) if has_gain else [],
             lambda: gain_range(given, best, rough, few) if has_gain else None,
-            partial(first_trainable, space, ranking, best.source, fresh.first(1)),
+            partial(_first_trainable, space, ranking, best.source, fresh.first(1)),
         )
         if trainable is not None:
             write_setup(self.directory / TRAINABLE_FILE, space, trainable)
@@ -133,7 +135,7 @@ class Stages:
         found.content |= {
             "changes": [asdict(each) for each in changes],
             "trainable": on_training,
-            "launch": launch_of(space, setup, trainable),
+            "launch": _launch_of(space, setup, trainable),
         }
         if found.content.get("verdict", "equal") != "equal":
             found.content |= _range_content(found.across)
@@ -213,3 +215,73 @@ def _range_content(across: GainRange | None) -> dict[str, Any]:
         "across_workloads": across.across_workloads(),
         "cost_range": across.content(),
     }
+
+
+def _first_trainable(
+    space: Space, ranking: Sequence[Setup], trials: Trials, fresh: FreshSeeds
+) -> tuple[Setup | None, str]:
+    """Find the best setup that the real executor supports, if it does not support the winner.
+
+    Returns the setup, or None, and a message for the user. The result is `(None, "")` if the winner
+    (`ranking[0]`) is supported, or if the job models another framework's costs.
+    """
+    obstacle = _obstacle(space, ranking[0])
+    if obstacle is None or obstacle.key == PROFILE:
+        return None, ""
+    for setup in _with_direct_sync(ranking):
+        if not space.allows(setup) or _obstacle(space, setup) is not None:
+            continue
+        confirmed = fresh.run(trials, str(setup), space.settings(setup))
+        if not confirmed.error:
+            best = f"{TRAINABLE_FILE}, with {confirmed.rate:,.0f} tokens/s: {setup}"
+            return setup, f"the best that the executor can train is {best}"
+    # Changing the sync mode did not help, so report the obstacle that remains after that change.
+    obstacle = _obstacle(space, next(_with_direct_sync(ranking))) or obstacle
+    return None, f"the executor can train none of these setups: {obstacle}"
+
+
+def _launch_of(space: Space, winner: Setup, trainable: Setup | None) -> dict[str, str]:
+    """Return instructions for running the result of a config search.
+
+    They say how to train with `trainable` if given, and otherwise with `winner`. If the job has no
+    `executor.model_path`, or the executor can train neither, they say how to simulate `winner` instead.
+
+    Args:
+        winner: The best config that the search found.
+        trainable: The best config that Libra's executor can train, if it cannot train `winner`.
+
+    Returns:
+        A dict with `file`, the experiment file's name, and `sentence`, the text with `{}` for the file's
+        path. The path is filled in later, because the user may move the search's directory.
+    """
+    given, simulating = space.given, "To simulate the winner, run `libra run {}`."
+    training = f"`libra executor {'submit' if given.experiment.cluster.num_nodes > 1 else 'run'} {{}}`"
+    if not given.executor.model_path:
+        return {"sentence": f"{simulating} Training needs executor.model_path and tasks.", "file": BEST_FILE}
+    if trainable is not None:
+        return {
+            "sentence": f"To train the best setup that the executor can, run {training}.",
+            "file": TRAINABLE_FILE,
+        }
+    if _obstacle(space, winner) is not None:
+        return {"sentence": f"{simulating} The executor cannot train it.", "file": BEST_FILE}
+    return {"sentence": f"To train the winner, run {training}.", "file": BEST_FILE}
+
+
+def _with_direct_sync(ranking: Sequence[Setup]) -> Iterator[Setup]:
+    """Yield the setups with host weight sync replaced by direct, which barely affects their ranking."""
+    for setup in ranking:
+        yield replace(setup, sync="direct") if setup.sync == "host" else setup
+
+
+def _obstacle(space: Space, setup: Setup) -> UserError | None:
+    """Return the error with which the executor would reject the setup, or None.
+
+    This assumes Libra's own trainer, and that a model and tasks will be provided.
+    """
+    settings = space.settings(setup) | {"trainer.implementation": "libra"}
+    try:
+        resolved = resolve(with_settings(space.document, settings), {"sim": SimConfig})
+    except UserError as error:
+        return error
+    return next(iter(setup_obstacles(resolved)), None)

@@ -413,9 +413,10 @@ def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
 
 
 def own_time_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
-    """Return which of sandbox startup, tool calls and rewards most delays the slowest trajectories.
+    """Return which of sandbox startup, tool calls and rewards takes the most of the stragglers' time.
 
-    Returns None if the three together take less than half of those trajectories' time.
+    A straggler is the last trajectory of a step's batch. In a run without training, all trajectories count. Returns
+    None if the three together take less than half of that time.
     """
     shares = {part: metrics[f"straggler_{part}_share"] for part in ("start", "tool", "reward")}
     if not sum(shares.values()) >= _MAJORITY_SHARE:

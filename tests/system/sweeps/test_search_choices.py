@@ -10,11 +10,10 @@ import pytest
 import sim
 from libra.core.errors import UserError
 from sim.searches import progress
-from sim.searches.answer import closing_lines
 from sim.searches.confirming import Confirmed
 from sim.searches.files import _write_with_backup
 from sim.searches.space import Space
-from sim.searches.tables import best_choices
+from sim.searches.text import best_choices, closing_lines
 from tests.support.full_size import for_simulator
 from tests.system.sweeps.test_search import SMALL
 from tests.system.tiny import write_experiment

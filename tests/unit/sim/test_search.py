@@ -11,13 +11,13 @@ from libra.config.document import apply_sets, load_document
 from libra.workloads.synthetic import PresetWorkload
 from sim.runner.measuring import Measurement
 from sim.searches import budget
+from sim.searches.confirming import SameData
+from sim.searches.cost_range import workload_variants
 from sim.searches.halving import fresh_seeds, rounds_of, search
-from sim.searches.same_data import SameData
+from sim.searches.racing import prefer_simplest
 from sim.searches.setups import COST_ROUTER, KV_AWARE, LENDING, PACE, START_AHEAD, STREAMING
-from sim.searches.simplest import prefer_simplest
 from sim.searches.space import Space
 from sim.searches.trials import Trial, Trials
-from sim.searches.workload_variants import workload_variants
 from sim.sweeps.execute import Output
 from tests.system.tiny import write_experiment
 

@@ -1,4 +1,4 @@
-"""Formats the config changes and alternative setups in `search.json` as tables and text."""
+"""Formats a search's answer, config changes and alternative setups as text and tables, from `search.json`."""
 
 from collections.abc import Mapping, Sequence
 from math import prod
@@ -27,6 +27,8 @@ _UNDECIDED_LEGEND: Final = (
     f"{_UNDECIDED_MARK} marks a gain within the seeds' noise; --details shows the intervals"
 )
 
+INTERRUPTED: Final = "the search was interrupted after it had found its winner; run it again to continue"
+
 
 def changes_table(changes: Sequence[Row]) -> Table:
     """Return a table, with a header row, of the gain from each config change."""
@@ -37,7 +39,7 @@ def changes_table(changes: Sequence[Row]) -> Table:
     return _without_empty_columns(table)
 
 
-def causes_line(changes: Sequence[Row]) -> str:
+def _causes_line(changes: Sequence[Row]) -> str:
     """Return a line listing the config changes with the largest effects, or "" if there are none."""
     ranked = sorted(changes, key=lambda row: -abs(row["gain_percent"]))
     parts = [f"{name} {gain}" for name, gain, *_ in changes_table(ranked[:_MAX_CAUSES])[1:]]
@@ -107,10 +109,10 @@ def choices_table(choices: Sequence[Row]) -> Table:
     return _without_empty_columns(table)
 
 
-def short_choices_table(choices: Sequence[Row]) -> Table:
+def _short_choices_table(choices: Sequence[Row]) -> Table:
     """Return a compact `choices_table`, with fewer metrics and each setup's file name.
 
-    It has no intervals, so a gain whose interval includes zero is marked. See `undecided_legend`.
+    It has no intervals, so a gain whose interval includes zero is marked. See `_undecided_legend`.
     """
     table = choices_table(choices)
     for cells, row in zip(table[1:], choices, strict=True):
@@ -122,8 +124,8 @@ def short_choices_table(choices: Sequence[Row]) -> Table:
     return [[row[0], file, *(row[n] for n in kept[1:])] for row, file in zip(table, files, strict=True)]
 
 
-def undecided_legend(choices: Sequence[Row]) -> str:
-    """Return the line that explains the marks in `short_choices_table`, or "" if it has none."""
+def _undecided_legend(choices: Sequence[Row]) -> str:
+    """Return the line that explains the marks in `_short_choices_table`, or "" if it has none."""
     return _UNDECIDED_LEGEND if any(map(_is_undecided, choices)) else ""
 
 
@@ -185,3 +187,42 @@ def _format_interval(row: Row, low: str, high: str) -> str:
     Such a low end can occur with very few seeds.
     """
     return f"{max(-100, row[low]):+z.0f} to {row[high]:+z.0f} %" if low in row else ""
+
+
+def warning_lines(found: Row) -> list[str]:
+    """Return the warning lines for a search's result `found`, as stored in `search.json`."""
+    lines = [*found.get("warnings", ()), found.get("caveat", "")]
+    if "data_difference" in found:
+        lines.append(f"the winner trains on other data than the experiment: {found['data_difference']}")
+    return [f"warning: {line}" for line in lines if line]
+
+
+def winner_lines(winner: str, found: Row) -> list[str]:
+    """Format the winning configuration, its gain and throughput, and the workload used.
+
+    Args:
+        found: The search's result, as stored in `search.json`.
+    """
+    basis = f"workload: {found['workload']}"
+    simulated = f"{found['throughput']}; simulated times may be {found['step_error_percent']:g} % off"
+    return [f"winner: {winner}", *wrapped([found.get("duration", ""), found["gain"], simulated, basis])]
+
+
+def reason_lines(found: Row) -> list[str]:
+    """Format the causes of the winning configuration's gain, and how certain that gain is."""
+    because = f", because {found['doubt']}" if "doubt" in found else ""
+    verdict = f"verdict: {found['verdict']}{because}; {found['range']}" if "range" in found else ""
+    return wrapped([_causes_line(found["changes"]), verdict])
+
+
+def closing_lines(found: Row, directory: Path) -> list[str]:
+    """Return the table of the winner and its alternatives, and the command that launches the winner."""
+    table = columns_of_text(_short_choices_table(found["choices"]), left=2, max_cell=40)
+    notes = wrapped([_undecided_legend(found["choices"]), found["trainable"]])
+    return ["", *table, *notes, launch_line(found["launch"], directory)]
+
+
+def answer_lines(winner: str, found: Row, directory: Path) -> list[str]:
+    """Return the full search summary: the winner, the causes of its gain and the alternatives."""
+    lines = [*winner_lines(winner, found), *reason_lines(found), *closing_lines(found, directory)]
+    return [*lines, INTERRUPTED] if found.get("is_interrupted") else lines
