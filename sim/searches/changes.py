@@ -69,14 +69,14 @@ def changes_of(
 ) -> list[Change]:
     """Apply the search winner's config changes one by one, and return those that affect throughput.
 
-    A change that cannot run without the next is combined with it.
+    A change that cannot run without the next is combined with it. The list is empty if the original config failed.
 
     Args:
         given: The original config's results.
         best: The winner's results.
         fresh: The seeds and steps to simulate.
-        trials: The simulation runner, by default `given.source`. If it is rough, or `fresh` has only the job's
-            first steps, two seeds run, and the gains are rescaled to match the winner's total gain.
+        trials: The simulation runner, by default `given.source`. If it is approximate, or `fresh` has other steps
+            than `best`, at most two seeds run, and the gains are rescaled to match the winner's total gain.
     """
     if given.error:
         return []

@@ -1,4 +1,4 @@
-"""Searches for alternatives to the winning setup: more staleness, fewer GPUs or more tool slots."""
+"""Finds alternatives to a search's winner: no optimizations, other staleness, fewer GPUs or higher tool limits."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -43,9 +43,9 @@ _REPLANNED_UNLESS_SET: Final = (
 _KEPT_SHARE: Final = 0.9
 """The fraction of the throughput that a smaller cluster must retain to be recommended."""
 _PROMISING_SHARE: Final = 0.86
-"""A smaller cluster gets a search, and then exact runs, while rough runs keep this fraction of the throughput."""
+"""The fraction of the throughput that a smaller cluster must retain in approximate runs to be considered further."""
 _SCREENED_SETUPS: Final = 3
-"""The planner's setups that screen a cluster. By default, they are one of each placement, with streaming."""
+"""The number of initial candidates that screen a smaller cluster. By default, one per placement, with streaming."""
 _MAX_CONSECUTIVE_MISSES: Final = 2
 """Stop shrinking the cluster after this many consecutive sizes fail, or once a power of two fails. One
 failure is not conclusive, because two nodes may beat three.
@@ -125,7 +125,6 @@ def _smaller_clusters(experiment: ExperimentConfig) -> list[dict[str, Any]]:
 
 
 def _num_gpus_of(changes: Mapping[str, Any]) -> int:
-    """Return the total GPU count in a set of cluster size overrides."""
     return changes[_NODES] * changes[_PER_NODE]
 
 
@@ -134,7 +133,7 @@ class Choice:
     """One recommended way to run the job: the winning setup or an alternative.
 
     Attributes:
-        changes: The staleness, cluster or tool slot settings that differ from the user's job.
+        changes: The staleness, cluster size, or tool and reward limit settings that differ from the user's job.
     """
 
     name: str
@@ -183,8 +182,7 @@ class Chooser:
         """Search for alternatives in which rollout runs 1 or 2 batches ahead of training.
 
         Returns:
-            Those alternatives, and a second list of follow-up alternatives with fewer GPUs or more tool
-                slots.
+            Those alternatives, and follow-ups with fewer GPUs or higher tool limits (None where none was found).
         """
         limits = [each for each in _AHEAD if each != winner.space.given.experiment.batches_ahead]
         found = together(*(partial(self._search_batches_ahead, winner, each) for each in limits))
@@ -216,7 +214,7 @@ class Chooser:
     def _on_fewer_gpus(self, parent: Choice, file: str) -> Choice | None:
         """Find a setup on the fewest GPUs that keeps `_KEPT_SHARE` of the throughput of `parent`, or None.
 
-        Short runs first screen ever smaller clusters. The promising clusters are then searched in full,
+        Short runs first screen ever smaller clusters. The promising clusters are then searched,
         smallest first, until one passes on held-out seeds.
         """
         experiment = parent.space.given.experiment
@@ -276,7 +274,10 @@ class Chooser:
         return f"{size}, a first round keeps {100 * max(rates.values()) / whole:.0f} % of it"
 
     def _stays_promising(self, parent: Choice, space: Space, best: Setup) -> bool:
-        """Return whether a smaller cluster is worth more simulations, by a rough run of its best setup so far."""
+        """Return whether setup `best` on a smaller cluster nears the throughput of `parent` in an approximate run.
+
+        A search without approximate runs skips this check and returns True.
+        """
         if not self.checked.trials.is_rough:
             return True
         smaller, whole = together(
@@ -288,10 +289,10 @@ class Chooser:
         return smaller.rate >= _PROMISING_SHARE * whole.rate
 
     def _with_more_slots(self, parents: Sequence[Choice]) -> Choice | None:
-        """Search again with a higher tool concurrency limit (more slots), or return None.
+        """Search again with a higher concurrency or rate limit on tool or reward calls, or return None.
 
-        The search starts from the first setup in `parents` that waits for slots. If none waits, a note on the
-        time spent in tools is added instead.
+        The search starts from the first setup in `parents` that such a limit slows. If there is none, a note on
+        the time spent in tools may be added instead.
         """
         for parent in parents:
             run = parent.confirmed.record()

@@ -1,4 +1,4 @@
-"""Confirms a search's result on held-out seeds, and keeps a setup from winning by doing less work."""
+"""Confirms a search's result on held-out seeds, and disqualifies candidates that drop or bias training data."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -17,7 +17,7 @@ from sim.searches.trials import Trial, Trials
 _FIRST_SEEDS: Final = (2, 3)
 """The numbers of seeds after which a clear verdict ends the confirmation."""
 _CLEAR_SHARE: Final = 0.5
-"""A gain is clear if its whole interval is above this fraction of it."""
+"""A gain or loss is clear if both ends of its confidence interval exceed this fraction of its size."""
 
 _ACCEPTING: Final = (option("allow_other_data", True), " accepts that")
 _REFUSED: Final = "num_refused_prompts"
@@ -70,7 +70,7 @@ class FreshSeeds:
     """Held-out seeds that no search round has used, and the train steps to simulate on each.
 
     Attributes:
-        num_steps: The job's first steps, or 0 for an estimate of the whole job.
+        num_steps: How many of the job's first train steps to simulate, or 0 to estimate the whole job.
         may_stop: Whether fewer seeds are used if they give a clear verdict.
         is_costly: Whether a simulation takes so long that the verdict is already checked after one seed.
     """
@@ -102,7 +102,7 @@ class FreshSeeds:
         return self.first(1 if self.is_costly else _FIRST_SEEDS[0]) if self.may_stop else self
 
     def until_clear(self, baseline: Confirmed, other: Confirmed) -> tuple[Confirmed, Confirmed]:
-        """Simulate both setups on more seeds, until the difference between them is clear or no seed is left."""
+        """Simulate both setups on more seeds, until their difference is clear, a run fails or no seed is left."""
         for count in (*_FIRST_SEEDS, len(self.seeds)):
             if baseline.error or other.error or _is_clear(other.against(baseline)):
                 break
@@ -124,7 +124,7 @@ def _is_clear(found: Judgement) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class SameData:
-    """A simulation runner that disqualifies setups that do not train on the baseline's data.
+    """A simulation runner that disqualifies candidates that drop or bias more training data than the baseline.
 
     A trial fails if it rejects more overlong trajectories than the baseline. It also fails if its training
     data is more biased, such as towards short samples, unless `allows_other_data` is set.
@@ -141,7 +141,7 @@ class SameData:
     given_trials: Trials | None = None
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]:
-        """Simulate the trials, and mark as failed those that do not train on the baseline's data."""
+        """Simulate the trials, and mark as failed those that drop or bias more training data than the baseline."""
         return [self._checked(*pair) for pair in zip(trials, self.trials.run(trials), strict=True)]
 
     def exact(self) -> "SameData":

@@ -1,4 +1,4 @@
-"""Estimates the uncertainty of the winner's gain by varying simulator costs and the workload."""
+"""Estimates how a search winner's gain varies with simulator costs and the workload, and describes that workload."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -21,7 +21,7 @@ from sim.searches.trials import Trials
 
 _FACTORS: Final = {"halved": 0.5, "doubled": 2.0}
 _NEGLIGIBLE_SHARE: Final = 0.002
-"""Doubling a time that is this fraction of the slowest trajectories cannot move a gain by a percent."""
+"""Doubling a delay below this fraction of the slowest trajectories' duration cannot move a gain by a percent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class GainRange:
 
     @property
     def ends_percent(self) -> tuple[float, float]:
-        """The lowest and the highest gain."""
+        """The lowest and the highest gain in the range, in percent."""
         return self.low_percent, self.high_percent
 
     @property
@@ -152,7 +152,7 @@ def _simulated_workload(experiment: ExperimentConfig) -> tuple[Any, str]:
 
 
 def workload_source(experiment: ExperimentConfig) -> str:
-    """Return a sentence naming the preset or file that provides the trajectory lengths."""
+    """Return a phrase naming the preset, file or data sources that provide the trajectory lengths."""
     workload, key = _simulated_workload(experiment)
     if isinstance(workload, MixWorkload):
         return f"those of the sources {', '.join(workload.sources)}"
@@ -164,9 +164,9 @@ def workload_source(experiment: ExperimentConfig) -> str:
 def workload_variants(
     runs: Sequence[tuple[ExperimentConfig, Mapping[str, float]]],
 ) -> dict[str, dict[str, Any]]:
-    """Return named overrides that halve or double a preset's lengths, tool times or start times.
+    """Return named overrides that halve or double a synthetic workload's lengths, tool times or sandbox start times.
 
-    A recorded workload has no variants, and neither has a time that is negligible in all runs.
+    Only a preset has variants. A time that is negligible in all runs is skipped, unless prewarming may hide it.
 
     Args:
         runs: The config and the metrics of each setup that is compared.

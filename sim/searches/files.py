@@ -1,4 +1,4 @@
-"""Writes a search's experiment files and `search.json` without overwriting the user's files."""
+"""Writes a search's experiment files and `search.json`, and clears away earlier ones, sparing the user's files."""
 
 import json
 from collections.abc import Collection
@@ -52,7 +52,7 @@ def _is_from_search(path: Path) -> bool:
 
 
 def _write_with_backup(path: Path, text: str) -> None:
-    """Write an experiment file, and keep an earlier one with other settings, which a run may be using."""
+    """Write an experiment file. An existing file with other settings is renamed, since a run may be using it."""
     if is_unedited(path) and yaml.safe_load(path.read_bytes()) != yaml.safe_load(text):
         keep_numbered(path, why="differs from the new one")
     write_own_file(path, text)

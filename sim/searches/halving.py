@@ -1,9 +1,9 @@
 """Successive halving over candidate setups.
 
 Many setups run a few train steps, and the best run more, on a new seed each round. All setups in a round
-train on the same trajectories.
+share that seed, and so the same workload.
 
-The planner's step time model proposes half of the first round. The other half is added in batches (waves) of
+The planner's step time model proposes about half of the first round. The rest is added in batches (waves) of
 setups that differ from the best ones by one change. Changes that helped earlier are preferred. Waves do not
 depend on the number of workers, so every backend finds the same winner.
 """
@@ -21,7 +21,7 @@ from sim.searches.space import FAMILIES
 DEFAULT_CANDIDATES: Final = 32
 DEFAULT_STEPS: Final = 30
 MOST_SEEDS: Final = 5
-"""The fresh seeds on which a winner is confirmed by default, unless fewer give a clear verdict."""
+"""The default number of held-out seeds that confirm a winner, unless fewer give a clear verdict."""
 _MIN_STEPS: Final = 6
 _NUM_WAVES: Final = 3
 _UNTRIED_GAIN: Final = 1.03
@@ -70,14 +70,14 @@ class Round:
 def rounds_of(
     num_candidates: int, num_steps: int, staleness: int, seed: int, job_steps: int = 0
 ) -> list[Round]:
-    """Return the three rounds of successive halving, each with fewer setups and more steps.
+    """Return the three rounds of successive halving, in which fewer setups run for up to `num_steps` steps.
 
     Even the first round has at least `2 * (staleness + 1)` steps, which is two cycles of the staleness bound,
     if `num_steps` allows.
 
     Args:
-        job_steps: The job's own steps. If they equal `num_steps`, a round whose rollout would run ahead to the
-            last batch anyway runs the whole job. Its end, where the pipeline empties, can reorder setups.
+        job_steps: The job's total steps. If they equal `num_steps`, a round within `staleness` steps of that runs
+            the whole job, whose batches it would generate anyway. The pipeline's final drain can reorder setups.
     """
     shortest = min(num_steps, max(_MIN_STEPS, 2 * (staleness + 1)))
     first, second = (
@@ -112,7 +112,7 @@ class Standings[SetupT: _Placed]:
         return throughput(self.measured[setup][-2:])
 
     def ranking(self) -> list[SetupT]:
-        """Return the setups that did not fail, best first: by round reached, then by throughput."""
+        """Return the setups that did not fail, best first: `preferred`, then by round reached and throughput."""
         working = [setup for setup in self.measured if self.score(setup)]
         working.sort(key=lambda setup: (-len(self.measured[setup]), -self.score(setup)))
         return sorted(working, key=lambda setup: setup != self.preferred)

@@ -1,4 +1,4 @@
-"""A simulation that a search asks for, apart from `trials` so that `advise` need not import the sweep code."""
+"""A search's trials and their throughput, kept out of `trials.py` so that `advise` need not import sweep code."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ class Trial:
     Attributes:
         label: A readable description of the setup.
         settings: Config overrides, by dotted key.
-        num_steps: The job's first steps to simulate, or 0 to estimate the whole job.
+        num_steps: How many of the job's first train steps to simulate, or 0 to estimate the whole job.
     """
 
     label: str

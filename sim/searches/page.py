@@ -45,6 +45,8 @@ def sections(
     Args:
         found: The search's results (`confirmation` in `search.json`).
         answer: The paragraphs that describe the winner.
+        ranking: The unit of the ranking table's values, and the table with its header row.
+        runs: The full run records of the baseline and the winner, by label.
     """
     unit, (head, *rows) = ranking
     first = list(_first_screen(found, directory, files)) if "choices" in found else []

@@ -15,10 +15,10 @@ _LOG_PERIOD_S: Final = 60.0
 class Progress:
     """A progress display that counts the simulated train steps of the current search stage.
 
-    If the bar is disabled, as in a log, a line is printed at the start of each stage and then once a minute.
+    If the bar is disabled, as in a log, lines are printed instead: when some stages start, and about once a minute.
 
     Args:
-        estimate_steps: The steps to count for an estimate of the whole job.
+        estimate_steps: The train steps to count for a trial that estimates the whole job, and so has no step count.
 
     Attributes:
         dropouts: A line for each setup that failed or was excluded. Only the first of each kind is printed.
@@ -36,7 +36,7 @@ class Progress:
 
         Args:
             num_steps: The estimated number of simulated steps in the stage.
-            is_logged: Whether to log a line immediately.
+            is_logged: Whether to print the stage's name at once if the bar is disabled.
         """
         self._stage, self._leader, self._num_steps, self._num_done = stage, "", num_steps, 0
         self._bar.n, self._bar.total = 0, num_steps

@@ -1,7 +1,7 @@
 """Ranks a job's candidate setups with fast simulations, then confirms the best with exact ones.
 
-If it is safe, the fast simulations approximate each trajectory by fewer, longer turns (merged turns), and a large
-job by some of its replicas (a scale model).
+Where possible, the fast (rough) simulations approximate each trajectory by fewer, longer turns (merged turns), and a
+large job by some of its replicas (a scale model). Among setups that tie, the one with the fewest optimizations wins.
 """
 
 from collections.abc import Sequence
@@ -29,12 +29,12 @@ _MAX_MERGED_INFLATION: Final = 0.05
 cache evictions.
 """
 _MAX_SCALED_INFLATION: Final = 0.12
-"""The same for a scale model, whose usual error is larger, but alike for all setups."""
+"""The tolerated throughput inflation of a scale model, whose usual error is larger, but alike for all setups."""
 _CLOSE_RATIO: Final = 0.92
 """With asynchronous rollout, one short run cannot rank two placements whose throughput ratio is above this."""
 _PLAYOFF_SEEDS: Final = 3
 _MAX_EXACT_PLAYOFF_TURNS: Final = 10_000
-"""A run of the playoff keeps every turn if it has at most this many, which take about a CPU second."""
+"""A tie-break run is exact if it has at most this many turns, which take about a CPU second."""
 _SHORT_JOB_ROUNDS: Final = 2
 """A job of at most this many times the last round's steps is simulated whole to break a tie."""
 _TIE_BREAK_SEED_OFFSET: Final = 2_000
@@ -52,7 +52,7 @@ def merged_turns_of(space: Space) -> int:
     """Return how many turns to condense each trajectory to for faster simulation, or 0 to keep all.
 
     All turns are kept if there are few, since little time would be saved. They are also kept if a rate limit,
-    a mix, injected faults or a user-defined policy may depend on individual tool calls.
+    a job with several data sources, injected faults or a user's scheduling policy may depend on single tool calls.
     """
     given = space.given
     slots, faults = episode_slots(given.experiment.workload), given.private["sim"].faults.slow_tool
@@ -65,7 +65,7 @@ def merged_turns_of(space: Space) -> int:
 
 
 def _overstates(rough: Confirmed, exact: Confirmed) -> bool:
-    """Return whether a rough simulation is too optimistic on the first seed, beyond the noise of two estimates."""
+    """Return whether approximate throughput exceeds the exact on the first seed by more than tolerance and noise."""
     if not rough.source.is_rough or rough.error:
         return False
     noise = (
@@ -76,9 +76,10 @@ def _overstates(rough: Confirmed, exact: Confirmed) -> bool:
 
 
 def overtaking_finalist(standings: Standings[Setup], inflation: float) -> Setup | None:
-    """Return the best finalist that leads once the leader's `inflation` is taken off, or None.
+    """Return the best last-round setup that beats the leader's throughput divided by `inflation`, or None.
 
-    Scale models of one size have about the same error, so only a finalist with another size counts.
+    `inflation` is the leader's approximate throughput over its exact one. Scale models (runs of only some replicas)
+    of one size have about the same error, so only a setup whose scale model differs from the leader's counts.
     """
     leader, *others = standings.ranking()
     led = standings.measured[leader]
@@ -151,11 +152,7 @@ class Race:
         return self.confirmed(checked.exact(), self.ranked(checked.exact()))
 
     def _against_finalist(self, raced: Raced, rough: Confirmed) -> Raced:
-        """Also confirm a finalist that may have lost only to the error of the leader's scale model.
-
-        Args:
-            rough: The leader's result on its scale model.
-        """
+        """Also confirm a last-round setup that may have lost only because `rough` overstates the leader."""
         standings, confirmed, checked = raced
         if self.name or rough.error or confirmed.error:
             return raced
@@ -260,8 +257,7 @@ def best_plain(space: Space, standings: Standings[Setup]) -> Setup | None:
     plain = [each for each in standings.ranking() if each.mechanisms.isdisjoint(space.mechanisms)]
     if not plain:
         return None
-    # The first may rank higher only because it ran more rounds, so compare the top two on their common
-    # rounds.
+    # The first may rank higher only because it ran more rounds, so compare the top two on their common rounds.
     shared = min(len(standings.measured[each]) for each in plain[:2])
     return max(plain[:2], key=lambda each: throughput(standings.measured[each][:shared]))
 

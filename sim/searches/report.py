@@ -1,4 +1,4 @@
-"""Describes a search's winning setup and evaluates its gain, for `search.json`."""
+"""Describes a search's winning config, judges its gain, and tabulates the ranking and the alternatives."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -49,6 +49,8 @@ def described_winner(
     """Return the winning setup's job description, duration, warnings and modelling assumptions.
 
     Args:
+        given: The baseline's measurements, one per held-out seed.
+        best: The winner's measurements on the same seeds.
         notes: The notes already printed, which are omitted from the warnings.
     """
     experiment, statement = space.given.experiment, _job_lines(space, winner)
@@ -98,10 +100,7 @@ def _job_lines(space: Space, winner: Setup) -> list[str]:
 
 
 def _policies(space: Space, winner: Setup) -> str:
-    """Return a sentence naming the winning setup's trainer layout, router and admission policy.
-
-    A setup's own label omits these, except for `kv_aware` admission.
-    """
+    """Return a sentence naming the winning setup's trainer layout, router and admission policy."""
     resolved = space.resolved(winner)
     router = resolved.policies["routing"].entry.kind
     if router == "load_balance":
@@ -157,7 +156,7 @@ def confirm(
         baseline: The baseline's display name.
         given: The baseline's results.
         best: The best config's results on the same seeds.
-        across: The range of the gain across the uncertain costs, which affects only the verdict.
+        across: The range of the gain across uncertain costs and workloads, which can make the verdict less certain.
         copies: A warning to show, or "". Pass one if all seeds gave identical runs, so that they count as one
             sample.
 

@@ -1,4 +1,4 @@
-"""The result of a finished search: the winning setup, the ranking and the report."""
+"""The stored result of a search: the winning config, the ranking and the report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Notes on speculative decoding and FP8, printed before a search tries them."""
+"""Notes on speculative decoding and FP8, for the output of `libra search` and `libra advise`."""
 
 from libra.cost.serving.speculation import require_head
 from libra.job.findings.warnings import draft_warnings, fp8_warnings, rollout_warnings

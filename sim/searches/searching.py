@@ -1,4 +1,4 @@
-"""Runs a whole search: finds, confirms and writes the fastest setup and its alternatives."""
+"""Checks a search's options and runs it: finds, confirms and writes the fastest config and its alternatives."""
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -41,7 +41,7 @@ _OPTION_LIMITS: Final = {"candidates": 10_000, "seeds": 1_000}
 
 @dataclass(frozen=True, slots=True)
 class SearchOptions:
-    """The command-line options of `sim search`."""
+    """The options of `libra search` and `sim.search`."""
 
     out: Path | None
     candidates: int
@@ -56,7 +56,7 @@ class SearchOptions:
 
 
 def space_of(document: Document, args: SearchOptions) -> Space:
-    """Build the search space for these options, raising UserError if they are invalid."""
+    """Build the search space and remove any `sweep` section from `document`. Raises UserError on bad input."""
     document.tree.pop("sweep", None)
     _check_numbers(args)
     space = Space(document, keep=args.keep, static=args.static, fp8=args.fp8)
@@ -76,7 +76,7 @@ def prepared_search(
     """Fill in the experiment's unspecified settings and build its search space.
 
     Returns:
-        The config before filling in, for which Libra's choices are cached, and the space.
+        The user's original config, which is the cache key of the filled-in settings, and the search space.
 
     Raises:
         UserError: If the input is invalid.

@@ -1,4 +1,4 @@
-"""Search candidates (setups), and the config overrides that apply one to an experiment."""
+"""Search candidates (setups), the settings that a search may vary, and the config overrides for each candidate."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -45,7 +45,7 @@ class Mechanism:
     needs_split: bool = False
 
     def is_on(self, job: Resolved) -> bool:
-        """Return whether the job has this optimization's key switched on."""
+        """Return whether this optimization's config key is true in the job, or False if it has no key."""
         return bool(self.key) and attrgetter(self.key)(job.experiment)
 
 
@@ -67,7 +67,7 @@ START_AHEAD: Final = Mechanism("start_ahead", "start_ahead.enabled")
 FP8: Final = Mechanism("fp8")
 """FP8 weights and KV cache in the rollout engines. This changes sampling, so it is searched only on request."""
 USUALLY_ON: Final = (SPECULATION, GROUP_DRAFTS, SHARED_PROMPTS, START_AHEAD, FP8)
-"""Optimizations enabled in every initial candidate, because they cost little even when they do not help."""
+"""Optimizations that, if searched, are on in the initial candidates, since they cost little even without a gain."""
 MECHANISMS: Final = (STREAMING, LENDING, KV_AWARE, COST_ROUTER, PACE, POOL, *USUALLY_ON)
 """All optimizations, in the order in which the search tries them."""
 _DISPLAY_NAMES: Final = {LENDING: "partial colocation"}
@@ -86,9 +86,7 @@ KEEPABLE: Final = {
     "share_prompts": SHARED_PROMPTS,
     "start_ahead": START_AHEAD,
 }
-"""The settings that a search can hold at the user's value, each mapped to the optimization that is then not
-varied.
-"""
+"""The settings that a search can hold at the user's value, each with the optimization that is then not varied."""
 _KEPT_AS: Final = {KV_AWARE.name: "admission", _DISPLAY_NAMES[LENDING]: "colocate", "colocated": "colocate"}
 _KEPT_AS.update({each.name: "router" for each in ROUTERS})
 
@@ -206,10 +204,7 @@ def _may_start_ahead(resolved: Resolved, kept: Collection[str]) -> bool:
 
 
 def untried_start_ahead(resolved: Resolved) -> str:
-    """Return a note if the search skips sandbox prewarming because no sandbox is left for evaluation.
-
-    Otherwise return "".
-    """
+    """Return a note if the search skips sandbox prewarming because no sandbox is left for evaluation, or ""."""
     if not lacks_evaluation_room(resolved.experiment, resolved.executor.evaluation):
         return ""
     return (
@@ -221,7 +216,7 @@ def untried_start_ahead(resolved: Resolved) -> str:
 def sync_modes(given: Resolved, kept: Collection[str]) -> tuple[str, ...]:
     """Return the weight sync modes to search, starting with the one that is usually fastest.
 
-    The mode is not varied if no weights are published, or if it models another framework (`cost.profile`).
+    The mode is fixed if it is in `kept`, no weights are published, or `cost.profile` models another framework.
     """
     cost = given.experiment.cost
     if "sync" in kept or cost.sync.mode == "none" or cost.profile not in (None, "libra", "generic"):
@@ -363,7 +358,7 @@ def given_setup(given: Resolved) -> GivenSetup:
 
 
 def given_settings(given: Resolved) -> dict[str, Any]:
-    """Return config overrides that state the user's original setup explicitly, as for any candidate."""
+    """Return overrides that state the user's own placement and concurrency, or {} if the run plans its placement."""
     experiment, planner = given.experiment, given.experiment.global_resource_planner
     if planner.enabled and planner.initial_allocation_strategy != "configured":
         return {}  # The run chooses its initial placement itself.

@@ -1,4 +1,4 @@
-"""An experiment's search space: the initial candidate setups and each setup's neighbours."""
+"""An experiment's search space: its GPU placements, the initial candidate configs, and each one's neighbours."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -73,9 +73,7 @@ FAMILIES: Final[tuple[tuple[bool, set[Mechanism]], ...]] = (
     (False, set()),
     (True, set()),
 )
-"""Pairs of (is colocated, optimizations) that favour different GPU placements, so each gets its own initial
-candidates.
-"""
+"""Pairs of (is colocated, optimizations). They favour different GPU placements, so each gets initial candidates."""
 
 
 class Space:
@@ -139,8 +137,7 @@ class Space:
         self.splits = splits(self.model)
         self._whole_layouts = layouts_on(problem.num_gpus, self.model)
         if experiment.colocate and origin_at(document, "train_gpus") == PLANNED:
-            # Put the planner's layout first, since that choice accounted for the cost of handing over the
-            # weights.
+            # Put the planner's layout first, since that choice accounted for the cost of handing over the weights.
             planned = experiment.train_layout().numbers
             self._whole_layouts.sort(key=lambda layout: layout.numbers != planned)
         self.colocations = colocations(self._whole_layouts, self.model)
@@ -202,7 +199,11 @@ class Space:
         return settings | sync_setting(setup.sync, self.document, self.given)
 
     def setup(self, plan: Plan, *, colocated: bool, mechanisms: Collection[Mechanism] = ()) -> Setup:
-        """Build a setup for a plan, with as much concurrency as the staleness bound and KV cache allow."""
+        """Build a search candidate from a GPU placement (`plan`) and optimizations (`mechanisms`).
+
+        Unless the user's concurrency limit is kept, it is the highest that the staleness bound, the sandbox limit
+        and the KV cache allow. With `kv_aware` admission, the KV cache sets no limit.
+        """
         limit = float(self._most)
         if colocated:
             layouts, tp = self._layouts_beside(plan), plan.rollout_tp[0]
@@ -231,7 +232,7 @@ class Space:
         return next(own, self.model.problem.replica(size))
 
     def _layouts_beside(self, plan: Plan) -> list[TrainLayout]:
-        """Return the trainer layouts on all GPUs that keep their margin beside the plan's replicas, or else all."""
+        """Return the colocated trainer layouts with spare memory beside the plan's replicas, or all if none has."""
         layouts, problem = self._whole_layouts, self.model.problem
         return [each for each in layouts if has_margin(problem, replace(plan, train=each))] or layouts
 
@@ -297,7 +298,8 @@ class Space:
     def switched(self, setup: Setup, mechanism: Mechanism) -> Setup:
         """Return the setup with one optimization toggled.
 
-        Concurrency is recomputed if the change affects the available KV cache.
+        The concurrency limit is recomputed only for `kv_aware` admission and partial colocation. Enabling a router
+        disables the other router, and toggling speculative decoding disables group drafts.
         """
         mechanisms = setup.mechanisms ^ {mechanism}
         if mechanism is SPECULATION:
@@ -345,7 +347,7 @@ class Space:
         return not self._refusals[setup]
 
     def _check_lent_memory(self, setup: Setup) -> None:
-        """Raise UserError if replicas on a split trainer's GPUs would take its margin of memory."""
+        """Raise UserError if partial colocation would leave the trainer no safety margin of GPU memory."""
         lent_tp = tuple(sorted(setup.lent_tp, reverse=True))
         if lent_tp and not has_margin(self.model.problem, replace(setup.plan, rollout_tp=lent_tp)):
             raise UserError("the trainer lacks its margin of memory beside sleeping engines", key="trainer")
@@ -379,7 +381,7 @@ class Space:
         return ranked(self.splits, StepModel(problem, self._sizes))
 
     def _concurrency(self, wanted: float) -> int:
-        """Round a concurrency limit to whole prompt groups, capped at what the staleness bound allows."""
+        """Round a concurrency limit to whole prompt groups and cap it, or return the user's limit if it is kept."""
         experiment = self.given.experiment
         if "concurrency" in self._kept:
             return experiment.max_concurrent_rollouts
@@ -390,7 +392,8 @@ def _check_context(experiment: ExperimentConfig) -> None:
     """Raise UserError if a replica's KV cache cannot hold `max_model_len` tokens.
 
     vLLM would not start such a replica, and in simulation it would win by rejecting long trajectories. The
-    planner checks this too, but does not know how much cache a colocated trainer leaves.
+    planner checks this too, but does not know how much cache a colocated trainer leaves. With partial colocation,
+    only the replicas on the trainer's GPUs are checked.
     """
     rollout, dedicated = experiment.heterogeneous_rollout, experiment.dedicated_replicas
     costs = experiment.rollout_costs()
@@ -428,7 +431,7 @@ def layouts_on(num_gpus: int, model: StepModel) -> list[TrainLayout]:
 def _for_streaming(layouts: Sequence[TrainLayout], tp: int) -> TrainLayout:
     """Pick a trainer layout for streaming training whose DP ranks have about `tp` GPUs each.
 
-    The first layout of the largest rank size up to `tp` is chosen, or else of the smallest rank size. A rank
+    The first layout with the most GPUs per rank, up to `tp`, is chosen. If all have more, the fewest wins. A rank
     larger than a rollout replica (`tp` GPUs) must wait for several replicas. A smaller rank is slower on a
     step's last, longest trajectory.
     """
@@ -454,9 +457,9 @@ def colocations(layouts: Sequence[TrainLayout], model: StepModel) -> list[Plan]:
 
 
 def _lent_replicas(plan: Plan, model: StepModel) -> tuple[int, ...]:
-    """Return the TP sizes of extra rollout replicas that fill the trainer's GPUs.
+    """Return the TP sizes of the extra rollout replicas that partial colocation puts on the trainer's GPUs.
 
-    They are as large as the plan's own replicas if that fits.
+    Each is as large as fits, up to the plan's largest TP size.
     """
     sets = ReplicaSets.of(model.problem)
     lent: list[int] = []

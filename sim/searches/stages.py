@@ -1,6 +1,6 @@
-"""The stages of a search.
+"""The stages of a search: find the fastest config, explain its gain, and search for alternatives.
 
-Each stage writes and prints its result before the next starts, so an interrupt loses no finished stage.
+The winner and its explanation are each written and printed once known, so a later interrupt does not lose them.
 """
 
 import sys
@@ -69,7 +69,9 @@ class Stages:
     progress: Progress
 
     def find_winner(self, ranking: Trials, notes: Sequence[str], *, allows_other_data: bool) -> Found:
-        """Rank the setups and confirm the best, which wins unless the user's original setup is as fast.
+        """Rank the candidates, confirm the best on held-out seeds, and write the winner's experiment file.
+
+        Without a confirmed gain, the user's own config wins, unless it fails or `--static` rules it out.
 
         Args:
             ranking: The trial runner for the ranking rounds.
@@ -157,14 +159,13 @@ class Stages:
         self.progress.print_lines(closing_lines(found.content, self.directory), file=sys.stdout)
 
     def _seeds_of(self, found: Found) -> FreshSeeds:
-        """Return the seeds that the winner was confirmed on, or the first of them if they were not asked for."""
+        """Return the winner's held-out seeds, at most `_MOST_CHOICE_SEEDS` unless the user set their number."""
         count = len(found.winner.confirmed.trials)
         return self.fresh.first(min(count, _MOST_CHOICE_SEEDS) if self.fresh.may_stop else count)
 
     def _winner(self, raced: Raced, given: Confirmed) -> Choice:
         setup, best = raced.standings.ranking()[0], raced.confirmed
-        # A static search must return a setup without optimizations, so an experiment that has some cannot
-        # win.
+        # A static search must return a setup without optimizations, so an experiment that has some cannot win.
         may_win = not given.error and (not self.scope.static or is_static(self.space.given, self.scope.keep))
         if may_win and (best.error or not best.against(given).is_gain):
             setup, best = given_setup(self.space.given), given

@@ -1,4 +1,4 @@
-"""Formats a search's answer, config changes and alternative setups as text and tables, from `search.json`."""
+"""Formats a search's winner, warnings, config changes and alternatives as text and tables, from `search.json`."""
 
 from collections.abc import Mapping, Sequence
 from math import prod
@@ -182,10 +182,7 @@ def _percent(value: float, digits: int) -> str:
 
 
 def _format_interval(row: Row, low: str, high: str) -> str:
-    """Format a confidence interval for a gain, raising an impossible low end to -100 %.
-
-    Such a low end can occur with very few seeds.
-    """
+    """Format a gain's interval, raising an impossible low end, which very few seeds can give, to -100 %."""
     return f"{max(-100, row[low]):+z.0f} to {row[high]:+z.0f} %" if low in row else ""
 
 
@@ -216,7 +213,7 @@ def reason_lines(found: Row) -> list[str]:
 
 
 def closing_lines(found: Row, directory: Path) -> list[str]:
-    """Return the table of the winner and its alternatives, and the command that launches the winner."""
+    """Return the table of the baseline, the winner and its alternatives, followed by the launch command."""
     table = columns_of_text(_short_choices_table(found["choices"]), left=2, max_cell=40)
     notes = wrapped([_undecided_legend(found["choices"]), found["trainable"]])
     return ["", *table, *notes, launch_line(found["launch"], directory)]

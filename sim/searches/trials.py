@@ -1,7 +1,7 @@
-"""Runs a search's simulations as the cells of a sweep.
+"""Runs a search's simulations as the cells of a sweep, and caches their results on disk.
 
-Each is named after its settings, steps and seed, so a restarted search reuses finished simulations, even with
-a larger budget.
+Each simulation is named after its settings, steps and seed, so a restarted search reuses the finished ones, even
+with a larger budget. Equivalent configs share one simulation.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -76,7 +76,7 @@ class Simulations:
         return self.owner_of(name) in self._errors
 
     def owner_of(self, name: str) -> str:
-        """Return the name of the simulation that stores this one's result: itself or an equivalent one."""
+        """Return the name under which a simulation's result is stored: `name`, or an equivalent simulation's."""
         return self._owners.get(name, name)
 
     def error_of(self, name: str) -> str:
@@ -137,8 +137,8 @@ class Trials:
     """A runner that simulates trials of one experiment and caches their results on disk.
 
     Attributes:
-        on_trial: Called for each trial when it ends or is found in the cache.
-        merged_turns: The number of turns to condense each trajectory to, for speed. 0 keeps all turns.
+        on_trial: Called with a trial and its error (or "") when the trial ends or is first found in the cache.
+        merged_turns: The most turns to condense each trajectory to, for speed. 0 keeps all turns.
         scale: Simulate one in this many replicas, for speed.
     """
 
@@ -154,7 +154,7 @@ class Trials:
 
     @property
     def is_rough(self) -> bool:
-        """Whether the simulations only approximate the job."""
+        """Whether the simulations approximate the job, by merging turns or by running only some of the replicas."""
         return bool(self.merged_turns) or self.scale > 1
 
     def exact(self) -> "Trials":
@@ -179,10 +179,7 @@ class Trials:
         return [self._measurement(simulations.owner_of(name), simulations.error_of(name)) for name in names]
 
     def folder(self, trial: Trial) -> Path:
-        """Return the directory of a trial's record, which equivalent trials share.
-
-        It is named after the first of them that was requested.
-        """
+        """Return the directory of a trial's run record, which may be named after an earlier, equivalent trial."""
         name = self._as_run(trial).name
         return self.output.directory / CELLS / (self._shared.owner_of(name) if self._shared else name)
 
@@ -234,7 +231,7 @@ def opened_trials(
 
     Args:
         fresh: Delete existing results instead of reusing or archiving them.
-        known_by: The config before Libra filled in settings, for which its choices are cached.
+        known_by: The user's original config, which is the cache key of the settings that Libra filled in.
 
     Raises:
         UserError: If the directory cannot be used.
