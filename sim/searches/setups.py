@@ -55,6 +55,7 @@ PACE: Final = Mechanism("pace")
 """The Pace method's router, plus its training policy unless the job sets another. Pace's admission policy is
 excluded because it would reorder the prompts.
 """
+_PACE_ROUTER: Final = "libra.methods.pace:PaceRouter"
 ROUTERS: Final = frozenset([COST_ROUTER, PACE])
 POOL: Final = Mechanism("pool", f"{PLANNER}.elastic_hybrid_planning_enabled", needs_split=True)
 STREAMING: Final = Mechanism("streaming", "stream_training")
@@ -288,7 +289,7 @@ def _router(setup: Setup, given: Resolved) -> dict[str, Any]:
     The load balancer's queue limit is set to the concurrency limit, so that it adds no limit of its own.
     """
     if PACE in setup.mechanisms:
-        return {"scheduler_type": "libra.methods.pace:PaceRouter"}
+        return {"scheduler_type": _PACE_ROUTER}
     kind = COST_ROUTER.name if COST_ROUTER in setup.mechanisms else DEFAULT_KINDS["routing"]
     if kind == DEFAULT_KINDS["routing"]:
         strategy = "weighted" if len(set(setup.rollout_tp)) > 1 else "least_connections"
@@ -385,6 +386,7 @@ def _mechanisms(given: Resolved) -> frozenset[Mechanism]:
     kinds = {each.entry.kind for each in given.policies.values()}
     found = {each for each in MECHANISMS if each.is_on(given)}
     found |= {each for each in (KV_AWARE, COST_ROUTER) if each.name in kinds}
+    found |= {PACE} if _PACE_ROUTER in kinds else set()
     found |= {LENDING} if given.experiment.dedicated_replicas else set()
     if "share_prompts" in kept_settings(given, ()):  # The other setups do not list this default either.
         found.discard(KEEPABLE["share_prompts"])

@@ -15,7 +15,7 @@ from sim.searches.confirming import SameData
 from sim.searches.cost_range import workload_variants
 from sim.searches.halving import fresh_seeds, rounds_of, search
 from sim.searches.racing import prefer_simplest
-from sim.searches.setups import COST_ROUTER, KV_AWARE, LENDING, PACE, START_AHEAD, STREAMING
+from sim.searches.setups import COST_ROUTER, KV_AWARE, LENDING, PACE, START_AHEAD, STREAMING, is_static
 from sim.searches.space import Space
 from sim.searches.trials import Trial, Trials
 from sim.sweeps.execute import Output
@@ -273,3 +273,10 @@ def test_a_time_is_varied_only_if_it_may_matter_to_one_setup(tool, start, starts
         (job, {"straggler_tool_share": a, "straggler_start_share": b}) for a, b in ((0, 0), (tool, start))
     ]
     assert {name.partition(" ")[2] for name in workload_variants(runs)} == varied
+
+
+def test_a_job_with_the_pace_router_cannot_win_a_static_search():
+    off = ["stream_training=false", "start_ahead.enabled=false", "trainer.share_prompts=false"]
+    pace = "heterogeneous_rollout.scheduling={scheduler_type: 'libra.methods.pace:PaceRouter'}"
+    assert is_static(space_of(*off).given, ())
+    assert not is_static(space_of(*off, pace).given, ())
