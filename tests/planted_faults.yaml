@@ -124,8 +124,8 @@ folder_version:
   tests: [tests/unit/executor/storage/test_run_folder.py]
 skipped_call:
   file: executor/tasks/agents/recorder.py
-  old: 'elif body is not None:'
-  new: 'elif body is None:'
+  old: "note([content])\n                elif body is not None:"
+  new: "note([content])\n                elif body is None:"
   tests: [tests/unit/executor/cli/test_record.py]
 shared_prompt_length:
   file: executor/trainer/packing.py
