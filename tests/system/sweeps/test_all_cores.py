@@ -18,10 +18,10 @@ import os, threading
 from pathlib import Path
 import sim
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
-from sim.sweeps.workers import processes, when_worthwhile
+from sim.sweeps.workers import parallelism, processes
 
 processes.cpu_count = lambda: 2
-when_worthwhile._FIRST_START_S = when_worthwhile._START_S = 0.0
+parallelism._FIRST_START_S = parallelism._START_S = 0.0
 print("started")
 
 class Marking(LoadBalance):
