@@ -59,7 +59,6 @@ SOURCES: Final = (
     "sim/backend/episodes.py",
     "sim/backend/migrations.py",
     "sim/backend/replica.py",
-    "sim/backend/replica.py",
 )
 PACKAGES: Final = ("libra", "sim")
 WORK: Final = ROOT / "build" / "compiled"

@@ -13,6 +13,8 @@ from sim.searches.result import BEST_FILE
 
 _JOB: Final = "experiments/reasoning.yaml"
 _INPUTS: Final = (_JOB, "benchmarks/studies/asynchrony.py", *SIMULATOR)
+_LONGER: Final = {"total_steps": 24}
+"""The job's own four steps are too few for any trajectory to reach the larger staleness bounds."""
 _ASYNCHRONY_HEAD: Final = (
     "Batches ahead",
     "Staleness bound",
@@ -27,7 +29,7 @@ _ASYNCHRONY_HEAD: Final = (
 def asynchrony(folder: Path, jobs: int) -> Result:
     """Sweep the two limits on asynchrony."""
     searched = sim.search(ROOT / _JOB, choices=False, jobs=jobs, out=folder / "search")
-    found = sim.sweep_staleness(folder / "search" / BEST_FILE, jobs=jobs, out=folder / "limits")
+    found = sim.sweep_staleness(folder / "search" / BEST_FILE, set=_LONGER, jobs=jobs, out=folder / "limits")
     rows = {
         (row["max_batches_ahead"], row["max_head_offpolicyness"]): row
         for row in found.frame.to_dict("records")

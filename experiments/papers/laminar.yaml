@@ -14,7 +14,9 @@ heterogeneous_rollout:
   max_model_len: 18432
   engine: {max_num_seqs: 1024, block_size: 128}  # large blocks make a full cache quicker to simulate
   scheduling: {scheduler_type: "libra.methods.laminar:Laminar", replica_batch: 1024}
-policies: {training: {kind: "libra.methods.laminar:LaminarTraining"}}
+policies:
+  training: {kind: "libra.methods.laminar:LaminarTraining"}
+  admission: {beyond_last_step: true}  # The steps stand for those of a long run.
 batch_size: 8192
 n_samples: 16
 max_concurrent_rollouts: 18432

@@ -36,3 +36,4 @@ sweep:
         max_concurrent_rollouts: 1024
         max_head_offpolicyness: 12
         total_steps: 12
+        policies.admission.beyond_last_step: true  # The steps stand for those of a long run.

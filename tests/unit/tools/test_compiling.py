@@ -68,3 +68,8 @@ def test_events_and_what_vocabularies_they_use_are_among_what_a_build_is_made_of
     found = made_of(SOURCES)
     assert {*SOURCES, "libra/core/events.py", "libra/core/ids.py", "sim/engine/spec.py"} <= found
     assert not [path for path in found if Path(path).parts[:2] == ("sim", "report")]
+
+
+def test_each_compiled_source_exists_and_is_listed_once():
+    assert len(set(SOURCES)) == len(SOURCES)
+    assert all((ROOT / each).is_file() for each in SOURCES)
