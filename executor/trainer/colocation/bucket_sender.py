@@ -25,7 +25,7 @@ from torch import Tensor
 
 from executor.trainer.byte_stream import PIECES_PER_BUCKET, aligned, pack
 from executor.trainer.common.exchange import all_gather_json
-from executor.trainer.common.transfer import Snapshot
+from executor.trainer.common.transfer import describe
 
 Handle: TypeAlias = dict[str, Any]
 
@@ -58,7 +58,7 @@ class BucketSender:
                 handle = self._listen(bucket_bytes)
             except OSError as error:
                 handle = {"error": f"trainer rank {self._rank}: {error}"}
-        weights = Snapshot(0, self._stream.described).info() if self._rank == 0 else []
+        weights = describe(self._stream.described) if self._rank == 0 else []
         return {"weights": weights, "handles": all_gather_json(handle, self._control)}
 
     def _listen(self, bucket_bytes: int) -> dict[str, Any]:

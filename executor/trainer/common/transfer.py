@@ -9,7 +9,7 @@ import contextlib
 import socket
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import chain
@@ -50,37 +50,18 @@ class _Link:
     port: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Snapshot:
-    """A CPU copy of all weights of one policy version, keyed by Hugging Face name."""
-
-    version: int
-    weights: dict[str, Tensor]
-
-    def info(self) -> list[tuple[str, str, list[int]]]:
-        """Return each tensor's name, dtype (such as `float32`) and shape, in send order."""
-        return [(n, str(t.dtype).removeprefix("torch."), list(t.shape)) for n, t in self.weights.items()]
+def describe(weights: Mapping[str, Tensor]) -> list[tuple[str, str, list[int]]]:
+    """Return each tensor's name, dtype (such as `float32`) and shape, in send order."""
+    return [(n, str(t.dtype).removeprefix("torch."), list(t.shape)) for n, t in weights.items()]
 
 
 class DirectTransfer:
     """A thread-safe sender of weights from trainer rank 0 to rollout engines."""
 
     def __init__(self) -> None:
-        self._held: dict[int, Snapshot] = {}  # By version, oldest first.
         self._channels: dict[int, _Link] = {}
         self._joining: dict[int, threading.Event] = {}  # By port. Setting an event aborts the rendezvous.
         self._closed: list[Channel] = []  # Channels that were aborted while idle and are not yet freed.
-
-    def hold(self, version: int, weights: dict[str, Tensor]) -> None:
-        """Store a weight version for engines to fetch, keeping only the two latest versions."""
-        newest = list(self._held.values())[-1:]
-        self._held = {s.version: s for s in (*newest, Snapshot(version, weights))}
-
-    def weight_info(self) -> Snapshot:
-        """Return the latest stored weights, or raise `UserError` if none have been published."""
-        if not self._held:
-            raise UserError("trainer: no weights are held yet; publish with mode direct first")
-        return list(self._held.values())[-1]
 
     def init(
         self,
@@ -145,17 +126,6 @@ class DirectTransfer:
         """
         while self._closed:
             self._closed.pop().abort()
-
-    def push(self, replica_id: int, version: int) -> int:
-        """Broadcast the stored weights of `version` to a replica's group and return the bytes sent.
-
-        The call blocks until the group has received them.
-        """
-        newest = self.weight_info()
-        snapshot = self._held.get(version)
-        if snapshot is None:
-            raise UserError(f"trainer: version {version} is not held, but {newest.version}")
-        return self.send(replica_id, version, snapshot.weights.values())
 
     def send(self, replica_id: int, version: int, tensors: Iterable[Tensor]) -> int:
         """Broadcast `tensors` to a replica's group and return the bytes sent, or raise `UserError`."""

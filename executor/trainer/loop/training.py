@@ -42,7 +42,7 @@ from executor.trainer.common.backend import Backend, RankPosition, Split, Stream
 from executor.trainer.common.exchange import all_gather_json
 from executor.trainer.common.loss import SUMS
 from executor.trainer.common.reload import score_written
-from executor.trainer.common.transfer import DirectTransfer, Snapshot
+from executor.trainer.common.transfer import DirectTransfer, describe
 from executor.trainer.hybrid.members import Members
 from executor.trainer.models.shape import ModelShape, read_shape, refuse_adapter
 from executor.trainer.spec import TrainerSpec
@@ -497,7 +497,7 @@ class Publisher:
 
     def info(self) -> dict[str, Any]:
         """Return the latest published version and each weight's name, dtype and shape."""
-        return {"version": self._newest(), "weights": Snapshot(0, self._stream.described).info()}
+        return {"version": self._newest(), "weights": describe(self._stream.described)}
 
     def push(self, replica_id: int, version: int, current_version: int) -> dict[str, Any]:
         """Broadcast a published weight version to a replica's group of engines.
