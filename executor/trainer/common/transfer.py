@@ -45,9 +45,9 @@ class _Link:
     lock: threading.Lock
     timeout_s: float
     bucket_bytes: int
-    splits: bool = False
-    host: str = ""
-    port: int = 0
+    splits: bool
+    host: str
+    port: int
 
 
 def describe(weights: Mapping[str, Tensor]) -> list[tuple[str, str, list[int]]]:
@@ -175,13 +175,10 @@ def _announce_abort(host: str, port: int) -> None:
 
 
 class GlooChannel:
-    """A weight broadcast group that uses gloo on the CPU.
+    """A weight broadcast group that uses gloo on the CPU."""
 
-    Pass `store` to reuse an open rendezvous store.
-    """
-
-    def __init__(self, host: str, port: int, world_size: int, timeout_s: float, store: Any = None) -> None:
-        self._store = store or rendezvous_store(host, port, world_size, timeout_s)
+    def __init__(self, host: str, port: int, world_size: int, timeout_s: float, store: Any) -> None:
+        self._store = store
         prefix = _DISTRIBUTED.PrefixStore(f"tcp://{host}:{port}", self._store)  # The prefix matches vLLM's.
         backend = _DISTRIBUTED.ProcessGroupGloo(prefix, 0, world_size, timedelta(seconds=timeout_s))
         backend._set_sequence_number_for_group()
@@ -198,16 +195,13 @@ class GlooChannel:
 
 
 class NcclChannel:
-    """A weight broadcast group that uses vLLM's NCCL communicator, so the trainer needs vLLM installed.
+    """A weight broadcast group that uses vLLM's NCCL communicator, so the trainer needs vLLM installed."""
 
-    Pass `store` to reuse an open rendezvous store.
-    """
-
-    def __init__(self, host: str, port: int, world_size: int, timeout_s: float, store: Any = None) -> None:
+    def __init__(self, host: str, port: int, world_size: int, timeout_s: float, store: Any) -> None:
         from vllm.distributed.device_communicators.pynccl import PyNcclCommunicator
         from vllm.distributed.utils import StatelessProcessGroup
 
-        self._store = store or rendezvous_store(host, port, world_size, timeout_s)
+        self._store = store
         group = StatelessProcessGroup(rank=0, world_size=world_size, store=self._store)
         self._device = torch.device("cuda", torch.cuda.current_device())
         self._communicator = Abortable(PyNcclCommunicator(group, device=self._device))
