@@ -182,11 +182,11 @@ class Optimizer(Protocol):
     config: OptimizerConfig
     is_offloaded: bool
 
-    def step(self) -> tuple[bool, float, None]:
+    def step(self) -> tuple[bool, float]:
         """Update the weights, unless the gradient is not finite.
 
         Returns:
-            Whether the update was applied, the gradient norm before clipping, and an unused None.
+            Whether the update was applied, and the gradient norm before clipping.
         """
         ...
 

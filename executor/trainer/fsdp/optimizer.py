@@ -55,17 +55,17 @@ class ShardAdam:
                 dither(local(each), own_rows(len(each)).start)
 
     @torch.no_grad()
-    def step(self) -> tuple[bool, float, None]:
+    def step(self) -> tuple[bool, float]:
         gradients = {n: local(each.grad) for n, each in self._parameters.items() if each.grad is not None}
         squares = squared_norm(list(gradients.values()), self._device)
         if not math.isfinite(norm := math.sqrt(squares.item())):
-            return False, norm, None
+            return False, norm
         for names in buckets(gradients, lambda name: gradients[name].numel(), _CHUNK_PARAMS):
             self._update(names, [gradients[name] for name in names], norm)
         if self.is_offloaded and torch.cuda.is_available():
             torch.cuda.synchronize()
         self.num_steps += 1
-        return True, norm, None
+        return True, norm
 
     def _update(self, names: list[str], gradients: list[Tensor], norm: float) -> None:
         weights = [local(self._parameters[name]) for name in names]

@@ -314,7 +314,7 @@ class Trainer:
         self._backend.reduce_gradients()
         if self._writing is not None and self.optimizer.is_offloaded:
             wait([self._writing])  # The checkpoint writer reads the offloaded state in place.
-        succeeded, norm, _ = self.optimizer.step()
+        succeeded, norm = self.optimizer.step()
         if not succeeded:
             self._check_custom_loss(math.nan)
             raise RuntimeError("a gradient is infinite or not a number; resume from the last checkpoint")

@@ -125,4 +125,4 @@ class MegatronBackend(Backend):
     def load(self, folder: str | Path) -> int:
         if self.reference is not None:  # The checkpoint does not contain the reference model.
             check_base(Path(folder), read_facts(folder).get("base"), self._base, self._spec.model_path)
-        return checkpoint.load(self.model, self.optimizer, self._spec.config.optimizer, folder)
+        return checkpoint.load(self.model, self.optimizer, folder)

@@ -17,11 +17,10 @@ from executor.trainer.checkpoint_metadata import read_facts, write_facts
 from executor.trainer.checkpoint_reader import DAMAGE, CheckpointReader, damaged, stored_name
 from executor.trainer.common.blocks import Block, read_blocks, writer
 from executor.trainer.mcore.model import unwrapped
-from executor.trainer.mcore.optimizer import MASTER, MOMENTS, Piece, ShardedAdam, set_rates, spread
+from executor.trainer.mcore.optimizer import MASTER, MOMENTS, Piece, ShardedAdam, spread
 from executor.trainer.mcore.shards import shards_of
 from executor.trainer.models import mapping
 from executor.trainer.models.shape import ModelShape
-from libra.config.executor.trainer import OptimizerConfig
 from libra.core.errors import UserError
 
 
@@ -57,8 +56,8 @@ def stage(
 
 
 @torch.no_grad()
-def load(model: Any, optimizer: ShardedAdam, config: OptimizerConfig, folder: str | Path) -> int:
-    """Load a checkpoint, keeping the hyperparameters in `config`, and return its policy version.
+def load(model: Any, optimizer: ShardedAdam, folder: str | Path) -> int:
+    """Load a checkpoint, keeping the optimizer's hyperparameters, and return its policy version.
 
     Raises:
         UserError: If `folder` is not a checkpoint of this model.
@@ -79,7 +78,6 @@ def load(model: Any, optimizer: ShardedAdam, config: OptimizerConfig, folder: st
             optimizer.num_steps = facts["adam_steps"] if "adam_steps" in facts else _legacy_adam_steps(folder)
     except DAMAGE as error:
         raise damaged(folder) from error
-    set_rates(optimizer, config)
     return facts["version"]
 
 

@@ -61,7 +61,8 @@ def _score(gpt: HiddenStateGPT, rows: Tensor, targets: Tensor, softmax: Softmax)
 def reduce_gradients(model: Any) -> None:
     """Sum the accumulated gradients across ranks, so that each rank has its shard's full gradient.
 
-    Call this once per optimizer step.
+    Call this once per optimizer step. Megatron's `finalize_model_grads_func` stays unset, or its schedule would
+    reduce the gradients after every pass.
     """
     finalize_model_grads([model])
 
@@ -95,8 +96,6 @@ def accumulate_pass(
             sums["replayed"] = (replayed >= 0).flatten(1).all(1).sum()
         return loss * scale, sums
 
-    # Otherwise the schedule would reduce the gradients when it ends.
-    unwrapped(model).config.finalize_model_grads_func = None
     found = _run(model, micro_batches, loss_of, softmax, forward_only=False)
     return total_sums(found) if found else {}
 

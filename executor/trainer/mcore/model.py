@@ -16,7 +16,6 @@ from megatron.core import parallel_state
 from megatron.core.distributed import (
     DistributedDataParallel,
     DistributedDataParallelConfig,
-    finalize_model_grads,
 )
 from megatron.core.models.gpt import GPTModel
 from megatron.core.tensor_parallel import (
@@ -116,7 +115,7 @@ def build_model(
     if settings.bf16:
         model = Float16Module(settings, model)
     if folder is not None:
-        load_hf(model, shape, place, folder)
+        load_hf(model, shape, folder)
     return model
 
 
@@ -125,13 +124,11 @@ def for_training(model: Any) -> Any:
 
     The buffers are the same with or without a distributed optimizer.
     """
-    settings = unwrapped(model).config
     wrapped = DistributedDataParallel(
-        config=settings,
+        config=unwrapped(model).config,
         ddp_config=DistributedDataParallelConfig(grad_reduce_in_fp32=True),
         module=model,
     )
-    settings.finalize_model_grads_func = finalize_model_grads
     wrapped.train()
     return wrapped
 
@@ -144,7 +141,7 @@ def unwrapped(model: Any) -> Any:
 
 
 @torch.no_grad()
-def load_hf(model: Any, shape: ModelShape, place: RankPosition, folder: str | Path) -> None:
+def load_hf(model: Any, shape: ModelShape, folder: str | Path) -> None:
     """Load this rank's weight shards from a Hugging Face model directory.
 
     A missing or misshapen weight raises `UserError`.

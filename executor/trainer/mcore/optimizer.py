@@ -152,15 +152,15 @@ class ShardedAdam:
                 piece.set_master(dither(piece.weight.float(), piece.start), piece.state)
 
     @torch.no_grad()
-    def step(self) -> tuple[bool, float, None]:
+    def step(self) -> tuple[bool, float]:
         """Apply an AdamW update, unless the gradient is not finite.
 
         Returns:
-            (whether applied, gradient norm before clipping, None), like Megatron's optimizers.
+            Whether the update was applied, and the gradient norm before clipping.
         """
         norm = self._gradient_norm()
         if not math.isfinite(norm):
-            return False, norm, None
+            return False, norm
         for number, chunk in enumerate(self._chunks):
             # With two streams, one chunk is copied back to the host while the next is copied to the GPU.
             with torch.cuda.stream(self._streams[number % 2]) if self._streams else contextlib.nullcontext():
@@ -172,7 +172,7 @@ class ShardedAdam:
             for owner, pieces in zip(dist.get_process_group_ranks(group), by_rank, strict=True):
                 for piece in pieces if group.size() > 1 else ():
                     dist.broadcast(piece.weight, owner, group=group)
-        return True, norm, None
+        return True, norm
 
     def is_original(self, piece: Piece) -> bool:
         """Return whether this rank has the primary copy of the optimizer state for `piece`.
@@ -201,8 +201,3 @@ class ShardedAdam:
             piece.set_master(masters[piece], state)
             for name, tensor in state.items() if piece.offloaded else ():
                 piece.state[name].copy_(tensor, non_blocking=True)
-
-
-def set_rates(optimizer: ShardedAdam, config: OptimizerConfig) -> None:
-    """Set the optimizer's learning rate, weight decay and Adam constants from `config`."""
-    optimizer.config = config
