@@ -1,11 +1,10 @@
 """The real backend's `PromptSource`, which samples prompt groups from a dataset of tasks."""
 
-import asyncio
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, repeat
-from typing import Any, NamedTuple
+from typing import Any
 
 from executor.storage.checkpoints import Progress
 from executor.tasks.datasets.rows import Row
@@ -106,13 +105,6 @@ class MixOrder:
         return None if own is None else self._first_tasks[source] + own
 
 
-class _Group(NamedTuple):
-    number: int
-    task_index: int
-    episodes: list[Episode]
-    pending: list[asyncio.Future[None]]
-
-
 class TaskSource:
     """Supplies the controller with groups of new trajectories, one group per dataset prompt.
 
@@ -121,8 +113,7 @@ class TaskSource:
     context are skipped.
 
     Args:
-        first_prompt: Gives a new episode its first prompt. It may return an asyncio task, which is awaited
-            through `spawn`. Libra's own callbacks never do.
+        first_prompt: Gives a new episode its first prompt.
         on_too_long: Called with the size of each skipped group.
         on_skipped: Called with each skipped episode.
         columns_of: Maps a prompt id to the dataset columns that scheduling policies need, if any.
@@ -138,19 +129,15 @@ class TaskSource:
         store: EpisodeStore,
         progress: Progress,
         emit: Emit,
-        first_prompt: Any,
+        first_prompt: Callable[[Episode], None],
         on_too_long: Callable[[int], None] = lambda num_trajectories: None,
         *,
         on_skipped: Callable[[Episode], None] = lambda episode: None,
-        spawn: Callable[[Coroutine[Any, Any, None], str], object] = lambda work, name: asyncio.create_task(
-            work
-        ),
         columns_of: Callable[[int], str] | None = None,
     ) -> None:
         self._columns_of = columns_of
         self._num_requeues: Counter[int] = Counter()
         self._on_skipped = on_skipped
-        self._spawn = spawn
         self._tasks = tasks
         self._order = order
         self._group_size = group_size
@@ -171,7 +158,13 @@ class TaskSource:
         """Emit whole groups until the requested number of trajectories is reached or the prompts run out."""
         if self._mixer:
             self._draws = self._mixer.draws(action.data_source)
-        self._fetch(action_id, action.num_trajectories, 0)
+        wanted, count = action.num_trajectories, 0
+        while count < wanted and (prompt := self._next_prompt()):
+            count += self._emit_group(*prompt)
+        has_ended = bool(self._ran_out) if self._mixer else self._order.task_of(self._next[0]) is None
+        self._emit(
+            ev.PromptsFetched(action_id, count, wanted > 0 and has_ended, self._ran_out if wanted else "")
+        )
 
     def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
         """Emit new trajectories for a dropped group's prompt.
@@ -182,48 +175,28 @@ class TaskSource:
         self._num_requeues[number] += 1
         index = self._order.task_of(number)
         assert index is not None
-        self._fetch(action_id, 0, 0, self._open(number, index))
+        self._emit(ev.PromptsFetched(action_id, self._emit_group(number, index), False, ""))
 
-    def _fetch(self, action_id: ActionId, wanted: int, count: int, first: _Group | None = None) -> None:
-        group = first
-        while group or (count < wanted and (group := self._open_next())):
-            if not all(each.done() for each in group.pending):
-                self._spawn(self._fetch_later(action_id, wanted, count, group), "prompts of new episodes")
-                return
-            count, group = count + self._emit_group(group), None
-        # A requeue must not report exhaustion: it may finish while the last fetch is still opening groups.
-        has_ended = bool(self._ran_out) if self._mixer else self._order.task_of(self._next[0]) is None
-        self._emit(
-            ev.PromptsFetched(action_id, count, wanted > 0 and has_ended, self._ran_out if wanted else "")
-        )
-
-    async def _fetch_later(self, action_id: ActionId, wanted: int, count: int, group: _Group) -> None:
-        await asyncio.wait(group.pending)
-        self._fetch(action_id, wanted, count, group)
-
-    def _open_next(self) -> _Group | None:
-        """Open the next unfinished prompt group, or return None if the prompts have run out."""
+    def _next_prompt(self) -> tuple[int, int] | None:
+        """Return the next unfinished prompt's number and task index, or None if the prompts have run out."""
         source = next(self._draws)
         while (index := self._order.task_of(number := self._next[source])) is not None:
             self._next[source] += len(self._next)
             if not self._progress.is_done(number):
-                return self._open(number, index)
+                return number, index
         self._ran_out = self._names[source]
         return None
 
-    def _open(self, number: int, index: int) -> _Group:
+    def _emit_group(self, number: int, index: int) -> int:
+        task, group_id = self._tasks[index], GroupId(number)
         first = number * self._group_size + self._num_requeues[number] * REQUEUE_ID_STEP
         source = self._names[number % len(self._names)]
         episodes = [
-            Episode(TrajectoryId(first + sample), GroupId(number), sample, self._tasks[index], source=source)
+            Episode(TrajectoryId(first + sample), group_id, sample, task, source=source)
             for sample in range(self._group_size)
         ]
-        opened = [self._first_prompt(episode) for episode in episodes]
-        return _Group(number, index, episodes, [each for each in opened if asyncio.isfuture(each)])
-
-    def _emit_group(self, group: _Group) -> int:
-        number, index, episodes, _ = group
-        task, group_id = self._tasks[index], GroupId(number)
+        for episode in episodes:
+            self._first_prompt(episode)
         if all(len(episode.tokens) >= self._store.max_model_len for episode in episodes):
             for episode in episodes:
                 self._on_skipped(episode)

@@ -326,7 +326,6 @@ class Assembly:
             self.port.open,
             monitors.tally.on_too_long,
             on_skipped=self.port.close_episode,
-            spawn=self.driver.spawn,
             columns_of=self._columns_of,
         )
         trainer = self._training = RealTrainer(
