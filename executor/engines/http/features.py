@@ -9,7 +9,7 @@ the original token ids.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from executor.engines.errors import FeatureMissing, RequestRefused
 from executor.engines.vllm_plugins import token_route as token_route_module
@@ -102,9 +102,7 @@ class Features:
 
     def missing(self, *names: str) -> list[str]:
         """Return a message for each named feature that the engine lacks, with how to enable it."""
-        return [
-            f"no {_DESCRIPTIONS[name]}; {_HOW_TO_ENABLE[name]}" for name in names if not getattr(self, name)
-        ]
+        return [_FEATURES[name].message for name in names if not getattr(self, name)]
 
     def need(self, base_url: str, *names: str) -> None:
         """Raise `FeatureMissing` if the engine lacks any of the named features."""
@@ -113,56 +111,41 @@ class Features:
             raise FeatureMissing(f"{base_url}: {missing[0]}")
 
 
-_DESCRIPTIONS = {
-    "generate": "/inference/v1/generate",
-    "completions": "/v1/completions",
-    "weight_versions": "weight versions (/weight_info)",
-    "abort": "/inference/v1/abort_requests",
-    "abort_any": "/abort_requests",
-    "pause": "/pause and /resume",
-    "reload": "/collective_rpc",
-    "transfer": "weight transfer (/init_weight_transfer_engine, /update_weights)",
-    "reset_cache": "/reset_prefix_cache",
-    "derender": DERENDER,
-    "sleep": "/sleep and /wake_up",
-    "token_route": token_route_module.PATH,
-}
-_HOW_TO_ENABLE = {
-    "generate": _SCALE_OUT,
-    "completions": _NEWER,
-    "weight_versions": f"{_NEWER}, and {_DEV}",
-    "abort": _SCALE_OUT,
-    "abort_any": _DEV,
-    "pause": _DEV,
-    "reload": _DEV,
-    "transfer": _DEV,
-    "reset_cache": _DEV,
-    "sleep": _DEV,
-    "token_route": "let Libra launch the engine",
-    "derender": f"{_NEWER}, and {_SCALE_OUT}",
-}
-_PATHS = {
-    "generate": ("/inference/v1/generate",),
-    "completions": ("/v1/completions",),
-    "weight_versions": ("/weight_info", "/update_weight_version"),
-    "abort": ("/inference/v1/abort_requests",),
-    "abort_any": ("/abort_requests",),
-    "pause": ("/pause", "/resume"),
-    "reload": ("/collective_rpc",),
-    "transfer": (
-        "/init_weight_transfer_engine",
-        "/start_weight_update",
-        "/update_weights",
-        "/finish_weight_update",
+class _Feature(NamedTuple):
+    """The endpoints that make up a feature, and how to enable them. By default, the paths name the feature."""
+
+    paths: tuple[str, ...]
+    fix: str
+    name: str = ""
+
+    @property
+    def message(self) -> str:
+        return f"no {self.name or ' and '.join(self.paths)}; {self.fix}"
+
+
+_FEATURES = {
+    "generate": _Feature(("/inference/v1/generate",), _SCALE_OUT),
+    "completions": _Feature(("/v1/completions",), _NEWER),
+    "weight_versions": _Feature(
+        ("/weight_info", "/update_weight_version"), f"{_NEWER}, and {_DEV}", "weight versions (/weight_info)"
     ),
-    "reset_cache": ("/reset_prefix_cache",),
-    "derender": (DERENDER,),
-    "sleep": ("/sleep", "/wake_up"),
-    "token_route": (token_route_module.PATH,),
+    "abort": _Feature(("/inference/v1/abort_requests",), _SCALE_OUT),
+    "abort_any": _Feature(("/abort_requests",), _DEV),
+    "pause": _Feature(("/pause", "/resume"), _DEV),
+    "reload": _Feature(("/collective_rpc",), _DEV),
+    "transfer": _Feature(
+        ("/init_weight_transfer_engine", "/start_weight_update", "/update_weights", "/finish_weight_update"),
+        _DEV,
+        "weight transfer (/init_weight_transfer_engine, /update_weights)",
+    ),
+    "reset_cache": _Feature(("/reset_prefix_cache",), _DEV),
+    "derender": _Feature((DERENDER,), f"{_NEWER}, and {_SCALE_OUT}"),
+    "sleep": _Feature(("/sleep", "/wake_up"), _DEV),
+    "token_route": _Feature((token_route_module.PATH,), "let Libra launch the engine"),
 }
 
 
 def from_openapi(document: Mapping[str, Any]) -> Features:
     """Detect an engine's features from its OpenAPI schema."""
     paths = document.get("paths", {})
-    return Features(**{name: all(path in paths for path in wanted) for name, wanted in _PATHS.items()})
+    return Features(**{name: all(path in paths for path in each.paths) for name, each in _FEATURES.items()})
