@@ -11,11 +11,11 @@ from typing import Any, Final
 from executor.backend.rounds import Receiver
 from executor.engines.errors import EngineTimeout
 from executor.engines.http.client import EngineClient
-from executor.engines.weights import DiskUpdate, Packing
+from executor.engines.weights import BroadcastUpdate, DiskUpdate, Packing
 from executor.system.launchers.base import Node
 from executor.trainer.client import TrainerLost
 from libra.core.errors import UserError
-from libra.core.ids import ReplicaId
+from libra.core.ids import ReplicaId, WeightVersion
 
 _GRACE_S: Final = 60.0
 """The maximum time that a healthy engine may take to return from an aborted transfer."""
@@ -62,11 +62,49 @@ class Broadcasts:
         self._trainer, self._master, self._backend = trainer, master, backend
         self._packing, self._deadline_s = packing, deadline_s
         self._groups: list[_Group] = []
+        self._one_by_one = asyncio.Lock()
+        self._num_restarts = 0
         self.weights: Sequence[tuple[str, str, list[int]]] = ()
 
     def restart(self, master: Node) -> None:
         """Discard the process groups after a trainer restart, and use the new rank 0 node."""
         self._master, self._groups = master, []
+        self._num_restarts += 1
+
+    async def alone(
+        self, replica_id: ReplicaId, version: WeightVersion, tp: int, end_turn: Callable[[], None]
+    ) -> BroadcastUpdate:
+        """Wait for earlier broadcasts, then return the parameters of a broadcast to this replica alone.
+
+        During the wait, the replica keeps serving and its timeout has not started.
+        """
+        world_size = 1 + tp
+        host, port = self._master.address, await self._master.any_port()
+        names, dtypes, shapes = zip(*self.weights, strict=True)
+        turn = contextlib.ExitStack()
+        turn.callback(end_turn)
+        await self._one_by_one.acquire()
+        turn.callback(self._one_by_one.release)
+        return BroadcastUpdate(
+            host,
+            port,
+            world_size,
+            join=partial(self._open_group, int(replica_id), host, port, world_size),
+            send=partial(self._trainer.push, int(replica_id), int(version)),
+            names=tuple(names),
+            dtypes=tuple(dtypes),
+            shapes=tuple(tuple(shape) for shape in shapes),
+            packing=self._packing,
+            done=turn.close,
+            sender=self._num_restarts,
+            leave=partial(abort_group, self._trainer, port),
+        )
+
+    async def _open_group(self, key: int, host: str, port: int, world_size: int) -> None:
+        packing = self._packing
+        await self._trainer.init_direct(
+            key, host, port, world_size, self._backend, self._deadline_s, packing.bucket_bytes, packing.splits
+        )
 
     async def leave(self, replica_id: ReplicaId) -> None:
         """Close the process group that contains the replica, if any."""
@@ -101,11 +139,8 @@ class Broadcasts:
                 await self.leave(replica_id)
             group = _Group(await self._master.any_port(), clients)
             self._groups.append(group)
-            world_size, packing = 1 + sum(each.tp for each in receivers), self._packing
-            joining = self._trainer.init_direct(
-                *(key, self._master.address, group.port, world_size, self._backend, self._deadline_s),
-                *(packing.bucket_bytes, packing.splits),
-            )
+            world_size = 1 + sum(each.tp for each in receivers)
+            joining = self._open_group(key, self._master.address, group.port, world_size)
             if not await self._run_collective(
                 group, joining, partial(self._join, group, receivers), receivers
             ):

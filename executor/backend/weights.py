@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -10,11 +9,11 @@ from typing import Any, Final, Protocol
 
 import numpy as np
 
-from executor.backend.direct_sync import Broadcasts, Handover, abort_group
+from executor.backend.direct_sync import Broadcasts, Handover
 from executor.backend.rounds import Rounds, TrainerTurns
 from executor.engines.errors import EngineError
 from executor.engines.http.client import EngineClient
-from executor.engines.weights import UNPACKED, BroadcastUpdate, DiskUpdate, JointUpdate, Packing, WeightUpdate
+from executor.engines.weights import UNPACKED, DiskUpdate, JointUpdate, Packing, WeightUpdate
 from executor.storage.checkpoints import remove_in_background
 from executor.system.launchers.base import Node
 from executor.trainer.batch import Sample
@@ -118,7 +117,6 @@ class PublishedWeights:
         self._say = say
         self._broadcasts = Broadcasts(trainer, master, backend, packing, deadline_s)
         self._broadcast_rounds = Rounds(self._broadcasts.transfer) if joint else None
-        self._one_by_one = asyncio.Lock()
         handover = Handover(trainer, colocated_ranks or {}, BUCKET_BYTES, deadline_s, self._fall_back)
         self._handover_rounds = Rounds(handover.transfer) if colocated_ranks else None
         self._unwritten = False  # Whether the published version is not on disk yet.
@@ -128,17 +126,11 @@ class PublishedWeights:
         self._start_version = start_version
         self._published = start_version
         self._keep = keep_versions
-        self._master = master
-        self._backend = backend
         self._tolerance = tolerance
-        self._deadline_s = deadline_s
         self._told: dict[ReplicaId, int] = {}  # The version of each replica's latest load.
-        self._packing = packing
-        self._num_restarts = 0
         # The version saved to disk for direct sync before a trainer restart.
         self._rescued: int | None = None
         self.turns = TrainerTurns()
-        self._info: list[tuple[str, str, list[int]]] = []
         rng = np.random.default_rng(0)
         self._probe_samples = tuple(random_sample(rng, vocab_size, 24) for _ in range(num_probes))
         self._probes: dict[int, Probe] = {}
@@ -152,8 +144,8 @@ class PublishedWeights:
             await self._trainer.publish(version, self._mode, self._folder if self._mode == "disk" else None)
         if self._dedicated:
             await self._trainer.publish(version, "direct")
-        if (self._mode == "direct" or self._dedicated) and not self._info:
-            self._info = self._broadcasts.weights = await self._trainer.weight_info()
+        if (self._mode == "direct" or self._dedicated) and not self._broadcasts.weights:
+            self._broadcasts.weights = await self._trainer.weight_info()
         if self._probe_samples:
             expected = await self._trainer.logprobs(self._probe_samples)
             self._probes[version] = Probe(version, self._probe_samples, tuple(expected))
@@ -181,7 +173,6 @@ class PublishedWeights:
 
         Engines must join new process groups. Raises `UserError` if the trainer fails.
         """
-        self._master, self._num_restarts = master, self._num_restarts + 1
         self._broadcasts.restart(master)
         if self._mode == "direct" and self._published == version != self._start_version:
             await self._trainer.publish(version, "direct")
@@ -220,7 +211,7 @@ class PublishedWeights:
             if version != self._rescued and (rounds := handover or self._broadcast_rounds):
                 return await self._joint_update(rounds, replica_id, version, tp, done)
             if version != self._rescued:
-                return await self._broadcast(replica_id, version, tp, done)
+                return await self._broadcasts.alone(replica_id, version, tp, done)
         except BaseException:
             done()
             raise
@@ -247,37 +238,6 @@ class PublishedWeights:
 
         colocated = rounds is not self._broadcast_rounds
         return JointUpdate(receiver.load, done, colocated, partial(self._broadcasts.leave, replica_id))
-
-    async def _broadcast(
-        self, replica_id: ReplicaId, version: WeightVersion, tp: int, end_turn: Callable[[], None]
-    ) -> BroadcastUpdate:
-        """Wait for earlier broadcasts, then return the parameters of a broadcast to this replica alone.
-
-        During the wait, the replica keeps serving and its timeout has not started.
-        """
-        world_size = 1 + tp
-        host, port = self._master.address, await self._master.any_port()
-        names, dtypes, shapes = zip(*self._info, strict=True)
-        joining = (host, port, world_size, self._backend, self._deadline_s, self._packing.bucket_bytes)
-        splits = {"splits": True} if self._packing.splits else {}
-        turn = ExitStack()
-        turn.callback(end_turn)
-        await self._one_by_one.acquire()
-        turn.callback(self._one_by_one.release)
-        return BroadcastUpdate(
-            host,
-            port,
-            world_size,
-            join=partial(self._trainer.init_direct, int(replica_id), *joining, **splits),
-            send=partial(self._trainer.push, int(replica_id), int(version)),
-            names=tuple(names),
-            dtypes=tuple(dtypes),
-            shapes=tuple(tuple(shape) for shape in shapes),
-            packing=self._packing,
-            done=turn.close,
-            sender=self._num_restarts,
-            leave=partial(abort_group, self._trainer, port),
-        )
 
     async def _from_disk(self, version: int) -> DiskUpdate:
         if version == self._start_version:  # The replica went to sleep before the first train step.
