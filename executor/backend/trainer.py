@@ -19,7 +19,7 @@ from executor.storage.checkpoints import Progress
 from executor.system.clock import WallClock
 from executor.tasks.episodes import Episode, EpisodeStore, mean_values, truncated_fraction
 from executor.tasks.outcomes import Penalized, Rewarded
-from executor.trainer.batch import Sample, Softmax, TrainBatch
+from executor.trainer.batch import Sample, Softmax, StepResult, TrainBatch
 from libra.config.executor.overlong import OverlongConfig, has_masked_placeholder
 from libra.core import events as ev
 from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
@@ -29,17 +29,10 @@ from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
 from libra.core.ports import Emit
 
 
-class StepMetrics(Protocol):
-    """The metrics returned by a train step, as in `executor.trainer.client.StepResult`."""
-
-    @property
-    def num_zero_variance_groups(self) -> int: ...
-
-
 class Trainer(Protocol):
     """The trainer client methods that `RealTrainer` needs."""
 
-    async def step(self, batch: TrainBatch, version: int) -> StepMetrics: ...
+    async def step(self, batch: TrainBatch, version: int) -> StepResult: ...
     async def accumulate(self, piece: TrainBatch, version: int, dp_ranks: tuple[int, ...]) -> None: ...
 
 
@@ -437,7 +430,7 @@ def _build_step_log(
     group_ids: tuple[GroupId, ...],
     started_s: float,
     finished_s: float,
-    result: StepMetrics,
+    result: StepResult,
 ) -> StepLog:
     rewards = np.array([e.reward for e in episodes])
     generated = np.array([e.num_output_tokens for e in episodes])
@@ -472,5 +465,5 @@ def _build_step_log(
         group_reward_s=fmean([e.scores.group_s for e in episodes if e.scores.group_s] or [0.0]),
         prompt_digests=sorted({each for prompts in shown for each in prompts}),
         num_mixed_groups=sum(len(prompts) > 1 for prompts in shown),
-        figures={f.name: getattr(result, f.name) for f in dataclasses.fields(result)},  # type: ignore[arg-type]
+        figures={f.name: getattr(result, f.name) for f in dataclasses.fields(result)},
     )

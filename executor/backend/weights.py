@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, Literal
 
 import numpy as np
 
@@ -18,7 +18,7 @@ from executor.storage.checkpoints import remove_in_background
 from executor.system.launchers.base import Node
 from executor.trainer.batch import Sample
 from executor.trainer.buckets import BUCKET_BYTES
-from executor.trainer.client import weights_folder
+from executor.trainer.client import TrainerClient, weights_folder
 from executor.trainer.models.any_family import MAX_PROBE_ERROR, PROBE_TOKENS, random_sample, short_tokens
 from libra.core.errors import Key, UserError
 from libra.core.ids import ReplicaId, WeightVersion
@@ -30,26 +30,6 @@ _ADAPTER_ROUNDING: Final = 0.25
 Such an adapter makes a pretrained model sensitive to rounding. On SmolLM2-135M it moved log-probs by 3.1, and
 a bfloat16 engine differed from a float32 trainer by 0.14.
 """
-
-
-class PublishingTrainer(Protocol):
-    """The trainer client methods that `PublishedWeights` needs."""
-
-    async def publish(self, version: int, mode: Any, folder: str | Path | None = None) -> None: ...
-    async def init_direct(
-        self,
-        replica_id: int,
-        host: str,
-        port: int,
-        world_size: int,
-        backend: str = "gloo",
-        timeout_s: float = 120.0,
-        bucket_bytes: int = 0,
-        splits: bool = False,
-    ) -> None: ...
-    async def push(self, replica_id: int, version: int) -> int: ...
-    async def weight_info(self) -> list[tuple[str, str, list[int]]]: ...
-    async def logprobs(self, samples: Sequence[Sample], trial_adapter: str = "") -> list[Any]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,9 +72,9 @@ class PublishedWeights:
 
     def __init__(
         self,
-        trainer: PublishingTrainer,
+        trainer: TrainerClient,
         *,
-        mode: str,
+        mode: Literal["none", "disk", "direct"],
         folder: Path,
         start_path: Path,
         start_version: int,
@@ -112,7 +92,7 @@ class PublishedWeights:
         say: Callable[[str], None] = lambda text: None,
     ) -> None:
         self._trainer = trainer
-        self._mode = "disk" if mode == "none" or colocated_ranks else mode
+        self._mode: Literal["disk", "direct"] = "disk" if mode == "none" or colocated_ranks else mode
         self._dedicated = dedicated if colocated_ranks else ()
         self._say = say
         self._broadcasts = Broadcasts(trainer, master, backend, packing, deadline_s)
