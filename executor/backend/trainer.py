@@ -119,7 +119,7 @@ class TrainerHooks:
         may_begin: Awaited before each step, to delay it. The trainer can be resized during this wait.
     """
 
-    checkpoint: Callable[[int, Progress], Awaitable[None]]
+    checkpoint: Callable[[], Awaitable[None]]
     logged: Callable[[StepLog], None]
     trained: Callable[[int, list[Episode]], None] = lambda version, episodes: None
     may_begin: Callable[[int], Awaitable[None]] | None = None
@@ -184,18 +184,18 @@ class RealTrainer:
         self._stepping = asyncio.Lock()
         self._publishing = asyncio.Lock()
         self._updating = asyncio.Lock()
-        self._version = self._asked_version = progress.version
+        self._asked_version = progress.version
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
         """Start a train step in the background."""
         group_ids = tuple(sorted(action.group_ids)) if self._sorts_groups else action.group_ids
         step = partial(self._step, action_id, group_ids)
-        self._spawn(self._unless_held(step), f"train step {self._version + 1}")
+        self._spawn(self._unless_held(step), f"train step {self._progress.version + 1}")
 
     def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
         """Start accumulating gradients for part of the next batch in the background."""
         accumulate = partial(self._accumulate, action_id, action)
-        self._spawn(self._unless_held(accumulate), f"gradients of step {self._version + 1}")
+        self._spawn(self._unless_held(accumulate), f"gradients of step {self._progress.version + 1}")
 
     async def _unless_held(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work` unless training is halted. Halting also cancels `work` until it has called `_on_begun`."""
@@ -228,7 +228,7 @@ class RealTrainer:
             async with self._turn():
                 self._on_begun()
                 started_s = self._clock.now_s()
-                await self._trainer.accumulate(piece, self._version + 1, action.dp_ranks)
+                await self._trainer.accumulate(piece, self._progress.version + 1, action.dp_ranks)
             self._emit(ev.GradientsAccumulated(action_id, started_s, self._clock.now_s()))
 
     def _batch(
@@ -267,7 +267,7 @@ class RealTrainer:
         """
         self._begin_nothing()
         await self._updating.acquire()
-        return self._asked_version == self._version
+        return self._asked_version == self._progress.version
 
     async def finish_publication(self) -> None:
         """Wait until the trainer has finished publishing weights for the rollout engines."""
@@ -276,7 +276,7 @@ class RealTrainer:
 
     async def _step(self, action_id: ActionId, group_ids: tuple[GroupId, ...]) -> None:
         if self._hooks.may_begin is not None:
-            await self._hooks.may_begin(self._version + 1)
+            await self._hooks.may_begin(self._progress.version + 1)
         async with self._stepping:
             if self._before_step is not None:
                 await self._before_step()
@@ -285,7 +285,7 @@ class RealTrainer:
     async def _train(self, action_id: ActionId, group_ids: tuple[GroupId, ...]) -> None:
         asked_s = self._clock.now_s()
         batch, episodes, penalties, masked = self._batch(group_ids)
-        version, batching_s = self._version + 1, self._clock.now_s() - asked_s
+        version, batching_s = self._progress.version + 1, self._clock.now_s() - asked_s
         async with self._turn(), self._updating:
             self._on_begun()
             # The step's time excludes the wait for a weight sync.
@@ -299,7 +299,6 @@ class RealTrainer:
         )
         if self.empty_batches.error:
             self._begin_nothing()
-        self._version = version
         self._progress.version = version
         self._progress.finish(int(group_id) for group_id in group_ids)
         for episode in episodes:
@@ -319,7 +318,7 @@ class RealTrainer:
                 log.figures["num_tokens"],
             )
         self._hooks.trained(version, episodes)
-        await self._hooks.checkpoint(version, self._progress)
+        await self._hooks.checkpoint()
         self._emit(
             ev.TrainStepFinished(
                 action_id,

@@ -18,7 +18,6 @@ from executor.fleet.client import Move, PoolClient
 from executor.fleet.engines import PooledEngines
 from executor.monitoring.evaluation import Evaluator
 from executor.runtime.lifecycle import Host, Outcome, RealBackend
-from executor.storage.checkpoints import Progress
 from executor.trainer.batch import TrainBatch
 from libra.core import events as ev
 from libra.core.actions import Step
@@ -183,11 +182,11 @@ class PooledBackend(RealBackend):
         self._protocol.acquire(granted.set)
         await granted.wait()
 
-    async def _after_step(self, version: int, progress: Progress) -> None:
+    async def _after_step(self) -> None:
         noted = asyncio.Event()
-        self._protocol.trained(version, noted.set)
+        self._protocol.trained(self.version, noted.set)
         await noted.wait()  # The last checkpoint needs no GPU time.
-        await super()._after_step(version, progress)
+        await super()._after_step()
 
     def _times(self, step: int) -> StepTimes:
         steps = self._client.steps

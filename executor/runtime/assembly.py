@@ -301,7 +301,7 @@ class Assembly:
         if self._plan.layout.colocated:
             await self.engines.wait_vacated()
 
-    async def _after_step(self, version: int, progress: Progress) -> None:
+    async def _after_step(self) -> None:
         """Wait for any running evaluation, then start a checkpoint if one is due.
 
         Engines load no new weights while evaluating. Without the wait, the trainer would delete published

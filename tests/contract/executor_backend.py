@@ -158,7 +158,7 @@ class ExecutorWorld(World):
             await asyncio.sleep(PUBLISH_S)
             weights.publish(version)
 
-        async def no_checkpoint(version: int, progress: Progress) -> None:
+        async def no_checkpoint() -> None:
             pass
 
         trainer = RealTrainer(

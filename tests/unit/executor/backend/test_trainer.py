@@ -38,8 +38,8 @@ class Port:
         self.progress = Progress()
         self.trainer = FakeTrainer(step_s=2.0, **fake)
 
-        async def checkpoint(version, progress):
-            self.told.append(("checkpoint", version, progress.watermark))
+        async def checkpoint():
+            self.told.append(("checkpoint", self.progress.version, self.progress.watermark))
             await asyncio.sleep(1.0)
 
         async def published(version):
