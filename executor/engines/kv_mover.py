@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.engines.errors import EngineError
+from executor.engines.http.session import first_line
 from executor.engines.http.wire import GenerateRequest, GenerateResult
 from executor.engines.replica import RealReplica
 from executor.engines.replica_state import ReplicaState
@@ -112,20 +113,14 @@ class KvMover:
                 started_s = self._now()
                 copied = await self._copy(f"m{action_id}", source, target, token_ids)
         except Refused as error:
-            self._clear_pending(action_id, source, target)
-            self._emit(ActionFailed(action_id, FailureKind.REFUSED, str(error)))
-            return
+            event = ActionFailed(action_id, FailureKind.REFUSED, str(error))
         except (EngineError, TimeoutError, OSError) as error:
             for state in (source, target):
                 if state.replica is not None:
                     await state.replica.suspect()  # If the replica is lost, this task is cancelled.
-            self._clear_pending(action_id, source, target)
-            message = (str(error).strip().splitlines() or [type(error).__name__])[0]
-            self._emit(ActionFailed(action_id, FailureKind.ENGINE_ERROR, message))
-            return
-        self._clear_pending(action_id, source, target)
-        self._emit(
-            TrajectoryMigrated(
+            event = ActionFailed(action_id, FailureKind.ENGINE_ERROR, first_line(error))
+        else:
+            event = TrajectoryMigrated(
                 action_id,
                 action.trajectory_id,
                 action.source,
@@ -135,11 +130,9 @@ class KvMover:
                 started_s,
                 self._now(),
             )
-        )
-
-    def _clear_pending(self, action_id: ActionId, source: ReplicaState, target: ReplicaState) -> None:
-        source.pending.discard(action_id)
-        target.pending.discard(action_id)
+        for state in (source, target):
+            state.pending.discard(action_id)
+        self._emit(event)
 
     async def _copy(
         self, name: str, source: ReplicaState, target: ReplicaState, token_ids: Sequence[int]
@@ -151,8 +144,8 @@ class KvMover:
         if sender.version != receiver.version:
             raise Refused(f"weights {sender.version} and {receiver.version} differ")
         for replica in (sender, receiver):
-            if not (await replica.client.features()).generate:
-                raise Refused(f"{replica.name}: no /inference/v1/generate; start it with --enable-scale-out")
+            if missing := (await replica.client.features()).missing("generate"):
+                raise Refused(f"{replica.name}: {missing[0]}")
         # Leave room for the one generated token.
         context = tuple(token_ids[: min(source.max_model_len, target.max_model_len) - 1])
         try:
