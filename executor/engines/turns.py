@@ -18,7 +18,7 @@ from executor.engines.http.wire import GenerateResult, VersionSpan
 from executor.tasks.episodes import TurnPrompt
 from libra.core import events as ev
 from libra.core.actions import SubmitTurn
-from libra.core.continuation import PAUSED, Continuation
+from libra.core.continuation import Continuation
 from libra.core.ids import ActionId, FailureKind, NextStep, TrajectoryId, WeightVersion
 
 
@@ -165,10 +165,6 @@ class Turn:
         max_tokens = inf if self.is_limited else self.generation.request.max_tokens
         count, reason = self.continuation.ending(result.token_ids, result.finish_reason, max_tokens)
         return self.stamped(result).first_tokens(count, reason)
-
-    def is_paused(self, result: GenerateResult) -> bool:
-        """Return whether the turn needs another request, as when the routing policy capped this request."""
-        return self.settled(result).finish_reason == PAUSED
 
     def note_load(self, version: WeightVersion, recomputed: bool) -> None:
         """Record a weight load during this turn, and whether it recomputes the turn's KV cache."""

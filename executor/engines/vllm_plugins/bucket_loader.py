@@ -10,8 +10,6 @@ when the tensor's bytes arrive.
 
 import json
 import socket
-
-# pyright: reportMissingImports=false
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final

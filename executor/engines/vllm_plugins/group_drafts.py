@@ -10,8 +10,6 @@ Lookups compare the actual tokens, so a hash collision or an overwritten entry o
 # pyright: reportMissingImports=false
 
 import base64
-
-# pyright: reportMissingImports=false
 import random
 import re
 from typing import Any, Final

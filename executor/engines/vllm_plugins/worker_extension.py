@@ -14,9 +14,6 @@ The trainer is rank 0. It broadcasts buckets of tensors with HF checkpoint names
 
 # pyright: reportMissingImports=false
 
-import contextlib
-
-# pyright: reportMissingImports=false
 from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib import import_module
@@ -280,7 +277,7 @@ def _expand_batch_to_tokens(
 
 
 def _register() -> None:
-    with contextlib.suppress(ValueError):  # Already registered if this worker was forked.
+    with suppress(ValueError):  # Already registered if this worker was forked.
         WeightTransferEngineFactory.register_engine(BACKEND, GlooTransfer)
     torch.Generator = CpuGenerator
     _add_uneven_collectives()
@@ -295,12 +292,6 @@ def _register() -> None:
 
 class WorkerExtension(WeightSyncExtension):
     """A mixin for vLLM's CPU workers, whose methods can be called through /collective_rpc."""
-
-    rank: int
-
-    def libra_ping(self) -> dict[str, Any]:
-        """Return this worker's rank and the name of its weight transfer backend."""
-        return {"rank": self.rank, "backend": BACKEND}
 
 
 _register()
