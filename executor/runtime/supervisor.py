@@ -17,7 +17,6 @@ the trainer no longer has.
 """
 
 import asyncio
-import contextlib
 import errno
 import math
 import signal
@@ -405,7 +404,7 @@ class Supervisor:
         now = self.state.heartbeat_at = time.time()
         self.state.gpu_hours += self._num_gpus * (now - self._charged_until) / 3600
         self._charged_until = now
-        with contextlib.suppress(
+        with suppress(
             OSError
         ):  # A failed status write is not fatal. Essential writes raise their own errors.
             self.state.write(self._root)

@@ -6,7 +6,6 @@ all-reduce, since a run does so when its trainer starts.
 """
 
 import asyncio
-import contextlib
 import importlib.util
 import os
 import re
@@ -15,7 +14,7 @@ import tempfile
 import time
 import uuid
 from collections.abc import Generator, Mapping, Sequence
-from contextlib import closing, nullcontext, suppress
+from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -550,7 +549,7 @@ async def check_collective(
     places = [(node, local_rank) for node in nodes for local_rank in gpus[node] or (0,)]
     argv += map(str, (port, len(places), "nccl" if on_gpus else "gloo", timeout_s))
     argv += [str(len(places) // len(nodes))] * times_links
-    async with contextlib.AsyncExitStack() as stack:
+    async with AsyncExitStack() as stack:
         stack.push_async_callback(nodes[0].give_back, port)
         logs = logs or stack.enter_context(_logs_kept_on_failure(out))
         ranks: list[Process] = []
@@ -574,7 +573,7 @@ async def check_collective(
         return Verdict("collective", "ok", result_lines[-1])
 
 
-@contextlib.contextmanager
+@contextmanager
 def _logs_kept_on_failure(out: Path | None) -> Generator[Path]:
     """Yield a temporary log folder. On UserError, keep the folder and add its path to the error."""
     parent = None if out is None else existing_parent(out.resolve().parent)

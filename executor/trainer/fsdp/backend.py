@@ -7,10 +7,9 @@ transformers forward pass on the same shards. All ranks score the same tokens, s
 changes no weights and uses no global RNG.
 """
 
-import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property
@@ -107,7 +106,7 @@ class FsdpBackend(Backend):
             scorer.reshard()
         return notes
 
-    @contextlib.contextmanager
+    @contextmanager
     def trying_adapter(self, folder: str) -> Iterator[None]:
         with _random_adapter(self.policy):
             self.write(folder, None, False)
@@ -129,7 +128,7 @@ class FsdpBackend(Backend):
         model = (self.reference or self.policy) if reference else self.policy
         scorer: Any = model.scorer
         adapter = model.adapter if reference else None
-        with adapter.at_start(map(local, model.trained.values())) if adapter else contextlib.nullcontext():
+        with adapter.at_start(map(local, model.trained.values())) if adapter else nullcontext():
             found = [scorer(batch, softmax, self.packer.pads_rows)[0] for batch in batches]
         scorer.reshard()  # Otherwise the embeddings stay gathered and miss the next update.
         return found
@@ -152,10 +151,10 @@ class FsdpBackend(Backend):
                 found.append(sums)
         return total_sums(found)
 
-    def _dropout(self) -> contextlib.AbstractContextManager[None]:
+    def _dropout(self) -> AbstractContextManager[None]:
         config, adapter = self._spec.config, self.policy.adapter
         if not (adapter and config.lora and config.lora.dropout):
-            return contextlib.nullcontext()
+            return nullcontext()
         return adapter.dropping_out(hash((config.seed, self.optimizer.num_steps, self.place.rank)))
 
     def offloader(self) -> "_Offloader":
