@@ -16,7 +16,7 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import Any, Final, Protocol
 
-from executor.system.importing import without_torch
+from executor.system.importing import without_module
 from libra.config.executor.block import LoggingConfig, WandbConfig
 from libra.core.errors import UserError
 
@@ -45,7 +45,7 @@ class TensorBoard:
         self._say = say
         self._file: Any = None
         with self._closing_on_error():
-            with without_torch():
+            with without_module("torch"):
                 self._event = importlib.import_module("tensorboardX.proto.event_pb2").Event
             folder.mkdir(exist_ok=True)
             for old in folder.glob("events.out.tfevents.*.libra"):

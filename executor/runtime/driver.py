@@ -48,7 +48,7 @@ class ExecutorDriver:
         record: Callable[[Step], None],
         on_step: Callable[[Step], None] = lambda step: None,
     ) -> None:
-        self._controller = controller
+        self.controller = controller
         self._clock = clock
         self._record = record
         self._on_step = on_step
@@ -61,11 +61,6 @@ class ExecutorDriver:
         self._error: BaseException | None = None
         self._deciding = False  # Stays true if the controller raises.
         self._over = False
-
-    @property
-    def controller(self) -> Controller:
-        """The run's controller, exposed for status lines."""
-        return self._controller
 
     def emit(self, event: ev.Event) -> None:
         """Queue an event without blocking. Call this only from the event loop's thread."""
@@ -189,7 +184,7 @@ class ExecutorDriver:
         event: ev.Event | None = None
         count = min(len(self._inbox), self._num_deferred + _BURST_EVENTS)
         self._num_deferred = len(self._inbox) - count
-        live = self._controller.view.trajectories
+        live = self.controller.view.trajectories
         for _ in range(count):
             if self._end_reason is not None:
                 break
@@ -199,14 +194,14 @@ class ExecutorDriver:
             step = self._handle(event)
             for action_id, action in enumerate(step.actions, step.first_action_id):
                 dispatch(ports, ActionId(action_id), action)
-            if self._controller.follow_up is not None:
-                self.emit(self._controller.follow_up)
+            if self.controller.follow_up is not None:
+                self.emit(self.controller.follow_up)
             self._on_step(step)
         return isinstance(event, ev.MetricsSampled)
 
     def _handle(self, event: ev.Event) -> Step:
         self._deciding = True
-        step = self._controller.handle(self._clock.now_s(), event)
+        step = self.controller.handle(self._clock.now_s(), event)
         self._deciding = False
         self._record(step)
         return step
@@ -216,10 +211,10 @@ class ExecutorDriver:
             return
         reason = None
         if not self._inbox:
-            reason = self._controller.end_reason()
+            reason = self.controller.end_reason()
             if self._clock.now_s() < max_run_s and not all(task.done() for task in self._awaited):
                 return
-            if reason is None and asked_again and self._controller.is_stalled():
+            if reason is None and asked_again and self.controller.is_stalled():
                 reason = EndReason.STALLED
         if reason is None and self._clock.now_s() >= max_run_s:
             reason = EndReason.TIME_LIMIT

@@ -22,7 +22,6 @@ from executor.runtime.assembly import Assembly
 from executor.runtime.stall_detection import StallDetector, nothing_trained
 from executor.sharing.swap.history import PlanHistory
 from executor.startup.backend import described_backend
-from executor.startup.plan import train_layout
 from executor.storage.checkpoints import remove_in_background
 from executor.storage.journal import JournaledRecord
 from executor.system import progress as progress_module
@@ -30,6 +29,7 @@ from executor.system.clock import unless_set
 from executor.tasks.environments.serving import serving_notes
 from executor.trainer.client import TrainerLost
 from executor.trainer.models.any_family import probe_tokens
+from executor.trainer.spec import running_layout
 from libra.core import events as ev
 from libra.core.actions import (
     AbortTurn,
@@ -382,7 +382,7 @@ class RealBackend(Assembly):
         plan = self._plan
         if "planning" not in plan.resolved.policies:
             return None
-        configured = train_layout(plan.trainer_under()).numbers
+        configured = running_layout(plan.trainer_under()).numbers
         return PlanHistory(self._folder.root, self.controller.view, plan.split, configured, self.status.show)
 
     async def _poll(self) -> None:

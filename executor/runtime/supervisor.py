@@ -32,7 +32,7 @@ from executor.runtime.lifecycle import Outcome, RealBackend
 from executor.runtime.run_warnings import is_warning
 from executor.startup.backend import plan_trainer
 from executor.startup.checks.memory import check_host_memory, engine_gib_in_a_step
-from executor.startup.plan import RunPlan, train_layout
+from executor.startup.plan import RunPlan
 from executor.startup.planning import real_solver
 from executor.storage.checkpoints import version_reached
 from executor.storage.run_folder import CHECKPOINTS, RunFolder
@@ -41,6 +41,7 @@ from executor.system import liveness, progress
 from executor.system.launchers.base import Launcher, NodeLost
 from executor.trainer.client import TrainerLost
 from executor.trainer.memory_errors import says_out_of_memory
+from executor.trainer.spec import running_layout
 from libra.config.reading.tree import SET
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
@@ -502,7 +503,7 @@ class MemoryFallback:
         resolved = plan.resolved.vary({key: value}, origin, keeps=EVERY_KIND)
         experiment = resolved.experiment
         trainer, memory_plan = plan_trainer(plan.trainer, experiment, plan.shape, gpu_gib=plan.gpu_gib)
-        solve = real_solver(resolved, train_layout(trainer).numbers, plan.shape, plan.installed)
+        solve = real_solver(resolved, running_layout(trainer).numbers, plan.shape, plan.installed)
         changed = replace(
             plan, resolved=resolved, config=resolved.private["executor"], memory_plan=memory_plan, solve=solve
         )
@@ -527,7 +528,7 @@ class MemoryFallback:
         )
         leaner_keys = f"set {' '.join(own)}, or " if own else ""
         return UserError(
-            f"ran out of memory with the leanest plan that the job's keys allow: {train_layout(plan.trainer)}, "
+            f"ran out of memory with the leanest plan that the job's keys allow: {running_layout(plan.trainer)}, "
             f"planned at {plan.memory.total_gib:.1f} GiB a rank",
             key="trainer",
             fix=f"{leaner_keys}raise {sizes}; the run then resumes from its checkpoint",

@@ -22,13 +22,6 @@ def lasting_imports() -> Iterator[None]:
 
 
 @contextmanager
-def without_torch() -> Iterator[None]:
-    """Hide torch in this block from libraries that import it optionally, unless it is already loaded."""
-    with without_module("torch"):
-        yield
-
-
-@contextmanager
 def without_module(name: str) -> Iterator[None]:
     """Hide a module in this block from libraries that import it optionally, unless already loaded."""
     if name in sys.modules:

@@ -14,7 +14,8 @@ from pathlib import Path
 
 from executor.cli import resuming
 from executor.cli.loading import load
-from executor.startup.plan import make_plan, train_layout
+from executor.startup.plan import make_plan
+from executor.trainer.spec import running_layout
 from libra.core.errors import UserError
 
 
@@ -34,7 +35,7 @@ def described(plan):
     # Before the memory plan, a colocated optimizer was always offloaded, whatever its key said.
     has_plan = hasattr(plan, "memory_plan")
     return {
-        "sizes": list(train_layout(trainer).numbers),
+        "sizes": list(running_layout(trainer).numbers),
         "recompute": [trainer.recompute, trainer.recompute_layers, trainer.logits_chunk_tokens],
         "offloaded": bool(trainer.optimizer.optimizer_cpu_offload or (colocated and not has_plan)),
         "paused_cache": plan.memory_plan.cache_bytes if has_plan else None,

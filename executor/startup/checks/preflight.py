@@ -46,7 +46,7 @@ from executor.system.launchers.containers import uses_container
 from executor.system.launchers.network import check_host
 from executor.tasks.environments.base import Environment, Prepared, describe_error
 from executor.tasks.environments.deadline import OverdueError, await_in_time
-from executor.tasks.environments.lifetime import close_environment as _close_environment
+from executor.tasks.environments.lifetime import close_environment
 from executor.tasks.environments.mixed import parts_of
 from executor.tasks.prompts.chat import ChatTokens, import_tokenizers_only
 from executor.tasks.tools.sandbox import NotConfined, Sandbox
@@ -72,7 +72,6 @@ if TYPE_CHECKING:
 HEALTH_TIMEOUT_S: Final = 3.0
 PREFLIGHT_S: Final = 3000.0
 """The timeout for an environment's own checks, which may download a container image."""
-CLOSE_S: Final = 120.0
 
 _LAYERS: Final = "eagle_aux_hidden_state_layer_ids"
 
@@ -207,11 +206,6 @@ async def _run_environment_preflight(environment: Environment) -> list[str]:
         raise UserError(f"{name} failed: {describe_error(error)}", key="workload.environment") from error
     finally:
         await close_environment(environment)
-
-
-async def close_environment(environment: Environment) -> None:
-    """Release the environment's resources, if it has a `close` method."""
-    await _close_environment(environment, CLOSE_S)
 
 
 async def knock(endpoints: Sequence[str], key: str = "") -> None:

@@ -121,7 +121,7 @@ class Previewer:
         return ", ".join([*ends, *map(repr, sampling.stop), f"or {sampling.max_new_tokens:,} tokens"])
 
     async def _preview(self, index: int, task: Task) -> TaskPreview:
-        found = TaskPreview(getattr(task, "place", "") or f"task {index}")
+        found = TaskPreview(_place(task, index))
         try:
             async with self._trial.episode(index) as (_, prompt):
                 if is_oversized(prompt, self._config.trainer.max_seq_length_tokens):

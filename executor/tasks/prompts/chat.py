@@ -24,7 +24,7 @@ from itertools import compress, groupby
 from pathlib import Path
 from typing import Any, Final
 
-from executor.system.importing import lasting_imports, without_torch
+from executor.system.importing import lasting_imports, without_module
 from executor.tasks.environments.base import Message, Observation
 from executor.tasks.prompts.dialects import Dialect, dialect_of
 from executor.tasks.prompts.tool_calls import INVALID
@@ -53,7 +53,7 @@ def import_tokenizers_only() -> None:
         return
     logging.disable(logging.WARNING)  # Silence the advice to install torch.
     try:
-        with without_torch(), lasting_imports(), contextlib.suppress(ModuleNotFoundError):
+        with without_module("torch"), lasting_imports(), contextlib.suppress(ModuleNotFoundError):
             importlib.import_module("transformers.models.auto.tokenization_auto")
     finally:
         logging.disable(logging.NOTSET)

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -115,7 +116,7 @@ def test_an_environments_preflight_and_close_have_deadlines(monkeypatch, caplog)
         close = preflight
 
     monkeypatch.setattr(preflight, "PREFLIGHT_S", 0.01)
-    monkeypatch.setattr(preflight, "CLOSE_S", 0.01)
+    monkeypatch.setattr(preflight, "close_environment", partial(preflight.close_environment, limit_s=0.01))
     with pytest.raises(UserError, match=r"Silent\.preflight took more than 0\.01 s"):
         preflight.look_at_environment(Silent(StuckConfig()))
     assert "Silent.close did not end within 0.01 s" in caplog.text
