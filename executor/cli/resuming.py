@@ -30,7 +30,7 @@ def check_folder(plan: RunPlan, root: Path, *, fresh: bool) -> None:
     if fresh or stored_config(root) is None:
         require_data(resolved)
     try:
-        RunFolder.check(root, resolved.tree(), resolved.policy_hashes(), fresh=fresh)
+        RunFolder.check(root, resolved.tree(), fresh=fresh)
     except RunFinished as error:
         if other := changed_since_finished(plan, root):
             raise run_finished(root, error.fix, other) from None

@@ -9,7 +9,6 @@ from executor.storage.run_folder import CHECKPOINTS
 from executor.trainer.checkpoint_metadata import check_resumable
 from executor.trainer.models.shape import ModelShape, shape_from
 from executor.trainer.spec import check_trainer
-from libra.config.executor.block import EnginesConfig
 from libra.config.executor.trainer import TrainerConfig
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
@@ -23,7 +22,6 @@ from libra.job.choices import EVERY_KIND
 from libra.job.deriving.executor_block import with_shared_settings
 from libra.job.resolved import Resolved
 from libra.job.runnable.fast_rollouts import as_served
-from libra.job.runnable.vllm import Installed
 
 _KEYS = {"etp": "expert_tensor_parallel_size", "micro_batch_tokens": "micro_batch_tokens"}
 
@@ -71,14 +69,7 @@ def engine_flags(trainer: TrainerConfig, shape: ModelShape) -> tuple[str, ...]:
     return flags + adapter_flags(trainer.lora, targets)
 
 
-def check_backend(
-    trainer: TrainerConfig,
-    shape: ModelShape,
-    engines: EnginesConfig,
-    installed: Installed | None,
-    model: Path,
-    resumes: Path | None,
-) -> None:
+def check_backend(trainer: TrainerConfig, model: Path, resumes: Path | None) -> None:
     """Reject a model whose weights vLLM cannot reload, or a checkpoint that the trainer cannot resume."""
     if not trainer.lora and (model / "config.json").is_file() and _is_gpt_oss(model):
         raise UserError(

@@ -252,9 +252,7 @@ class RunFolder:
         return folder
 
     @classmethod
-    def check(
-        cls, root: Path, config: Mapping[str, Any], policies: Mapping[str, str], *, fresh: bool
-    ) -> None:
+    def check(cls, root: Path, config: Mapping[str, Any], *, fresh: bool) -> None:
         """Raise the UserError that `open` would raise for an existing folder, without changing it."""
         if (known := read_run_file(root)) is not None:
             with closing(cls._locked(root)) as folder:

@@ -111,7 +111,7 @@ def test_a_real_run_resumes_with_the_rules_that_it_began_with(tmp_path, capsys, 
     resolved = loaded(fresh=False)
     assert rules_of(resolved.tree()) == LIBRAS_OPTIONS
     assert "began under the earlier defaults of cmlfq" in capsys.readouterr().err
-    RunFolder.check(root, resolved.tree(), resolved.policy_hashes(), fresh=False)
+    RunFolder.check(root, resolved.tree(), fresh=False)
     assert rules_of(loaded(fresh=True).tree())["cmlfq_count_tool_tokens"]
 
 

@@ -18,7 +18,7 @@ def check_later_commands(scene, root, resolved):
 
     def refusal(**changes):
         try:
-            RunFolder.check(root, config | changes, hashes, fresh=False)
+            RunFolder.check(root, config | changes, fresh=False)
         except UserError as error:
             return str(error)
         return ""
