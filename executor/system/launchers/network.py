@@ -55,10 +55,6 @@ class PortPool:
         for port in list(self._locks):
             self.give_back(port)
 
-    def num_free(self) -> int:
-        """Return the number of ports that this pool has not reserved and that can be bound."""
-        return sum(port not in self._locks and can_bind(self._host, port) for port in self._ports)
-
     def _lock(self, port: int) -> bool:
         with socket.socket(socket.AF_UNIX) as lock:
             try:
