@@ -304,19 +304,19 @@ class ControllerMachine(RuleBasedStateMachine):
 
     @invariant()
     def gates_hold(self) -> None:
-        if hasattr(self, "world"):
+        if hasattr(self, "backend"):
             assert self.backend.controller.view.num_active <= self.concurrent
 
     @invariant()
     def no_trained_token_is_too_old(self) -> None:
         """I5 by the world's own account of what made each token."""
-        if hasattr(self, "world"):
+        if hasattr(self, "backend"):
             assert max(self.backend.lags, default=0) <= self.bound
 
     @invariant()
     def no_gpu_has_two_owners(self) -> None:
         """I11 by an account of its own: what is up, starting or asked for, against the size of a node."""
-        if hasattr(self, "world"):
+        if hasattr(self, "backend"):
             used = self.backend.used_gpus()
             assert [8 - count for count in used] == list(self.backend.controller.view.free_gpus)
             assert max(used) <= 8
@@ -347,7 +347,7 @@ class ControllerMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """From wherever the machine stopped, a world that works again brings the run to its end."""
-        if not hasattr(self, "world"):
+        if not hasattr(self, "backend"):
             return
         view = self.backend.controller.view
         if not self.over():

@@ -240,7 +240,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def every_gpu_has_the_process_of_its_owner(self) -> None:
-        if not hasattr(self, "world"):
+        if not hasattr(self, "backend"):
             return
         placement = self.pool.placement if self.run is None else self.run.placement
         expected = GpuWorld.of(placement).running
@@ -253,12 +253,12 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def loans_leave_the_core_alone(self) -> None:
-        if hasattr(self, "world"):
+        if hasattr(self, "backend"):
             assert self.pool.placement.trainer == self.core
 
     @invariant()
     def gradients_count_only_in_their_epoch(self) -> None:
-        if hasattr(self, "world"):
+        if hasattr(self, "backend"):
             now = self.pool.membership_epoch
             for epoch in range(now + 1):
                 counted = {generation for generation in self.orders if self.pool.counts(generation, epoch)}
@@ -266,7 +266,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """When all is called back and left alone, every replica serves again."""
-        if not hasattr(self, "world"):
+        if not hasattr(self, "backend"):
             return
         self.obey(self.pool.follow(self.now, self.token, BorrowSignal(self.step, 0, "over"), ()))
         while self.asked or self.steps:

@@ -101,14 +101,14 @@ class LendingMachine(RuleBasedStateMachine):
     @invariant()
     def no_gpu_has_two_owners(self) -> None:
         """What is up, starting or asked for, against the size of a node."""
-        if hasattr(self, "world"):
+        if hasattr(self, "backend"):
             used = self.backend.used_gpus()
             assert [8 - count for count in used] == list(self.backend.controller.view.free_gpus)
 
     @invariant()
     def loans_leave_the_core_alone(self) -> None:
         """The trainer has its own GPUs and those on loan, and nobody serves on these."""
-        if hasattr(self, "world") and self.backend.planner._changes is not None:
+        if hasattr(self, "backend") and self.backend.planner._changes is not None:
             lending, view = self.backend.lending, self.backend.controller.view
             if not self.backend.planner._changes.is_under_way:
                 lent = [r for n in lending._training for r in lending.pool.loans[n].replicas]
@@ -118,7 +118,7 @@ class LendingMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """In a world that works again, the run ends, and nothing is missing when all loans are over."""
-        if not hasattr(self, "world"):
+        if not hasattr(self, "backend"):
             return
         self.backend.want(0)
         reason = self.backend.run_to_end()

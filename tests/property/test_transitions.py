@@ -263,7 +263,7 @@ class TransitionMachine(RuleBasedStateMachine):
 
     @invariant()
     def owners_are_those_whose_processes_run(self) -> None:
-        if hasattr(self, "world"):
+        if hasattr(self, "backend"):
             placement = self.run.placement if self.run is not None else self.placement
             expected = GpuWorld.of(placement).running
             dead = {f"engine {replica.replica_id}" for replica in self.dead}
@@ -271,12 +271,12 @@ class TransitionMachine(RuleBasedStateMachine):
 
     @invariant()
     def the_old_plan_is_active_until_the_new_one_is_applied(self) -> None:
-        if hasattr(self, "world") and self.run is not None:
+        if hasattr(self, "backend") and self.run is not None:
             assert self.run.active == self.active
 
     def teardown(self) -> None:
         """Left alone, every run comes to its end."""
-        while hasattr(self, "world") and self.run is not None:
+        while hasattr(self, "backend") and self.run is not None:
             step = self.under_way.pop(0)
             self.backend.end(step.change, done=True)
             self.begin_steps(self.run.done(step))
