@@ -45,7 +45,6 @@ class PoolMachine(RuleBasedStateMachine):
         placement = place(data.draw(plans(cluster)), cluster)
         self.core = placement.trainer
         self.pool = HybridPool(placement, config)
-        self.token = self.pool.take_over("first")
         self.backend = GpuWorld.of(placement)
         self.now, self.step, self.version = 0.0, 0, 0
         self.orders: dict[int, Order] = {}  # the last of each generation
@@ -105,7 +104,6 @@ class PoolMachine(RuleBasedStateMachine):
         self.obey(
             self.pool.follow(
                 self.now,
-                self.token,
                 BorrowSignal(self.step, num, "wanted"),
                 live[::-1] if backwards else live,
             )
@@ -182,16 +180,6 @@ class PoolMachine(RuleBasedStateMachine):
             assert self.pool.report(self.now, report) == ()
             assert self.snapshot() == before
 
-    @rule(old=st.integers(0, 3))
-    def another_planner_writes(self, old) -> None:
-        before = self.snapshot()
-        with pytest.raises(UserError, match="let one planner write"):
-            self.pool.follow(
-                self.now, self.token - 1 - old, BorrowSignal(self.step + 1, 3, "mine"), self.live()
-            )
-        assert self.snapshot() == before
-        self.token = self.pool.take_over("next")
-
     # Swaps of plans
 
     @precondition(lambda self: self.transition is None and self.step > 3 * self.version)
@@ -199,14 +187,14 @@ class PoolMachine(RuleBasedStateMachine):
     def another_plan_is_wanted(self, data, strategy) -> None:
         wanted = data.draw(plans(self.cluster))
         self.transition = plan_transition(self.pool.placement, wanted, COSTS, TransitionConfig(strategy))
-        self.obey(self.pool.make_way(self.now, self.token, self.transition))
+        self.obey(self.pool.make_way(self.now, self.transition))
 
     @precondition(lambda self: self.transition is not None)
     @rule()
     def and_another_at_the_same_time(self) -> None:
         before = self.snapshot()
         with pytest.raises(UserError, match="in progress"):
-            self.pool.make_way(self.now, self.token, self.transition)
+            self.pool.make_way(self.now, self.transition)
         assert self.snapshot() == before
 
     def begin_swap_when_clear(self) -> None:
@@ -221,7 +209,7 @@ class PoolMachine(RuleBasedStateMachine):
             self.backend.begin(step.change)
             self.steps.append(step)
         if self.run.finished:
-            self.pool.settle(self.token, self.run.placement)
+            self.pool.settle(self.run.placement)
             if self.transition.resizes_trainer:
                 self.core = self.pool.placement.trainer
             self.transition = self.run = None
@@ -268,7 +256,7 @@ class PoolMachine(RuleBasedStateMachine):
         """When all is called back and left alone, every replica serves again."""
         if not hasattr(self, "backend"):
             return
-        self.obey(self.pool.follow(self.now, self.token, BorrowSignal(self.step, 0, "over"), ()))
+        self.obey(self.pool.follow(self.now, BorrowSignal(self.step, 0, "over"), ()))
         while self.asked or self.steps:
             if self.asked:
                 self.member_does(*self.asked[0])

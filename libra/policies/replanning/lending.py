@@ -147,7 +147,6 @@ class Lending:
     def __init__(self, placement: Placement, config: PlannerConfig) -> None:
         self.pool = HybridPool(placement, config)
         self._config = config
-        self._token = self.pool.take_over("planning")
         self._training = _NO_LOANS  # The generations of the loans whose GPUs the trainer has.
         self._next: frozenset[int] | None = None  # The value of `_training` after the pending resize.
         self._why: dict[int, str] = {}  # Why each loan was started or recalled.
@@ -173,7 +172,7 @@ class Lending:
         """
         if self._refused:
             return
-        for order in self._record_reasons(self.pool.follow(now, self._token, signal, live)):
+        for order in self._record_reasons(self.pool.follow(now, signal, live)):
             if order.state is LoanState.REQUESTED:
                 drain_s = self._drain_s(order, leaving)
                 self._drains_until_s[order.generation] = now + drain_s
@@ -189,12 +188,12 @@ class Lending:
             UserError: If another change is in progress, or the new trainer layout does not match
                 `elastic_hybrid_replica_size_gpus`.
         """
-        self._record_reasons(self.pool.make_way(now, self._token, transition))
+        self._record_reasons(self.pool.make_way(now, transition))
         return self._advance(now, view)
 
     def settle(self, placement: Placement) -> None:
         """End a change of GPU plan, whether applied or aborted, by recording who owns each GPU afterwards."""
-        self.pool.settle(self._token, placement)
+        self.pool.settle(placement)
 
     def missing(self, view: ClusterView) -> list[PlacedReplica]:
         """Return the rollout replicas that are down, excluding those lent to the trainer."""

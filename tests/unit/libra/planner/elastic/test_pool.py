@@ -27,10 +27,9 @@ class Planner:
             ElasticHybridConfig(**{"elastic_hybrid_planning_enabled": True, **settings}),
         )
         self.live = [replica.replica_id for replica in self.pool.placement.replicas]
-        self.token = self.pool.take_over("planner")
 
     def wants(self, num: int, step: int = 0, now: float = 0.0) -> tuple[Order, ...]:
-        return self.pool.follow(now, self.token, BorrowSignal(step, num, "wanted"), self.live)
+        return self.pool.follow(now, BorrowSignal(step, num, "wanted"), self.live)
 
     def all_report(self, order: Order, now: float = 0.0, version: int = 3) -> tuple[Order, ...]:
         """All members have done what the order asks."""
@@ -96,7 +95,7 @@ def test_whatever_happens_all_members_go_back_together(state, what):
             orders = pool.on_time(180.0)
         case _:
             wanted = plan_transition(pool.placement, plan(12, 4, 4, tp=4), round_costs())
-            orders = pool.make_way(1.0, planner.token, wanted)
+            orders = pool.make_way(1.0, wanted)
     if what == "too late" and state is LoanState.ACTIVE:
         assert orders == ()
         return
@@ -188,18 +187,6 @@ def test_an_older_signal_is_not_heard():
     assert planner.pool.num_lent == 1
 
 
-def test_one_planner_writes():
-    planner = Planner(4, 4)
-    planner.pool.take_over("the other")
-    loans = dict(planner.pool.loans)
-    with pytest.raises(
-        UserError,
-        match=r"token 1 does not belong to the other, the current planner \(2\); let one planner write",
-    ):
-        planner.wants(1)
-    assert dict(planner.pool.loans) == loans
-
-
 def test_a_swap_waits_for_the_loans_that_it_touches():
     """Of three replicas of TP 4 one is replaced; the other two go on training if they are the ones on loan."""
     planner = Planner(4, 4, 4)
@@ -208,15 +195,15 @@ def test_a_swap_waits_for_the_loans_that_it_touches():
     (gone,) = set(pool.placement.replicas) - set(swap.after.replicas)
     planner.live = [gone.replica_id, *(each for each in planner.live if each != gone.replica_id)]
     planner.wants(2)
-    (order,) = pool.make_way(0.0, planner.token, swap)
+    (order,) = pool.make_way(0.0, swap)
     assert (order.state, order.replicas) == (LoanState.RETURNING, (gone,))
     with pytest.raises(UserError, match="a change of plans is in progress; wait for it to finish"):
-        pool.make_way(0.0, planner.token, swap)
+        pool.make_way(0.0, swap)
     assert not pool.way_is_clear
     planner.all_report(order)
     assert pool.way_is_clear
     assert planner.wants(2) == ()  # it will stop, so the third has to serve
-    pool.settle(planner.token, swap.after)
+    pool.settle(swap.after)
     assert pool.placement == swap.after
     assert pool.num_lent == 1
 
@@ -225,12 +212,12 @@ def test_nothing_is_lent_while_the_trainer_changes():
     planner = Planner(4, 4, 4)
     planner.wants(2)
     swap = plan_transition(planner.pool.placement, plan(12, 4, 4, tp=4), round_costs())
-    orders = planner.pool.make_way(0.0, planner.token, swap)
+    orders = planner.pool.make_way(0.0, swap)
     assert states(orders) == [(2, "returning"), (1, "returning")]
     assert planner.pool.capacity(planner.live) == 0
     for order in orders:
         planner.all_report(order)
-    planner.pool.settle(planner.token, swap.after)
+    planner.pool.settle(swap.after)
     assert planner.pool.capacity([each.replica_id for each in swap.after.replicas]) == 1
 
 
@@ -238,7 +225,7 @@ def test_a_swap_that_took_what_is_on_loan_is_a_defect():
     planner = Planner(4, 4)
     planner.wants(1)
     with pytest.raises(ValueError, match="has taken replicas that are on loan"):
-        planner.pool.settle(planner.token, place(plan(8, 2, tp=4), NODES))
+        planner.pool.settle(place(plan(8, 2, tp=4), NODES))
 
 
 def test_a_plan_under_which_the_set_size_is_wrong_is_refused_and_changes_nothing():
@@ -248,6 +235,6 @@ def test_a_plan_under_which_the_set_size_is_wrong_is_refused_and_changes_nothing
     with pytest.raises(
         UserError, match="replica_size_gpus: 4 is not the trainer's TP 8 x PP 1 x CP 1, 8 GPUs"
     ):
-        planner.pool.make_way(0.0, planner.token, other)
+        planner.pool.make_way(0.0, other)
     assert planner.pool.num_lent == 1
     assert planner.pool.way_is_clear
