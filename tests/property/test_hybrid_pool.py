@@ -1,6 +1,6 @@
 """The elastic hybrid pool under any order of events, swaps of plans among them, on GPUs that refuse a second process.
 
-The world below does what orders say, member by member, and remembers by itself what runs where and who trains.
+The world below does what orders say, member by member, and remembers by itself what runs where.
 """
 
 import hypothesis.strategies as st
@@ -50,7 +50,6 @@ class PoolMachine(RuleBasedStateMachine):
         self.orders: dict[int, Order] = {}  # the last of each generation
         self.asked: list[tuple[int, int]] = []  # members that have not done it yet
         self.told: list[Report] = []
-        self.training: dict[int, frozenset[int]] = {0: frozenset()}  # loans that train, by membership epoch
         self.transition: Transition | None = None
         self.run: TransitionRun | None = None
         self.steps: list[Step] = []
@@ -66,8 +65,6 @@ class PoolMachine(RuleBasedStateMachine):
                     self.backend.put(replica.gpus, f"engine {replica.replica_id}")
             elif order.state is not LoanState.ACTIVE:
                 self.asked += [(order.generation, gpu) for replica in order.replicas for gpu in replica.gpus]
-        active = frozenset(g for g, order in self.orders.items() if order.state is LoanState.ACTIVE)
-        assert self.training.setdefault(self.pool.membership_epoch, active) == active
         self.begin_swap_when_clear()
 
     def tell(self, report: Report) -> None:
@@ -86,13 +83,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     def snapshot(self):
         pool = self.pool
-        return (
-            pool.placement,
-            dict(pool.loans),
-            pool.membership_epoch,
-            pool.way_is_clear,
-            pool.capacity(self.live()),
-        )
+        return pool.placement, dict(pool.loans), pool.way_is_clear, pool.capacity(self.live())
 
     # Loans
 
@@ -160,7 +151,6 @@ class PoolMachine(RuleBasedStateMachine):
     def time_passes(self, later) -> None:
         self.now += later
         self.obey(self.pool.on_time(self.now))
-        assert self.pool.next_deadline_s > self.now
         assert all(loan.deadline_s > self.now for loan in self.pool.loans.values())
 
     @rule(num=st.integers(1, 3))
@@ -243,14 +233,6 @@ class PoolMachine(RuleBasedStateMachine):
     def loans_leave_the_core_alone(self) -> None:
         if hasattr(self, "backend"):
             assert self.pool.placement.trainer == self.core
-
-    @invariant()
-    def gradients_count_only_in_their_epoch(self) -> None:
-        if hasattr(self, "backend"):
-            now = self.pool.membership_epoch
-            for epoch in range(now + 1):
-                counted = {generation for generation in self.orders if self.pool.counts(generation, epoch)}
-                assert counted == (self.training[now] if epoch == now else set())
 
     def teardown(self) -> None:
         """When all is called back and left alone, every replica serves again."""

@@ -82,14 +82,11 @@ class Order:
 
     Attributes:
         generation: The loan's id.
-        membership_epoch: A counter that increases whenever any loan starts or stops training, so that
-            outdated gradients can be rejected.
     """
 
     generation: int
     state: LoanState
     replicas: tuple[PlacedReplica, ...]
-    membership_epoch: int
     reason: str
 
 

@@ -53,15 +53,12 @@ def test_a_replica_joins_in_five_states_and_comes_back_in_two():
     (order,) = planner.wants(1)
     seen = [order.state]
     while order.state is not LoanState.ACTIVE:
-        assert not planner.pool.counts(order.generation, planner.pool.membership_epoch)
         (order,) = planner.all_report(order)
         seen.append(order.state)
     assert seen == [*ON_THE_WAY, LoanState.ACTIVE]
-    assert planner.pool.counts(order.generation, order.membership_epoch)
-    assert planner.pool.next_deadline_s == math.inf
+    assert planner.pool.loans[1].deadline_s == math.inf
     (order,) = planner.wants(0)
-    assert (order.state, order.membership_epoch) == (LoanState.RETURNING, 2)
-    assert not planner.pool.counts(order.generation, 1)
+    assert order.state is LoanState.RETURNING
     assert states(planner.all_report(order)) == [(1, "returned")]
     assert dict(planner.pool.loans) == {}
     assert planner.pool.placement.trainer == core
@@ -117,9 +114,9 @@ def test_members_that_do_not_leave_are_told_again():
     planner = Planner(4, 4, join_timeout_s=10.0)
     planner.wants(1)
     (back,) = planner.pool.cancel(5.0, 1)
-    assert planner.pool.next_deadline_s == 15.0
+    assert planner.pool.loans[1].deadline_s == 15.0
     assert states(planner.pool.on_time(15.0)) == [(1, "returning")]
-    assert planner.pool.next_deadline_s == 25.0
+    assert planner.pool.loans[1].deadline_s == 25.0
     assert states(planner.all_report(back)) == [(1, "returned")]
 
 
@@ -164,9 +161,7 @@ def test_the_first_in_line_are_lent_and_the_last_lent_come_back_first():
     planner = Planner(4, 4, 4, 4)
     planner.live = [2, 0, 1, 3]
     assert [order.replicas[0].replica_id for order in planner.wants(3)] == [2, 0, 1]
-    planner.until(
-        LoanState.ACTIVE, Order(3, LoanState.REQUESTED, (planner.pool.placement.replicas[1],), 0, "")
-    )
+    planner.until(LoanState.ACTIVE, Order(3, LoanState.REQUESTED, (planner.pool.placement.replicas[1],), ""))
     assert [order.replicas[0].replica_id for order in planner.wants(1)] == [0, 2]
 
 
