@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from libra.config.schema import ClusterConfig
 from libra.core.errors import UserError
 from libra.planner.elastic.config import ElasticHybridConfig
-from libra.planner.elastic.loan import LoanState, Order, Report
+from libra.planner.elastic.loan import LoanState, Order
 from libra.planner.elastic.pool import BorrowSignal, HybridPool
 from libra.planner.placement import place
 from libra.planner.transition import ActivePlan, Transition, TransitionConfig, TransitionRun, plan_transition
@@ -49,7 +49,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.now, self.step, self.version = 0.0, 0, 0
         self.orders: dict[int, Order] = {}  # the last of each generation
         self.asked: list[tuple[int, int]] = []  # members that have not done it yet
-        self.told: list[Report] = []
+        self.told: list[tuple[int, LoanState]] = []
         self.transition: Transition | None = None
         self.run: TransitionRun | None = None
         self.steps: list[Step] = []
@@ -66,10 +66,6 @@ class PoolMachine(RuleBasedStateMachine):
             elif order.state is not LoanState.ACTIVE:
                 self.asked += [(order.generation, gpu) for replica in order.replicas for gpu in replica.gpus]
         self.begin_swap_when_clear()
-
-    def tell(self, report: Report) -> None:
-        self.told.append(report)
-        self.obey(self.pool.report(self.now, report))
 
     def live(self) -> list[int]:
         """Replicas that serve: their engines run on all of their GPUs, and no step of a swap is about them."""
@@ -107,10 +103,10 @@ class PoolMachine(RuleBasedStateMachine):
             assert serving > 0
 
     @precondition(lambda self: self.asked)
-    @rule(data=st.data(), version=st.sampled_from([7, 7, 7, 7, 8]))
-    def a_member_has_done_it(self, data, version) -> None:
+    @rule(data=st.data())
+    def a_member_has_done_it(self, data) -> None:
         generation, gpu = data.draw(st.sampled_from(self.asked))
-        self.member_does(generation, gpu, version)
+        self.member_does(generation, gpu)
 
     @precondition(lambda self: self.asked)
     @rule(data=st.data(), num_states=st.integers(1, 4))
@@ -121,7 +117,7 @@ class PoolMachine(RuleBasedStateMachine):
                 if member in self.asked:
                     self.member_does(*member)
 
-    def member_does(self, generation, gpu, version=7) -> None:
+    def member_does(self, generation, gpu) -> None:
         self.asked.remove((generation, gpu))
         state = self.orders[generation].state
         if state is LoanState.REQUESTED:
@@ -129,7 +125,9 @@ class PoolMachine(RuleBasedStateMachine):
             self.backend.put([gpu], f"rank of {generation}")
         elif state is LoanState.RETURNING:
             self.backend.running.pop(gpu, None)
-        self.tell(Report(generation, state, frozenset({gpu}), version))
+        if all(each[0] != generation for each in self.asked):
+            self.told.append((generation, state))
+            self.obey(self.pool.report(generation, state))
 
     @precondition(lambda self: self.pool.loans)
     @rule(data=st.data())
@@ -137,7 +135,7 @@ class PoolMachine(RuleBasedStateMachine):
         generation = data.draw(st.sampled_from(sorted(self.pool.loans)))
         gpu = data.draw(st.sampled_from(sorted(self.pool.loans[generation].gpus)))
         self.backend.running.pop(gpu, None)
-        self.obey(self.pool.rank_failed(self.now, generation, gpu))
+        self.obey(self.pool.cancel(self.now, generation, "a rank failed"))
         assert generation not in self.pool.loans or not self.pool.loans[generation].is_lent
 
     @precondition(lambda self: self.pool.loans)
@@ -163,11 +161,11 @@ class PoolMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.told)
     @rule(data=st.data())
     def something_is_told_late(self, data) -> None:
-        report = data.draw(st.sampled_from(self.told))
-        loan = self.pool.loans.get(report.generation)
-        if loan is None or loan.state is not report.state or not report.gpus & loan.waiting_for:
+        generation, state = data.draw(st.sampled_from(self.told))
+        loan = self.pool.loans.get(generation)
+        if loan is None or loan.state is not state:
             before = self.snapshot()
-            assert self.pool.report(self.now, report) == ()
+            assert self.pool.report(generation, state) == ()
             assert self.snapshot() == before
 
     # Swaps of plans

@@ -53,8 +53,6 @@ class Loan:
         generation: The loan's id, which is never reused.
         num_joining: The number of trainer replicas that it forms.
         deadline_s: The time by which it must be `active` or, if returning, have freed its GPUs.
-        waiting_for: The GPUs that have not completed the current state.
-        state_version: The version of the trainer state that the first GPU fetched, or -1 until then.
     """
 
     generation: int
@@ -62,8 +60,6 @@ class Loan:
     replicas: tuple[PlacedReplica, ...]
     num_joining: int
     deadline_s: float
-    waiting_for: frozenset[int]
-    state_version: int = -1
 
     @property
     def gpus(self) -> frozenset[int]:
@@ -88,18 +84,3 @@ class Order:
     state: LoanState
     replicas: tuple[PlacedReplica, ...]
     reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class Report:
-    """A message that some GPUs lent to the trainer have completed a stage (`state`) of their loan.
-
-    Attributes:
-        generation: The loan's id.
-        state_version: The version of the weights that the GPUs fetched, if the stage is `fetching_state`.
-    """
-
-    generation: int
-    state: LoanState
-    gpus: frozenset[int]
-    state_version: int = -1

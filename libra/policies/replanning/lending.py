@@ -50,7 +50,7 @@ from libra.core.views import ClusterView, ReplicaView
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.transitions import TransitionCost, worthwhile_drain_s
 from libra.planner.config import PlannerConfig
-from libra.planner.elastic.loan import Loan, LoanState, Order, Report
+from libra.planner.elastic.loan import Loan, LoanState, Order
 from libra.planner.elastic.pool import BorrowSignal, HybridPool, PoolSituation, borrow_signal
 from libra.planner.history import TrajectorySizes
 from libra.planner.last_steps import LastSteps
@@ -242,9 +242,8 @@ class Lending:
             return
         self._training = after
         for generation in sorted(after - before):
-            loan = self.pool.loans[generation]
             for state in _JOINING:
-                self.pool.report(now, Report(generation, state, loan.gpus, view.trainer.version))
+                self.pool.report(generation, state)
         yield from self._advance(now, view)
 
     def _advance(self, now: float, view: ClusterView, *, resize: bool = True) -> Iterator[Action]:
@@ -282,7 +281,7 @@ class Lending:
                 self._record_reasons(self.pool.cancel(now, loan.generation, reason))
                 return
         if all(replica.status is ReplicaStatus.STOPPED for replica in replicas):
-            self.pool.report(now, Report(loan.generation, loan.state, loan.gpus))
+            self.pool.report(loan.generation, loan.state)
             return
         yield from self._stop(
             replicas, loan, late=now + _TIMER_TOLERANCE_S >= self._drains_until_s[loan.generation]
@@ -300,7 +299,7 @@ class Lending:
         gone = [replica for replica in replicas if not replica.wanted]
         if any(replica.status not in GONE or replica.num_turns for replica in gone):
             return
-        self.pool.report(now, Report(loan.generation, loan.state, loan.gpus))
+        self.pool.report(loan.generation, loan.state)
         reason = self._reason(loan.generation)
         del self._why[loan.generation], self._drains_until_s[loan.generation]
         for replica in gone:
@@ -319,7 +318,9 @@ class Lending:
         """Recall lent replicas if a trainer rank on their GPUs has died, which is reported as a lost replica."""
         lost = [each for each in loan.replicas if view.replicas[each.replica_id].status is ReplicaStatus.LOST]
         if lost:
-            self._record_reasons(self.pool.rank_failed(now, loan.generation, lost[0].gpus[0]))
+            # Name the replica, because the planner's GPU numbers may differ from the launcher's.
+            reason = f"a rank on the GPUs of replica {lost[0].replica_id} failed"
+            self._record_reasons(self.pool.cancel(now, loan.generation, reason))
 
     def _resize(self, view: ClusterView) -> Iterator[Action]:
         """Yield one trainer resize, which releases recalled GPUs or, if there are none, adds newly lent ones."""

@@ -7,7 +7,7 @@ import pytest
 from libra.config.schema import ClusterConfig
 from libra.core.errors import UserError
 from libra.planner.elastic.config import ElasticHybridConfig
-from libra.planner.elastic.loan import LoanState, Order, Report
+from libra.planner.elastic.loan import LoanState, Order
 from libra.planner.elastic.pool import BorrowSignal, HybridPool
 from libra.planner.placement import place
 from libra.planner.transition import plan_transition
@@ -31,10 +31,9 @@ class Planner:
     def wants(self, num: int, step: int = 0, now: float = 0.0) -> tuple[Order, ...]:
         return self.pool.follow(now, BorrowSignal(step, num, "wanted"), self.live)
 
-    def all_report(self, order: Order, now: float = 0.0, version: int = 3) -> tuple[Order, ...]:
+    def all_report(self, order: Order) -> tuple[Order, ...]:
         """All members have done what the order asks."""
-        gpus = frozenset(gpu for replica in order.replicas for gpu in replica.gpus)
-        return self.pool.report(now, Report(order.generation, order.state, gpus, version))
+        return self.pool.report(order.generation, order.state)
 
     def until(self, state: LoanState, order: Order) -> Order:
         """The order with which a loan enters a state."""
@@ -64,19 +63,8 @@ def test_a_replica_joins_in_five_states_and_comes_back_in_two():
     assert planner.pool.placement.trainer == core
 
 
-def test_one_member_is_not_enough():
-    planner = Planner(4, 4)
-    (order,) = planner.wants(1)
-    *most, last = sorted(gpu for replica in order.replicas for gpu in replica.gpus)
-    assert planner.pool.report(0.0, Report(1, order.state, frozenset(most))) == ()
-    assert planner.pool.loans[1].waiting_for == {last}
-    assert states(planner.pool.report(0.0, Report(1, order.state, frozenset({last})))) == [
-        (1, "fetching_state")
-    ]
-
-
 @pytest.mark.parametrize("state", [*ON_THE_WAY, LoanState.ACTIVE])
-@pytest.mark.parametrize("what", ["cancel", "rank_failed", "too late", "swap"])
+@pytest.mark.parametrize("what", ["cancel", "too late", "swap"])
 def test_whatever_happens_all_members_go_back_together(state, what):
     planner = Planner(4, 2, 2)
     pool = planner.pool
@@ -84,8 +72,6 @@ def test_whatever_happens_all_members_go_back_together(state, what):
     match what:
         case "cancel":
             orders = pool.cancel(1.0, 1)
-        case "rank_failed":
-            orders = pool.rank_failed(1.0, 1, order.replicas[0].gpus[0])
         case "too late":
             orders = pool.on_time(179.0)
             assert orders == ()
@@ -99,15 +85,6 @@ def test_whatever_happens_all_members_go_back_together(state, what):
     assert [(each.state, each.replicas) for each in orders] == [(LoanState.RETURNING, order.replicas)]
     assert planner.all_report(order) == ()
     assert states(planner.all_report(orders[0])) == [(1, "returned")]
-
-
-def test_members_that_fetched_different_versions_do_not_train_together():
-    planner = Planner(4, 4)
-    order = planner.until(LoanState.FETCHING_STATE, planner.wants(1)[0])
-    first, *others = order.replicas[0].gpus
-    assert planner.pool.report(0.0, Report(1, order.state, frozenset({first}), 7)) == ()
-    (back,) = planner.pool.report(0.0, Report(1, order.state, frozenset(others), 8))
-    assert (back.state, back.reason) == (LoanState.RETURNING, "members fetched different versions")
 
 
 def test_members_that_do_not_leave_are_told_again():
