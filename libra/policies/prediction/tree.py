@@ -4,7 +4,7 @@ from array import array
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from libra.core.ids import PromptId
 from libra.policies.prediction.history import CausalState, CompletedTrajectory, Signals
@@ -106,10 +106,6 @@ class _Node:
             del self.values[bisect_left(self.values, oldest)]
         insort(self.values, value)
 
-    def in_order(self) -> list[int]:
-        """Return the node's stored lengths, oldest first."""
-        return [*self.recent[self.first :], *self.recent[: self.first]]
-
 
 class _Tree:
     """A single prefix tree with a bounded number of nodes."""
@@ -202,11 +198,6 @@ class PrefixTrees:
         self._global_bounds = config.global_max_nodes, config.global_window
 
     @property
-    def num_trajectories(self) -> int:
-        """The total number of trajectories ever inserted."""
-        return self._everybody.root.visits
-
-    @property
     def num_nodes(self) -> int:
         """The number of nodes in all trees."""
         return self._everybody.num_nodes + sum(tree.num_nodes for tree in self._of_prompt.values())
@@ -250,26 +241,6 @@ class PrefixTrees:
         n = len(values)
         return Estimate(node.sum / n, values[(9 * n + 9) // 10 - 1], node.visits, depth, is_own)
 
-    def merge(self, other: "PrefixTrees") -> None:
-        """Add the data in `other`, as if its trajectories had been inserted after this object's.
-
-        Visit counts add up, and each node keeps its most recent values. The result is exact unless a node or
-        prompt limit was reached. Both objects must have the same configuration.
-        """
-        if other._config != self._config:
-            raise ValueError("trees of different configurations cannot be merged")
-        self._merge_node(self._everybody, self._everybody.root, other._everybody.root, self._global_bounds)
-        for prompt_id, tree in other._of_prompt.items():
-            mine = self._touch_tree(prompt_id)
-            self._merge_node(mine, mine.root, tree.root, self._own_bounds)
-
-    def content(self) -> dict[str, Any]:
-        """Return all trees as plain data, for tests and debugging."""
-        return {
-            "all": _content(self._everybody.root),
-            "prompts": {prompt_id: _content(tree.root) for prompt_id, tree in self._of_prompt.items()},
-        }
-
     def _touch_tree(self, prompt_id: PromptId) -> _Tree:
         """Get or create the prompt's tree, and mark it as the most recently used."""
         prompts = self._of_prompt
@@ -300,23 +271,3 @@ class PrefixTrees:
                     return
                 node = child
                 num_left -= 1
-
-    def _merge_node(self, tree: _Tree, node: _Node, source: _Node, bounds: tuple[int, int]) -> None:
-        max_nodes, window = bounds
-        values = source.in_order()
-        for value in values:
-            node.add(value, window)
-        node.visits += source.visits - len(values)
-        for state, child in (source.children or {}).items():
-            mine = tree.child(node, state, max_nodes, self._config.min_support)
-            if mine is not None:
-                self._merge_node(tree, mine, child, bounds)
-
-
-def _content(node: _Node) -> dict[str, Any]:
-    children = node.children or {}
-    return {
-        "visits": node.visits,
-        "values": node.in_order(),
-        "children": {state: _content(child) for state, child in sorted(children.items())},
-    }

@@ -1,4 +1,4 @@
-"""Prefix trees against a list of everything that was inserted: statistics, support, bounds, merging, memory."""
+"""Prefix trees against a list of everything that was inserted: statistics, support, bounds, memory."""
 
 import gc
 import math
@@ -86,18 +86,6 @@ def test_a_lookup_is_what_a_list_of_everything_says(history, prompt, path, suppo
     found = known.lookup(prompt, states(*path))
     expected = by_hand(history, prompt, path, support, 5, ordered)
     assert found == (None if expected is None else pytest.approx(expected))
-
-
-@given(HISTORIES, HISTORIES)
-def test_merging_is_inserting_one_after_the_other(before, after):
-    merged = trees(*before, window=4, global_window=7)
-    merged.merge(trees(*after, window=4, global_window=7))
-    assert merged.content() == trees(*before, *after, window=4, global_window=7).content()
-
-
-def test_trees_of_other_bounds_do_not_merge():
-    with pytest.raises(ValueError, match="different configurations"):
-        trees().merge(trees(window=3))
 
 
 def test_one_sibling_does_not_hide_what_all_others_say():
