@@ -6,7 +6,7 @@ cleanup are thus plain Python, testable without a backend.
 
 `max_lag + 1` rollout loops run concurrently, at most `max_lag` steps ahead of training. A train step is:
 
-    get GPUs -> train -> (save) -> publish weights and offload trainer -> sync awake engines -> release
+    get GPUs -> train -> publish weights and offload trainer -> sync awake engines -> release
 
 The pool is notified before a rollout is dispatched. A step releases its GPUs exactly once, even after
 a failure or cancellation. Engines serve only published weights.
@@ -37,7 +37,6 @@ class Work(Word):
     DISPATCH = "dispatch"
     ROLLOUT = "rollout"
     TRAIN = "train"
-    SAVE = "save"
     PUBLISH = "publish"
     SYNC = "sync"
 
@@ -92,19 +91,16 @@ class LoopConfig:
     """The settings of a pipeline's rollout and training loops.
 
     Attributes:
-        num_rollouts: The exclusive upper bound of rollout ids, which begin at `start_rollout`.
+        num_rollouts: The number of rollouts, whose ids begin at 0.
         trajectories: The batch size of each rollout and its train step.
         gpu_s_each: The expected GPU-seconds per trajectory.
         max_lag: How many steps ahead of the trainer a rollout may start. 0 is on-policy.
-        save_interval: The steps between checkpoints, or 0 for none.
     """
 
     num_rollouts: int
     trajectories: int
     gpu_s_each: float = 1.0
     max_lag: int = 0
-    save_interval: int = 0
-    start_rollout: int = 0
 
 
 class Member:
@@ -118,11 +114,11 @@ class Member:
         self.config = config
         self.num_at_once = config.max_lag + 1
         """The maximum number of concurrent rollouts, and so the number of `rollouts` generators to run."""
-        self._next_rollout = config.start_rollout
+        self._next_rollout = 0
         self.rolled_out: set[int] = set()
         """The ids of finished rollouts that have not been trained on yet."""
         self._open: set[int] = set()
-        self.num_trained = config.start_rollout
+        self.num_trained = 0
         self._has_train_gpus = False
         self._last_opened = -1
 
@@ -145,15 +141,12 @@ class Member:
 
     def training(self) -> Steps:
         """Yield the operations of the training loop, in which step N trains on rollout N."""
-        config = self.config
-        for step in range(config.start_rollout, config.num_rollouts):
+        for step in range(self.config.num_rollouts):
             yield Until(lambda step=step: step in self.rolled_out)
             self.rolled_out.remove(step)
             try:
                 yield from self.before_training(step)
                 yield Do(Work.TRAIN, step)
-                if config.save_interval and (step + 1) % config.save_interval == 0:
-                    yield Do(Work.SAVE, step)
             except BaseException:
                 with suppress(Exception):  # Do not mask the original error.
                     yield from self.release_train_only(step)

@@ -60,7 +60,6 @@ class WorkTimes:
             from host memory.
         publish_s: The time to publish weights and offload the trainer.
         load_s: The time for an engine to load new weights.
-        save_s: The time to save a checkpoint.
     """
 
     build_trainer_s: float
@@ -68,7 +67,6 @@ class WorkTimes:
     step_s: Callable[[float, int], float]
     publish_s: float
     load_s: float
-    save_s: float
 
 
 def work_times(experiment: ExperimentConfig, tp: int, train_scale: float = 1.0) -> WorkTimes:
@@ -100,7 +98,6 @@ def work_times(experiment: ExperimentConfig, tp: int, train_scale: float = 1.0) 
         step_s=StepTimeModel(step_s, of_lengths),
         publish_s=sync.publish_s(layout.num_gpus) + park_s,
         load_s=sync.load_s(tp),
-        save_s=transitions.checkpoint_save_s(),
     )
 
 

@@ -8,10 +8,10 @@ from libra.fleet.pipeline_loops import Ended, Get, LoopConfig, Member, Operation
 
 
 @settings(deadline=None)
-@given(st.integers(1, 21), st.integers(0, 2), st.booleans())
-def test_gpus_go_back_once_wherever_training_ends(last: int, save_interval: int, fails: bool) -> None:
+@given(st.integers(1, 21), st.booleans())
+def test_gpus_go_back_once_wherever_training_ends(last: int, fails: bool) -> None:
     """Any operation of three steps fails or is cancelled."""
-    member = Member("a", LoopConfig(num_rollouts=3, trajectories=8, save_interval=save_interval))
+    member = Member("a", LoopConfig(num_rollouts=3, trajectories=8))
     member.rolled_out.update(range(3))
     held = [0]
 

@@ -107,22 +107,21 @@ def test_a_rollout_may_be_ahead_by_the_lag() -> None:
 
 
 def test_nothing_happens_without_rollouts() -> None:
-    """From start to num, exclusive."""
-    member = Member("a", LoopConfig(num_rollouts=3, trajectories=8, start_rollout=3))
+    member = Member("a", LoopConfig(num_rollouts=0, trajectories=8))
     backend = World()
     backend.run(member.rollouts(), member.training())
     assert backend.log == []
 
 
-@pytest.mark.parametrize("work", [Work.TRAIN, Work.SAVE, Work.PUBLISH, Work.SYNC])
+@pytest.mark.parametrize("work", [Work.TRAIN, Work.PUBLISH, Work.SYNC])
 def test_a_failed_step_gives_its_gpus_back_once(work: Work) -> None:
     """And the error stays the one that it was."""
-    member = Member("a", LoopConfig(num_rollouts=2, trajectories=8, save_interval=1))
+    member = Member("a", LoopConfig(num_rollouts=2, trajectories=8))
     backend = World(lambda operation: isinstance(operation, Do) and operation.work is work)
     backend.run(member.rollouts(), member.training())
     assert backend.log.count("GpusReleased") == 1
     assert isinstance(backend.errors[0], OSError)
-    if work in (Work.TRAIN, Work.SAVE):
+    if work is Work.TRAIN:
         assert "publish 0" not in backend.log
 
 
