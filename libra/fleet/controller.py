@@ -14,7 +14,7 @@ stopped too. A pipeline that is silent for `FleetConfig.lease_s` is also stopped
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import inf
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from libra.core.errors import UserError
 from libra.core.value import value
@@ -22,11 +22,9 @@ from libra.fleet import events as ev
 from libra.fleet.demand import DEMAND_UNIT, Demand
 from libra.fleet.events import Command, StopPipeline
 from libra.fleet.fair_shares import Rates
-from libra.fleet.ledger import Ledger, Pipeline
+from libra.fleet.ledger import Commands, Ledger, Pipeline
 from libra.fleet.pipeline import PipelineSpec, gpu_ids
 from libra.fleet.view import NO_CHANGE, Allocator, FleetPlan, FleetView, GangState, rank_gpus
-
-Commands: TypeAlias = list[Command]
 
 PEER_FAILED: Final = "strict: "
 """The prefix of a `StopPipeline` reason if another pipeline's failure caused the stop."""

@@ -94,17 +94,13 @@ class PipelineRunner:
         self._loops: list[Running] = []
         self._waiting: dict[Role, Ended] = {}
         self._until: list[tuple[Callable[[], bool], Ended]] = []
-        self._is_stopped = False
+        self.is_live = True
+        """Whether the pipeline has been neither stopped nor abandoned."""
 
     @property
     def name(self) -> str:
         """The pipeline's id."""
         return self.spec.pipeline_id
-
-    @property
-    def is_live(self) -> bool:
-        """Whether the pipeline has been neither stopped nor abandoned."""
-        return not self._is_stopped
 
     @property
     def num_trained(self) -> int:
@@ -119,7 +115,7 @@ class PipelineRunner:
 
     def _run(self, steps: object, then: Callable[[], None]) -> None:
         def ended(error: BaseException | None) -> None:
-            if self._is_stopped:
+            if not self.is_live:
                 return
             if error is not None:
                 self.standing, self.reason = Standing.FAILED, str(error) or type(error).__name__
@@ -164,14 +160,14 @@ class PipelineRunner:
 
     def fail_run(self) -> None:
         """Cancel the pipeline's loops, and ignore any further operations that they yield."""
-        self._is_stopped = True
+        self.is_live = False
         for running in self._loops:
             running.cancel()
 
     # Operations from the loops
 
     def _perform(self, operation: Operation, ended: Ended) -> None:
-        if self._is_stopped:
+        if not self.is_live:
             return ended(None)
         match operation:
             case Do():

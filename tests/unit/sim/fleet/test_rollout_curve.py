@@ -17,12 +17,12 @@ def curve(slots: float = 100.0) -> RolloutCurve:
 
 @pytest.mark.parametrize("ranks", [1, 2, 5])
 def test_a_rollout_takes_the_longest_life_and_all_work(ranks):
-    assert curve().total_s(ranks) == pytest.approx(40.0 + 20.0 / ranks)
+    assert curve().remaining_s(0.0, ranks) == pytest.approx(40.0 + 20.0 / ranks)
 
 
 def test_trajectories_that_find_no_slot_wait_for_a_round():
-    assert curve(slots=2.0).total_s(1) == pytest.approx(10 * 2 + 10 * 1.5 + 10 + 10 + 20)
-    assert curve(slots=2.0).total_s(2) == pytest.approx(40 + 10)
+    assert curve(slots=2.0).remaining_s(0.0, 1) == pytest.approx(10 * 2 + 10 * 1.5 + 10 + 10 + 20)
+    assert curve(slots=2.0).remaining_s(0.0, 2) == pytest.approx(40 + 10)
 
 
 def test_ranks_hardly_matter_once_few_are_alive():
@@ -55,6 +55,6 @@ def test_who_joins_slows_the_others_and_changes_nothing_else():
     position = one.advance(0.0, 25.0, 2)
     both = one.joined(position, late)
     assert both.remaining_s(0.0, 2, both.end_of(0)) == pytest.approx(one.remaining_s(position, 2))
-    assert both.total_s(2) > 40.0
+    assert both.remaining_s(0.0, 2) > 40.0
     busy = one.joined(position, curve())
-    assert busy.total_s(2) > both.total_s(2)
+    assert busy.remaining_s(0.0, 2) > both.remaining_s(0.0, 2)
