@@ -14,6 +14,7 @@ already explains them.
 import math
 from bisect import bisect_right
 from collections.abc import Collection
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -160,6 +161,7 @@ def _mass(cell: Ints, weight: Floats, size: tuple[int, int, int], sigma: float) 
     return mass + whole * (_SPREAD_WEIGHT / whole.sum())
 
 
+@dataclass(slots=True, init=False, eq=False)
 class Sample:
     """The regression data of one finished trajectory, with one array entry per turn unless noted.
 
@@ -170,23 +172,6 @@ class Sample:
         columns: The column of the per-prompt statistics for each of `distances`.
         share: The total length divided by the typical total, exp(means[0]).
     """
-
-    __slots__ = (
-        "columns",
-        "distances",
-        "failed",
-        "log_prompt",
-        "log_remaining",
-        "log_tokens",
-        "log_turns",
-        "place",
-        "share",
-        "slot",
-        "so_far",
-        "state",
-        "tool",
-        "total",
-    )  # fmt: skip
 
     columns: Ints
     distances: Floats

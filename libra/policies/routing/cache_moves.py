@@ -12,6 +12,7 @@ copied between different weight versions.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 import numpy as np
@@ -67,6 +68,7 @@ class _Ratio:
         return self._seen / self._expected
 
 
+@dataclass(slots=True, eq=False)
 class _Copy:
     """The record of one KV cache copy to the replica `target`.
 
@@ -76,24 +78,14 @@ class _Copy:
         version: The weight version of the cache.
     """
 
-    __slots__ = ("arrived", "asked_s", "failed", "pair", "per_token_s", "target", "tokens", "version")
-
-    def __init__(
-        self,
-        asked_s: float,
-        tokens: int,
-        pair: tuple[int, int],
-        per_token_s: float,
-        target: ReplicaId,
-        version: WeightVersion,
-    ) -> None:
-        self.asked_s = asked_s
-        self.tokens = tokens
-        self.pair = pair
-        self.per_token_s = per_token_s
-        self.target = target
-        self.version = version
-        self.arrived = self.failed = False
+    asked_s: float
+    tokens: int
+    pair: tuple[int, int]
+    per_token_s: float
+    target: ReplicaId
+    version: WeightVersion
+    arrived: bool = False
+    failed: bool = False
 
 
 class CopyCosts:

@@ -50,6 +50,7 @@ trajectories.
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from math import inf, log
 from typing import Final, NamedTuple, TypeAlias
 
@@ -81,6 +82,7 @@ _SHORTLIST: Final = 1024
 """The number of migration candidates, by largest gain, that are kept after the first move of a pass."""
 
 
+@dataclass(slots=True, eq=False)
 class Load:
     """The load that one trajectory puts on a replica: its predicted remaining tokens and context length.
 
@@ -89,14 +91,11 @@ class Load:
         since_s: When the trajectory was placed there.
     """
 
-    __slots__ = ("context_tokens", "index", "remaining_tokens", "since_s", "weight")
-
-    def __init__(self, index: int, remaining_tokens: float, context_tokens: float, since_s: float) -> None:
-        self.index = index
-        self.remaining_tokens = remaining_tokens
-        self.context_tokens = context_tokens
-        self.since_s = since_s
-        self.weight = 0.0  # Set to remaining_tokens ** power by `ReplicaLoads.book`.
+    index: int
+    remaining_tokens: float
+    context_tokens: float
+    since_s: float
+    weight: float = 0.0  # Set to remaining_tokens ** power by `ReplicaLoads.book`.
 
 
 class ReplicaLoads:
