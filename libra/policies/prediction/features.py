@@ -21,12 +21,9 @@ from itertools import pairwise
 from typing import Final
 
 import numpy as np
-import numpy.typing as npt
 
 from libra.core.ids import PromptId
-
-Floats = npt.NDArray[np.float64]
-Ints = npt.NDArray[np.int64]
+from libra.workloads.table import Floats, Ints
 
 MAX_TURNS: Final = 64
 """The number of turns modeled separately.

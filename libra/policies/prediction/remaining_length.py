@@ -14,7 +14,7 @@ from typing import Final
 
 import numpy as np
 
-from libra.policies.prediction.features import Floats, Ints
+from libra.workloads.table import Floats, Ints
 
 LOWEST: Final = -7.0
 HIGHEST: Final = 5.0

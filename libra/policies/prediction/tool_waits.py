@@ -4,11 +4,9 @@ from collections import deque
 from typing import Final
 
 import numpy as np
-import numpy.typing as npt
 
 from libra.policies.prediction.predictor import MAX_TOOLS
-
-Floats = npt.NDArray[np.float64]
+from libra.workloads.table import Floats
 
 _WINDOW: Final = 64
 """The number of recent calls kept per tool: enough to include rare fast calls, but few enough to adapt to change."""

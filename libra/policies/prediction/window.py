@@ -25,8 +25,6 @@ from libra.policies.prediction.features import (
     BAND_STARTS,
     MAX_TURNS,
     TURNS_COLUMN,
-    Floats,
-    Ints,
     PromptStatistics,
     banded_ridge,
 )
@@ -38,6 +36,7 @@ from libra.policies.prediction.remaining_length import (
     bins_of,
     normal_mass,
 )
+from libra.workloads.table import Floats, Ints
 
 _PRIOR_ROWS: Final = 20.0
 """The weight of the prior, in regression rows (turns). It equals one or two trajectories."""

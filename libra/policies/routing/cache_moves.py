@@ -31,7 +31,8 @@ from libra.core.ids import (
 )
 from libra.core.views import ClusterView, TrajectoryView
 from libra.cost.kv_transfer import MigrationCost
-from libra.policies.routing.finish_time import Chosen, CopyTimes, FinishTimes, Floats, Load, ReplicaLoads
+from libra.policies.routing.finish_time import Chosen, CopyTimes, FinishTimes, Load, ReplicaLoads
+from libra.workloads.table import Floats
 
 Beyond: TypeAlias = Callable[[Floats], Floats]
 """A function from KV copy times, [replicas], to the part of each that is expected to delay the next turn."""

@@ -23,8 +23,9 @@ from libra.policies.prediction.predictor import GroupProgress, PredictorConfig, 
 from libra.policies.prediction.tool_waits import ToolWaits
 from libra.policies.routing.cache_moves import CacheMoves
 from libra.policies.routing.cmlfq import check_shared_load
-from libra.policies.routing.finish_time import Chosen, FinishTimes, Floats, PredictRemaining
+from libra.policies.routing.finish_time import Chosen, FinishTimes, PredictRemaining
 from libra.policies.routing.placement import Placement
+from libra.workloads.table import Floats
 
 
 @dataclass(frozen=True, slots=True)

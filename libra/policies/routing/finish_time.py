@@ -61,9 +61,7 @@ from libra.core import events as ev
 from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, ReplicaView, TrajectoryView
 from libra.cost.serving.step_time import ReplicaCost
-
-Floats = npt.NDArray[np.float64]
-Ints = npt.NDArray[np.int64]
+from libra.workloads.table import Floats, Ints
 
 _AVERAGING_TURNS: Final = 64.0
 """The number of turns over which a replica's decode speed is averaged."""

@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 import numpy as np
-import numpy.typing as npt
 
 from libra.core import events as ev
 from libra.core.actions import Action
@@ -16,8 +15,7 @@ from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.prediction.history import CompletedTrajectory
 from libra.policies.prediction.length import OnlineLengths
 from libra.policies.routing.placement import Placement
-
-Floats = npt.NDArray[np.float64]
+from libra.workloads.table import Floats
 
 
 class WorkLedger:
