@@ -32,7 +32,7 @@ class CollectionWatch:
     """A watchdog that retries turns, and eventually requeues their groups, when a batch takes too long.
 
     Args:
-        timeout_s: The time allowed since the last train step ended or the run started, or 0 for no limit.
+        timeout_s: The time allowed since the last train step ended or the run started.
     """
 
     def __init__(self, timeout_s: float, max_retries: int) -> None:
@@ -43,8 +43,6 @@ class CollectionWatch:
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
         """Restart the batch timer after each train step, and retry or requeue late trajectories when it fires."""
-        if self._timeout_s <= 0:
-            return ()
         match event:
             case ev.RunStarted() | ev.TrainStepFinished():
                 self._retries = 0

@@ -152,8 +152,8 @@ class OnlineLengths:
 
     __slots__ = ("_histories", "lengths")
 
-    def __init__(self, evidence: Iterable[CompletedTrajectory] = (), max_prompts: int = MAX_PROMPTS) -> None:
-        self.lengths = PromptLengths(max_prompts)
+    def __init__(self, evidence: Iterable[CompletedTrajectory] = ()) -> None:
+        self.lengths = PromptLengths()
         self._histories = Histories()
         for done in evidence:
             self.lengths.learn(done)

@@ -41,7 +41,7 @@ _DRAIN_KEY: Final = "replan-drain:"
 _ActionKey: TypeAlias = tuple[type[Action], int]
 """The key of an in-flight action: its type, and its replica id or -1. Only one action per key runs at a time."""
 
-_CLOSING: Final = (ev.ReplicaReady, ev.ReplicaStopped, ev.TrainerResized)
+_CLOSING: Final = (ev.ReplicaReady, ev.ReplicaStopped)
 
 
 class PlanChange:

@@ -261,7 +261,7 @@ class Replan:
     those replicas lent, but the change is planned as if they were back in rollout.
     """
 
-    ignores: frozenset[type] = frozenset({ev.TurnFinished, ev.TrajectoryArrived})
+    ignores: frozenset[type] = frozenset({ev.TrajectoryArrived})
 
     def __init__(
         self,
@@ -275,7 +275,6 @@ class Replan:
     ) -> None:
         self._config = config
         self._planner = config.global_resource_planner
-        self.ignores = self.ignores - {ev.TurnFinished}
         self._costs = costs
         self._transitions = transitions
         self._layout = train_layout

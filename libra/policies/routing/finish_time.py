@@ -355,16 +355,12 @@ class FinishTimes:
     ) -> None:
         self._care = care
         self._min_gain = min_gain
-        self._loads = ReplicaLoads(costs, power)
+        self.loads = ReplicaLoads(costs, power)
+        """The predicted load assigned to each replica."""
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
         """Update the replicas' loads and speeds. Call this on every event, before `choose`."""
-        self._loads.on_event(event, view)
-
-    @property
-    def loads(self) -> ReplicaLoads:
-        """The predicted load assigned to each replica."""
-        return self._loads
+        self.loads.on_event(event, view)
 
     def choose(
         self,
@@ -382,7 +378,7 @@ class FinishTimes:
             remaining_tokens: The predicted output tokens until the trajectory ends.
             copies: The cost of copying its KV cache to each of `loads.ids`, or None if that is impossible.
         """
-        loads = self._loads
+        loads = self.loads
         if len(loads.ids) != len(view.replicas):
             loads.see(view)
         loads.forget(trajectory.trajectory_id)
@@ -402,7 +398,7 @@ class FinishTimes:
         return Chosen(loads.ids[best], gain, by_copy is not None and best != home and bool(by_copy[best]))
 
     def _best(self, growth: Floats, home: int | None, view: ClusterView) -> int | None:
-        loads = self._loads
+        loads = self.loads
         if not loads.ids:
             return None
         for _ in range(2):
@@ -433,7 +429,7 @@ class FinishTimes:
             The increases, in seconds ** power and infinite for unavailable replicas, and a mask of
                 the replicas for which a KV copy is cheaper than a prefill.
         """
-        loads = self._loads
+        loads = self.loads
         num, now_s = loads.num, loads.now_s()
         then_s = loads.with_one_more_s(context_tokens)
         prefill_s = loads.prefill_s * prompt_tokens
@@ -461,7 +457,7 @@ class FinishTimes:
             own: Its remaining tokens ** power.
             others: The sum of remaining tokens ** power over the replica's other trajectories.
         """
-        power, care = self._loads.power, self._care
+        power, care = self.loads.power, self._care
         if care != 1.0:
             others = care * others
         if power == 1.0:
@@ -473,14 +469,14 @@ class FinishTimes:
 
     def _prefill_cost(self, then_s: Floats, prefill_s: Floats, remaining: Floats | float) -> Floats:
         """Return what a prefill adds to the total finish time, by delaying every trajectory on the replica."""
-        loads, power = self._loads, self._loads.power
+        loads, power = self.loads, self.loads.power
         if power == 1.0:
             return prefill_s * (loads.num + 1.0)
         return power * then_s ** (power - 1.0) * prefill_s * (remaining ** (power - 1.0) + loads.weight_less)
 
     def _own_wait(self, then_s: Floats, wait_s: Floats, remaining: float) -> Floats:
         """Return what a wait that delays only one trajectory adds to the total finish time."""
-        power = self._loads.power
+        power = self.loads.power
         return (
             wait_s if power == 1.0 else power * then_s ** (power - 1.0) * remaining ** (power - 1.0) * wait_s
         )
@@ -493,7 +489,7 @@ class FinishTimes:
         The load estimates of running turns are refreshed first. The first move costs O(trajectories x
         replicas), and each further one O(`_SHORTLIST` x replicas).
         """
-        loads = self._loads
+        loads = self.loads
         turning = self._generating(view) if limit else []
         if not turning:
             return
@@ -515,7 +511,7 @@ class FinishTimes:
         self, now: float, turning: list[TrajectoryView], prompt_tokens: Floats, min_gain: float, limit: int
     ) -> Iterator[tuple[TrajectoryView, ReplicaId, float]]:
         """Greedily yield the best mid-turn migrations, one at a time, since each changes the loads."""
-        loads = self._loads
+        loads = self.loads
         known = [loads.by_trajectory[t.trajectory_id] for t in turning]
         at = np.array([load.index for load in known])
         remaining = np.array([load.remaining_tokens for load in known])
@@ -541,7 +537,7 @@ class FinishTimes:
 
     def _generating(self, view: ClusterView) -> list[TrajectoryView]:
         """Return the tracked trajectories that are generating on an available replica."""
-        loads = self._loads
+        loads = self.loads
         loads.sweep(view)
         found = [view.trajectories[known] for known in loads.by_trajectory]
         return [
@@ -555,7 +551,7 @@ class FinishTimes:
 
         The turn's start time is kept, for the next estimate of its progress.
         """
-        loads = self._loads
+        loads = self.loads
         old = loads.by_trajectory[trajectory.trajectory_id]
         loads.forget(trajectory.trajectory_id)
         context_tokens = trajectory.prompt_tokens + done_tokens + remaining_tokens / 2
@@ -571,7 +567,7 @@ class FinishTimes:
 
         The shapes are [trajectories] and [trajectories, replicas].
         """
-        loads = self._loads
+        loads = self.loads
         own, num, now_s = remaining**loads.power, loads.num, loads.now_s()
         without_s = loads.step_s_at(at, num[at] - 1.0, loads.context_tokens[at] - context)
         beside = np.minimum(loads.weight[at] - own, (num[at] - 1.0) * own)

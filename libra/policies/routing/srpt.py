@@ -158,7 +158,7 @@ class Srpt:
     ) -> None:
         self._config = config
         self._lengths = OnlineLengths(evidence)
-        self._work = WorkLedger(lambda tp: config.weights.get(tp, tp))
+        self._work = WorkLedger(self._weight)
         self._placement = Placement(self._choose, self._rank)
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:

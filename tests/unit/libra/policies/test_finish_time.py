@@ -109,7 +109,7 @@ def test_without_a_ready_replica_nothing_is_chosen_and_nothing_booked():
     (trajectory,) = board.arrive(0)
     board.begin(trajectory)
     assert times.choose(board.state.now, board.state.trajectories[trajectory], 10.0, board.state) is None
-    assert not times._loads.by_trajectory
+    assert not times.loads.by_trajectory
 
 
 def test_a_degree_that_the_experiment_did_not_name_counts_as_the_nearest():
@@ -249,7 +249,7 @@ def test_loads_are_those_of_the_live_trajectories(script):
                 board.does(act.AbortTurn(trajectory, board.state.trajectories[trajectory].submit_id, ""))
                 board.fail_turn(trajectory, FailureKind.ABORTED)
                 board.does(act.DropTrajectory(trajectory, DropReason.STALE, ""))
-    loads = times._loads
+    loads = times.loads
     loads.sweep(board.state)
     assert sorted(loads.by_trajectory) == sorted(live)
     resident = [board.state.replicas[ReplicaId(i)].num_resident for i in range(3)]
@@ -280,7 +280,7 @@ def test_a_replica_is_not_taken_for_slow_because_others_load_it():
     board, times = Board((1, 1)), finish_times()
     board.happens(ev.PeerLoadsSampled((ReplicaId(0),), (500,), (500,)))
     times.on_event(ev.PeerLoadsSampled((ReplicaId(0),), (500,), (500,)), board.state)
-    loads = times._loads
+    loads = times.loads
     beside, alone = loads.now_s().tolist()
     assert beside > 1.5 * alone
     assert loads.with_one_more_s(0.0)[0] > 1.5 * loads.with_one_more_s(0.0)[1]
