@@ -16,7 +16,7 @@ from typing import Final
 from libra.core.errors import UserError
 from libra.cost.hardware import GIB
 from libra.cost.sourced_defaults import sourced
-from libra.cost.sync import H200, SyncCost
+from libra.cost.sync import H200, SyncCost, check_tp
 
 _MANY_TOKENS: Final = 1 << 20
 """A token count large enough to make latency negligible, so that subtracting it loses no precision."""
@@ -57,15 +57,15 @@ class MigrationCost:
 
         KV heads that the target replicates are sent once per copy.
         """
-        _check_tp(target_tp)
+        check_tp(target_tp)
         model = self.sync.model
         state_bytes = model.state_bytes(target_tp) if num_tokens else 0
         return target_tp * (num_tokens * model.kv_bytes_per_token(target_tp) + state_bytes)
 
     def copy_s(self, num_bytes: int, source_tp: int, target_tp: int, *, same_node: bool) -> float:
         """Return the time from request to arrival of a KV copy, if neither replica has another in flight."""
-        _check_tp(source_tp)
-        _check_tp(target_tp)
+        check_tp(source_tp)
+        check_tp(target_tp)
         if same_node:
             link_gib_per_s = self.config.node_share * self.sync.gpu.node_bytes_per_s / GIB
         else:
@@ -77,8 +77,3 @@ class MigrationCost:
         many = self.num_bytes(_MANY_TOKENS, target_tp)
         seconds = self.copy_s(many, source_tp, target_tp, same_node=same_node)
         return (seconds - self.config.latency_s) / _MANY_TOKENS
-
-
-def _check_tp(tp: int) -> None:
-    if tp < 1:
-        raise UserError(f"tp must be at least 1, not {tp}")

@@ -155,8 +155,7 @@ class SyncCost:
             layout: The trainer's layout, for a `direct` sync. None assumes that the model is sharded over one
                 node.
         """
-        if tp < 1:
-            raise UserError(f"tp must be at least 1, not {tp}")
+        check_tp(tp)
         whole_gib = self.weights_gib if self.config.mode == "none" else self.synced_bytes / GIB
         fixed_s, shard_gib = self.config.load_fixed_s, whole_gib / tp * self._copies(tp)
         copy = self.host_copy_gib_per_s(self.config.h2d_gib_per_s)
@@ -236,3 +235,9 @@ class SyncCost:
     def _software_s(self, num_bytes: int) -> float:
         rate = self.config.stream_gib_per_s * min(1.0, self.gpu.pcie_bytes_per_s / _PCIE5_BYTES_PER_S)
         return self._host_s + (num_bytes / GIB / rate if rate else 0.0)
+
+
+def check_tp(tp: int) -> None:
+    """Raise `UserError` unless the TP size is at least 1."""
+    if tp < 1:
+        raise UserError(f"tp must be at least 1, not {tp}")
