@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from libra.cost.hardware import Gpu, Model, catalogue_twin
-from libra.cost.serving.analytic import GPUS_PER_NODE, crosses_network
+from libra.cost.serving.analytic import crosses_network
 from libra.cost.serving.step_time import ReplicaCost
 
 Basis: TypeAlias = Literal["measured", "checked", "unchecked"]
@@ -122,7 +122,7 @@ def _replica_error(gpu: Gpu, model: Model, cost: ReplicaCost, *, fitted: bool) -
     """Return a replica's expected percentage error, how its cost was validated, and what was never measured."""
     if cost.method == "measured":
         return _MEASURED_PERCENT, "measured", ""
-    if crosses_network(gpu, cost.tp, GPUS_PER_NODE):
+    if crosses_network(gpu, cost.tp):
         return _MULTI_NODE_PERCENT, "unchecked", "an engine across nodes"
     if cost.method != "analytic" or not fitted:
         return _UNCHECKED_PERCENT, "unchecked", "this source of costs"

@@ -559,7 +559,7 @@ def _free_cache_bytes(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> 
     """
     gpu_gib = job.pool.gpu.memory_gib
     share = share_beside_trainer(
-        engines.memory.utilization, gpu_gib, _colocation_cost(plan, job, engines).resident_gib
+        engines.memory.utilization, gpu_gib, _colocation_cost(plan, job).resident_gib
     )
     return int((share * gpu_gib - _engine_gib(job, engines, 0)) * GIB)
 
@@ -579,14 +579,14 @@ def _paused_cache_bytes(leanest: MemoryPlan, job: Sizing, engines: SharedEngines
     return _given_cache_bytes(job, engines) or min(usable, _free_cache_bytes(leanest, job, engines))
 
 
-def _colocation_cost(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> ColocationCost:
+def _colocation_cost(plan: MemoryPlan, job: Sizing) -> ColocationCost:
     sync = SyncCost(job.pool.gpu, job.model, SyncCostConfig(mode="direct"), job.pool.gpus_per_node)
     return ColocationCost(TransitionCost(sync), plan.layout, pauses=plan.pauses)
 
 
 def _step_s(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> float:
     """Return the part of a colocated step's time that the memory plan affects: training, handover and decoding."""
-    colocation, size = _colocation_cost(plan, job, engines), min(engines.sizes)
+    colocation, size = _colocation_cost(plan, job), min(engines.sizes)
     handover_s = colocation.sleep_s(size) + colocation.offload_s() + colocation.wake_s(size)
     return _train_s(plan.layout, job, job.pool.gpu) + handover_s + _decode_s(plan, job, engines)
 

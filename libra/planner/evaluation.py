@@ -102,18 +102,16 @@ def turns_of_a_plan(problem: Problem, sizes: TrajectorySizes) -> float:
     return num_batches * problem.batch_size * float(sizes.num_turns.mean())
 
 
-def simulated(
-    evaluate: Evaluator, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int = NUM_STEPS
-) -> Simulated:
+def simulated(evaluate: Evaluator, plans: Sequence[Plan], sizes: TrajectorySizes) -> Simulated:
     """Simulate each distinct plan and return the step times. List the plan predicted to be best first.
 
     Raises:
-        UserError: If no plan completes `num_steps` train steps.
+        UserError: If no plan completes `NUM_STEPS` train steps.
     """
     plans = tuple(dict.fromkeys(plans))
-    step_s = tuple(evaluate(plans, sizes, num_steps))
+    step_s = tuple(evaluate(plans, sizes, NUM_STEPS))
     if not isfinite(min(step_s)):
-        raise UserError(f"no plan of {len(plans)} gets {num_steps} train steps done in simulation")
+        raise UserError(f"no plan of {len(plans)} gets {NUM_STEPS} train steps done in simulation")
     return Simulated(plans, step_s)
 
 

@@ -1,5 +1,7 @@
 """The catalogue of GPUs and models: published figures, exact parameter counts, KV capacity."""
 
+from dataclasses import replace
+
 import pytest
 
 from executor.trainer.models.shape import ModelShape
@@ -158,14 +160,14 @@ def test_tp_degrees_beyond_the_kv_heads_add_only_the_room_of_their_weights():
 
 def test_kv_in_fp8_holds_twice_as_many_tokens():
     gpu, model = find_gpu("A800"), find_model("Qwen3-14B")
-    assert kv_capacity_tokens(gpu, model, 2, kv_dtype="fp8") == pytest.approx(
+    assert kv_capacity_tokens(gpu, replace(model, kv_dtype="fp8"), 2) == pytest.approx(
         2 * kv_capacity_tokens(gpu, model, 2), abs=1
     )
 
 
 def test_an_engine_with_another_workspace():
     gpu, model = find_gpu("H100"), find_model("Qwen3-8B")
-    less, more = (kv_capacity_tokens(gpu, model, 1, workspace_gib=gib) for gib in (6.0, 2.0))
+    less, more = (kv_capacity_tokens(replace(gpu, engine_workspace_gib=gib), model, 1) for gib in (6.0, 2.0))
     assert more - less == pytest.approx(4 * 1024**3 / model.kv_bytes_per_token(), abs=2)
 
 
