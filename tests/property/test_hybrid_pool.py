@@ -1,6 +1,6 @@
 """The elastic hybrid pool under any order of events, swaps of plans among them, on GPUs that refuse a second process.
 
-The world below does what orders say, member by member, and remembers by itself what runs where and who trains.
+The world below does what orders say, member by member, and remembers by itself what runs where.
 """
 
 import hypothesis.strategies as st
@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from libra.config.schema import ClusterConfig
 from libra.core.errors import UserError
 from libra.planner.elastic.config import ElasticHybridConfig
-from libra.planner.elastic.loan import LoanState, Order, Report
+from libra.planner.elastic.loan import LoanState, Order
 from libra.planner.elastic.pool import BorrowSignal, HybridPool
 from libra.planner.placement import place
 from libra.planner.transition import ActivePlan, Transition, TransitionConfig, TransitionRun, plan_transition
@@ -45,13 +45,11 @@ class PoolMachine(RuleBasedStateMachine):
         placement = place(data.draw(plans(cluster)), cluster)
         self.core = placement.trainer
         self.pool = HybridPool(placement, config)
-        self.token = self.pool.take_over("first")
         self.backend = GpuWorld.of(placement)
         self.now, self.step, self.version = 0.0, 0, 0
         self.orders: dict[int, Order] = {}  # the last of each generation
         self.asked: list[tuple[int, int]] = []  # members that have not done it yet
-        self.told: list[Report] = []
-        self.training: dict[int, frozenset[int]] = {0: frozenset()}  # loans that train, by membership epoch
+        self.told: list[tuple[int, LoanState]] = []
         self.transition: Transition | None = None
         self.run: TransitionRun | None = None
         self.steps: list[Step] = []
@@ -67,13 +65,7 @@ class PoolMachine(RuleBasedStateMachine):
                     self.backend.put(replica.gpus, f"engine {replica.replica_id}")
             elif order.state is not LoanState.ACTIVE:
                 self.asked += [(order.generation, gpu) for replica in order.replicas for gpu in replica.gpus]
-        active = frozenset(g for g, order in self.orders.items() if order.state is LoanState.ACTIVE)
-        assert self.training.setdefault(self.pool.membership_epoch, active) == active
         self.begin_swap_when_clear()
-
-    def tell(self, report: Report) -> None:
-        self.told.append(report)
-        self.obey(self.pool.report(self.now, report))
 
     def live(self) -> list[int]:
         """Replicas that serve: their engines run on all of their GPUs, and no step of a swap is about them."""
@@ -87,13 +79,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     def snapshot(self):
         pool = self.pool
-        return (
-            pool.placement,
-            dict(pool.loans),
-            pool.membership_epoch,
-            pool.way_is_clear,
-            pool.capacity(self.live()),
-        )
+        return pool.placement, dict(pool.loans), pool.way_is_clear, pool.capacity(self.live())
 
     # Loans
 
@@ -105,7 +91,6 @@ class PoolMachine(RuleBasedStateMachine):
         self.obey(
             self.pool.follow(
                 self.now,
-                self.token,
                 BorrowSignal(self.step, num, "wanted"),
                 live[::-1] if backwards else live,
             )
@@ -118,10 +103,10 @@ class PoolMachine(RuleBasedStateMachine):
             assert serving > 0
 
     @precondition(lambda self: self.asked)
-    @rule(data=st.data(), version=st.sampled_from([7, 7, 7, 7, 8]))
-    def a_member_has_done_it(self, data, version) -> None:
+    @rule(data=st.data())
+    def a_member_has_done_it(self, data) -> None:
         generation, gpu = data.draw(st.sampled_from(self.asked))
-        self.member_does(generation, gpu, version)
+        self.member_does(generation, gpu)
 
     @precondition(lambda self: self.asked)
     @rule(data=st.data(), num_states=st.integers(1, 4))
@@ -132,7 +117,7 @@ class PoolMachine(RuleBasedStateMachine):
                 if member in self.asked:
                     self.member_does(*member)
 
-    def member_does(self, generation, gpu, version=7) -> None:
+    def member_does(self, generation, gpu) -> None:
         self.asked.remove((generation, gpu))
         state = self.orders[generation].state
         if state is LoanState.REQUESTED:
@@ -140,7 +125,9 @@ class PoolMachine(RuleBasedStateMachine):
             self.backend.put([gpu], f"rank of {generation}")
         elif state is LoanState.RETURNING:
             self.backend.running.pop(gpu, None)
-        self.tell(Report(generation, state, frozenset({gpu}), version))
+        if all(each[0] != generation for each in self.asked):
+            self.told.append((generation, state))
+            self.obey(self.pool.report(generation, state))
 
     @precondition(lambda self: self.pool.loans)
     @rule(data=st.data())
@@ -148,7 +135,7 @@ class PoolMachine(RuleBasedStateMachine):
         generation = data.draw(st.sampled_from(sorted(self.pool.loans)))
         gpu = data.draw(st.sampled_from(sorted(self.pool.loans[generation].gpus)))
         self.backend.running.pop(gpu, None)
-        self.obey(self.pool.rank_failed(self.now, generation, gpu))
+        self.obey(self.pool.cancel(self.now, generation, "a rank failed"))
         assert generation not in self.pool.loans or not self.pool.loans[generation].is_lent
 
     @precondition(lambda self: self.pool.loans)
@@ -162,7 +149,6 @@ class PoolMachine(RuleBasedStateMachine):
     def time_passes(self, later) -> None:
         self.now += later
         self.obey(self.pool.on_time(self.now))
-        assert self.pool.next_deadline_s > self.now
         assert all(loan.deadline_s > self.now for loan in self.pool.loans.values())
 
     @rule(num=st.integers(1, 3))
@@ -175,22 +161,12 @@ class PoolMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.told)
     @rule(data=st.data())
     def something_is_told_late(self, data) -> None:
-        report = data.draw(st.sampled_from(self.told))
-        loan = self.pool.loans.get(report.generation)
-        if loan is None or loan.state is not report.state or not report.gpus & loan.waiting_for:
+        generation, state = data.draw(st.sampled_from(self.told))
+        loan = self.pool.loans.get(generation)
+        if loan is None or loan.state is not state:
             before = self.snapshot()
-            assert self.pool.report(self.now, report) == ()
+            assert self.pool.report(generation, state) == ()
             assert self.snapshot() == before
-
-    @rule(old=st.integers(0, 3))
-    def another_planner_writes(self, old) -> None:
-        before = self.snapshot()
-        with pytest.raises(UserError, match="let one planner write"):
-            self.pool.follow(
-                self.now, self.token - 1 - old, BorrowSignal(self.step + 1, 3, "mine"), self.live()
-            )
-        assert self.snapshot() == before
-        self.token = self.pool.take_over("next")
 
     # Swaps of plans
 
@@ -199,14 +175,14 @@ class PoolMachine(RuleBasedStateMachine):
     def another_plan_is_wanted(self, data, strategy) -> None:
         wanted = data.draw(plans(self.cluster))
         self.transition = plan_transition(self.pool.placement, wanted, COSTS, TransitionConfig(strategy))
-        self.obey(self.pool.make_way(self.now, self.token, self.transition))
+        self.obey(self.pool.make_way(self.now, self.transition))
 
     @precondition(lambda self: self.transition is not None)
     @rule()
     def and_another_at_the_same_time(self) -> None:
         before = self.snapshot()
         with pytest.raises(UserError, match="in progress"):
-            self.pool.make_way(self.now, self.token, self.transition)
+            self.pool.make_way(self.now, self.transition)
         assert self.snapshot() == before
 
     def begin_swap_when_clear(self) -> None:
@@ -221,7 +197,7 @@ class PoolMachine(RuleBasedStateMachine):
             self.backend.begin(step.change)
             self.steps.append(step)
         if self.run.finished:
-            self.pool.settle(self.token, self.run.placement)
+            self.pool.settle(self.run.placement)
             if self.transition.resizes_trainer:
                 self.core = self.pool.placement.trainer
             self.transition = self.run = None
@@ -240,7 +216,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def every_gpu_has_the_process_of_its_owner(self) -> None:
-        if not hasattr(self, "world"):
+        if not hasattr(self, "backend"):
             return
         placement = self.pool.placement if self.run is None else self.run.placement
         expected = GpuWorld.of(placement).running
@@ -253,22 +229,14 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def loans_leave_the_core_alone(self) -> None:
-        if hasattr(self, "world"):
+        if hasattr(self, "backend"):
             assert self.pool.placement.trainer == self.core
-
-    @invariant()
-    def gradients_count_only_in_their_epoch(self) -> None:
-        if hasattr(self, "world"):
-            now = self.pool.membership_epoch
-            for epoch in range(now + 1):
-                counted = {generation for generation in self.orders if self.pool.counts(generation, epoch)}
-                assert counted == (self.training[now] if epoch == now else set())
 
     def teardown(self) -> None:
         """When all is called back and left alone, every replica serves again."""
-        if not hasattr(self, "world"):
+        if not hasattr(self, "backend"):
             return
-        self.obey(self.pool.follow(self.now, self.token, BorrowSignal(self.step, 0, "over"), ()))
+        self.obey(self.pool.follow(self.now, BorrowSignal(self.step, 0, "over"), ()))
         while self.asked or self.steps:
             if self.asked:
                 self.member_does(*self.asked[0])

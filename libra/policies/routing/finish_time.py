@@ -50,6 +50,7 @@ trajectories.
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from math import inf, log
 from typing import Final, NamedTuple, TypeAlias
 
@@ -60,9 +61,7 @@ from libra.core import events as ev
 from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, ReplicaView, TrajectoryView
 from libra.cost.serving.step_time import ReplicaCost
-
-Floats = npt.NDArray[np.float64]
-Ints = npt.NDArray[np.int64]
+from libra.workloads.table import Floats, Ints
 
 _AVERAGING_TURNS: Final = 64.0
 """The number of turns over which a replica's decode speed is averaged."""
@@ -81,6 +80,7 @@ _SHORTLIST: Final = 1024
 """The number of migration candidates, by largest gain, that are kept after the first move of a pass."""
 
 
+@dataclass(slots=True, eq=False)
 class Load:
     """The load that one trajectory puts on a replica: its predicted remaining tokens and context length.
 
@@ -89,14 +89,11 @@ class Load:
         since_s: When the trajectory was placed there.
     """
 
-    __slots__ = ("context_tokens", "index", "remaining_tokens", "since_s", "weight")
-
-    def __init__(self, index: int, remaining_tokens: float, context_tokens: float, since_s: float) -> None:
-        self.index = index
-        self.remaining_tokens = remaining_tokens
-        self.context_tokens = context_tokens
-        self.since_s = since_s
-        self.weight = 0.0  # Set to remaining_tokens ** power by `ReplicaLoads.book`.
+    index: int
+    remaining_tokens: float
+    context_tokens: float
+    since_s: float
+    weight: float = 0.0  # Set to remaining_tokens ** power by `ReplicaLoads.book`.
 
 
 class ReplicaLoads:
@@ -358,16 +355,12 @@ class FinishTimes:
     ) -> None:
         self._care = care
         self._min_gain = min_gain
-        self._loads = ReplicaLoads(costs, power)
+        self.loads = ReplicaLoads(costs, power)
+        """The predicted load assigned to each replica."""
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
         """Update the replicas' loads and speeds. Call this on every event, before `choose`."""
-        self._loads.on_event(event, view)
-
-    @property
-    def loads(self) -> ReplicaLoads:
-        """The predicted load assigned to each replica."""
-        return self._loads
+        self.loads.on_event(event, view)
 
     def choose(
         self,
@@ -385,7 +378,7 @@ class FinishTimes:
             remaining_tokens: The predicted output tokens until the trajectory ends.
             copies: The cost of copying its KV cache to each of `loads.ids`, or None if that is impossible.
         """
-        loads = self._loads
+        loads = self.loads
         if len(loads.ids) != len(view.replicas):
             loads.see(view)
         loads.forget(trajectory.trajectory_id)
@@ -405,7 +398,7 @@ class FinishTimes:
         return Chosen(loads.ids[best], gain, by_copy is not None and best != home and bool(by_copy[best]))
 
     def _best(self, growth: Floats, home: int | None, view: ClusterView) -> int | None:
-        loads = self._loads
+        loads = self.loads
         if not loads.ids:
             return None
         for _ in range(2):
@@ -436,7 +429,7 @@ class FinishTimes:
             The increases, in seconds ** power and infinite for unavailable replicas, and a mask of
                 the replicas for which a KV copy is cheaper than a prefill.
         """
-        loads = self._loads
+        loads = self.loads
         num, now_s = loads.num, loads.now_s()
         then_s = loads.with_one_more_s(context_tokens)
         prefill_s = loads.prefill_s * prompt_tokens
@@ -464,7 +457,7 @@ class FinishTimes:
             own: Its remaining tokens ** power.
             others: The sum of remaining tokens ** power over the replica's other trajectories.
         """
-        power, care = self._loads.power, self._care
+        power, care = self.loads.power, self._care
         if care != 1.0:
             others = care * others
         if power == 1.0:
@@ -476,14 +469,14 @@ class FinishTimes:
 
     def _prefill_cost(self, then_s: Floats, prefill_s: Floats, remaining: Floats | float) -> Floats:
         """Return what a prefill adds to the total finish time, by delaying every trajectory on the replica."""
-        loads, power = self._loads, self._loads.power
+        loads, power = self.loads, self.loads.power
         if power == 1.0:
             return prefill_s * (loads.num + 1.0)
         return power * then_s ** (power - 1.0) * prefill_s * (remaining ** (power - 1.0) + loads.weight_less)
 
     def _own_wait(self, then_s: Floats, wait_s: Floats, remaining: float) -> Floats:
         """Return what a wait that delays only one trajectory adds to the total finish time."""
-        power = self._loads.power
+        power = self.loads.power
         return (
             wait_s if power == 1.0 else power * then_s ** (power - 1.0) * remaining ** (power - 1.0) * wait_s
         )
@@ -496,7 +489,7 @@ class FinishTimes:
         The load estimates of running turns are refreshed first. The first move costs O(trajectories x
         replicas), and each further one O(`_SHORTLIST` x replicas).
         """
-        loads = self._loads
+        loads = self.loads
         turning = self._generating(view) if limit else []
         if not turning:
             return
@@ -518,7 +511,7 @@ class FinishTimes:
         self, now: float, turning: list[TrajectoryView], prompt_tokens: Floats, min_gain: float, limit: int
     ) -> Iterator[tuple[TrajectoryView, ReplicaId, float]]:
         """Greedily yield the best mid-turn migrations, one at a time, since each changes the loads."""
-        loads = self._loads
+        loads = self.loads
         known = [loads.by_trajectory[t.trajectory_id] for t in turning]
         at = np.array([load.index for load in known])
         remaining = np.array([load.remaining_tokens for load in known])
@@ -544,7 +537,7 @@ class FinishTimes:
 
     def _generating(self, view: ClusterView) -> list[TrajectoryView]:
         """Return the tracked trajectories that are generating on an available replica."""
-        loads = self._loads
+        loads = self.loads
         loads.sweep(view)
         found = [view.trajectories[known] for known in loads.by_trajectory]
         return [
@@ -558,7 +551,7 @@ class FinishTimes:
 
         The turn's start time is kept, for the next estimate of its progress.
         """
-        loads = self._loads
+        loads = self.loads
         old = loads.by_trajectory[trajectory.trajectory_id]
         loads.forget(trajectory.trajectory_id)
         context_tokens = trajectory.prompt_tokens + done_tokens + remaining_tokens / 2
@@ -574,7 +567,7 @@ class FinishTimes:
 
         The shapes are [trajectories] and [trajectories, replicas].
         """
-        loads = self._loads
+        loads = self.loads
         own, num, now_s = remaining**loads.power, loads.num, loads.now_s()
         without_s = loads.step_s_at(at, num[at] - 1.0, loads.context_tokens[at] - context)
         beside = np.minimum(loads.weight[at] - own, (num[at] - 1.0) * own)
