@@ -13,14 +13,14 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import isfinite
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, cast
 
 import numpy as np
 import pandas as pd
 
 from libra.record.frames import Frame
-from sim.results.data.sweep_files import SweepFile
-from sim.results.judging import Judgement
+from libra.results.run import RecordedRun
+from sim.results.compared_sweep import JudgedSweep
 from sim.results.labels import number
 from sim.results.stats import Floats, Interval, grouped, interval_over_seeds
 
@@ -36,23 +36,6 @@ REGRET_TITLE: Final = (
 )
 LOWER_BOUND: Final = "lower bound"
 """The label of the makespan's lower bound when it is plotted beside the policies."""
-
-
-class Sweep(Protocol):
-    """The members of `sim.results.sweep.SweepResult` that comparisons of routing policies use."""
-
-    @property
-    def file(self) -> SweepFile: ...
-    @property
-    def axes(self) -> list[str]: ...
-    @property
-    def frame(self) -> Frame: ...
-    @property
-    def scheduling(self) -> list[tuple[Mapping[str, str], Any]]: ...
-    def judgement(self, first: Mapping[str, str], second: Mapping[str, str], metric: str) -> Judgement: ...
-    def unequal_work(self, first: Mapping[str, str], second: Mapping[str, str], metric: str) -> str: ...
-    def seeds_are_copies(self, first: Mapping[str, str], second: Mapping[str, str]) -> bool: ...
-    def trains_on_other_data(self, first: Mapping[str, str], second: Mapping[str, str]) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +58,7 @@ class Regret:
     to_bound: tuple[Interval, int] | None
 
 
-def policy_axis(sweep: Sweep) -> str:
+def policy_axis(sweep: JudgedSweep[RecordedRun]) -> str:
     """Return the sweep axis that varies the routing policy, or "" if there is none.
 
     The axis is detected from the runs' configs. If no config was recorded, an axis named `policy` is used.
@@ -97,7 +80,7 @@ def policy_axis(sweep: Sweep) -> str:
     return "policy" if unknown and "policy" in sweep.axes else ""
 
 
-def oracle_point(sweep: Sweep, axis: str) -> str:
+def oracle_point(sweep: JudgedSweep[RecordedRun], axis: str) -> str:
     """Return the value of `axis` whose router knows trajectory lengths in advance, or "" if none does."""
     for point, scheduling in sweep.scheduling:
         if isinstance(scheduling, dict) and cast(dict[str, Any], scheduling).get("scheduler_type") == ORACLE:
@@ -105,7 +88,7 @@ def oracle_point(sweep: Sweep, axis: str) -> str:
     return ""
 
 
-def regrets(sweep: Sweep) -> list[Regret]:
+def regrets(sweep: JudgedSweep[RecordedRun]) -> list[Regret]:
     """Return how far each routing policy's makespan exceeds an ideal router's and a lower bound.
 
     There is a row per policy and combination of the other sweep axes, in grid order. The means over all
@@ -140,7 +123,7 @@ def regrets(sweep: Sweep) -> list[Regret]:
     return rows
 
 
-def regret_rows(sweep: Sweep) -> list[list[str]]:
+def regret_rows(sweep: JudgedSweep[RecordedRun]) -> list[list[str]]:
     """Return the table of each routing policy's excess makespan as rows of strings, header first.
 
     Return [] if there is no reference to compare with (an oracle router or a lower bound).
@@ -170,7 +153,7 @@ def regret_rows(sweep: Sweep) -> list[list[str]]:
     return rows
 
 
-def regret_notes(sweep: Sweep) -> list[str]:
+def regret_notes(sweep: JudgedSweep[RecordedRun]) -> list[str]:
     """Return footnotes for the table of routing policies' excess makespan, or why there is no table."""
     axis = policy_axis(sweep)
     if not axis:
@@ -198,7 +181,7 @@ def regret_notes(sweep: Sweep) -> list[str]:
     return notes
 
 
-def makespan_frame(sweep: Sweep) -> Frame:
+def makespan_frame(sweep: JudgedSweep[RecordedRun]) -> Frame:
     """Return each routing policy's makespan per seed, for a bar chart.
 
     The theoretical lower bound comes first, as if it were a policy. The oracle router follows, and then the

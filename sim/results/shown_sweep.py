@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
@@ -30,9 +29,6 @@ ShownRunT = TypeVar("ShownRunT", bound=ShownRun, covariant=True)
 
 class ShownSweep(ExplainedSweep[ShownRunT]):
     """A sweep's results with the tables and plots that its report needs."""
-
-    def _open_run(self, folder: Path) -> ShownRunT:
-        return cast(ShownRunT, ShownRun(folder))
 
     def details(self, point: Arm | None = None) -> str:
         """Return the full comparison of the sweep's variants as text.

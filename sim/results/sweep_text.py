@@ -11,24 +11,24 @@ A comparison is skipped if the policies did unequal work (`sim.results.judging`)
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import combinations, islice
 from math import isfinite
-from typing import Final, Protocol
+from typing import Final
 
 import numpy as np
 
-from libra.record.frames import Frame
 from libra.record.summary.metrics import METRICS
 from libra.results.run import RecordedRun
-from sim.results.data.sweep_files import CellKey, FailedCell, SweepFile, points_in_order
+from sim.results.compared_sweep import JudgedSweep
+from sim.results.data.sweep_files import points_in_order
 from sim.results.explaining import explanation
 from sim.results.explaining.summary import duration_line, wrapped
 from sim.results.explaining.sweep import ExplainedSweep, difference_lines, reservations
 from sim.results.judging import MARGIN_PERCENT, Outcome, outcome_of
 from sim.results.labels import HEADLINE, difference, interval, label, number, sentence
-from sim.results.regret import MAKESPAN, REGRET_TITLE, Sweep, policy_axis, regret_notes, regret_rows
+from sim.results.regret import MAKESPAN, REGRET_TITLE, policy_axis, regret_notes, regret_rows
 from sim.results.stats import (
     DECIDED,
     MIN_BOOTSTRAP_PAIRS,
@@ -167,34 +167,12 @@ def _regret_and_win_lines(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
     return lines
 
 
-class _Summarized(Protocol):
-    """The subset of `sim.results.sweep.SweepResult` that the comparison table needs."""
-
-    @property
-    def file(self) -> SweepFile: ...
-    @property
-    def axis(self) -> str: ...
-    @property
-    def axes(self) -> list[str]: ...
-    @property
-    def other_axes(self) -> list[str]: ...
-    @property
-    def metrics(self) -> list[str]: ...
-    @property
-    def frame(self) -> Frame: ...
-    @property
-    def failed(self) -> Sequence[FailedCell]: ...
-    def cell_name(self, key: CellKey) -> str: ...
-    def differences(self, metric: str | None = None) -> list[PairedDifference]: ...
-    def at(self, point: Mapping[str, str]) -> Frame: ...
-
-
-def _has_estimates(sweep: _Summarized) -> bool:
+def _has_estimates(sweep: JudgedSweep[RecordedRun]) -> bool:
     """Return whether any of a sweep's simulations stopped early and extrapolated its metrics."""
     return "is_estimate" in sweep.frame and bool(sweep.frame["is_estimate"].eq(1).any())
 
 
-def sweep_rows(sweep: _Summarized) -> list[list[str]]:
+def sweep_rows(sweep: JudgedSweep[RecordedRun]) -> list[list[str]]:
     """Return the rows of a sweep's comparison table, header first, or [] if no run has finished.
 
     Column `n` counts the seeds in each mean.
@@ -212,7 +190,7 @@ def sweep_rows(sweep: _Summarized) -> list[list[str]]:
     columns = [*sweep.other_axes, sweep.axis] if sweep.axis else []
     head = [*columns, shown.unit or shown.name, "difference", "95 % interval", "verdict", "n"]
     rows = [head + [HEADLINE[metric] for metric in extra]]
-    for point in _ordered_points(sweep):
+    for point in points_in_order(sweep.file, sweep.axis):
         cells = sweep.at(point)
         values = cells[sweep.file.metric].dropna().to_numpy(dtype=np.float64)
         row = compared.get((sweep.axis, tuple(point.values())))
@@ -234,7 +212,7 @@ def sweep_rows(sweep: _Summarized) -> list[list[str]]:
     return rows if sweep.frame["status"].eq("finished").any() else []
 
 
-def sweep_footnotes(sweep: _Summarized) -> list[str]:
+def sweep_footnotes(sweep: JudgedSweep[RecordedRun]) -> list[str]:
     """Return the footnotes for a sweep's comparison table."""
     notes: list[str] = []
     rows = sweep.differences()
@@ -257,7 +235,7 @@ def sweep_footnotes(sweep: _Summarized) -> list[str]:
     return notes + _verdict_notes(sweep)
 
 
-def _verdict_notes(sweep: _Summarized) -> list[str]:
+def _verdict_notes(sweep: JudgedSweep[RecordedRun]) -> list[str]:
     """Return the footnotes about inconclusive comparisons and failed, missing or cut-off runs."""
     notes: list[str] = []
     rows = sweep.differences()
@@ -280,16 +258,8 @@ def _verdict_notes(sweep: _Summarized) -> list[str]:
     return notes
 
 
-def _key(sweep: _Summarized, row: PairedDifference) -> tuple[str, ...]:
+def _key(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> tuple[str, ...]:
     return tuple(row.point if axis == row.axis else row.others[axis] for axis in sweep.axes)
-
-
-def _ordered_points(sweep: _Summarized) -> list[dict[str, str]]:
-    """Return the sweep's grid points in table order.
-
-    Points that differ only on the comparison axis are adjacent, with the baseline first.
-    """
-    return points_in_order(sweep.file, sweep.axis)
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,12 +279,12 @@ class Duel:
     half_width_percent: float
 
 
-def _compared_metric(sweep: Sweep) -> str:
+def _compared_metric(sweep: JudgedSweep[RecordedRun]) -> str:
     """Return the sweep's metric, or the makespan if neither higher nor lower values are better."""
     return sweep.file.metric if direction(sweep.file.metric) != "neutral" else MAKESPAN
 
 
-def duels(sweep: Sweep) -> list[Duel]:
+def duels(sweep: JudgedSweep[RecordedRun]) -> list[Duel]:
     """Compare every ordered pair of routing policies, at each combination of the other sweep axes.
 
     A pair is skipped if it shares no seed, did unequal work or trained on different data.
@@ -336,7 +306,7 @@ def duels(sweep: Sweep) -> list[Duel]:
 _REVERSED_OUTCOME: Final[dict[Outcome, Outcome]] = {"won": "lost", "lost": "won"}
 
 
-def _compare_both_ways(sweep: Sweep, row: PairedDifference) -> list[Duel]:
+def _compare_both_ways(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> list[Duel]:
     """Return A-versus-B and B-versus-A results, or [] if the two policies cannot be compared.
 
     Both results come from a single comparison, so they mirror each other.
@@ -360,7 +330,7 @@ def _compare_both_ways(sweep: Sweep, row: PairedDifference) -> list[Duel]:
     ]
 
 
-def win_rows(sweep: Sweep, found: list[Duel]) -> list[list[str]]:
+def win_rows(sweep: JudgedSweep[RecordedRun], found: list[Duel]) -> list[list[str]]:
     """Return the rows of the policy-versus-policy win matrix, header first.
 
     Entries read won-tied-lost for row against column, with `?n` for n undecided cases.
@@ -384,7 +354,7 @@ def _cell(count: Counter[Outcome] | None, is_self: bool) -> str:
     return f"{text} ?{count['undecided']}" if count["undecided"] else text
 
 
-def win_title(sweep: Sweep) -> str:
+def win_title(sweep: JudgedSweep[RecordedRun]) -> str:
     """Return the title of the win matrix."""
     return (
         f"won-tied-lost at {MARGIN_PERCENT:g} % of {label(_compared_metric(sweep)).name}, row against column"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import isfinite, nan
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from libra.core.averages import mean
 from libra.record.reader import Run
@@ -19,6 +19,8 @@ from sim.results.stats import DECIDED, PairedDifference, direction
 
 if TYPE_CHECKING:
     from libra.record.frames import Frame
+    from libra.results.run import RecordedRun
+    from sim.results.compared_sweep import JudgedSweep
 
 _EXPLANATORY_METRICS: Final[dict[str, str | None]] = {
     **dict.fromkeys(("step_rollout_wait_s", "step_train_s", "step_publish_s", "step_resize_s"), "step_s"),
@@ -41,14 +43,6 @@ _WORDS: Final = {
 _MIN_PART_FRACTION: Final = 0.2
 """A category of GPU time is mentioned if its change is at least this fraction of the largest change."""
 _MIN_TOTAL_CHANGE: Final = 0.0005
-
-
-class Sweep(Protocol):
-    """The subset of `sim.results.sweep.SweepResult` that this module needs."""
-
-    @property
-    def metrics(self) -> list[str]: ...
-    def differences(self, metric: str | None = None) -> list[PairedDifference]: ...
 
 
 def gpu_time_rows(frame: Frame) -> list[list[str]]:
@@ -94,7 +88,7 @@ def _means(summaries: Sequence[Mapping[str, float]]) -> dict[str, float]:
     return {name: mean(values) for name, values in known.items()}
 
 
-def featured(sweep: Sweep) -> PairedDifference | None:
+def featured(sweep: JudgedSweep[RecordedRun]) -> PairedDifference | None:
     """Return the comparison with the baseline that a sweep's report should highlight.
 
     The result is None if none qualifies (2 to 4 skip `equal` and `unequal work`). The order of preference is:
@@ -125,7 +119,7 @@ def _gain(row: PairedDifference) -> float:
     return {"higher": size, "lower": -size, "neutral": abs(size)}[direction(row.metric)]
 
 
-def movers(sweep: Sweep, row: PairedDifference) -> str:
+def movers(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> str:
     """Describe the other metrics that changed most in a statistically significant comparison.
 
     Only changes whose confidence interval excludes 0 are included.
