@@ -95,7 +95,7 @@ def route_accuracy(args: argparse.Namespace) -> int:
 def _table(
     name: str, asked: Asked, edges: tuple[float, ...] | None, limits: tuple[float, float]
 ) -> dict[str, Any]:
-    with _progress("prompt") as bar:
+    with _prompt_bar() as bar:
         table: Table = table_of(asked, edges, limits, bar)
     print(
         f"{name}: {len(asked.trajectories):,} trajectories of {len(asked.by_prompt()):,} prompts, "
@@ -131,7 +131,7 @@ def _curve(
         for lengthens in ([None] if args.failure_lengthens is None else _lengthens(args.failure_lengthens))
     ]
     points: list[Curve] = []
-    with _progress("prompt") as bar:
+    with _prompt_bar() as bar:
         bar.reset(total=2 * prompts * len(workloads))
         for workload in workloads:
             asked = make_preset(workload, seed=seed, n_samples=samples)
@@ -177,8 +177,8 @@ def _curve(
     }
 
 
-def _progress(unit: str) -> Any:
-    return Bar(unit=unit, disable=not sys.stderr.isatty(), leave=False, file=sys.stderr)
+def _prompt_bar() -> Any:
+    return Bar(unit="prompt", disable=not sys.stderr.isatty(), leave=False, file=sys.stderr)
 
 
 def _reject_options(args: argparse.Namespace, names: tuple[str, ...], why: str) -> None:

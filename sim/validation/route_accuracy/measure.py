@@ -10,7 +10,7 @@ import math
 import pickle
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import numpy as np
 
@@ -94,18 +94,6 @@ def _by_value(values: Ints) -> list[Ints]:
     return np.split(order, np.flatnonzero(np.diff(values[order])) + 1)
 
 
-class Bar(Protocol):
-    """A tqdm-style progress bar that counts prompts."""
-
-    def reset(self, total: float | None = None) -> None:
-        """Restart the progress bar with a new total."""
-        ...
-
-    def update(self, n: float | None = 1) -> bool | None:
-        """Advance the progress bar by `n`."""
-        ...
-
-
 @dataclass(frozen=True)
 class Table:
     """The scores of all remaining-length predictors on one trace, by predictor name.
@@ -158,9 +146,12 @@ class Curve:
 
 
 def table_of(
-    asked: Asked, edges: tuple[float, ...] | None, payload_limits: tuple[float, float], bar: Bar
+    asked: Asked, edges: tuple[float, ...] | None, payload_limits: tuple[float, float], bar: Any
 ) -> Table:
-    """Score all remaining-length predictors on the trajectories. Bucket `edges` default to terciles."""
+    """Score all remaining-length predictors on the trajectories.
+
+    Bucket `edges` default to terciles, and `bar` is a tqdm bar that counts prompts.
+    """
     rows = rows_of(asked, payload_limits)
     edges = edges or terciles(rows.remaining)
     truth = bucket_of(rows.remaining, edges)
@@ -185,11 +176,11 @@ def curve_point(
     payload_limits: tuple[float, float],
     *,
     seed: int,
-    bar: Bar,
+    bar: Any,
 ) -> Curve:
     """Compare Libra's length predictor with baselines and the Bayes optimum on a synthetic workload.
 
-    Bucket `edges` default to terciles.
+    `edges` and `bar` are as in `table_of`.
     """
     preset = load_preset(workload.preset)
     rows = rows_of(asked, payload_limits)
@@ -197,9 +188,6 @@ def curve_point(
     truth = bucket_of(rows.remaining, edges)
     ours = learned(asked, edges, PredictorConfig(), SignalConfig(*payload_limits), bar.update)
     best = optimal(asked, workload, edges, seed=seed, on_prompt=bar.update)
-    tables = {name: keyed(rows, edges, columns) for name, columns in KEYS.items() if "prompt" in columns}
-    by_id = next(name for name, columns in KEYS.items() if columns == ("prompt",))
-    by_turn = next(name for name, columns in KEYS.items() if columns == ("prompt", "turn"))
     gain = (ours.guess == truth).astype(np.float64) - (best.guess == truth)
     rho, lengthens = workload.group_correlation, workload.failure_lengthens
     return Curve(
@@ -208,8 +196,8 @@ def curve_point(
         edges=edges,
         num_asked=len(truth),
         majority=float((majority(rows, edges).guess == truth).mean()),
-        prompt_id=float((tables[by_id].guess == truth).mean()),
-        id_turn=float((tables[by_turn].guess == truth).mean()),
+        prompt_id=float((keyed(rows, edges, ("prompt",)).guess == truth).mean()),
+        id_turn=float((keyed(rows, edges, ("prompt", "turn")).guess == truth).mean()),
         ours=float((ours.guess == truth).mean()),
         bayes=float((best.guess == truth).mean()),
         bayes_expects=float(best.certainty.mean()),
