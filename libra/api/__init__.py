@@ -10,8 +10,8 @@ from typing import Any, Final
 
 PUBLIC: Final = {
     "Running simulations": {
-        "sim.api": "run sweep search compare reopen SweepJob SearchResult Comparison",
-        "sim": "benchmark BenchmarkResult check CheckedJob sweep_staleness StalenessResult",
+        "sim": "run sweep search compare reopen SweepJob SearchResult Comparison "
+        "benchmark BenchmarkResult check CheckedJob sweep_staleness StalenessResult",
         "sim.advice.api": "advise",
         "sim.advice.result": "Advice Option",
         "sim.validation.replay": "replay ReplayResult",

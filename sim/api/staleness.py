@@ -14,7 +14,7 @@ from libra.job.choices import is_chosen
 from libra.job.deriving.asynchrony import staleness_window
 from libra.job.resolved import Resolved
 from libra.job.sources.arguments import Experiment
-from sim import api
+from sim.api import sweep_call
 from sim.api.job_check import given_job
 from sim.results.staleness import AXIS, Limits, StalenessResult
 from sim.runner.extent import first_steps
@@ -71,7 +71,7 @@ def sweep_staleness(
     with warnings.catch_warnings():
         # Most of the sweep's warnings repeat what the result table shows.
         warnings.simplefilter("ignore", ResultWarning)
-        sweep = api.sweep(experiment, seeds=seeds, set=settings, out=out, jobs=jobs, fresh=fresh)
+        sweep = sweep_call.sweep(experiment, seeds=seeds, set=settings, out=out, jobs=jobs, fresh=fresh)
     result = StalenessResult(sweep, dict(zip(points, pairs, strict=True)))
     for line in result.warnings:
         warnings.warn(line, ResultWarning, stacklevel=3)

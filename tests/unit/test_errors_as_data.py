@@ -13,7 +13,6 @@ import pytest
 
 import executor
 import sim
-import sim.api
 from libra.config.executor.block import ExecutorConfig
 from libra.config.schema import ExperimentConfig
 from libra.system.slurm.config import SlurmConfig
@@ -141,7 +140,7 @@ def flatteners(name: str, tree: ast.AST) -> list[str]:
 
 
 def test_no_error_of_a_python_call_spells_a_flag_as_text():
-    of_sim = (sim.run, sim.sweep, sim.api.search, sim.benchmark, sim.check_policy)
+    of_sim = (sim.run, sim.sweep, sim.search, sim.benchmark, sim.check_policy)
     of_executor = (executor.run, executor.train)
     flags = {
         "sim": flags_of(*of_sim, sim.advise),

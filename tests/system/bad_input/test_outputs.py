@@ -78,7 +78,7 @@ def outputs():
             if f"{name} {flag}" not in INPUTS:
                 yield pytest.param(name, flag, marks=[pytest.mark.soak] * (name in SLOW))
     for name in sim.__all__:
-        call = sim.api.search if name == "search" else getattr(sim, name)
+        call = getattr(sim, name)
         if "out" in inspect.signature(call).parameters:
             yield pytest.param(name, "out=", marks=[pytest.mark.soak] * name.startswith(SLOW))
 

@@ -10,8 +10,8 @@ import executor
 import sim
 from libra.api import Placement
 from libra.core.errors import UserError
+from sim import SearchResult
 from sim.advice.result import Advice
-from sim.api import SearchResult
 from sim.benchmarking.result import BenchmarkResult, Outcome
 from sim.benchmarking.suite import Scenario
 from sim.results import RunResult, SweepResult, compare_runs, open_result

@@ -10,10 +10,9 @@ import pytest
 import executor
 import sim
 from libra import api as libra_api
-from sim import api
 
 SIMULATED = [
-    *(api.run, api.sweep, api.search, api.compare, sim.check, sim.check_policy),
+    *(sim.run, sim.sweep, sim.search, sim.compare, sim.check, sim.check_policy),
     *(libra_api.Placement, libra_api.Admission, libra_api.TrainLoop),
 ]
 

@@ -13,7 +13,7 @@ import sim
 from executor.startup.plan import make_plan
 from libra.migrations.config import CONFIG_VERSION, config_version
 from libra.record.reader import Run
-from sim.api import SearchResult
+from sim import SearchResult
 from sim.cli.main import main
 from sim.results import RunResult
 from sim.validation.replay import replay

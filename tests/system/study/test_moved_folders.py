@@ -107,7 +107,7 @@ def test_a_moved_search_opens_runs_its_winner_and_resumes(laptop, tmp_path):
     project = moved(laptop, tmp_path / "cluster" / "project")
     trials = {each: each.stat().st_mtime_ns for each in project.glob("search/trials/cells/*/manifest.json")}
 
-    opened = sim.api.SearchResult(project / "search")
+    opened = sim.SearchResult(project / "search")
     assert sim.run(opened, record="summary").summary["trained_tokens_per_s"] == rate
     assert search_in(project).winner == first.winner
     assert trials == {each: each.stat().st_mtime_ns for each in trials}

@@ -10,7 +10,7 @@ from statistics import fmean
 import pytest
 
 import sim
-from sim.api import SearchResult
+from sim import SearchResult
 from sim.cli.main import main
 from sim.searches import progress, racing
 from sim.searches.choices import Chooser
