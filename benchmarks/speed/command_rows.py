@@ -117,7 +117,7 @@ str(s); cell("print(sweep)")
 draw(s.plot_differences()); cell("plot_differences")
 """
 _LARGE_CELLS: Final = """
-from sim.results import open_result
+from sim.results.sweep import open_result
 r = open_result("run32"); cell("open_result")
 str(r); cell("print(run)")
 r.turns; cell("turns")

@@ -26,7 +26,8 @@ from sim.runner.endings import cells_cut_off, cut_off_message
 from sim.runner.job_checks import findings_of
 
 if TYPE_CHECKING:
-    from sim.results import RunResult, SweepResult
+    from sim.results.run import RunResult
+    from sim.results.sweep import SweepResult
     from sim.sweeps.execute import CellResult
 
 _Rows: TypeAlias = list[tuple[str, Any, str]]

@@ -14,8 +14,8 @@ from libra.record.writer import Level
 from sim.api.arguments import check_level, delete_when_unreferenced, discard, output_folder, with_estimate
 from sim.api.job_check import given_job, warn_of_run
 from sim.api.one_run import simulate_into
-from sim.results import RunResult
 from sim.results.progress import is_watched, simulated_time
+from sim.results.run import RunResult
 from sim.runner.extent import print_estimate
 from sim.runner.provenance import provenance
 from sim.sweeps.grid import entries_of

@@ -190,7 +190,7 @@ def paired_difference(
 
     Args:
         frame: One row per simulation, with the axes, `seed` and the metric (NaN if it failed), like
-            `sim.results.SweepResult.frame`.
+            `sim.SweepResult.frame`.
     """
     rows: list[PairedDifference] = []
     for others, group in grouped(frame, other_axes):

@@ -3,9 +3,7 @@
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from sim.results.data.sweep_files import (
-    read_sweep_file,
-)
+from sim.results.data.sweep_files import is_sweep, read_sweep_file, result_folder
 from sim.results.labels import Arm
 from sim.results.report_folder import report_folder
 from sim.results.run import RunResult
@@ -45,3 +43,13 @@ class SweepResult(ShownSweep[RunResult]):
             if name.startswith("_") or hasattr(type(self), name) or not hasattr(RunResult, name):
                 return object.__getattribute__(self, name)  # Raises the standard AttributeError.
             raise AttributeError(f"{name} belongs to one run of a sweep; use .run(ARM, SEED).{name}")
+
+
+def open_result(directory: Path | str) -> RunResult | SweepResult:
+    """Open the run or sweep in a directory. For a resumed training job, open the latest resume.
+
+    Raises:
+        UserError: If the directory contains neither a run nor a sweep.
+    """
+    path = result_folder(directory)
+    return SweepResult(path) if is_sweep(path) else RunResult(path)

@@ -11,7 +11,7 @@ import pytest
 
 import executor
 from executor.testing.tiny_model import make_tiny_model
-from sim.results import open_result
+from sim.results.sweep import open_result
 
 pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.timeout(1800)]
 

@@ -11,7 +11,7 @@ from typing import Any
 import pandas as pd
 
 from libra.record.reader import Run
-from sim.results import SweepResult
+from sim.results.sweep import SweepResult
 from tests.system.tiny import write_experiment
 
 ROOT = Path(__file__).parents[2]

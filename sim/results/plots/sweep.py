@@ -71,7 +71,7 @@ def plot_bars(
     Error bars show the 95 % interval over seeds (`sim.results.stats.interval_over_seeds`).
 
     Args:
-        frame: One row per simulation (`sim.results.SweepResult.frame`).
+        frame: One row per simulation (`sim.SweepResult.frame`).
         label: The metric's name and unit, after multiplying by `scale`.
         colours: The colour of each axis value. Missing values are grey.
     """

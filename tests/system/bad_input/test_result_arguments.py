@@ -14,7 +14,8 @@ from sim import SearchResult
 from sim.advice.result import Advice
 from sim.benchmarking.result import BenchmarkResult, Outcome
 from sim.benchmarking.suite import Scenario
-from sim.results import RunResult, SweepResult, compare_runs, open_result
+from sim.results.run import RunResult, compare_runs
+from sim.results.sweep import SweepResult, open_result
 from tests.support import fake_run
 from tests.system.tiny import write_experiment
 from tests.unit.sim.results.test_verdicts import metrics

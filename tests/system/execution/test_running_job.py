@@ -12,7 +12,7 @@ from executor.storage.journal import recover
 from libra.results.attempts import last_attempt
 from libra.system.locks import take_lock
 from sim.cli.main import main
-from sim.results import open_result
+from sim.results.sweep import open_result
 from tests.support.fake_run import PatientTrainer, plan_of, run_fake
 
 JOB = ("total_steps=5", "executor.checkpoint.interval_steps=2", "max_head_offpolicyness=0")

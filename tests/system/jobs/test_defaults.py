@@ -11,8 +11,8 @@ import sim
 from libra.config.document import load_document
 from libra.core.errors import UserError
 from sim.cli.main import main
-from sim.results import SweepResult
 from sim.results.explaining.bottleneck import Bottleneck
+from sim.results.sweep import SweepResult
 from sim.sweeps.grid import expand
 from tests.support.full_size import for_simulator
 from tests.system.tiny import write_experiment

@@ -15,7 +15,7 @@ from libra.migrations.config import CONFIG_VERSION, config_version
 from libra.record.reader import Run
 from sim import SearchResult
 from sim.cli.main import main
-from sim.results import RunResult
+from sim.results.run import RunResult
 from sim.validation.replay import replay
 from tests.support.fake_run import run_fake
 from tests.support.stored import FIRST_RELEASE, FIXTURES, resumed_job, unpack, versions_with

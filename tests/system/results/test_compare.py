@@ -11,7 +11,7 @@ import pytest
 import sim
 from libra.core.errors import ResultWarning
 from sim.cli.main import main
-from sim.results import RunResult
+from sim.results.run import RunResult
 
 JOB = {
     "name": "mine",

@@ -7,7 +7,7 @@ import pytest
 
 from libra.record.reader import Run
 from sim.cli.main import main
-from sim.results import SweepResult
+from sim.results.sweep import SweepResult
 from tests.system.tiny import files_below, write_experiment
 
 

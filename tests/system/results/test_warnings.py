@@ -8,8 +8,8 @@ import pytest
 import sim
 from libra.core.errors import ResultWarning, UserError
 from sim.cli.main import main
-from sim.results import SweepResult
 from sim.results.judging import Work, unequal_work, work_warnings
+from sim.results.sweep import SweepResult
 from sim.results.sweep_text import duels
 from tests.support.checkpoints import checkpoint
 from tests.system.tiny import write_experiment

@@ -122,7 +122,7 @@ def test_out_is_kept_and_not_overwritten(tmp_path):
     gc.collect()
     with pytest.raises(UserError, match="mine"):
         sim.run(QUICKSTART, set=TINY, out=out)
-    assert sim.results.RunResult(out).summary.equals(before)
+    assert sim.RunResult(out).summary.equals(before)
 
 
 def test_a_sweep_pairs_policies_and_keeps_the_other_axes():

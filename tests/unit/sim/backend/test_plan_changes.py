@@ -15,8 +15,9 @@ from libra.record.reader import Run
 from libra.record.summary.definitions import OF_JOBS
 from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
-from sim.results import RunResult, open_result
 from sim.results.explaining.summary import change_lines
+from sim.results.run import RunResult
+from sim.results.sweep import open_result
 from sim.runner.simulation import simulate
 from sim.validation.replay import replay
 from sim.validation.validate import validate

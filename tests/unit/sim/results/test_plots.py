@@ -13,8 +13,9 @@ from libra.results.plots.latency import plot_latency_cdf
 from libra.results.plots.style import png_bytes
 from libra.results.plots.utilisation import time_mean, utilisation
 from libra.results.steps import outages
-from sim.results import RunResult, SweepResult
 from sim.results.plots.sweep import plot_bars
+from sim.results.run import RunResult
+from sim.results.sweep import SweepResult
 
 SPANS = st.lists(st.tuples(st.floats(0, 90), st.floats(0, 10)), max_size=20)
 

@@ -6,8 +6,8 @@ from math import isfinite
 import numpy as np
 import pytest
 
-from sim.results import SweepResult, open_result
 from sim.results.regret import LOWER_BOUND, makespan_frame, policy_axis, regret_notes, regret_rows, regrets
+from sim.results.sweep import SweepResult, open_result
 from sim.results.sweep_text import duels, win_lines, win_notes, win_rows, win_title
 from sim.results.text import MAX_WIDTH, columns_of_text
 

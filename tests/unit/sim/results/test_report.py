@@ -11,8 +11,8 @@ import pytest
 
 from libra.core.errors import UserError
 from libra.system.tables.writing import frame_csv_bytes
-from sim.results import SweepResult, open_result
 from sim.results.report.files import write_files
+from sim.results.sweep import SweepResult, open_result
 from tests.system.tiny import files_below
 
 

@@ -6,8 +6,9 @@ from math import isnan
 import pytest
 
 from libra.core.errors import UserError
-from sim.results import RunResult, SweepResult, compare_runs, open_result
 from sim.results.labels import label, number, sentence
+from sim.results.run import RunResult, compare_runs
+from sim.results.sweep import SweepResult, open_result
 from sim.results.text import MAX_WIDTH, fit_columns, markup
 
 
