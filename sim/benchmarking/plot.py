@@ -44,7 +44,7 @@ def plot_ratios(frame: Frame, axes: Any = None, own: Collection[str] = ()) -> Fi
     if own:
         handles.append(Line2D([], [], marker="D", color=_OWN))
         labels.append("Your method")
-    style.legend_below(figure, handles, labels, _WIDTH_IN, panels[len(parts) - 1])
+    style.legend_below(figure, handles, labels, panels[len(parts) - 1])
     return figure
 
 

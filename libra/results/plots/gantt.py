@@ -182,8 +182,7 @@ def plot_gantt(
     bases, height = _lane_offsets(sample)
     trains = train_steps is not None and len(train_steps) > 0
     trained_s = float(train_steps["finished_s"].max()) if train_steps is not None and trains else 0.0
-    width = 9.5
-    figure, ax = place(ax, width, 1.5 + _LANE_IN * (height + (4 if trains else 0)))
+    figure, ax = place(ax, 9.5, 1.5 + _LANE_IN * (height + (4 if trains else 0)))
     if not len(sample.turns):
         empty(ax, "no turn in this window")
         return figure
@@ -205,7 +204,7 @@ def plot_gantt(
     ax.set_title(title or "Turns by replica")
     colour_note = "a colour per prompt group (they repeat); " if colour == "group" else ""
     note(ax, colour_note + (sample.remark or "all turns"))
-    legend_below(figure, handles, labels, width, ax)
+    legend_below(figure, handles, labels, ax)
     return figure
 
 

@@ -105,7 +105,7 @@ def plot_latency_cdf(
         tail.set_title("Tail")
         note(tail, f"{min(map(len, known.values())):,} turns or more a curve")
     if tail is not None or len(known) > 1:
-        legend_below(figure, handles, list(known), width, body)
+        legend_below(figure, handles, list(known), body)
     return figure
 
 

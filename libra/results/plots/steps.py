@@ -204,7 +204,7 @@ def plot_steps(
         _draw_moves(panel, run, own_rows, own_moves, colours, legend)
         _decorate(panel, title, run, own_rows, edges, len(own_moves))
     axes[-1].set_xlabel("time [s]")
-    style.legend_below(figure, list(legend.values()), list(legend), _WIDTH_IN, axes[-1])
+    style.legend_below(figure, list(legend.values()), list(legend), axes[-1])
     return figure
 
 

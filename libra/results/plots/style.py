@@ -413,15 +413,12 @@ def line_styles() -> Iterator[tuple[str, str]]:
             yield colour, dash
 
 
-def legend_below(
-    figure: Figure, handles: list[Any], labels: list[str], width_in: float, ax: Axes | None = None
-) -> None:
+def legend_below(figure: Figure, handles: list[Any], labels: list[str], ax: Axes | None = None) -> None:
     """Request a legend below the plot, where it covers nothing, in as few rows as fit.
 
     The legend is created when the plot function returns.
 
     Args:
-        width_in: Unused.
         ax: The axes that get the legend in a caller's figure, which may contain other plots.
     """
     labels_of(ax or figure.axes[0]).legend = handles, [legible(label) for label in labels]

@@ -187,9 +187,7 @@ def plot_utilisation(
         each.set_xlabel("time [s]")
     if title:
         figure.suptitle(title, fontsize="large", fontweight="bold", x=0.01, ha="left")
-    legend_below(
-        figure, handles, ["running", "waiting for a first step", "weight load", "idle"], width, flat[-1]
-    )
+    legend_below(figure, handles, ["running", "waiting for a first step", "weight load", "idle"], flat[-1])
     return figure
 
 
@@ -231,8 +229,7 @@ def plot_pools(
     A vertical line marks each new GPU allocation plan. `pools` and `plans` are the run's tables of those
     names. The counts are exact, not sampled, and extend to `end_s`.
     """
-    width = 9.5
-    figure, ax = place(ax, width, 3.0)
+    figure, ax = place(ax, 9.5, 3.0)
     if not len(pools):
         empty(ax, "nothing is known of the cluster")
         return figure
@@ -248,7 +245,7 @@ def plot_pools(
     ax.set_ylabel("GPUs")
     ax.set_title(title or "GPUs by role")
     note(ax, "a line: a plan is in force" if len(applied) else "the plan of the start stayed in force")
-    legend_below(figure, list(handles), [name for _, name, _ in _ROLES], width, ax)
+    legend_below(figure, list(handles), [name for _, name, _ in _ROLES], ax)
     return figure
 
 
@@ -262,8 +259,7 @@ def plot_gpu_time(
         frame: GPU seconds by variant and activity, as from `SweepResult.gpu_time`.
         unit_s: The length of the display unit `unit`, in GPU seconds.
     """
-    width = 9.0
-    figure, ax = place(ax, width, 1.55 + 0.38 * max(1, len(frame)))
+    figure, ax = place(ax, 9.0, 1.55 + 0.38 * max(1, len(frame)))
     if frame.empty:
         empty(ax, "the records do not say who had the GPUs")
         return figure
@@ -289,5 +285,5 @@ def plot_gpu_time(
     ax.set_xlabel(f"GPU time of the whole cluster [{unit}]")
     ax.set_title("Where the GPU time went")
     note(ax, "%: share of the bar")
-    legend_below(figure, handles, list(values.columns), width, ax)
+    legend_below(figure, handles, list(values.columns), ax)
     return figure

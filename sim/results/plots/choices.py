@@ -38,5 +38,5 @@ def plot_choices(choices: Sequence[Mapping[str, Any]], ax: Axes | Sequence[Axes]
     speed.set_xlabel("Trained tokens/s")
     cost.set_xlabel("GPU-hours of the job")
     if whiskers:
-        legend_below(figure, list(whiskers.values()), list(whiskers), 8.0, cost)
+        legend_below(figure, list(whiskers.values()), list(whiskers), cost)
     return figure

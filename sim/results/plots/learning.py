@@ -39,7 +39,7 @@ def plot_learning(steps: Sequence[Mapping[str, Any]], evaluations: Sequence[Mapp
     for number, metric in enumerate(metrics, 1):
         _, ax = place(figure.add_subplot(num_rows, num_columns, number), *_PANEL_IN)
         _draw(ax, metric, steps, evaluations)
-    legend_below(figure, *figure.axes[0].get_legend_handles_labels(), _WIDTH_IN)
+    legend_below(figure, *figure.axes[0].get_legend_handles_labels())
     return figure
 
 

@@ -259,7 +259,7 @@ def plot_curves(curves: Curves, setting: str, quantity: str, ax: Axes | None = N
     has_interval = any(isfinite(each.low) for points in curves.lines.values() for _, each in points)
     style.note(ax, "means with 95 % intervals" if has_interval else "the seeds give no interval")
     if named := {name: handle for name, handle in handles.items() if name}:
-        style.legend_below(figure, list(named.values()), list(named), _WIDTH_IN, ax)
+        style.legend_below(figure, list(named.values()), list(named), ax)
     return figure
 
 
@@ -289,7 +289,7 @@ def plot_staleness(frame: Frame, ax: Axes | Sequence[Axes] | None) -> Figure:
         own.set_ylim(0, 1.15 * frame["trained_tokens_per_s"].max())
     axes[0].set_ylabel("Trained tokens/s")
     note(axes[0], "points show the staleness bound")
-    legend_below(figure, *axes[0].get_legend_handles_labels(), 7.0, axes[-1])
+    legend_below(figure, *axes[0].get_legend_handles_labels(), axes[-1])
     return figure
 
 
