@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, get_args
 from libra.record.frames import Frame, moves
 from libra.record.reader import Run
 from libra.results.arguments import Colour, check_window, folder_of, refuse
-from libra.results.gpu_time import gpu_time_frame, gpu_time_unit
+from libra.results.gpu_time import gpu_time_frame
 from libra.results.sources import source_columns
 from libra.results.steps import decisions, outages, stragglers, weight_loads
 
@@ -144,8 +144,7 @@ class RecordedRun:
         """Plot the run's GPU time by activity as a stacked bar."""
         from libra.results.plots.utilisation import plot_gpu_time
 
-        frame = self.gpu_time()
-        return plot_gpu_time(frame, *gpu_time_unit(frame), ax=ax)
+        return plot_gpu_time(self.gpu_time(), ax=ax)
 
     def plot_gantt(
         self, *, colour: Colour = "age", window_s: tuple[float, float] | None = None, ax: Axes | None = None

@@ -130,8 +130,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         """Plot each variant's GPU time by activity as a stacked bar."""
         from libra.results.plots.utilisation import plot_gpu_time
 
-        frame = self.gpu_time(points)
-        return plot_gpu_time(frame, *explanation.gpu_time_unit(frame), ax=ax)
+        return plot_gpu_time(self.gpu_time(points), ax=ax)
 
     def plot_throughput(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
         """Plot a bar chart of a metric, by default the sweep's main one, with intervals over seeds.

@@ -162,12 +162,11 @@ def plot_gantt(
     turns: Frame,
     trajectories: Frame,
     replicas: Frame,
-    train_steps: Frame | None = None,
-    loads: Frame | None = None,
+    train_steps: Frame,
+    loads: Frame,
     *,
     colour: Colour = "age",
     window_s: tuple[float, float] | None = None,
-    title: str = "",
     ax: Axes | None = None,
 ) -> Figure:
     """Plot a Gantt chart of turns by replica, largest TP size first, with any train steps on top.
@@ -177,31 +176,31 @@ def plot_gantt(
         colour: `age` colours by seconds since the trajectory started, and `group` by prompt group.
         window_s: The start and end time. The default is the longest window in which single turns are visible.
     """
-    last = [] if train_steps is None else stragglers(trajectories, train_steps)["trajectory_id"].tolist()
+    last = stragglers(trajectories, train_steps)["trajectory_id"].tolist()
     sample = sample_turns(turns, replicas, window_s, last)
     bases, height = _lane_offsets(sample)
-    trains = train_steps is not None and len(train_steps) > 0
-    trained_s = float(train_steps["finished_s"].max()) if train_steps is not None and trains else 0.0
+    trains = len(train_steps) > 0
+    trained_s = float(train_steps["finished_s"].max()) if trains else 0.0
     figure, ax = place(ax, 9.5, 1.5 + _LANE_IN * (height + (4 if trains else 0)))
     if not len(sample.turns):
         empty(ax, "no turn in this window")
         return figure
     handles, labels = _draw_turns(figure, ax, sample, trajectories, bases, colour)
-    if loads is not None and len(loads):
+    if len(loads):
         _draw_loads(ax, sample, loads, bases)
-        handles.append(_swatch(PAUSED))
+        handles.append(Patch(color=PAUSED))
         labels.append("weight load")
     if _draw_absences(ax, sample, bases):
-        handles.append(_swatch(IDLE))
+        handles.append(Patch(color=IDLE))
         labels.append("not there")
     if trains:
         _draw_trainer(ax, train_steps)
-        handles += [_swatch(PALETTE[2]), _swatch(PALETTE[5])]
+        handles += [Patch(color=PALETTE[2]), Patch(color=PALETTE[5])]
         labels += ["train step", "publish weights"]
     _decorate(ax, sample, bases, height, trains)
     if window_s is None and sample.window_s[0] == 0.0:  # Colocated replicas end before the last train step.
         ax.set_xlim(right=max(sample.window_s[1], trained_s))
-    ax.set_title(title or "Turns by replica")
+    ax.set_title("Turns by replica")
     colour_note = "a colour per prompt group (they repeat); " if colour == "group" else ""
     note(ax, colour_note + (sample.remark or "all turns"))
     legend_below(figure, handles, labels, ax)
@@ -251,7 +250,7 @@ def _draw_turns(
     bars = PolyCollection(_boxes(begin, end, low + 0.08, 0.84), linewidths=0)
     for boxes in (queued, bars):
         boxes.set_rasterized(len(begin) > MAX_VECTOR_BARS)
-    handles: list[Artist] = [_swatch(WAITING)]
+    handles: list[Artist] = [Patch(color=WAITING)]
     labels = ["waiting for a first step"]
     if colour == "age":
         started = facts["started_s"].reindex(turns["trajectory_id"]).to_numpy(np.float64)
@@ -321,10 +320,6 @@ def _decorate(
     ax.set_ylim(height - _GAP / 2, -5.0 if trains else -_GAP / 2)
     ax.set_xlim(*sample.window_s)
     ax.set_xlabel("time [s]")
-
-
-def _swatch(colour: str) -> Patch:
-    return Patch(color=colour)
 
 
 def _box(start_s: float, end_s: float, low: float, height: float, colour: str, alpha: float) -> Rectangle:

@@ -18,6 +18,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter
 
 from libra.record.frames import Frame
+from libra.results.gpu_time import gpu_time_unit
 from libra.results.plots.style import (
     IDLE,
     PALETTE,
@@ -38,8 +39,6 @@ from libra.results.plots.style import (
 
 Floats = npt.NDArray[np.float64]
 NUM_BINS = 400
-NO_LOADS = pd.DataFrame({"replica_id": [], "started_s": [], "finished_s": []}, dtype=np.float64)
-_NO_OUTAGES = NO_LOADS
 
 _ROLES = (
     ("train_gpus", "train", PALETTE[2]),
@@ -76,24 +75,18 @@ def time_mean(starts: Floats, ends: Floats, edges: Floats, cap: float = np.inf) 
     times = times[order]
     change = np.concatenate([np.ones(len(starts)), -np.ones(len(ends))])[order]
     level = np.minimum(np.cumsum(change), cap)
-    area = np.concatenate([[0.0], np.cumsum(level[:-1] * np.diff(times))]) if len(times) else np.zeros(0)
     if not len(times):
         return np.zeros(len(edges) - 1)
+    area = np.concatenate([[0.0], np.cumsum(level[:-1] * np.diff(times))])
     return np.diff(np.interp(edges, times, area)) / np.diff(edges)
 
 
-def utilisation(
-    turns: Frame,
-    replicas: Frame,
-    loads: Frame = NO_LOADS,
-    down: Frame = _NO_OUTAGES,
-    num_bins: int = NUM_BINS,
-) -> Frame:
+def utilisation(turns: Frame, replicas: Frame, loads: Frame, down: Frame, num_bins: int = NUM_BINS) -> Frame:
     """Compute replica utilisation over time for each TP size.
 
     Args:
-        loads: The result of `weight_loads`. Without it, weight loads count as running or idle time.
-        down: The result of `outages`. Without it, replicas count as up between restarts.
+        loads: The result of `weight_loads`.
+        down: The result of `outages`.
 
     Returns:
         A row per `tp` and time bin, with its midpoint `t_s`. `running_share`, `paused_share` (loading
@@ -153,15 +146,7 @@ def _utilisation_for_tp(
 
 
 @styled
-def plot_utilisation(
-    turns: Frame,
-    replicas: Frame,
-    loads: Frame = NO_LOADS,
-    down: Frame = _NO_OUTAGES,
-    *,
-    title: str = "",
-    ax: Any = None,
-) -> Figure:
+def plot_utilisation(turns: Frame, replicas: Frame, loads: Frame, down: Frame, *, ax: Any = None) -> Figure:
     """Plot a row per TP size, with GPU utilisation on the left and running and waiting turns on the right."""
     frame = utilisation(turns, replicas, loads, down)
     tp_sizes = sorted(frame["tp"].unique()) if len(frame) else []
@@ -185,8 +170,6 @@ def plot_utilisation(
         note(right, "turns on all of them")
     for each in axes[-1]:
         each.set_xlabel("time [s]")
-    if title:
-        figure.suptitle(title, fontsize="large", fontweight="bold", x=0.01, ha="left")
     legend_below(figure, handles, ["running", "waiting for a first step", "weight load", "idle"], flat[-1])
     return figure
 
@@ -221,9 +204,7 @@ def _panels(left: Axes, right: Axes, part: Frame) -> Iterator[Artist]:
 
 
 @styled
-def plot_pools(
-    pools: Frame, plans: Frame, end_s: float, *, title: str = "", ax: Axes | None = None
-) -> Figure:
+def plot_pools(pools: Frame, plans: Frame, end_s: float, *, ax: Axes | None = None) -> Figure:
     """Plot how many GPUs are training, in rollout, in transition or idle over time.
 
     A vertical line marks each new GPU allocation plan. `pools` and `plans` are the run's tables of those
@@ -243,26 +224,24 @@ def plot_pools(
     ax.set_ylim(0, sum(count[0] for count in counts))
     ax.set_xlabel("time [s]")
     ax.set_ylabel("GPUs")
-    ax.set_title(title or "GPUs by role")
+    ax.set_title("GPUs by role")
     note(ax, "a line: a plan is in force" if len(applied) else "the plan of the start stayed in force")
     legend_below(figure, list(handles), [name for _, name, _ in _ROLES], ax)
     return figure
 
 
 @styled
-def plot_gpu_time(
-    frame: Frame, unit: str = "GPU-s", unit_s: float = 1.0, *, ax: Axes | None = None
-) -> Figure:
+def plot_gpu_time(frame: Frame, *, ax: Axes | None = None) -> Figure:
     """Plot GPU time by activity, as one stacked bar for each row of `frame`.
 
     Args:
         frame: GPU seconds by variant and activity, as from `SweepResult.gpu_time`.
-        unit_s: The length of the display unit `unit`, in GPU seconds.
     """
     figure, ax = place(ax, 9.0, 1.55 + 0.38 * max(1, len(frame)))
     if frame.empty:
         empty(ax, "the records do not say who had the GPUs")
         return figure
+    unit, unit_s = gpu_time_unit(frame)
     values = frame / unit_s
     totals = values.sum(axis=1).to_numpy()
     left, positions, handles = np.zeros(len(frame)), np.arange(len(frame)), []

@@ -63,7 +63,7 @@ def test_time_mean_by_hand():
 
 def test_utilisation_shares_add_up_and_match_the_tables(run_dir):
     run = RunResult(run_dir)
-    frame = utilisation(run.turns, run.replicas, run.loads)
+    frame = utilisation(run.turns, run.replicas, run.loads, run.outages)
     total = frame[["running_share", "paused_share", "idle_share"]].sum(axis=1)
     assert total.to_numpy() == pytest.approx(1.0)
     for tp, part in frame.groupby("tp"):
@@ -84,7 +84,7 @@ def test_gpus_of_a_dead_replica_are_not_idle():
     assert down.to_numpy().tolist() == [[1.0, 2.0, 6.0], [1.0, 9.0, 10.0]]
     replicas = pd.DataFrame({"replica_id": [0, 1], "tp": 1, "ready_s": 0.0, "end_s": 10.0})
     turns = pd.DataFrame({"replica_id": [0], "submitted_s": [0.0], "started_s": [0.0], "finished_s": [10.0]})
-    found = utilisation(turns, replicas, down=down, num_bins=10)
+    found = utilisation(turns, replicas, down.iloc[:0], down, num_bins=10)
     alone = [False, False, True, True, True, True, False, False, False, True]
     assert found["running_share"].to_numpy() == pytest.approx(np.where(alone, 1.0, 0.5))
     assert found["idle_share"].to_numpy() == pytest.approx(np.where(alone, 0.0, 0.5))
@@ -165,14 +165,15 @@ def test_gantt_shows_a_train_step_that_ends_after_the_replicas(run_dir):
     late_s = run.replicas["end_s"].max() + 100.0
     steps = run.train_steps.assign(finished_s=late_s)
     turns = run.turns.assign(finished_s=run.replicas["end_s"].max())  # Long turns make it draw the whole run.
-    assert plot_gantt(turns, run.trajectories, run.replicas, steps).axes[0].get_xlim() == (0.0, late_s)
+    figure = plot_gantt(turns, run.trajectories, run.replicas, steps, run.loads)
+    assert figure.axes[0].get_xlim() == (0.0, late_s)
 
 
 def test_gantt_draws_on_axes_that_are_given(run_dir):
     run = RunResult(run_dir)
     figure = Figure()
     ax = figure.add_subplot()
-    assert plot_gantt(run.turns, run.trajectories, run.replicas, ax=ax) is figure
+    assert run.plot_gantt(ax=ax) is figure
     assert ax.collections
 
 
