@@ -59,18 +59,17 @@ def check(args: argparse.Namespace) -> int:
     """Validate a workload trace or a job config, and print a summary of it."""
     if _is_experiment(args.trace):
         return _check_experiment(args)
-    if getattr(args, "sets", None) or getattr(args, "details", False):
+    if args.sets or args.details:
         raise UserError(
             "is a trace, and --set and --details are for experiments", place=args.trace, fix="leave them out"
         )
     summary = check_trace(
         args.trace,
-        columns=dict(map(_pair, getattr(args, "column", []))),
-        **{
-            name: getattr(args, name)
-            for name in ("limit", "tokenizer", "time_unit", "block_tokens")
-            if name in args
-        },
+        columns=dict(map(_pair, args.column)),
+        limit=args.limit,
+        tokenizer=args.tokenizer,
+        time_unit=args.time_unit,
+        block_tokens=args.block_tokens,
     )
     verdict = "readable" if summary.warnings else "good"
     print(f"{summary.path}: a {verdict} trace of kind {summary.kind} (format: {summary.format})")

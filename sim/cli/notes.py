@@ -43,5 +43,5 @@ class Notes:
 
 
 def notes_for(args: argparse.Namespace) -> Notes:
-    """Return a `Notes` buffer configured by `--details` and `--show-config`, if the command has those options."""
-    return Notes(details=getattr(args, "details", False), immediate=getattr(args, "show_config", False))
+    """Return a `Notes` buffer configured by `--details`, and by `--show-config` if the command has it."""
+    return Notes(details=args.details, immediate=getattr(args, "show_config", False))

@@ -59,14 +59,13 @@ def run(args: argparse.Namespace) -> int:
 
 def _print_result(directory: Path, args: argparse.Namespace) -> list[str]:
     """Print the run's summary and metrics, and return the lines about its cost model and warnings."""
-    from libra.record.reader import (
-        Run,
-    )  # Imported late, so that input errors need not wait for pandas and scipy to load.
+    # Imported late, so that input errors need not wait for pandas and scipy to load.
+    from libra.record.reader import Run
     from sim.cli.run_text import print_run, run_caveats
 
-    record, all_metrics = Run.open(directory), getattr(args, "metrics", False)
-    print_run(record, all_metrics=all_metrics, hint=not getattr(args, "no_hint", False))
-    more = [] if all_metrics else [f"all metrics: --metrics, or {directory / 'summary.json'}"]
+    record = Run.open(directory)
+    print_run(record, all_metrics=args.metrics, hint=not args.no_hint)
+    more = [] if args.metrics else [f"all metrics: --metrics, or {directory / 'summary.json'}"]
     return [*more, *run_caveats(record)]
 
 
