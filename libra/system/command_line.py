@@ -193,3 +193,10 @@ def _experimental_feature(name: str) -> Feature | None:
 def marked(name: str, summary: str) -> str:
     """Return the summary of a command or built-in scheduling policy, with "(experimental)" added if it applies."""
     return f"{summary} (experimental)" if _experimental_feature(name) else summary
+
+
+def add_sets(parser: argparse.ArgumentParser, what: str, metavar: str = "KEY.PATH=VALUE") -> None:
+    """Add the repeatable option `--set`, whose values go to `sets`. `what` starts its help text."""
+    parser.add_argument(
+        "--set", action="append", default=[], metavar=metavar, dest="sets", help=f"{what}; may be repeated"
+    )

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from libra.core.errors import UserError
+from libra.system.command_line import add_sets
 from libra.system.outputs import Output
 from sim.advice.request import Request, read_inputs
 
@@ -63,14 +64,7 @@ def add_arguments(subparsers: Any) -> None:
     add("--steps", type=int, metavar="N", help="train steps of the whole job (default: the file's, or 100)")
     add("--price", type=float, help="price of one GPU-hour")
     add("--max-staleness", type=int, metavar="K", help="largest staleness bound to compare (default: 2)")
-    add(
-        "--set",
-        action="append",
-        default=[],
-        metavar="NAME=VALUE",
-        dest="sets",
-        help="a script's variable, or a key or flag of the framework; may be repeated",
-    )
+    add_sets(parser, "a script's variable, or a key or flag of the framework", "NAME=VALUE")
     add("--json", type=Path, metavar="OUT", help="also write the answer to this file")
     add("--out", type=Path, help="folder for the changed files and the report (default: runs/NAME-advice)")
     parser.set_defaults(subcommand=advise_command)

@@ -11,6 +11,7 @@ from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 from libra.record.host import cpu_count
 from libra.results.plots.style import png_bytes
+from libra.system.command_line import add_sets
 from libra.system.outputs import write_own_file
 from libra.system.tables.writing import frame_csv_bytes
 from sim.benchmarking.running import benchmark
@@ -29,14 +30,7 @@ def add_arguments(subparsers: Any) -> None:
     add("--admission", help="your admission policy")
     add("--planner", help="your planner")
     add("--training", help="your training policy")
-    add(
-        "--set",
-        action="append",
-        default=[],
-        metavar="KEY.PATH=VALUE",
-        dest="sets",
-        help="a setting of your method, such as stream_training=true; may be repeated",
-    )
+    add_sets(parser, "a setting of your method, such as stream_training=true")
     add("--name", help="your method's row (default: the names of its policies)")
     add("--suite", help="v2, which is the default and the only suite")
     add(

@@ -9,6 +9,7 @@ from typing import Any, cast, get_args
 
 from libra.config.reading.locating import named_experiments
 from libra.core.errors import UserError
+from libra.system.command_line import add_sets
 from libra.workloads.check import check_trace
 from libra.workloads.formats.detect import FORMAT_NAMES
 from libra.workloads.formats.trace import BLOCK_TOKENS, TimeUnit
@@ -42,16 +43,8 @@ def add_arguments(subparsers: Any) -> None:
     add("--tokenizer", help="tokenizer.json, its folder, or a Hugging Face model (default: an estimate)")
     add("--time-unit", choices=get_args(TimeUnit), help="unit of arrival times (default: that of the format)")
     add("--block-tokens", type=int, default=BLOCK_TOKENS, metavar="N", help="tokens of a block in hash_ids")
-    add = parser.add_argument
-    add(
-        "--set",
-        action="append",
-        default=[],
-        metavar="KEY.PATH=VALUE",
-        dest="sets",
-        help="override a key of a job; may be repeated",
-    )
-    add("--details", action="store_true", help="also print a job's default values, and notes")
+    add_sets(parser, "override a key of a job")
+    parser.add_argument("--details", action="store_true", help="also print a job's default values, and notes")
     parser.set_defaults(subcommand=check)
 
 

@@ -19,7 +19,7 @@ from libra.core.errors import PolicyError, UserError, escape_unencodable_output,
 from libra.core.invariants import InvariantViolation
 from libra.job.sizes import check_command
 from libra.policies.guard import breach
-from libra.system.command_line import HelpAll, Parser, unknown
+from libra.system.command_line import HelpAll, Parser, add_sets, unknown
 from libra.system.version import __version__
 from sim.cli.commands import COMMANDS, FIRST_JOB, ONLY_IN_LIBRA, help_page
 from sim.sweeps.config import DEFAULT_ELEMENTS
@@ -410,14 +410,7 @@ def _add_validate(subparsers: Any) -> None:
 
 def _add_experiment(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("experiment", type=Path, help=EXPERIMENT_HELP)
-    parser.add_argument(
-        "--set",
-        action="append",
-        default=[],
-        metavar="KEY.PATH=VALUE",
-        dest="sets",
-        help="override a config key; may be repeated",
-    )
+    add_sets(parser, "override a config key")
     parser.add_argument(
         "--allow-mixed",
         action="store_true",
