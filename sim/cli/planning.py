@@ -45,6 +45,7 @@ from sim.cli.simulated_plans import (
     PlanSimulations,
     affordable_plans,
     best_split,
+    cluster_settings,
     colocated_options,
     plan_content,
     split_settings,
@@ -117,7 +118,12 @@ def plan(args: argparse.Namespace) -> int:
     if experiment.global_resource_planner.ignored:
         deferred_notes.add([f"note: {experiment.global_resource_planner.ignored}"])
     if args.simulate is None:
-        args = _with_default_simulations(args, resolved, sizes)
+        args.simulate = affordable_plans(resolved, sizes, colocates=_may_colocate(resolved))
+        if not args.simulate:
+            print(
+                "note: this job is too large to simulate its plans unasked; --simulate K does",
+                file=sys.stderr,
+            )
     decide = _plan_colocated if experiment.colocate else _plan_split
     has_history = args.history is not None
     simulations = PlanSimulations(resolved if has_history else job, problem, sizes, has_history)
@@ -134,22 +140,13 @@ def plan(args: argparse.Namespace) -> int:
     for warning in (*findings.warnings, *_warnings(resolved, problem, sizes, best)):
         print(f"warning: {warning}", file=sys.stderr)
     if job_file:
-        job_file.write(planned_experiment(document, best.plan, _cluster(problem) | best.further))
+        job_file.write(planned_experiment(document, best.plan, cluster_settings(problem) | best.further))
         print(f"experiment: {args.write}", file=sys.stderr)
     if json_file:
         content = {VERSION_KEY: OUTPUT_VERSION, **content}
         json_file.write(json.dumps(content, indent=2, allow_nan=False) + "\n")
         print(f"json: {args.json}", file=sys.stderr)
     return 0
-
-
-def _with_default_simulations(
-    args: argparse.Namespace, resolved: Resolved, sizes: TrajectorySizes
-) -> argparse.Namespace:
-    count = affordable_plans(resolved, sizes, colocates=_may_colocate(resolved))
-    if not count:
-        print("note: this job is too large to simulate its plans unasked; --simulate K does", file=sys.stderr)
-    return argparse.Namespace(**vars(args) | {"simulate": count})
 
 
 def _may_colocate(resolved: Resolved) -> bool:
@@ -181,17 +178,13 @@ def _recorded(history: Path | None) -> RecordedSource | None:
     return None if history is None else RecordedSource(last_attempt(history))
 
 
-def _cluster(problem: Problem) -> dict[str, Any]:
-    return {"cluster.num_nodes": problem.num_nodes, "cluster.gpus_per_node": problem.gpus_per_node}
-
-
 def _with_plan_applied(resolved: Resolved, problem: Problem, best: Option) -> Resolved:
     """Return the job with the best plan applied, or the original job if the result would be invalid.
 
     For example, the plan may conflict with the job's settings for lending rollout GPUs to the trainer.
     """
     document = ready_for_plan(resolved.document)
-    apply_overrides(document, _cluster(problem) | best.settings, PLANNED)
+    apply_overrides(document, cluster_settings(problem) | best.settings, PLANNED)
     try:
         return resolve(document, {"sim": SimConfig})
     except UserError:
@@ -304,7 +297,7 @@ def _has_layouts_of(plan: Plan, problem: Problem) -> bool:
 
 def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best: Option) -> Iterator[str]:
     """Yield warnings about assumptions and limits of the best plan that the table does not show."""
-    yield from plan_warnings(resolved, best.plan, sizes, _cluster(problem) | best.further)
+    yield from plan_warnings(resolved, best.plan, sizes, cluster_settings(problem) | best.further)
     yield from bucket_cost(resolved, problem, sizes)
     yield from unmodelled_warnings(resolved)
     longest = problem.longest_sequence_tokens
@@ -322,7 +315,7 @@ def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best
     if not _has_layouts_of(best.plan, problem):
         problem = problem_of(resolved, num_gpus=problem.num_gpus)
     lifted = replace(problem, max_concurrent_rollouts=window)
-    found = (SharedModel if best.further.get("colocate") else StepModel)(lifted, sizes).predict(best.plan)
+    found = (SharedModel if best.is_colocated else StepModel)(lifted, sizes).predict(best.plan)
     plan = best.plan
     if not resolved.experiment.colocate and found.rollout_s < best.prediction.rollout_s:
         solution = solve(lifted, sizes)
@@ -415,12 +408,14 @@ def _print_faster_colocated_plan(problem: Problem, sizes: TrajectorySizes, best:
 
 def _row(name: str, plan: Plan, found: Prediction) -> list[str]:
     seconds = (found.step_s, found.train_s, found.rollout_s, found.staleness_s)
-    return [name, str(plan), _limit(found), *(f"{each:,.1f}" for each in seconds)]
+    limit = "slots" if found.waits_for_slots else found.limit
+    return [name, str(plan), limit, *(f"{each:,.1f}" for each in seconds)]
 
 
 def _host_memory(option: Option, problem: Problem) -> HostMemory:
-    is_colocated = bool(option.further.get("colocate"))
-    return host_memory(problem.model, option.plan.train, problem.gpus_per_node, is_colocated=is_colocated)
+    return host_memory(
+        problem.model, option.plan.train, problem.gpus_per_node, is_colocated=option.is_colocated
+    )
 
 
 def _option_content(option: Option, problem: Problem) -> dict[str, Any]:
@@ -455,7 +450,3 @@ def _content(solution: Solution, problem: Problem) -> dict[str, Any]:
 
 def _prediction_content(prediction: Prediction) -> dict[str, Any]:
     return {**to_plain(prediction), "waits_for": prediction.limit}
-
-
-def _limit(prediction: Prediction) -> str:
-    return "slots" if prediction.waits_for_slots else prediction.limit

@@ -141,6 +141,11 @@ def split_settings(document: Document, resolved: Resolved) -> dict[str, Any]:
     return {"colocate": False, **sync_setting(resolved.experiment.cost.sync.mode, document, resolved)}
 
 
+def cluster_settings(problem: Problem) -> dict[str, Any]:
+    """Return the config overrides that give a job the cluster that was planned for."""
+    return {"cluster.num_nodes": problem.num_nodes, "cluster.gpus_per_node": problem.gpus_per_node}
+
+
 def colocated_options(
     problem: Problem, sizes: TrajectorySizes, current: Plan | None, name: str
 ) -> list[Option]:
@@ -178,14 +183,10 @@ class PlanSimulations:
         return self._known[key]
 
     def _measure(self, plan: Plan, further: dict[str, Any]) -> Measurement:
-        cluster = {
-            "cluster.num_nodes": self.problem.num_nodes,
-            "cluster.gpus_per_node": self.problem.gpus_per_node,
-        }
         job, workload = self.job, None
         if self.has_history:
             workload = drawn_source(job, self.sizes, self.problem.kept_share, job.experiment.total_steps)
-        settings = cluster | further | FIXED_PLAN | plan_settings(plan)
+        settings = cluster_settings(self.problem) | further | FIXED_PLAN | plan_settings(plan)
         return measure(job, settings, scale=usual_scale(job.experiment), workload=workload)
 
     def best_split(self, solution: Solution, current: Plan | None) -> tuple[Plan, dict[str, Any]]:
