@@ -139,6 +139,11 @@ class Run:
         """The run's end time, in seconds since its start."""
         return float(self.manifest["horizon_s"])
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the run was recorded with full tables, and not only a summary."""
+        return self.manifest.get("level") == "full"
+
     def verify(self) -> str:
         """Check the config and tables against their recorded hashes.
 
@@ -280,7 +285,7 @@ class Run:
 
     def _parquet(self, name: str, schema: Any) -> Any:
         path = self._file(f"{name}.parquet")
-        if self.manifest.get("level") != "full":
+        if not self.is_full:
             raise UserError(
                 f"{path}: not recorded, the run has only its summary; run it again with record set to full"
             )
@@ -315,7 +320,7 @@ class Run:
             raise UnreadableRow(f"{path}: {error}") from None
 
     def _table(self, name: str, schema: Any, columns: Sequence[str] = ()) -> Any:
-        if self.manifest["level"] == "full" and f"{name}.parquet" not in self.manifest["files"]:
+        if self.is_full and f"{name}.parquet" not in self.manifest["files"]:
             return schema.empty_table()  # The record predates this table.
         batches = list(self._batches(name, schema, columns))
         return pa.Table.from_batches(batches) if batches else schema.empty_table()

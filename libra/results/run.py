@@ -49,7 +49,7 @@ class RecordedRun:
     @property
     def is_full(self) -> bool:
         """Whether the run was recorded with full tables, and not only a summary."""
-        return self.manifest.get("level") == "full"
+        return self.record.is_full
 
     @property
     def name(self) -> str:

@@ -26,7 +26,7 @@ def source_columns(run: Run) -> dict[str, dict[str, float]]:
     columns = {"intended_share": {name: each["share"] / total for name, each in sources.items()}}
     columns |= {metric: by_source(run.summary, metric) for metric in BY_SOURCE}
     trained = columns["trained_share"]
-    if sources and not trained and run.manifest.get("level") == "full":
+    if sources and not trained and run.is_full:
         # The summary has no figures by source if only one source was played.
         rows: Any = run.trajectories
         counts = Counter(map(str, rows["data_source"][rows["place"] == "trained"]))

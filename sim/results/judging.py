@@ -263,7 +263,7 @@ class Work:
         """Build a `Work` from a run's summary and config."""
         summary = run.summary
         num_steps = summary["num_train_steps"]
-        if run.manifest.get("world") == "executor" and run.manifest["level"] == "full" and num_steps:
+        if run.manifest.get("world") == "executor" and run.is_full and num_steps:
             num_steps = float(run.train_steps["version"].to_numpy().max())  # Includes earlier attempts.
         planned = setting(run, "total_steps", 0) if setting(run, "train_gpus") else 0
         size = num_steps * setting(run, "batch_size", 1) if planned else summary["num_trajectories"]

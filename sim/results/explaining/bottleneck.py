@@ -356,7 +356,7 @@ def _has_tail(metrics: Mapping[str, float], run: Run) -> bool:
     """
     if not metrics["step_tail_share" if setting(run, "train_gpus") else "tail_share"] > _TAIL_SHARE:
         return False
-    if run.manifest.get("level") != "full":
+    if not run.is_full:
         return True
     finished = run.trajectories.dropna(subset="finished_s")
     return any(
@@ -440,13 +440,9 @@ def _subject(run: Run) -> str:
     return "the steps' stragglers" if setting(run, "train_gpus") else "trajectories"
 
 
-def _has_tables(run: Run) -> bool:
-    return run.manifest.get("level") == "full"
-
-
 def _slowest_tool(run: Run) -> str:
     """Return the tool in which the stragglers spent the most time, or "" if none is recorded."""
-    if not _has_tables(run):
+    if not run.is_full:
         return ""
     trajectory_rows = _rows(run, "trajectories", "train_step", "finished_s", "trajectory_id")
     last_of_step = {
@@ -499,7 +495,7 @@ def _slots_needed(run: Run, *, calls: bool, rewards: bool) -> int:
     """Estimate peak concurrent tool or reward calls if all trajectories start together and none waits."""
     most = _max_in_flight(run)
     # Only a full record has per-call times, and no record has the times of group rewards.
-    share = _peak_share(run, calls=calls, rewards=rewards) if _has_tables(run) else 0.0
+    share = _peak_share(run, calls=calls, rewards=rewards) if run.is_full else 0.0
     if not share:
         return most
     # A batch is a random sample, so allow its peak to be two standard deviations higher.

@@ -147,7 +147,7 @@ def change_lines(run: Run) -> list[str]:
     figures = dict(run.summary)
     if figures.get("num_plan_changes", 0) > 0:
         # Take the gain from the tables, where it always includes the pause.
-        if run.manifest.get("level") != "full":
+        if not run.is_full:
             return ["changes: a record without tables or twins cannot tell what its changes gained"]
         from libra.record.frames import changes_of_plan  # Loads pandas, which summaries do not need.
 

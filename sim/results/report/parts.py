@@ -177,7 +177,7 @@ def render(picture: Picture, files: dict[str, bytes]) -> str:
 
 def stragglers_table(title: str, run: Run) -> str:
     """Return a collapsed HTML table of the last trajectory to finish in each train step."""
-    if not _is_full(run) or run.train_steps.empty:
+    if not run.is_full or run.train_steps.empty:
         return ""
     found = stragglers(run.trajectories, run.train_steps)[list(_STRAGGLER_COLUMNS)]
     rows = [[step, trajectory, *map(number, rest)] for step, trajectory, *rest in found.itertuples(name=None)]
@@ -190,7 +190,7 @@ def traces(runs: Mapping[str, Run]) -> dict[str, bytes]:
     return {
         name: trace_json(run, run.columns("events", EVENT_COLUMNS), run.columns("actions", ACTION_COLUMNS))
         for name, run in runs.items()
-        if _is_full(run) and len(run.turns) <= MAX_TIMELINE_TURNS
+        if run.is_full and len(run.turns) <= MAX_TIMELINE_TURNS
     }
 
 
@@ -200,7 +200,7 @@ def explanation(runs: Mapping[str, Run], files: dict[str, bytes], suffix: str = 
 
     The figure and traces are added to `files`, with `suffix` in their names.
     """
-    if not runs or not all(map(_is_full, runs.values())):
+    if not runs or not all(run.is_full for run in runs.values()):
         return [
             page.notes(["The runs were recorded as summaries only, so there is no picture of their steps."])
         ]
@@ -225,7 +225,3 @@ def write_page(target: Path, html: str, files: Mapping[str, bytes]) -> Path:
     except OSError as error:
         raise UserError(f"{target}: cannot be written ({error.strerror}); give another --out") from error
     return target / PAGE
-
-
-def _is_full(run: Run) -> bool:
-    return run.manifest.get("level") == "full"
