@@ -31,7 +31,7 @@ from sim.results.labels import name_of
 from sim.results.report import page
 from sim.results.report.parts import Picture, explanation, render, write_page
 from sim.results.report_folder import report_folder
-from sim.results.text import markup, paragraphs
+from sim.results.text import joined, markup, paragraphs
 
 BOUND: Final = "bound_tokens_per_s"
 AVERAGED: Final = [
@@ -423,7 +423,7 @@ class BenchmarkResult:
 
     def details(self) -> str:
         """Return the full results as text: every method in every scenario, with all notes and warnings."""
-        return text.joined([*map(text.aligned, self._tables()), self._notes()])
+        return joined(*map(text.aligned, self._tables()), self._notes())
 
     def _details_html(self) -> str:
         return "".join(markup(head, rows) for head, *rows in self._tables()) + paragraphs(self._notes())
@@ -431,7 +431,7 @@ class BenchmarkResult:
     def __repr__(self) -> str:
         if not self.entry:
             return self.details()
-        return text.joined([self._conclusions(), *map(text.aligned, self._main_tables()), self._main_notes()])
+        return joined(self._conclusions(), *map(text.aligned, self._main_tables()), self._main_notes())
 
     def _repr_html_(self) -> str:
         if not self.entry:

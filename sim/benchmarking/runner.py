@@ -41,6 +41,7 @@ from sim.benchmarking.text import THROUGHPUT
 from sim.results.data.conditions import job_statement
 from sim.results.data.job_differences import NEVER_ACTED, stored_warnings, unused_settings
 from sim.results.explaining.summary import run_warnings
+from sim.results.explaining.sweep import OPEN_SIZES
 from sim.results.progress import progress_bar
 from sim.results.sweep import SweepResult
 from sim.runner.provenance import Provenance
@@ -233,17 +234,9 @@ def _least_makespan_s(resolved: Resolved) -> float:
     The bound holds even if tool sandboxes are started ahead of time.
     """
     problem = problem_of(resolved)
-    sizes = {
-        "train_tp_size": 0,
-        "train_pp_size": 0,
-        "train_dp_size": 0,
-        "train_cp_size": 1,
-        "train_ep_size": 0,
-    }
+    problem = replace(problem, trainer=replace(problem.trainer, **OPEN_SIZES))
     try:
-        return bounds_of(
-            resolved, replace(problem, trainer=replace(problem.trainer, **sizes))
-        ).started_ahead_s
+        return bounds_of(resolved, problem).started_ahead_s
     except ValueError:  # The job uses speculative decoding or shared prompts, or runs out of prompts.
         return nan
 

@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import exp, isnan
 from typing import Any, Final
@@ -80,11 +80,6 @@ def _mean_logarithm(scenarios: Sequence[Frame]) -> np.ndarray:
 
 def aligned(table: Table) -> list[str]:
     return columns_of_text(table, 1, max_cell=60)
-
-
-def joined(blocks: Iterable[Sequence[str]]) -> str:
-    """Join blocks of lines into one string, separated by blank lines."""
-    return "\n\n".join("\n".join(block) for block in blocks if block)
 
 
 def short_legend(frame: Frame) -> list[str]:

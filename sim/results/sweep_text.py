@@ -37,7 +37,7 @@ from sim.results.stats import (
     mean_interval,
     paired_difference,
 )
-from sim.results.text import MAX_WIDTH, columns_of_text, fit_columns, markup, paragraphs
+from sim.results.text import MAX_WIDTH, columns_of_text, fit_columns, joined, markup, paragraphs
 
 _MAIN_COLUMNS = 5
 """The number of summary columns after the axes: metric, difference, interval, verdict and seed count."""
@@ -53,7 +53,7 @@ def answer(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
     """
     rows = _main_rows(sweep)
     table = fit_columns(rows, left=len(sweep.axes), keep=len(rows[0])) if rows else ["no cell has finished"]
-    return _joined([_title(sweep), *table, *wrapped(_notes(sweep, basis))], wrapped(_conclusion(sweep)))
+    return joined([_title(sweep), *table, *wrapped(_notes(sweep, basis))], wrapped(_conclusion(sweep)))
 
 
 def answer_html(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
@@ -69,7 +69,7 @@ def details(sweep: ExplainedSweep[RecordedRun]) -> str:
     if not rows:
         return "\n".join([_title(sweep), "no cell has finished", *sweep_footnotes(sweep)])
     lines = fit_columns(rows, left=len(sweep.axes), keep=len(sweep.axes) + _MAIN_COLUMNS)
-    return _joined(
+    return joined(
         [
             _title(sweep),
             *lines,
@@ -82,10 +82,6 @@ def details(sweep: ExplainedSweep[RecordedRun]) -> str:
         wrapped(sweep.description.splitlines()),
         wrapped(f"warning: {line}" for line in sweep.warnings),
     )
-
-
-def _joined(*blocks: list[str]) -> str:
-    return "\n\n".join("\n".join(block) for block in blocks if block)
 
 
 def _title(sweep: ExplainedSweep[RecordedRun]) -> str:

@@ -55,6 +55,11 @@ def _width(rows: Sequence[Sequence[str]], left: int, max_cell: int) -> int:
     return max(map(len, columns_of_text(rows, left, max_cell)))
 
 
+def joined(*blocks: Sequence[str]) -> str:
+    """Join blocks of lines into one string, separated by blank lines."""
+    return "\n\n".join("\n".join(block) for block in blocks if block)
+
+
 def paragraphs(lines: Iterable[str]) -> str:
     """Return each non-empty line as an escaped HTML paragraph."""
     return "".join(f"<p>{escape(line)}</p>\n" for line in lines if line)

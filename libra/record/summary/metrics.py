@@ -52,7 +52,6 @@ _COLUMNS: Final = ("life_s", *PARTS.values())
 _UNIT_S: Final = 1e-6
 """The unit to which times are rounded, so that sums are exact and independent of row order."""
 
-_Times = npt.NDArray[np.float64]
 
 _ROW: Final = np.dtype(
     [
@@ -81,8 +80,6 @@ _MAX_SOURCES: Final = 20
 _UNIT: Final = 1e-6
 """The unit to which rewards are rounded, so that sums are exact and independent of row order."""
 _SUMS: Final = ("trained", "dropped", "tokens", "staleness", "rewarded", "reward")
-
-_Sums = npt.NDArray[np.float64]
 
 
 def _share(part: float, whole: float) -> float:
@@ -401,7 +398,7 @@ class OutsideTimes:
     """
 
     def __init__(self) -> None:
-        self._stragglers: dict[int, tuple[tuple[float, int], _Times]] = {}
+        self._stragglers: dict[int, tuple[tuple[float, int], Floats]] = {}
         self._all = np.zeros(len(_COLUMNS))
         self._count = 0
 
@@ -492,7 +489,7 @@ class SourceMetrics:
     """An accumulator that computes per-data-source metrics from batches of `trajectories` rows."""
 
     def __init__(self) -> None:
-        self._sums: dict[str, _Sums] = {}
+        self._sums: dict[str, Floats] = {}
 
     def add(self, trajectories: Mapping[str, Any]) -> None:
         """Add trained, dropped and skipped trajectories to their data source's totals.
@@ -528,15 +525,15 @@ class SourceMetrics:
             values = (
                 ended / (total["trained"] + total["dropped"]),
                 own["trained"] / total["trained"],
-                _mean(own["staleness"], own["tokens"]),
+                _share(own["staleness"], own["tokens"]),
                 own["dropped"] / ended,
-                _mean(own["tokens"], own["trained"]),
-                _mean(own["reward"] * _UNIT, own["rewarded"]),
+                _share(own["tokens"], own["trained"]),
+                _share(own["reward"] * _UNIT, own["rewarded"]),
             )
             found |= {f"{metric}[{name}]": value for metric, value in zip(BY_SOURCE, values, strict=True)}
         return found
 
-    def _largest(self) -> dict[str, _Sums]:
+    def _largest(self) -> dict[str, Floats]:
         """Return the totals of the largest data sources, merging the rest into one "(others)" entry.
 
         Otherwise, a dataset with a different source name for each prompt would flood the summary.
@@ -546,10 +543,6 @@ class SourceMetrics:
         if rest := names[_MAX_SOURCES:]:
             kept[OTHERS] = np.sum([self._sums[name] for name in rest], axis=0)
         return kept
-
-
-def _mean(total: float, count: float) -> float:
-    return total / count if count else nan
 
 
 def by_source(metrics: Mapping[str, float], metric: str) -> dict[str, float]:

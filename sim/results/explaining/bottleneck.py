@@ -106,10 +106,6 @@ def find_bottleneck(metrics: Mapping[str, float], run: Run) -> Bottleneck | None
     return max(causes, key=lambda each: each[0])[1] if causes else None
 
 
-def _percent(share: float) -> str:
-    return f"{100 * share:.0f} %"
-
-
 def _stage_bottlenecks(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     """Yield the slower stage, training or rollout, as a candidate for the run's bottleneck."""
     if not setting(run, "train_gpus"):
@@ -131,7 +127,7 @@ def _stage_bottlenecks(metrics: Mapping[str, float], run: Run) -> Iterator[_Caus
         yield assigned * busy, _trainer(busy, run)
     elif waiting == waiting:
         lead = "Rollout takes" if setting(run, "colocate") else "The trainer waits for rollouts"
-        yield assigned * waited, _rollout(metrics, run, f"{lead} {_percent(waiting)} of the time")
+        yield assigned * waited, _rollout(metrics, run, f"{lead} {percent(waiting)} of the time")
 
 
 def _evaluation_wait_share(metrics: Mapping[str, float]) -> float:
@@ -142,7 +138,7 @@ def _evaluation_wait_share(metrics: Mapping[str, float]) -> float:
 def _evaluation(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     if (held := _evaluation_wait_share(metrics)) < _LARGE_SHARE:
         return
-    cause = f"The run waits for evaluations {_percent(held)} of the time"
+    cause = f"The run waits for evaluations {percent(held)} of the time"
     interval = setting(run, "workload.evaluation.interval_steps") or setting(run, EVALUATION_INTERVAL, 0)
     settings = {EVALUATION_INTERVAL: 2 * interval} if interval else {}
     # Evaluations also take engine capacity from rollouts, so their whole duration counts.
@@ -163,7 +159,7 @@ def _sync_share(metrics: Mapping[str, float]) -> float:
 def _overheads(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     unassigned, sync, moving = (metrics[f"gpu_{part}_share"] for part in ("idle", "sync", "transition"))
     if unassigned >= _LARGE_SHARE:
-        cause = f"{_percent(unassigned)} of the GPU time belongs to neither the trainer nor a live replica"
+        cause = f"{percent(unassigned)} of the GPU time belongs to neither the trainer nor a live replica"
         yield unassigned, Bottleneck("unassigned", cause, advice=f"more replicas in {_ROLLOUT}.instances")
     interval = 2 * setting(run, "sync_interval", 1)
     may_wait = (
@@ -180,7 +176,7 @@ def _overheads(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
         cause = f"Weight sync through the disk takes {metrics['sync_s']:,.1f} s a version"
         yield share, Bottleneck("sync", cause, {key: "direct"}, alternatives=less_often)
     elif share >= _LARGE_SHARE:
-        cause = f"Weight sync and transitions take {_percent(share)} of the GPU time, with the waits for them"
+        cause = f"Weight sync and transitions take {percent(share)} of the GPU time, with the waits for them"
         if moving > sync and not setting(run, "colocate"):
             yield share, _transitions(metrics, run, cause)
         elif may_wait:
@@ -210,7 +206,7 @@ def _transitions(metrics: Mapping[str, float], run: Run, cause: str) -> Bottlene
 
 
 def _trainer(busy: float, run: Run) -> Bottleneck:
-    cause = f"Training is the limit: the trainer computes {_percent(busy)} of the time"
+    cause = f"Training is the limit: the trainer computes {percent(busy)} of the time"
     recompute = (
         {}
         if setting(run, "trainer.recompute") in ("selective", "none")
@@ -253,7 +249,7 @@ def _engine_bottleneck(metrics: Mapping[str, float], run: Run, lead: str) -> Bot
     idle = metrics["rollout_idle_share"] - max(0.0, metrics["train_busy_share"])
     if recompute >= _LARGE_SHARE and not idle > recompute * metrics["rollout_busy_share"]:
         return _recompute(
-            metrics, run, f"{lead} because {_percent(recompute)} of generation recomputes context"
+            metrics, run, f"{lead} because {percent(recompute)} of generation recomputes context"
         )
     cap, batch = setting(run, _CAP, 0), metrics["decode_batch_mean"]
     window = min(stored_batches_ahead(run.config) + 1, metrics["num_train_steps"]) * setting(
@@ -263,7 +259,7 @@ def _engine_bottleneck(metrics: Mapping[str, float], run: Run, lead: str) -> Bot
     ranks = max((each.get("dp", 1) for each in setting(run, f"{_ROLLOUT}.instances", [])), default=1)
     is_full = batch >= 0.5 * ranks * setting(run, f"{_ROLLOUT}.engine.max_num_seqs", nan) or prefill >= 0.5
     if is_full and metrics["rollout_busy_share"] >= _BUSY_SHARE:
-        cause = f"the engines are saturated ({batch:.0f} sequences a step, {_percent(prefill)} prefill)"
+        cause = f"the engines are saturated ({batch:.0f} sequences a step, {percent(prefill)} prefill)"
         return Bottleneck("engines", f"{lead} because {cause}", advice=f"more GPUs in {_ROLLOUT}.instances")
     if at_cap and (not setting(run, "train_gpus") or cap < window):
         room = " while the engines have room" * (
@@ -274,7 +270,7 @@ def _engine_bottleneck(metrics: Mapping[str, float], run: Run, lead: str) -> Bot
     if found := _imbalance(metrics, run, lead):
         return found
     if setting(run, "workload.kind") == "requests":
-        cause = f"The engines keep up with the arrivals (busy {_percent(metrics['rollout_busy_share'])} of the time)"
+        cause = f"The engines keep up with the arrivals (busy {percent(metrics['rollout_busy_share'])} of the time)"
         return Bottleneck(
             "arrivals", cause, {"workload.rate_scale": 2 * setting(run, "workload.rate_scale", 1)}
         )
@@ -314,15 +310,13 @@ def _imbalance(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck 
     ):
         return None
     (small, high), (large, low) = busy[0], busy[-1]
-    cause = (
-        f"the load is uneven (TP {small} is busy {_percent(high)} of the time, TP {large} {_percent(low)})"
-    )
+    cause = f"the load is uneven (TP {small} is busy {percent(high)} of the time, TP {large} {percent(low)})"
     return Bottleneck("imbalance", f"{lead} because {cause}", {key: {"scheduler_type": "cmlfq_cost"}})
 
 
 def _tail(metrics: Mapping[str, float], run: Run, lead: str, at_cap: bool) -> Bottleneck:
     idle, batch = metrics["rollout_idle_share"], metrics["decode_batch_mean"]
-    use = f"replicas are idle {_percent(idle)} of the time"
+    use = f"replicas are idle {percent(idle)} of the time"
     if idle < 0.5 and batch == batch:
         use = f"engines decode only {batch:.0f} sequence{'s' if batch >= 1.5 else ''} a step"
     has_tail = _has_tail(metrics, run)

@@ -51,10 +51,11 @@ _MAX_NAMES: Final = 3
 _MIN_GAIN: Final = 0.1
 """The minimum relative gain, both predicted and simulated, for a GPU layout to count as better."""
 _QUEUE: Final = "max_queue_length"
-_UNCONSTRAINED_SIZES: Final = {
+OPEN_SIZES: Final = {
     **dict.fromkeys(("train_tp_size", "train_pp_size", "train_dp_size", "train_ep_size"), 0),
     "train_cp_size": 1,
 }
+"""The trainer settings with which the planner may choose any parallel layout."""
 
 
 class ExplainedSweep(JudgedSweep[RunT]):
@@ -62,8 +63,7 @@ class ExplainedSweep(JudgedSweep[RunT]):
 
     def cause(self, first: Arm, second: Arm) -> str:
         """Explain in one sentence where variant `second` saved or lost GPU time against `first`."""
-        mine, theirs = (self._arms.get(self._arm_key(point), {}) for point in (first, second))
-        pairs = [(run.summary, theirs[seed].summary) for seed, run in mine.items() if seed in theirs]
+        pairs = [(mine.summary, theirs.summary) for mine, theirs in self._runs_by_seed(first, second)]
         return cause(pairs, self.file.metric)
 
     @property
@@ -274,7 +274,7 @@ def _much_better_plan(resolved: Resolved) -> dict[str, Any]:
         current_s = SharedModel(problem, sizes).predict(current).step_s
     else:
         current_s = predict(problem, current, sizes).step_s
-    problem = replace(problem, trainer=replace(problem.trainer, **_UNCONSTRAINED_SIZES))
+    problem = replace(problem, trainer=replace(problem.trainer, **OPEN_SIZES))
     options: list[tuple[float, dict[str, Any]]] = [(current_s / (1 + _MIN_GAIN), {})]
     with suppress(UserError):  # No disaggregated layout fits.
         split = solve(problem, sizes)

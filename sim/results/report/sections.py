@@ -12,7 +12,6 @@ from libra.record.derived.cluster import ROLLED_BACK
 from libra.record.frames import Frame, changes_of_plan, step_times
 from libra.record.summary.text import describe_data
 from libra.results.sources import source_rows
-from libra.system.secrets import without_secrets
 from sim.results.data.conditions import setup_line
 from sim.results.explaining.explanation import featured, gpu_time_rows, movers
 from sim.results.explaining.summary import change_lines
@@ -171,7 +170,7 @@ def _cells(sweep: AnySweep) -> str:
         if cell["status"] not in ("finished", "missing"):
             marked.append((number_of_row, len(sweep.axes) + 1, "failed"))
     table = markup(head, rows, left=len(sweep.axes), classes=marked)
-    return f"<details><summary>{len(rows)} cells</summary>{page.scroll(table)}</details>"
+    return page.details(f"{len(rows)} cells", page.scroll(table))
 
 
 def run_sections(run: ShownRun, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
@@ -268,17 +267,14 @@ def provenance(result: ShownRun | AnySweep) -> Iterator[str]:
     rows["packages"] = list(packages)
     mixed = len(set(rows["code hash"])) > 1
     warning = ["Cells were made by different versions of the code: compare them with care."] if mixed else []
-    configs = (
-        [page.folded("Configuration", without_secrets(runs[0].manifest.get("config", {})))] if runs else []
-    )
-    if runs and isinstance(result, ShownSweep):
-        first = result.representative() or runs[0]
-        configs = [
-            page.folded(
-                f"Configuration of cell {first.cell}", without_secrets(first.manifest.get("config", {}))
-            )
-        ]
-    yield page.section("Configuration and provenance", page.notes(warning), page.facts(rows), *configs)
+    config = ""
+    if runs:
+        title, shown = "Configuration", runs[0]
+        if isinstance(result, ShownSweep):
+            shown = result.representative() or shown
+            title += f" of cell {shown.cell}"
+        config = page.folded(title, shown.record.config)
+    yield page.section("Configuration and provenance", page.notes(warning), page.facts(rows), config)
 
 
 def decisions_table(runs: Sequence[ShownRun]) -> str:
