@@ -34,7 +34,7 @@ from libra.job.sources.arguments import (
 from libra.policies.registry import Role
 from libra.usercode.edits import reload_edited
 from sim.backend.config import SimConfig
-from sim.benchmarking import shipped, suite
+from sim.benchmarking import shipped
 from sim.benchmarking import suite as suites
 from sim.benchmarking.result import BenchmarkResult, Entry, Outcome, best_references
 from sim.benchmarking.runner import Simulations
@@ -314,7 +314,7 @@ def _control_outcomes(
         defaults: Any known outcomes of the default policies without those settings.
     """
     given = {dotted(path): value for path, value in leaves(settings)}
-    own = {key: given[key] for key in suite.SWITCHES if key in given}
+    own = {key: given[key] for key in suites.SWITCHES if key in given}
     if not (own or about.switches):
         return []
     plain = {each.scenario.name: each for each in defaults}
@@ -330,9 +330,9 @@ def _control_outcomes(
 
 
 def _job_of(outcome: Outcome, settings: Mapping[str, Any]) -> Config:
-    sweep = suite.accepted_setups(outcome.method, settings, [outcome.scenario])
+    sweep = suites.accepted_setups(outcome.method, settings, [outcome.scenario])
     setups = [setup for _, setup in sweep.cases.values()]
-    return sweep.resolved[setups.index(outcome.setup.removesuffix(suite.CHANGED))].tree()
+    return sweep.resolved[setups.index(outcome.setup.removesuffix(suites.CHANGED))].tree()
 
 
 def _missing_switches(settings: Mapping[str, Any], job: Config, rival_job: Config) -> dict[str, Any]:
@@ -342,7 +342,7 @@ def _missing_switches(settings: Mapping[str, Any], job: Config, rival_job: Confi
     """
     given = {dotted(path) for path, _ in leaves(settings)}
     own, rival = other_settings(job), other_settings(rival_job)
-    return {key: rival[key] for key in suite.SWITCHES if key not in given and own[key] != rival[key]}
+    return {key: rival[key] for key in suites.SWITCHES if key not in given and own[key] != rival[key]}
 
 
 def _with_switches(
@@ -357,12 +357,12 @@ def _with_switches(
     Each set of switches is cached as a separate sweep, because scenarios may need different sets.
     """
     label = "+".join([simulations.entry, *switches])
-    sweep = suite.accepted_setups(label, {**settings, **switches}, known)
+    sweep = suites.accepted_setups(label, {**settings, **switches}, known)
     return replace(simulations, entry=label).outcomes(label, sweep, [scenario])[0]
 
 
 def _scenarios_of(
-    experiment: Experiment, best_static: Callable[[Space, str], Setup] | None = None
+    experiment: Experiment, best_static: Callable[[Space, str], Setup]
 ) -> tuple[dict[str, Scenario], str, list[str]]:
     """Build a benchmark scenario from the user's job for each placement (colocated or disaggregated).
 
@@ -395,7 +395,7 @@ def _scenarios_of(
     label = f"job-{quote(job.name, safe='')}"
     setups: Iterable[tuple[str, bool, dict[str, Any]]] = [("given", job.colocate, {})]
     if not has_setup:
-        setups = _best_setups(space, best_static(space, label) if best_static else None)
+        setups = _best_setups(space, best_static(space, label))
     for name, is_colocated, own in setups:
         settings = own | shared | {section_key("routing"): {"max_queue_length": limit}}
         tree = standing_alone(with_settings(document, settings)).tree
@@ -434,7 +434,7 @@ def _remove_method(document: Document) -> list[str]:
     return given
 
 
-def _best_setups(space: Space, searched: Setup | None) -> Iterator[tuple[str, bool, dict[str, Any]]]:
+def _best_setups(space: Space, searched: Setup) -> Iterator[tuple[str, bool, dict[str, Any]]]:
     """Yield (name, is colocated, settings) for each GPU layout to benchmark.
 
     These are the best-ranked layouts that have equal-sized replicas and support streaming training, plus
@@ -445,18 +445,14 @@ def _best_setups(space: Space, searched: Setup | None) -> Iterator[tuple[str, bo
         (False, ranked(space.splits, space.model)),
     ):
         equal = [plan for plan in plans if len(set(plan.rollout_tp)) == 1]
-        is_winners = searched is not None and searched.colocated == is_colocated
-        if searched is not None and is_winners:
+        is_winners = searched.colocated == is_colocated
+        if is_winners:
             equal.sort(key=lambda plan: plan.rollout_tp != searched.plan.rollout_tp)
         streaming = (space.setup(plan, colocated=is_colocated, mechanisms=[STREAMING]) for plan in equal)
         setups = {
             _name_of(each): each for each in islice(filter(space.allows, streaming), _SETUPS_PER_PLACEMENT)
         }
-        if (
-            searched is not None
-            and is_winners
-            and all(each.plan != searched.plan for each in setups.values())
-        ):
+        if is_winners and all(each.plan != searched.plan for each in setups.values()):
             setups[f"{_name_of(searched)}-searched"] = searched
         for name, setup in setups.items():
             settings = space.settings(setup).items()

@@ -263,7 +263,7 @@ class Duel:
     """A head-to-head comparison of two routing policies at fixed values of the other sweep axes.
 
     Attributes:
-        difference_percent: How much higher the metric is for policy `first` than for `second`.
+        outcome: How policy `first` fares against `second`.
         half_width_percent: The confidence interval's half-width, or NaN for one seed or identical runs.
     """
 
@@ -271,7 +271,6 @@ class Duel:
     second: str
     others: Mapping[str, str]
     outcome: Outcome
-    difference_percent: float
     half_width_percent: float
 
 
@@ -311,18 +310,11 @@ def _compare_both_ways(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -
     if not row.num_pairs or sweep.unequal_work(*arms, row.metric) or sweep.trains_on_other_data(*arms):
         return []
     found = sweep.judgement(*row.points, row.metric)
-    percent, width = found.percent, (found.statistics["high_percent"] - found.statistics["low_percent"]) / 2
-    outcome = outcome_of(found.verdict, percent, width)
+    width = (found.statistics["high_percent"] - found.statistics["low_percent"]) / 2
+    outcome = outcome_of(found.verdict, found.percent, width)
     return [
-        Duel(row.point, row.baseline_point, row.others, outcome, percent, width),
-        Duel(
-            row.baseline_point,
-            row.point,
-            row.others,
-            _REVERSED_OUTCOME.get(outcome, outcome),
-            -percent,
-            width,
-        ),
+        Duel(row.point, row.baseline_point, row.others, outcome, width),
+        Duel(row.baseline_point, row.point, row.others, _REVERSED_OUTCOME.get(outcome, outcome), width),
     ]
 
 

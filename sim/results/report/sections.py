@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from math import nan
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -28,7 +27,6 @@ from sim.runner.endings import FINISHED
 
 _MAX_SENTENCES: Final = 12
 MAX_STEPS: Final = 200
-_NO_FIGURES: Final[Mapping[str, str]] = MappingProxyType({})
 
 _MAX_REASONS: Final = 12
 _KEY: Final = ["policy", "action", "reason"]
@@ -57,7 +55,7 @@ _LOAN_HEAD: Final = (
 )
 
 
-def sweep_sections(sweep: AnySweep, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
+def sweep_sections(sweep: AnySweep, figures: Mapping[str, str]) -> Iterator[str]:
     """Yield the HTML sections of a sweep's report, from the conclusions down to individual runs.
 
     `figures` has the figures' HTML by page section, such as "timelines".
@@ -173,7 +171,7 @@ def _cells(sweep: AnySweep) -> str:
     return page.details(f"{len(rows)} cells", page.scroll(table))
 
 
-def run_sections(run: ShownRun, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
+def run_sections(run: ShownRun, figures: Mapping[str, str]) -> Iterator[str]:
     """Yield the HTML sections of a run's report. A real training run also gets learning curves."""
     manifest, learning = run.manifest, figures.get("learning", "")
     yield page.lead(setup_line([run.record]))
