@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
-from math import isnan, nan
+from math import isfinite, isnan, nan
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -97,6 +97,14 @@ class HostInfo:
 def canonical_json(value: Any) -> str:
     """Serialize to deterministic JSON (sorted keys, no spaces). Raises `ValueError` for nan or infinity."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False, ensure_ascii=False)
+
+
+def finite_or_none(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `values` with None in place of nan and infinity, which JSON lacks."""
+    return {
+        name: None if isinstance(value, float) and not isfinite(value) else value
+        for name, value in values.items()
+    }
 
 
 def config_sha256(config: Mapping[str, Any]) -> str:

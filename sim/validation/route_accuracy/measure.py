@@ -6,7 +6,6 @@ run. Nothing is unlearned or approximated. To save time, the samples of a prompt
 continues from its own copy of the resulting state. The cost is therefore one pass over the data per prompt.
 """
 
-import math
 import pickle
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -16,6 +15,7 @@ import numpy as np
 
 from libra.policies.prediction.history import SignalConfig
 from libra.policies.prediction.predictor import PredictorConfig, RemainingLengthPredictor
+from libra.record.manifest import finite_or_none
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import Floats, Ints
@@ -108,7 +108,7 @@ class Table:
 
     def content(self) -> dict[str, Any]:
         """Return the table as JSON-serializable data."""
-        scores = {name: _json_safe(asdict(each)) for name, each in self.scores.items()}
+        scores = {name: finite_or_none(asdict(each)) for name, each in self.scores.items()}
         return {"edges": self.edges, "shares": self.shares, "num_asked": self.num_asked, "scores": scores}
 
 
@@ -142,7 +142,7 @@ class Curve:
 
     def content(self) -> dict[str, Any]:
         """Return the fields as JSON-serializable data."""
-        return _json_safe(asdict(self))
+        return finite_or_none(asdict(self))
 
 
 def table_of(
@@ -206,14 +206,6 @@ def curve_point(
         gap_error=clustered_error(gain, rows.prompt),
         num_cut=asked.num_cut,
     )
-
-
-def _json_safe(figures: dict[str, Any]) -> dict[str, Any]:
-    """Replace non-finite floats, which JSON lacks, with None."""
-    return {
-        name: None if isinstance(value, float) and not math.isfinite(value) else value
-        for name, value in figures.items()
-    }
 
 
 def learned(
