@@ -72,10 +72,6 @@ turns can oscillate and diverge.
 _TERMS: Final = ("engine step", "sequence", "prefilled token", "resubmission")
 
 _Factors: TypeAlias = float | tuple[float, ...]
-_Row: TypeAlias = tuple[str, float, int, float, float, float]
-"""A report row: the fitted quantity, its factor, the number of turns, and its seconds as measured, as
-predicted before the fit and as predicted after it.
-"""
 
 _EFFICIENCY: Final = "cost.train.compute.trainer_efficiency"
 _SLOWDOWNS: Final = (1, 2, 4, 8, 16, 32)
@@ -195,10 +191,10 @@ def calibrate_run(directory: Path) -> RunCalibration:
     for what, key, measured, model in (*of_engines, *_trainer_transitions(calibration.run)):
         calibration.fit(what, key, measured, model)
     calibration.settings[_FACTORS_KEY], rows = _fit_engines(calibration.run, calibration.resolved)
-    calibration.rows += [Fitted(row[0], _FACTORS_KEY, *row[1:]) for row in rows]
-    if gaps := _fit_gaps(calibration.run.directory, calibration.settings):
-        calibration.settings |= gaps.settings
-        calibration.rows += [Fitted("between rollouts", *each, *gaps[1:]) for each in gaps.settings.items()]
+    calibration.rows += rows
+    of_gaps = _fit_gaps(calibration.run.directory, calibration.settings)
+    calibration.settings |= {row.key: row.value for row in of_gaps}
+    calibration.rows += of_gaps
     calibration.settings["cost.fitted_sizes"] = ranges(recorded_sizes(calibration.run))
     return calibration
 
@@ -286,7 +282,7 @@ class _Speed(NamedTuple):
 
 def _fit_engines(
     run: Run, resolved: Callable[[dict[str, Any]], Resolved]
-) -> tuple[dict[int, _Factors], list[_Row]]:
+) -> tuple[dict[int, _Factors], list[Fitted]]:
     """Fit multipliers on the modelled inference step time, so that a simulation matches the recorded run.
 
     Returns the multipliers by TP size, and rows for the report.
@@ -410,24 +406,14 @@ def _as_config_value(factors: Floats) -> _Factors:
     return rounded[:3] if rounded[3] == rounded[1] else rounded
 
 
-def _rows(tp: int, setting: _Factors, speeds: list[_Speed]) -> Iterator[_Row]:
+def _rows(tp: int, setting: _Factors, speeds: list[_Speed]) -> Iterator[Fitted]:
     terms, count = [_terms(each.step).tolist() for each in speeds if each.step], speeds[0].num_turns
     if isinstance(setting, tuple) and len(terms) == len(speeds):
-        for name, factor, measured_s, before_s, after_s in zip(_TERMS, setting, *terms, strict=False):
-            yield f"{name} at TP {tp}", factor, count, measured_s, before_s, after_s
+        for name, factor, *times in zip(_TERMS, setting, *terms, strict=False):
+            yield Fitted(f"{name} at TP {tp}", _FACTORS_KEY, factor, count, *times)
     else:
-        measured_s, before_s, after_s = (each.token_s for each in speeds)
-        yield f"output token at TP {tp}", float(np.mean(setting)), count, measured_s, before_s, after_s
-
-
-class GapFit(NamedTuple):
-    """Cost settings fitted to the gaps between rollouts, with the median measured and predicted gap."""
-
-    settings: dict[str, float]
-    num_gaps: int
-    measured_s: float
-    before_s: float
-    after_s: float
+        times = [each.token_s for each in speeds]
+        yield Fitted(f"output token at TP {tp}", _FACTORS_KEY, float(np.mean(setting)), count, *times)
 
 
 def _require_fittable(record: Path) -> None:
@@ -448,18 +434,18 @@ def _require_fittable(record: Path) -> None:
         )
 
 
-def _fit_gaps(record: Path, settings: dict[str, Any]) -> GapFit | None:
+def _fit_gaps(record: Path, settings: dict[str, Any]) -> list[Fitted]:
     """Fit a verl job's trainer costs to the time between its rollout phases, when the trainer runs.
 
-    Returns None unless the record is of a verl job with several steps. `settings` contains the costs fitted
+    Returns [] unless the record is of a verl job with several steps. `settings` contains the costs fitted
     so far.
     """
     if stored_job(record) is None:
-        return None
+        return []
     steps = steps_of(record)
     measured_s, mean_tokens = steps.gaps_s, steps.mean_tokens[:-1]
     if not len(measured_s):
-        return None
+        return []
     usual_s = float(np.median(measured_s))
     before_s, handover_s = _gap(record, settings)
     fitted: dict[str, float] = {}
@@ -474,7 +460,8 @@ def _fit_gaps(record: Path, settings: dict[str, Any]) -> GapFit | None:
         at for at, error_s in enumerate(errors_s) if error_s <= min(errors_s) + _TIE_TOLERANCE * usual_s
     )
     fitted |= {key: float(f"{value:.4g}") for key, value in fits[best][0].items()}
-    return GapFit(fitted, len(measured_s), usual_s, before_s, handover_s + float(np.median(fits[best][1])))
+    times = usual_s, before_s, handover_s + float(np.median(fits[best][1]))
+    return [Fitted("between rollouts", key, value, len(measured_s), *times) for key, value in fitted.items()]
 
 
 def _fit_trainer(
