@@ -18,7 +18,7 @@ from libra.workloads.arrivals import rebased
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.serving import BlockHashes
 from libra.workloads.formats.trace import BLOCK_TOKENS, TIME_COLUMNS, ReadOptions, TimeUnit, Trace, counted
-from libra.workloads.shaping.limits import check_limits
+from libra.workloads.shaping.limits import check_limits, truncated_prefix
 from libra.workloads.table import Chunk, Floats, Ints, Prefix, TurnData
 
 REQUESTS_PER_CHUNK = 1024
@@ -213,7 +213,8 @@ def link_prefixes(
             else:
                 context = int(prompt[parent] + output[parent])
                 tokens = min(wanted * block_tokens, int(prompt[row]), context)
-                prefix = _prefix_from_parent(prefixes[parent], parent, tokens)
+                # What the parent itself reuses comes first, and the rest is the parent's own.
+                prefix = truncated_prefix((*prefixes[parent], (parent, tokens)), tokens)
         prefixes.append(prefix)
         if size not in latest:
             insort(sizes, size)
@@ -221,20 +222,3 @@ def link_prefixes(
     if unlinked:
         notes.append(f"{unlinked} requests reuse more blocks than any earlier request has: not linked")
     return prefixes
-
-
-def _prefix_from_parent(inherited: Prefix, parent: int, tokens: int) -> Prefix:
-    """Return the prefix of a request that reuses the first `tokens` tokens of the earlier request `parent`.
-
-    Args:
-        inherited: The prefix that `parent` itself reuses.
-    """
-    parts: list[tuple[int, int]] = []
-    for chain, length in inherited:
-        take = min(length, tokens)
-        if take:
-            parts.append((chain, take))
-        tokens -= take
-    if tokens:
-        parts.append((parent, tokens))
-    return tuple(parts)

@@ -22,7 +22,13 @@ from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.preset import Preset, load_preset
-from libra.workloads.shaping.limits import EpisodeLimits, check_limits, episode_notes, truncated
+from libra.workloads.shaping.limits import (
+    EpisodeLimits,
+    check_limits,
+    episode_loss,
+    kept_turn_indices,
+    truncated,
+)
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, Floats, Ints
 
 _MAX_CHUNKS: Final = 256
@@ -61,7 +67,6 @@ class Turns:
     first_turn: Ints
     prompt_tokens: Ints
     output_tokens: Ints
-    prefix_tokens: Ints
     tool: Ints
     tool_latency_s: Floats
     tool_status: Ints
@@ -117,8 +122,8 @@ def draw_turns(
         latency *= latency_factor[owner]
     grown = np.cumsum(output_tokens + payload) - (output_tokens + payload)
     prompt = first_prompt[owner] + grown - grown[first[:-1]][owner]
-    turns = Turns(first, prompt, output_tokens, prompt, tool, latency, status, payload)
-    return _with_prefix_tokens(_truncate_to_context(turns, max_context_tokens))
+    turns = Turns(first, prompt, output_tokens, tool, latency, status, payload)
+    return _truncate_to_context(turns, max_context_tokens)
 
 
 def _split_output(
@@ -177,22 +182,14 @@ def _truncate_to_context(turns: Turns, max_context_tokens: int) -> Turns:
     fits: npt.NDArray[np.bool_] = turns.prompt_tokens + turns.output_tokens <= max_context_tokens
     if fits.all():
         return turns
-    first = turns.first_turn
     output = np.where(fits, turns.output_tokens, max_context_tokens - turns.prompt_tokens)
     keep = output >= 1
-    kept = np.add.reduceat(keep.astype(np.int64), first[:-1])
-    # Contexts only grow, so the kept turns are the leading ones. The final call moves to the last of them.
-    old_last, new_last = first[1:] - 1, first[:-1] + kept - 1
-    call = np.arange(len(keep))
-    call[new_last] = old_last
-    call = call[keep]
-    new_first = np.concatenate([[0], np.cumsum(kept)])
-    prompt = turns.prompt_tokens[keep]
+    # Contexts only grow, so the kept turns are the leading ones.
+    new_first, call = kept_turn_indices(turns.first_turn, output)
     return Turns(
         first_turn=new_first,
-        prompt_tokens=prompt,
+        prompt_tokens=turns.prompt_tokens[keep],
         output_tokens=output[keep],
-        prefix_tokens=prompt,
         tool=turns.tool[call],
         tool_latency_s=turns.tool_latency_s[call],
         tool_status=turns.tool_status[call],
@@ -200,8 +197,8 @@ def _truncate_to_context(turns: Turns, max_context_tokens: int) -> Turns:
     )
 
 
-def _with_prefix_tokens(turns: Turns) -> Turns:
-    """Set each turn's `prefix_tokens` to the previous turn's prompt plus output length.
+def _prefix_tokens(turns: Turns) -> Ints:
+    """Return each turn's `prefix_tokens`, which is the previous turn's prompt plus output length.
 
     For a first turn, use the whole prompt, since all samples of a group share it.
     """
@@ -209,16 +206,7 @@ def _with_prefix_tokens(turns: Turns) -> Turns:
     prefix[1:] = (turns.prompt_tokens + turns.output_tokens)[:-1]
     starts = turns.first_turn[:-1]
     prefix[starts] = turns.prompt_tokens[starts]
-    return Turns(
-        first_turn=turns.first_turn,
-        prompt_tokens=turns.prompt_tokens,
-        output_tokens=turns.output_tokens,
-        prefix_tokens=prefix,
-        tool=turns.tool,
-        tool_latency_s=turns.tool_latency_s,
-        tool_status=turns.tool_status,
-        payload_tokens=turns.payload_tokens,
-    )
+    return prefix
 
 
 GROUPS_PER_CHUNK = 64
@@ -447,7 +435,7 @@ class SyntheticSource:
             first_turn=turns.first_turn,
             prompt_tokens=turns.prompt_tokens,
             output_tokens=turns.output_tokens,
-            prefix_tokens=turns.prefix_tokens,
+            prefix_tokens=_prefix_tokens(turns),
             tool=turns.tool,
             tool_latency_s=turns.tool_latency_s * self._config.tool_time_scale,
             tool_status=turns.tool_status,
@@ -465,8 +453,8 @@ class SyntheticSource:
             return []
         whole = copy(self)
         whole.episode = None
-        notes = episode_notes([whole.chunk(self.num_chunks - 1)], self._config, self.episode)
-        return [f"in a sample of the preset, {note}" for note in notes]
+        loss = episode_loss([whole.chunk(self.num_chunks - 1)], self._config, self.episode)
+        return [f"in a sample of the preset, {loss}"] if loss else []
 
     def redrawn(self, group_id: int, draw: int) -> Chunk:
         """Generate new trajectories for the prompts of the batch that contains `group_id`.

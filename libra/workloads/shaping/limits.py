@@ -117,17 +117,17 @@ def _truncated_lengths(
     return prompt, np.where(_sums_before(ends.astype(np.int64), first) > 0, 0, np.minimum(output, room))
 
 
-def _kept_turn_indices(turns: Chunk | TurnData, output: Ints) -> tuple[Ints, Ints]:
+def kept_turn_indices(first_turn: Ints, output: Ints) -> tuple[Ints, Ints]:
     """Compute the indices needed to remove the turns whose truncated `output` is 0.
 
     Returns:
         Each trajectory's new first-turn offset, and the old index of each remaining turn's tool call. The
             last remaining turn gets the trajectory's final call.
     """
-    starts, keep = turns.first_turn[:-1], output > 0
+    starts, keep = first_turn[:-1], output > 0
     num_kept = np.add.reduceat(keep.astype(np.int64), starts)
     call = np.arange(len(output))
-    call[starts + num_kept - 1] = turns.first_turn[1:] - 1
+    call[starts + num_kept - 1] = first_turn[1:] - 1
     return np.concatenate([[0], np.cumsum(num_kept)]), call[keep]
 
 
@@ -138,7 +138,7 @@ def turns_within(
     if limits is None:
         return turns.output_tokens, turns.tool_latency_s
     output = _truncated_lengths(turns, limits, episode)[1]
-    return output[output > 0], turns.tool_latency_s[_kept_turn_indices(turns, output)[1]]
+    return output[output > 0], turns.tool_latency_s[kept_turn_indices(turns.first_turn, output)[1]]
 
 
 def truncated(chunk: Chunk, limits: Limits, episode: EpisodeLimits | None = None) -> Chunk:
@@ -150,10 +150,10 @@ def truncated(chunk: Chunk, limits: Limits, episode: EpisodeLimits | None = None
         return chunk
     prompt, output = _truncated_lengths(chunk, limits, episode)
     starts, keep = chunk.first_turn[:-1], output > 0
-    first_turn, call = _kept_turn_indices(chunk, output)
+    first_turn, call = kept_turn_indices(chunk.first_turn, output)
     kept = replace(
         chunk,
-        prefix=tuple(map(_truncate_prefix, chunk.prefix, prompt[starts].tolist())),
+        prefix=tuple(map(truncated_prefix, chunk.prefix, prompt[starts].tolist())),
         first_turn=first_turn,
         prompt_tokens=prompt[keep],
         output_tokens=output[keep],
@@ -167,7 +167,8 @@ def truncated(chunk: Chunk, limits: Limits, episode: EpisodeLimits | None = None
     return with_forks_of(chunk, kept)
 
 
-def _truncate_prefix(prefix: Prefix, num_tokens: int) -> Prefix:
+def truncated_prefix(prefix: Prefix, num_tokens: int) -> Prefix:
+    """Return the first `num_tokens` tokens of a shared prefix."""
     parts: list[tuple[int, int]] = []
     for chain, tokens in prefix:
         if num_tokens > 0:
@@ -218,12 +219,6 @@ class EpisodeLoss:
             f"the real job's limits ({named}) end {self.num_cut:,} of {self.num_trajectories:,} trajectories "
             f"early, and cut {self.token_fraction:.1%} of the output tokens{fix}"
         )
-
-
-def episode_notes(trace: list[Chunk] | list[TurnData], limits: Limits, episode: EpisodeLimits) -> list[str]:
-    """Return a note on how much output the training job's episode limits truncate, if any."""
-    loss = episode_loss(trace, limits, episode)
-    return [str(loss)] if loss else []
 
 
 def episode_loss(
