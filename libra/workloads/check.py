@@ -272,7 +272,4 @@ def _open_run(path: Path) -> OpenedTrace:
 
 def drain(source: WorkloadSource) -> list[Chunk]:
     """Read and return all remaining chunks of a workload source."""
-    chunks: list[Chunk] = []
-    while (chunk := source.next_chunk()) is not None:
-        chunks.append(chunk)
-    return chunks
+    return list(iter(source.next_chunk, None))

@@ -173,8 +173,7 @@ def read_requests(table: Table) -> tuple[Floats, Ints, Ints, list[str]]:
             f"{arrival_s[row]:g} is before {arrival_s[row - 1]:g} of the request above; sort by arrival",
         )
     prompt, output = table.ints("prompt_tokens", minimum=1), table.ints("output_tokens")
-    empty = int((output == 0).sum())
-    notes = [f"{empty} requests with 0 output tokens count as 1"] if empty else []
+    notes = counted(int((output == 0).sum()), "requests with 0 output tokens count as 1")
     return arrival_s, prompt, np.maximum(output, 1), notes
 
 
@@ -219,6 +218,5 @@ def link_prefixes(
         if size not in latest:
             insort(sizes, size)
         latest[size] = row
-    if unlinked:
-        notes.append(f"{unlinked} requests reuse more blocks than any earlier request has: not linked")
+    notes += counted(unlinked, "requests reuse more blocks than any earlier request has: not linked")
     return prefixes

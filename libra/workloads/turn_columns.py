@@ -20,9 +20,10 @@ from libra.workloads.formats.trace import (
     SOURCE_COLUMNS,
     TASK_COLUMNS,
     TOOL_COLUMNS,
+    counted,
 )
 from libra.workloads.preset import NO_TOOL
-from libra.workloads.shaping.repairs import prompts_by_source
+from libra.workloads.shaping.repairs import numbered, prompts_by_source
 from libra.workloads.shaping.sequences import estimated_prefixes, predecessors
 from libra.workloads.table import TOOL_STATUS_CODES, Floats, Ints
 
@@ -80,7 +81,7 @@ def read_columns(
     notes: list[str] = []
     prompt = table.ints("prompt_tokens", minimum=1)[rows]
     output = table.ints("output_tokens")[rows]
-    note_count(notes, int((output == 0).sum()), "turns with 0 output tokens count as 1")
+    notes += counted(int((output == 0).sum()), "turns with 0 output tokens count as 1")
     output = np.maximum(output, 1)
     starts = first_turn[:-1]
     is_first = np.zeros(len(rows), dtype=np.bool_)
@@ -95,7 +96,7 @@ def read_columns(
     has_call = ~np.roll(is_first, -1) | (np.array(tool_names)[tool] != NO_TOOL)
     has_tools = tool_column is not None or not is_first.all()
     tool_notes = notes if has_tools else []
-    note_count(tool_notes, int((np.isnan(latency) & has_call).sum()), "turns without tool_latency_s: 0 s")
+    tool_notes += counted(int((np.isnan(latency) & has_call).sum()), "turns without tool_latency_s: 0 s")
     known = np.full(len(rows), -1) if shared_tokens is None else shared_tokens[rows]
     if "shared_tokens" in table.columns:
         given = np.minimum(
@@ -165,7 +166,7 @@ def _statuses(
     notes: list[str],
 ) -> Ints:
     ok = table.flags("tool_ok")[rows] if "tool_ok" in table.columns else np.full(len(rows), np.nan)
-    note_count(notes, int((np.isnan(ok) & has_call).sum()), "turns without tool_ok: success")
+    notes += counted(int((np.isnan(ok) & has_call).sum()), "turns without tool_ok: success")
     status = np.where(ok == 0.0, _FAILURE, _SUCCESS)
     marked = np.zeros(len(rows), dtype=np.bool_)
     if "timeout" in table.columns:
@@ -199,8 +200,8 @@ def _payloads(
     elif "payload_chars" in table.columns:
         recorded = np.floor(optional_floats(table, "payload_chars", rows) / CHARS_PER_TOKEN + 0.5)
     missing = np.isnan(recorded)
-    note_count(
-        notes, int(missing.sum()), "turns have no payload size, so the growth of the next prompt is used"
+    notes += counted(
+        int(missing.sum()), "turns have no payload size, so the growth of the next prompt is used"
     )
     return np.rint(np.where(missing, grown, recorded)).astype(np.int64)
 
@@ -218,12 +219,6 @@ def _tools(table: Table, column: str, rows: Ints) -> tuple[tuple[str, ...], Ints
     index: dict[str, int] = {}
     merged = np.array([index.setdefault(text or NO_TOOL, len(index)) for text in texts], dtype=np.int64)
     return tuple(index), merged[codes[rows]]
-
-
-def note_count(notes: list[str], count: int, what: str) -> None:
-    """Add the note "`count` `what`", unless the count is 0."""
-    if count:
-        notes.append(f"{count} {what}")
 
 
 @dataclass(frozen=True)
@@ -262,9 +257,7 @@ def read_facts(table: Table, turns: TurnColumns, beside: Path | None) -> Traject
         prompt_id = np.arange(len(turns.names))
         notes.append(NO_TASKS)
     else:
-        index: dict[str, int] = {}
-        codes = [index.setdefault(task or f"\0{row}", len(index)) for row, task in enumerate(tasks)]
-        prompt_id = np.array(codes, dtype=np.int64)
+        prompt_id = numbered([task or f"\0{row}" for row, task in enumerate(tasks)])
     sources = own.text(SOURCE_COLUMNS) or _look_up_column(second, turns.names, SOURCE_COLUMNS)
     if sources is not None:
         sources = tuple(name.strip() for name in sources)
@@ -272,9 +265,7 @@ def read_facts(table: Table, turns: TurnColumns, beside: Path | None) -> Traject
     reward = own.rewards(notes)
     if reward is None:
         reward = _look_up_rewards(second, turns.names)
-    missing = int(np.isnan(reward).sum())
-    if missing:
-        notes.append(f"{missing} trajectories without reward")
+    notes += counted(int(np.isnan(reward).sum()), "trajectories without reward")
     return TrajectoryFacts(prompt_id, reward, own.arrival(), tuple(notes), tasks is not None, sources)
 
 
@@ -313,10 +304,8 @@ class _TrajectoryColumns:
         values = self._table.scores(name)[self._turns.rows]
         starts = self._turns.first_turn[:-1]
         low, high = np.fmin.reduceat(values, starts), np.fmax.reduceat(values, starts)
-        note_count(
-            notes,
-            int((low < high).sum()),
-            "trajectories whose turns differ in reward: the last that is not 0",
+        notes += counted(
+            int((low < high).sum()), "trajectories whose turns differ in reward: the last that is not 0"
         )
         last = np.maximum.reduceat(np.where(np.abs(values) > 0, np.arange(len(values)), -1), starts)
         return np.where(last >= 0, values[last], high)

@@ -14,6 +14,7 @@ import numpy.typing as npt
 
 from libra.system.tables.names import listed
 from libra.workloads.formats.trace import AS_WRITTEN, Trace
+from libra.workloads.shaping.groups import size_range
 from libra.workloads.table import Ints
 
 _COMMON_SHARE: Final = 0.25
@@ -246,8 +247,7 @@ def odd_steps(sizes: Ints) -> list[str]:
     odd = sizes[sizes != usual]
     if not len(odd):
         return []
-    low, high = int(odd.min()), int(odd.max())
-    span = f"{low:,}" if low == high else f"{low:,} to {high:,}"
+    span = size_range(odd)
     return [
         f"{len(odd):,} of the {len(sizes):,} recorded steps have {span} rollouts, and the usual one {usual:,}, so "
         "batches of one size are formed from them in their order"
