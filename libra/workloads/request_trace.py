@@ -18,7 +18,7 @@ from libra.workloads.arrivals import rebased
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.serving import BlockHashes
 from libra.workloads.formats.trace import BLOCK_TOKENS, TIME_COLUMNS, ReadOptions, TimeUnit, Trace, counted
-from libra.workloads.shaping.limits import check_limits
+from libra.workloads.shaping.limits import check_limits, truncated_prefix
 from libra.workloads.table import Chunk, Floats, Ints, Prefix, TurnData
 
 REQUESTS_PER_CHUNK = 1024
@@ -173,8 +173,7 @@ def read_requests(table: Table) -> tuple[Floats, Ints, Ints, list[str]]:
             f"{arrival_s[row]:g} is before {arrival_s[row - 1]:g} of the request above; sort by arrival",
         )
     prompt, output = table.ints("prompt_tokens", minimum=1), table.ints("output_tokens")
-    empty = int((output == 0).sum())
-    notes = [f"{empty} requests with 0 output tokens count as 1"] if empty else []
+    notes = counted(int((output == 0).sum()), "requests with 0 output tokens count as 1")
     return arrival_s, prompt, np.maximum(output, 1), notes
 
 
@@ -213,28 +212,11 @@ def link_prefixes(
             else:
                 context = int(prompt[parent] + output[parent])
                 tokens = min(wanted * block_tokens, int(prompt[row]), context)
-                prefix = _prefix_from_parent(prefixes[parent], parent, tokens)
+                # What the parent itself reuses comes first, and the rest is the parent's own.
+                prefix = truncated_prefix((*prefixes[parent], (parent, tokens)), tokens)
         prefixes.append(prefix)
         if size not in latest:
             insort(sizes, size)
         latest[size] = row
-    if unlinked:
-        notes.append(f"{unlinked} requests reuse more blocks than any earlier request has: not linked")
+    notes += counted(unlinked, "requests reuse more blocks than any earlier request has: not linked")
     return prefixes
-
-
-def _prefix_from_parent(inherited: Prefix, parent: int, tokens: int) -> Prefix:
-    """Return the prefix of a request that reuses the first `tokens` tokens of the earlier request `parent`.
-
-    Args:
-        inherited: The prefix that `parent` itself reuses.
-    """
-    parts: list[tuple[int, int]] = []
-    for chain, length in inherited:
-        take = min(length, tokens)
-        if take:
-            parts.append((chain, take))
-        tokens -= take
-    if tokens:
-        parts.append((parent, tokens))
-    return tuple(parts)

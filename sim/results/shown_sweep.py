@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
@@ -30,9 +29,6 @@ ShownRunT = TypeVar("ShownRunT", bound=ShownRun, covariant=True)
 
 class ShownSweep(ExplainedSweep[ShownRunT]):
     """A sweep's results with the tables and plots that its report needs."""
-
-    def _open_run(self, folder: Path) -> ShownRunT:
-        return cast(ShownRunT, ShownRun(folder))
 
     def details(self, point: Arm | None = None) -> str:
         """Return the full comparison of the sweep's variants as text.
@@ -134,8 +130,7 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         """Plot each variant's GPU time by activity as a stacked bar."""
         from libra.results.plots.utilisation import plot_gpu_time
 
-        frame = self.gpu_time(points)
-        return plot_gpu_time(frame, *explanation.gpu_time_unit(frame), ax=ax)
+        return plot_gpu_time(self.gpu_time(points), ax=ax)
 
     def plot_throughput(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
         """Plot a bar chart of a metric, by default the sweep's main one, with intervals over seeds.
