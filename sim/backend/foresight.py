@@ -14,7 +14,9 @@ from libra.core.errors import UserError
 from libra.core.ids import TrajectoryId
 from libra.workloads.opening import mix_parts
 from libra.workloads.shaping.requeued import Resampler
-from libra.workloads.table import WorkloadSource
+from libra.workloads.table import Chunk, WorkloadSource
+from sim.backend.config import SimConfig
+from sim.backend.driver import merged
 from sim.backend.episodes import Episode
 from sim.backend.faults import ToolFaults
 from sim.backend.source import Opened, open_chunk
@@ -62,17 +64,12 @@ class EpisodeReplay:
     """
 
     def __init__(
-        self,
-        name: str,
-        workload: WorkloadSource,
-        block_size: int,
-        tool_faults: ToolFaults,
-        tool_timeout_s: float,
+        self, name: str, workload: WorkloadSource, block_size: int, config: SimConfig, seed: int
     ) -> None:
-        self._name = name
+        self._name, self._config = name, config
         self._episodes: dict[int, Episode] = {}
-        self.foresight = EpisodeForesight(self._episodes, tool_timeout_s)
-        self._block_size, self._tool_faults = block_size, tool_faults
+        self.foresight = EpisodeForesight(self._episodes, config.wait_limit_s)
+        self._block_size, self._tool_faults = block_size, ToolFaults(config.faults.slow_tool, seed)
         self._resampler = Resampler(workload)
         self._coming = [self._iter_episodes(each) for each in mix_parts(workload) or [workload]]
         self._requeued: dict[int, Opened] = {}
@@ -105,11 +102,15 @@ class EpisodeReplay:
             if isinstance(action, DropTrajectory):
                 self._episodes.pop(action.trajectory_id, None)
             elif isinstance(action, RequeueGroup):
-                chunk = self._resampler.again(action.group_id)
-                for each in open_chunk(chunk, self._block_size, self._tool_faults)[0]:
+                for each in self._open(self._resampler.again(action.group_id)):
                     self._requeued[each[1].trajectory_id] = each
 
     def _iter_episodes(self, workload: WorkloadSource) -> Iterator[Opened]:
         while (chunk := workload.next_chunk()) is not None:
             self._resampler.keep(chunk)
-            yield from open_chunk(chunk, self._block_size, self._tool_faults)[0]
+            yield from self._open(chunk)
+
+    def _open(self, chunk: Chunk) -> list[Opened]:
+        if self._config.merged_turns:
+            chunk = merged(chunk, self._config.merged_turns, self._config.call_limit_s)
+        return open_chunk(chunk, self._block_size, self._tool_faults)[0]

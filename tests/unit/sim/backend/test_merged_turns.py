@@ -9,6 +9,7 @@ from libra.workloads.preset import preset_names
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from sim.backend.driver import merged
 from sim.backend.foresight import EpisodeForesight
+from sim.validation.replay import replay
 
 SMALL = {"total_steps": 2, "batch_size": 16, "max_concurrent_rollouts": 16}
 
@@ -64,3 +65,9 @@ def test_an_oracle_foresees_merged_waits_that_exceed_the_timeout_of_one_call(mon
     monkeypatch.setattr(EpisodeForesight, "output_tokens", watching)
     sim.run("coding_agent", policy="oracle", set=SMALL | {"sim.tool_timeout_s": 5, "sim.merged_turns": 2})
     assert max(longest_s) > 5
+
+
+def test_a_replay_gives_an_oracle_the_merged_turns_that_its_run_had(tmp_path):
+    settings = SMALL | {"sim.tool_timeout_s": 5, "sim.merged_turns": 2}
+    run = sim.run("coding_agent", policy="oracle", set=settings, out=tmp_path / "run")
+    assert replay(run.directory).difference == ""
