@@ -48,6 +48,7 @@ class Monitors:
         dtype = "fp8" if fp8_keys(experiment) else dtype
         self._gap = GapWatch(dtype, lora=bool(plan.trainer.lora), experts=bool(plan.shape.num_experts))
         self._has_warned_of_prompts = False
+        self._last_log: StepLog | None = None
         self.bad_samples: UserError | None = None
 
     def on_step(self, step: Step) -> None:
@@ -78,6 +79,7 @@ class Monitors:
         """Log the episodes of the latest train step, and check them for constant rewards and duplicated samples."""
         self._log.add_batch(version, episodes)
         log, layout = self._last_log, self._view.trainer.layout
+        assert log is not None, "a step is logged before its batch is reported"
         train_s = log.finished_s - log.started_s
         self.prediction.on_train_step(
             TrainStep(version, log.finished_s, train_s, layout, groups_of(episodes), log.group_reward_s)
