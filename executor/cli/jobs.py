@@ -13,7 +13,7 @@ from executor.cli.loading import load, show_config
 from executor.cli.resuming import check_folder, open_folder
 from executor.fleet.folder import fleet_status
 from executor.monitoring.models import FINAL
-from executor.runtime.batch_job import job_log, job_script, phase_of, refuse_if_taken
+from executor.runtime.batch_job import ACTIVE_PHASES, job_log, job_script, phase_of, refuse_if_taken
 from executor.runtime.dead_job import why_dead
 from executor.startup.checks.algorithm import try_plugins
 from executor.startup.checks.memory import host_fit, trainer_fit
@@ -40,7 +40,8 @@ from libra.system.slurm import script
 
 _POLL_S = 1.0
 _ENTRIES_SHOWN = 5
-_ALIVE = ("starting", "running", "saving", "suspended")
+_ALIVE = frozenset(ACTIVE_PHASES) - {"queued"}
+"""The phases in which a driver may exist. A queued job has none, whatever its last one stored."""
 
 
 def submit(args: argparse.Namespace) -> int:
