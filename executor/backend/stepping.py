@@ -27,12 +27,12 @@ from executor.tasks.environments.deadline import call_in_time
 from executor.tasks.environments.failures import UNREPEATABLE, at_limit, failure_of, is_quoted
 from executor.tasks.environments.faults import unparsed_text
 from executor.tasks.environments.lifetime import DeferredReset, OpenEpisodes, checked, reset_in_time
-from executor.tasks.environments.oversized import is_oversized, least_tokens, texts_of
 from executor.tasks.environments.playback import Playback
 from executor.tasks.episodes import Episode, EpisodeStore, TokenSequence, Turn
 from executor.tasks.outcomes import REWARD, START, TURN, Cause, Failure, Report
 from executor.tasks.prompts.actions import ActionReader
 from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.prompts.oversized import is_oversized, least_tokens, texts_of
 from executor.tasks.prompts.written_calls import has_malformed_call
 from executor.tasks.rewards.groups import GroupEnd
 from executor.tasks.tools.queueing import SlotWaits

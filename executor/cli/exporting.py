@@ -11,7 +11,7 @@ from typing import Any
 
 from executor.startup.model_source import find_source
 from executor.storage.run_folder import CHECKPOINTS, RUN_FILE
-from executor.tasks.environments.serving import serving_notes, write_template_defaults
+from executor.tasks.prompts.serving import serving_notes, write_template_defaults
 from executor.trainer.checkpoint_metadata import MODEL_FILES, read_facts
 from executor.trainer.models.shape import shape_from
 from libra.config.install_paths import install_executor

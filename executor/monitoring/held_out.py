@@ -8,8 +8,8 @@ from typing import Any, Final, cast
 
 from executor.tasks.datasets.loading import data_files, held_out_path, split_notes
 from executor.tasks.environments.base import Environment, Task
-from executor.tasks.environments.oversized import most_characters
 from executor.tasks.environments.registry import BUILT_IN, PLACE, EnvironmentEntry, find_environment
+from executor.tasks.prompts.oversized import most_characters
 from libra.config.executor.block import EvaluationConfig
 from libra.config.reading.tree import Document
 from libra.config.tasks.registry import merged

@@ -22,9 +22,9 @@ import numpy as np
 
 from executor.storage.checkpoints import remove_in_background
 from executor.storage.run_folder import REJECTED
-from executor.tasks.environments.serving import write_stop_tokens, write_template_defaults
 from executor.tasks.episodes import Episode
 from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.prompts.serving import write_stop_tokens, write_template_defaults
 from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.client import TrainerClient, weights_folder
 from executor.trainer.models.any_family import MAX_PROBE_ERROR

@@ -27,7 +27,7 @@ from executor.storage.checkpoints import remove_in_background
 from executor.storage.journal import JournaledRecord
 from executor.system import progress as progress_module
 from executor.system.clock import unless_set
-from executor.tasks.environments.serving import serving_notes
+from executor.tasks.prompts.serving import serving_notes
 from executor.trainer.client import TrainerLost
 from executor.trainer.models.any_family import probe_tokens
 from libra.core import events as ev

@@ -14,18 +14,18 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from executor.startup.plan import RunPlan
+from executor.startup.tasks import HostsPrograms
 from executor.tasks.environments.base import End, Environment, Observation, Task, ToolCall, call_tool
 from executor.tasks.environments.lifetime import (
     IS_TRIAL,
-    HostsPrograms,
     OpenEpisodes,
     checked,
     close_environment,
     fault_of,
     reset_in_time,
 )
-from executor.tasks.environments.oversized import is_oversized, most_characters
 from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.prompts.oversized import is_oversized, most_characters
 from executor.tasks.rewards.groups import Completion
 from executor.tasks.rewards.weighted_rewards import WeightedRewards, rewards_of
 from executor.tasks.tools.queueing import WorkLimit

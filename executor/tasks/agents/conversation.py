@@ -27,11 +27,11 @@ from executor.tasks.agents.session import Call, Session
 from executor.tasks.environments.base import Observation, ParsedCall
 from executor.tasks.environments.failures import at_limit, cutting_limit, is_quoted
 from executor.tasks.environments.faults import REFUSED
-from executor.tasks.environments.oversized import least_tokens
 from executor.tasks.episodes import Episode, TokenSequence, Turn
 from executor.tasks.outcomes import Failure
 from executor.tasks.prompts.actions import ActionReader, action_end
 from executor.tasks.prompts.chat import NO_CHAT, ChatTokens
+from executor.tasks.prompts.oversized import least_tokens
 from executor.tasks.prompts.tool_calls import INVALID
 from executor.tasks.prompts.written_calls import has_malformed_call, written_calls
 from libra.config.executor.overlong import is_side_call

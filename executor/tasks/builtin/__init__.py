@@ -1,1 +1,1 @@
-"""The built-in environments, which are registered in `executor.tasks.environments.registry`."""
+"""The built-in environments, registered in `executor.tasks.environments.registry`, and the code they share."""

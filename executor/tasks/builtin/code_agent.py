@@ -8,6 +8,7 @@ from typing import Final
 
 import numpy as np
 
+from executor.tasks.builtin.dialogue import described_tools, opening_messages
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import Row
 from executor.tasks.environments.base import (
@@ -18,7 +19,6 @@ from executor.tasks.environments.base import (
     Task,
     TurnRules,
 )
-from executor.tasks.environments.dialogue import described_tools, opening_messages
 from executor.tasks.environments.failures import graded
 from executor.tasks.environments.task_data import read_prompt
 from executor.tasks.programs.judge import Case, Verdict, judge, long_integers

@@ -12,10 +12,10 @@ from typing import Any, Final
 
 import numpy as np
 
+from executor.tasks.builtin.dialogue import opening_messages
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments.base import End, Observation, Task, TurnRules
-from executor.tasks.environments.dialogue import opening_messages
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
     answer_column,

@@ -18,11 +18,11 @@ from typing import Final
 
 import numpy as np
 
+from executor.tasks.builtin.answers import choice_of, has_whole_math_answer, math_answer, math_score
+from executor.tasks.builtin.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
-from executor.tasks.environments.answers import choice_of, has_whole_math_answer, math_answer, math_score
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
-from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
     HasTaskData,

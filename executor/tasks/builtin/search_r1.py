@@ -12,12 +12,12 @@ from typing import Final
 
 import numpy as np
 
+from executor.tasks.builtin.answers import exact_match, f1_score, tagged_answer
+from executor.tasks.builtin.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.corpus import open_corpus, page_of
 from executor.tasks.datasets.rows import Row
-from executor.tasks.environments.answers import exact_match, f1_score, tagged_answer
 from executor.tasks.environments.base import Task, TurnRules
-from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
     HasTaskData,

@@ -22,8 +22,8 @@ from typing import Final
 
 import numpy as np
 
+from executor.tasks.builtin.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, TurnRules
-from executor.tasks.environments.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.prompts.written_calls import without_thoughts
 from executor.tasks.tools.result import ToolResult
 from libra.config.tasks.parts import DialogueConfig

@@ -12,7 +12,6 @@ from executor.system.launchers.base import Launcher
 from executor.tasks.environments.base import Closing, Environment, describe_error
 from executor.tasks.environments.deadline import CANCEL_S, OverdueError, await_in_time, stop_left_behind
 from executor.tasks.environments.faults import STALLED
-from executor.tasks.prompts.chat import ChatTokens
 from executor.tasks.tools.result import CallFailed
 from libra.core.errors import Key
 
@@ -192,20 +191,6 @@ class UsesNodes(Protocol):
 
     def use_logs(self, folder: Path) -> None:
         """Set the folder for the output of the environment's subprocesses."""
-
-
-@runtime_checkable
-class HostsPrograms(UsesNodes, Protocol):
-    """An environment that runs each episode as a separate process.
-
-    The checks before a run start only a few episodes of such an environment.
-    """
-
-    def hide_variables(self, names: tuple[str, ...]) -> None:
-        """Hide these environment variables from the episodes' processes."""
-
-    def use_trial_tokens(self, tokens: ChatTokens | None) -> None:
-        """Set the model's tokenizer, which counts tokens in the test episodes started before the run."""
 
 
 @runtime_checkable

@@ -5,7 +5,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from executor.tasks.environments.serving import write_own_stop_tokens
+from executor.tasks.prompts.serving import write_own_stop_tokens
 from executor.trainer.checkpoint_metadata import check_resumable, read_facts
 from executor.trainer.fsdp.loading import ShardedModel
 from executor.trainer.fsdp.optimizer import read_state

@@ -13,7 +13,7 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
-from executor.tasks.environments.serving import write_own_stop_tokens
+from executor.tasks.prompts.serving import write_own_stop_tokens
 from executor.trainer.buckets import buckets
 from executor.trainer.models.shape import small_files
 from libra.job.loading.adapter import ADAPTER_CONFIG

@@ -4,7 +4,7 @@ import copy
 import json
 from dataclasses import dataclass, field
 
-from executor.tasks.environments.oversized import most_characters
+from executor.tasks.prompts.oversized import most_characters
 from tests.support.full_size import write_full_model
 from tests.support.whole_system import tokens
 

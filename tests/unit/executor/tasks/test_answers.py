@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.tasks.environments.answers import exact_match, f1_score, math_answer, tagged_answer
+from executor.tasks.builtin.answers import exact_match, f1_score, math_answer, tagged_answer
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from executor.tasks.builtin.answers import choice_of
 from executor.tasks.builtin.math_tasks import accepted_answers
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import BadRow, Row
-from executor.tasks.environments.answers import choice_of
 from executor.tasks.environments.base import Message
 from executor.tasks.environments.task_data import read_prompt
 from libra.config.tasks.parts import ColumnsConfig
