@@ -2,7 +2,6 @@
 
 import argparse
 import asyncio
-import contextlib
 import importlib.util
 import shutil
 import sys
@@ -13,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from executor.cli.error_file import handed_over
+from executor.cli.error_file import handed_over, say
 from executor.cli.loading import load_with_notes, show_config
 from executor.cli.previewing import brief_preview
 from executor.engines.command import supported_versions
@@ -87,7 +86,7 @@ def check(args: argparse.Namespace) -> int:
         try_plugins(plan)
         check_inputs(plan, own_process=args.own_process, is_on_its_host=False)
         ask_vllm(plan)  # The check inside the Slurm job prints the result.
-        return _check_in_job(plan, args, root, say)
+        return _check_in_job(plan, args, root)
     if reason:
         plan = make_plan(resolved, on_paper=True)
         verdicts = plan_verdicts(plan, reason)
@@ -134,11 +133,6 @@ def run_root(args: argparse.Namespace, resolved: Resolved) -> Path:
     root = args.out or default_root(resolved.experiment.name)
     hide(RUN_FOLDER, [root])
     return root
-
-
-def say(text: str) -> None:
-    """Print a status message to stderr."""
-    print(text, file=sys.stderr, flush=True)
 
 
 def notes_of(plan: RunPlan, verdicts: Iterable[Verdict]) -> list[str]:
@@ -279,7 +273,7 @@ def versions(plan: RunPlan) -> Verdict:
     return Verdict("versions", "ok", listed)
 
 
-def _check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Callable[[str], None]) -> int:
+def _check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path) -> int:
     """Run the preflight checks in a Slurm job and print its report. Return 0, or raise UserError.
 
     The job uses a temporary folder beside `root`.
@@ -294,7 +288,7 @@ def _check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Call
         script.check(plan.slurm, text)
         if has_other_hosts(hosts):
             with_shared_model(plan, folder, say)
-        job_id, job = run_in_job(text, folder, say)
+        job_id, job = run_in_job(text, folder)
         log = job_log(folder, job_id)
         lines = log.read_text(errors="replace").splitlines() if log.exists() else []
         if error := handed_over(folder / ERROR_FILE):
@@ -306,11 +300,7 @@ def _check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Call
 
 
 def run_in_job(
-    text: str,
-    folder: Path,
-    say: Callable[[str], None],
-    timeout_s: float | None = None,
-    meanwhile: Callable[[], None] = lambda: None,
+    text: str, folder: Path, timeout_s: float | None = None, meanwhile: Callable[[], None] = lambda: None
 ) -> tuple[str, Job | None]:
     """Submit the batch script `text`, wait for it to end, and return the job's id and final state, if known.
 
@@ -335,7 +325,7 @@ def run_in_job(
     try:
         return job_id, next(job for job in answers if job is None or job.has_ended)
     except (KeyboardInterrupt, UserError, TimeoutError) as error:
-        with contextlib.suppress(UserError):
+        with suppress(UserError):
             commands.ask(scancel)
         if isinstance(error, TimeoutError):
             raise UserError(

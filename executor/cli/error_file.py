@@ -1,4 +1,4 @@
-"""Reporting of a command's error, either printed or pickled for the Python call that launched it."""
+"""Reporting of a command's status, and of its error, which may be pickled for the Python call that launched it."""
 
 import pickle
 import sys
@@ -7,6 +7,11 @@ from pathlib import Path
 
 from libra.core.errors import RunFinished, UserError
 from libra.system import atomic
+
+
+def say(text: str) -> None:
+    """Print a status message to stderr."""
+    print(text, file=sys.stderr, flush=True)
 
 
 def report(error: UserError, file: Path | None) -> None:
@@ -18,7 +23,7 @@ def report(error: UserError, file: Path | None) -> None:
                 file, pickle.dumps(error if isinstance(error, RunFinished) else UserError(error))
             )
             return
-    print(f"error: {error}", file=sys.stderr, flush=True)
+    say(f"error: {error}")
 
 
 def handed_over(file: Path) -> UserError | None:

@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 from typing import Any
 
-from executor.cli.checking import say
+from executor.cli.error_file import say
 from executor.cli.loading import load, show_config
 from executor.storage.run_state import Exit
 from executor.tasks.environments.registry import find_environment

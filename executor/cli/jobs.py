@@ -7,8 +7,9 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from executor.cli.checking import dry_run_lines, notes_of, run_root, say, versions, why_script_only
+from executor.cli.checking import dry_run_lines, notes_of, run_root, versions, why_script_only
 from executor.cli.control import find_run, stop_run
+from executor.cli.error_file import say
 from executor.cli.loading import load, show_config
 from executor.cli.resuming import check_folder, open_folder
 from executor.fleet.folder import fleet_status

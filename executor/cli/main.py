@@ -13,7 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, TextIO, cast
 
-from executor.cli.error_file import report
+from executor.cli.error_file import report, say
 from executor.system import progress
 from executor.system.importing import lasting_imports
 from libra.config.install_paths import install_executor
@@ -77,7 +77,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         with (
             redirect_stderr(cast(TextIO, RedactedStream(sys.stderr))),
-            progress.reporting(_say) if args.subcommand == ("running", "run") else nullcontext(),
+            progress.reporting(say) if args.subcommand == ("running", "run") else nullcontext(),
         ):
             return _dispatch(args)
     except ModuleNotFoundError as error:
@@ -105,10 +105,6 @@ def _use_submitted_files(args: argparse.Namespace) -> None:
             raise UserError(f"--as-submitted {folder}: there is no such folder; submit the job again")
         os.environ[_submitted.VARIABLE] = str(folder.resolve())
         _submitted.redirect_imports()
-
-
-def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
 
 
 def _dispatch(args: argparse.Namespace) -> int:

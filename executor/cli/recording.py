@@ -4,11 +4,11 @@ It needs neither torch nor a model.
 """
 
 import argparse
-import sys
 from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path
 
+from executor.cli.error_file import say
 from libra.core.errors import UserError, escape_unencodable_output, refused_by_file_system
 from libra.system.command_line import Command, Parser
 
@@ -19,16 +19,12 @@ def main(argv: Sequence[str]) -> int:
     args = _parser().parse_args(argv)
     try:
         _check(args)
-        return import_module("executor.tasks.agents.recorder").record(args, _say)
+        return import_module("executor.tasks.agents.recorder").record(args, say)
     except UserError as error:
-        _say(f"error: {error}")
+        say(f"error: {error}")
     except OSError as error:
-        _say(f"error: {refused_by_file_system(error)}")
+        say(f"error: {refused_by_file_system(error)}")
     return 2
-
-
-def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
 
 
 def _check(args: argparse.Namespace) -> None:

@@ -11,8 +11,8 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from executor.cli.checking import PACKAGES, notes_of, run_root, say
-from executor.cli.error_file import report
+from executor.cli.checking import PACKAGES, notes_of, run_root
+from executor.cli.error_file import report, say
 from executor.cli.loading import load, show_config
 from executor.cli.resuming import check_folder, open_folder
 from executor.runtime.attempt import execute

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from executor.cli.checking import run_in_job, say
+from executor.cli.checking import run_in_job
+from executor.cli.error_file import say
 from executor.runtime.batch_job import job_log, short_script, time_left_s
 from executor.runtime.dead_job import not_started
 from executor.selftest import report
@@ -119,7 +120,7 @@ def _run_in_job(site: Site, names: Sequence[str]) -> int:
             _print_row(row)
 
     try:
-        job_id, job = run_in_job(text, folder, say, timeout_s=_QUEUE_S + limit_s, meanwhile=tell_new_rows)
+        job_id, job = run_in_job(text, folder, timeout_s=_QUEUE_S + limit_s, meanwhile=tell_new_rows)
     except KeyboardInterrupt:
         say(f"interrupted; the job is cancelled, and what it has found stays in {folder}")
         return Exit.STOPPED
