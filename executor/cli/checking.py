@@ -339,7 +339,14 @@ def _why_plan_only(resolved: Resolved) -> str:
 
     A machine that has GPUs, or can request them through the job's launcher, always gets the full check.
     """
-    return _lacking(resolved) if _runs_on_another_machine(resolved) else ""
+    if not _runs_on_another_machine(resolved):
+        return ""
+    if not _has_weights(resolved):
+        return "this machine has no GPU and not the model's weights"
+    with suppress(UserError):
+        if installed_vllm(resolved, planning.find_vllm).version:
+            return ""
+    return "this machine has no GPU and no vLLM"
 
 
 def why_script_only(resolved: Resolved) -> str:
@@ -422,13 +429,3 @@ def _runs_on_another_machine(resolved: Resolved) -> bool:
 def _has_weights(resolved: Resolved) -> bool:
     source = local_source(resolved)
     return source is not None and any(source.folder.glob("*.safetensors"))
-
-
-def _lacking(resolved: Resolved) -> str:
-    """Describe what this machine lacks for a full check, or return ""."""
-    if not _has_weights(resolved):
-        return "this machine has no GPU and not the model's weights"
-    with suppress(UserError):
-        if installed_vllm(resolved, planning.find_vllm).version:
-            return ""
-    return "this machine has no GPU and no vLLM"

@@ -15,9 +15,10 @@ from executor.cli.error_file import say
 from executor.runtime.batch_job import job_log, short_script, time_left_s
 from executor.runtime.dead_job import not_started
 from executor.selftest import report
-from executor.selftest.checks import CHECKS, run_checks, set_variables, write_model
+from executor.selftest.checks import CHECKS, run_checks, set_variables
+from executor.selftest.model import write_tiny_model
 from executor.selftest.report import ARCHIVE, COSTS, JOB_BEGINS, WHAT_REMAINS, Row
-from executor.selftest.site import EXPERIMENT, Site, read_site
+from executor.selftest.site import EXPERIMENT, MODEL, Site, read_site
 from executor.startup.checks.submitting import check_reach, cluster_hosts
 from executor.storage.run_state import Exit
 from executor.system.launchers.allocation import current_allocation
@@ -77,7 +78,7 @@ def _chosen(only: Sequence[str]) -> list[str]:
 def _prepare(site: Site) -> None:
     site.folder.mkdir(parents=True, exist_ok=True)
     site.store()
-    write_model(site)
+    write_tiny_model(site.folder / MODEL)
     say(f"testing with a tiny model in {site.folder}")
 
 

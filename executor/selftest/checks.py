@@ -10,9 +10,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from executor.selftest import hosts, runs
-from executor.selftest.model import write_tiny_model
 from executor.selftest.report import CACHES, LINKS, LOGS, Row
-from executor.selftest.site import MODEL, Site
+from executor.selftest.site import Site
 from executor.startup.checks.memory import Verdict
 from executor.storage.run_state import RunState
 from libra.core.errors import UserError, file_system_error
@@ -69,11 +68,6 @@ _OTHER_CACHES: Final = (
     "FLASHINFER_WORKSPACE_BASE",
 )
 """Environment variables that relocate folders which default to the user's home directory."""
-
-
-def write_model(site: Site) -> None:
-    """Write the tiny model into the self-test's folder. Raises UserError on failure."""
-    write_tiny_model(site.folder / MODEL)
 
 
 def set_variables(folder: Path, *, has_container: bool = False) -> None:

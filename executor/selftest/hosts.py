@@ -11,6 +11,7 @@ import uuid
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass
+from operator import itemgetter
 from pathlib import Path
 from statistics import median
 from typing import Any, Final, Literal, NamedTuple
@@ -314,16 +315,14 @@ def judge(links: Sequence[Link], gpu: Gpu | None, nccl_log: str | None) -> Judge
         gpu: The spec, or None to compare the links with each other.
         nccl_log: NCCL's debug output, checked for slow transports. None on CPUs.
     """
-    shares = sorted(((link.bytes_per_s / _expected(link, links, gpu), link) for link in links), key=_first)
+    shares = sorted(
+        ((link.bytes_per_s / _expected(link, links, gpu), link) for link in links), key=itemgetter(0)
+    )
     slow = [link for share, link in shares if share < (_SLOW if gpu else _BROKEN)]
     remarks = list(_transport_faults(nccl_log, links, gpu)) if nccl_log is not None else []
     word = "failed" if shares[0][0] < _BROKEN else "warning" if slow or remarks else "ok"
     parts = [*_slow_links(slow, links, gpu), *remarks, *_speeds(links, gpu), _transports(nccl_log)]
     return Judgement(word, "; ".join(parts))
-
-
-def _first(pair: tuple[float, Link]) -> float:
-    return pair[0]
 
 
 def _expected(link: Link, links: Sequence[Link], gpu: Gpu | None) -> float:

@@ -115,12 +115,8 @@ def stored_rows(folder: Path) -> list[Row]:
     return []
 
 
-def write_archive(folder: Path, rows: Sequence[Row], site: Site | None = None) -> None:
-    """Write a redacted archive of the results, versions, settings and logs.
-
-    `site` defaults to the one stored in `folder`. Raises OSError on failure.
-    """
-    site = site or Site.stored_in(folder)
+def write_archive(folder: Path, rows: Sequence[Row], site: Site) -> None:
+    """Write a redacted archive of the results, versions, settings and logs. Raises OSError on failure."""
     shutil.rmtree(folder / CACHES, ignore_errors=True)
     texts = {"table.txt": table(rows) + "\n", "versions.json": json.dumps(_versions(), indent=1)}
     for path in sorted(folder.rglob("*")):
