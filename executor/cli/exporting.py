@@ -104,10 +104,8 @@ def _start_model(checkpoint: Path) -> Path:
     with suppress(OSError, ValueError, LookupError, TypeError):
         spec = checkpoint.absolute().parents[2] / "logs" / "trainer_spec.json"
         folders.append(Path(json.loads(spec.read_bytes())["model_path"]))
-    with suppress(OSError, ValueError, LookupError, TypeError):
-        run = json.loads((checkpoint.absolute().parents[2] / RUN_FILE).read_bytes())
-        if (named := Path(run["config"]["executor"]["model_path"])).is_absolute():
-            folders.append(named)
+    if (named := Path(_run_settings(checkpoint).get("model_path") or "")).is_absolute():
+        folders.append(named)
     for folder in folders:
         if (folder / "config.json").is_file():
             return folder
