@@ -125,7 +125,8 @@ def _dispatch(args: argparse.Namespace) -> int:
                 raise UserError(f"{args.experiment} is a fleet; name one of its pipelines' experiments")
             if getattr(args, "submit", False):
                 raise UserError(f"--submit: {args.experiment} is a fleet; check it under salloc")
-            subcommand = getattr(import_module("executor.cli.fleet"), function)
+            fleet = import_module("executor.cli.fleet")
+            subcommand = fleet.show_config if args.show_config else getattr(fleet, function)
         resumes = "experiment" in args and not getattr(args, "fresh", False)
         with copies_first(getattr(args, "out", None) if resumes else None):
             return subcommand(args)
