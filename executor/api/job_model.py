@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from executor.api.job_folder import JobFolder
 from executor.api.loaded_model import ADAPTER_FOLDER, LoadedModel, resolved_by_peft
-from executor.api.trl_objects import check_tokenizer, described, lora_values, model_name, pretrained
+from executor.api.trl_objects import described, lora_values, model_name, pretrained
 from libra.config.trl import Translation
 from libra.core.errors import UserError
 from libra.cost.model_config import is_hub_id
@@ -153,11 +153,10 @@ class JobModel:
         if self._tokenizer is None:
             return True
         try:
-            check_tokenizer(self._tokenizer, self.name)
-        # Also raised if the model has no tokenizer. A wrong name is reported with the weights.
-        except UserError:
+            own = pretrained("AutoTokenizer", self.name, "check its name")
+        except UserError:  # The model may have no tokenizer. A wrong name is reported with the weights.
             return False
-        return True
+        return described(self._tokenizer) == described(own)
 
     def _name_of_copy(self) -> str:
         content = f"{self._loaded.digest() if self._loaded else self.name} {described(self._tokenizer)}"

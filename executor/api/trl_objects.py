@@ -137,13 +137,6 @@ def model_name(model: Any) -> str:
     )
 
 
-def check_tokenizer(given: Any, model: str) -> None:
-    """Raise UserError if the given tokenizer or processor tokenizes differently from the model's own."""
-    own = pretrained("AutoTokenizer", model, "check its name")
-    if described(getattr(given, "tokenizer", given)) != described(own):
-        raise UserError(f"processing_class: differs from the tokenizer of {model}; save both into one folder")
-
-
 def pretrained(loader: str, model: str, fix: str) -> Any:
     """Load a tokenizer or config from a hub id or folder, using the transformers class named `loader`."""
     import transformers  # pyright: ignore[reportMissingImports]
