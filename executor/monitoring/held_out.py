@@ -27,18 +27,14 @@ class HeldOut:
     Attributes:
         source: A description of the tasks' origin.
         num_overlapping: How many are also training tasks.
+        config: The evaluation environment's config, or None if unknown.
     """
 
     environment: Environment
     tasks: Sequence[Task]
     source: str
     num_overlapping: int
-    _config: Any = field(default=None, compare=False, repr=False)
-
-    @property
-    def config(self) -> Any:
-        """The evaluation environment's config, or None if unknown."""
-        return self._config
+    config: Any = field(default=None, compare=False, repr=False)
 
     @property
     def baseline_reward(self) -> float | None:

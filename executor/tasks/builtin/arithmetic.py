@@ -56,12 +56,8 @@ class Arithmetic:
         # The model writes expressions and no code, so no host is refused.
         self.sandbox = Sandbox(replace(config.sandbox, allow_unconfined=True))
         rng = stream(config.task_seed, "environment.arithmetic")
-        self._tasks = tuple(_make_task(config, prompt_id, rng) for prompt_id in range(config.num_tasks))
-
-    @property
-    def tasks(self) -> Sequence[Task]:
-        """The generated problems, which may include duplicates."""
-        return self._tasks
+        # The problems may include duplicates.
+        self.tasks = tuple(_make_task(config, prompt_id, rng) for prompt_id in range(config.num_tasks))
 
     @property
     def turn_rules(self) -> TurnRules:

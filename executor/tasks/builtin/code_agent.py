@@ -88,7 +88,7 @@ class CodeAgent:
             self._programs = made_tasks(config.made, config.num_tasks, config.task_seed)
             self._about = f"{config.num_tasks} programming tasks made here ({config.made})"
             tasks = [Task(0, program.question) for program in self._programs]
-        self._tasks = tuple(replace(task, prompt_id=i) for i, task in enumerate(tasks))
+        self.tasks = tuple(replace(task, prompt_id=i) for i, task in enumerate(tasks))
 
     def _read(self, row: Row) -> tuple[Task, ProgramTask]:
         """Parse a dataset row into a prompt and a programming task. A chat-format question is sent unchanged."""
@@ -96,11 +96,6 @@ class CodeAgent:
         program = read_task(Row(row.values | {column: "?"}) if row.has(column) else row)
         task = read_prompt(ColumnsConfig(), row, (column,), chat=self.config.chat)
         return replace(task, solution=program.solution or task.solution), replace(program, question=task.text)
-
-    @property
-    def tasks(self) -> Sequence[Task]:
-        """The programming problems, in dataset order."""
-        return self._tasks
 
     @property
     def turn_rules(self) -> TurnRules:

@@ -114,7 +114,7 @@ class Compare:
         is_test = config.split == "test"
         chosen = order[::-1][: config.num_test_tasks // 2] if is_test else order[: config.num_tasks // 2]
         asked = [pair for i in chosen for pair in (pairs[i], pairs[i][::-1])]
-        self._tasks = tuple(
+        self.tasks = tuple(
             Task(
                 i,
                 config.question.replace("{a}", str(a)).replace("{b}", str(b)),
@@ -123,11 +123,6 @@ class Compare:
             )
             for i, (a, b) in enumerate(asked)
         )
-
-    @property
-    def tasks(self) -> Sequence[Task]:
-        """The questions of the configured split."""
-        return self._tasks
 
     @property
     def turn_rules(self) -> TurnRules:
@@ -167,15 +162,10 @@ class Cipher:
         used = CODE_CHARACTERS[: max(36, config.num_keys * length)]
         order = stream(config.code_seed, "environment.cipher").permutation(len(used))
         shuffled = "".join(used[i] for i in order)
-        self._tasks = tuple(
+        self.tasks = tuple(
             Task(i, KEY_LETTERS[i] * config.key_repeats, shuffled[i * length : (i + 1) * length])
             for i in range(config.num_keys)
         )
-
-    @property
-    def tasks(self) -> Sequence[Task]:
-        """The tasks, one for each letter that has a code word."""
-        return self._tasks
 
     @property
     def turn_rules(self) -> TurnRules:

@@ -36,23 +36,19 @@ class Row:
     CSV cells is decoded, but the `text` method returns such cells as written.
 
     Attributes:
+        values: All column values, without validation.
         place: The row's file and line.
         container: The file format, such as "parquet", or "delimited" for CSV.
     """
 
-    __slots__ = ("_cells", "_values", "container", "place")
+    __slots__ = ("_cells", "container", "place", "values")
 
     def __init__(self, values: dict[str, Any], place: str = "", container: str = "") -> None:
-        self._cells = self._values = values
+        self._cells = self.values = values
         if container == "delimited":
-            self._values = {name: _cell(text) for name, text in values.items()}
+            self.values = {name: _cell(text) for name, text in values.items()}
         self.place = place
         self.container = container
-
-    @property
-    def values(self) -> dict[str, Any]:
-        """All column values, without validation."""
-        return self._values
 
     def has(self, path: str) -> bool:
         """Return whether the column exists and is not null in this row."""
@@ -61,11 +57,11 @@ class Row:
     def value(self, path: str) -> Any:
         """Return a column's raw value, or raise `BadRow` if the column is missing."""
         if (found := self._find(path)) is _MISSING:
-            raise BadRow(f"has no column {path} (it has {_format_column_names(self._values)})")
+            raise BadRow(f"has no column {path} (it has {_format_column_names(self.values)})")
         return found
 
     def _find(self, path: str) -> Any:
-        found: Any = self._values
+        found: Any = self.values
         # Also matches a flattened column whose name contains dots.
         if (key := _key(path, found)) is not None:
             return found[key]

@@ -74,7 +74,7 @@ class ChatTokens:
         self, tokenizer: Any, stop_token_ids: Sequence[int], template_options: Mapping[str, Any] | None = None
     ) -> None:
         self._tokenizer = tokenizer
-        self._options = dict(template_options or {})
+        self.template_options = dict(template_options or {})
         self._known = len(tokenizer)
         self.stop_token_ids = tuple(stop_token_ids)
 
@@ -194,7 +194,7 @@ class ChatTokens:
             if name == "enable_thinking" and not isinstance(value, bool):
                 raise UserError(f"got {value!r}; write true or false, without quotes", key=key)
         return (
-            ChatTokens(self._tokenizer, self.stop_token_ids, {**self._options, **options})
+            ChatTokens(self._tokenizer, self.stop_token_ids, {**self.template_options, **options})
             if options
             else self
         )
@@ -231,13 +231,8 @@ class ChatTokens:
         if not ((options := json.loads(options_json)) or continues):
             return self
         variant = copy.copy(self)
-        variant._options, variant._continues = self._options | options, continues
+        variant.template_options, variant._continues = self.template_options | options, continues
         return variant
-
-    @property
-    def template_options(self) -> Mapping[str, Any]:
-        """The variables passed to the chat template."""
-        return self._options
 
     @property
     def has_chat_template(self) -> bool:
@@ -519,7 +514,11 @@ class ChatTokens:
         try:
             return str(
                 self._tokenizer.apply_chat_template(
-                    list(messages), tools=tools, tokenize=False, add_generation_prompt=prompt, **self._options
+                    list(messages),
+                    tools=tools,
+                    tokenize=False,
+                    add_generation_prompt=prompt,
+                    **self.template_options,
                 )
             )
         except Exception as error:  # Templates are programs and can raise anything.
