@@ -113,7 +113,6 @@ class LoadFiles:
         self._said: dict[str, str] = {}
         self._lock = threading.Lock()
         self._closed = False
-        self.num_unusable = 0
 
     def exchange(self, counts: Counts, *, read: bool) -> Reading:
         """Write this router's load and, if `read`, read its peers'. Disk errors are returned as messages."""
@@ -204,7 +203,6 @@ class LoadFiles:
         if self._said.get(about) != line:
             self._said[about] = line
             news.append(line)
-            self.num_unusable += bool(_NAME.fullmatch(about))
 
 
 def parse(content: bytes, rank: int) -> Told:

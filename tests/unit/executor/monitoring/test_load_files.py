@@ -157,7 +157,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_file_that_cannot_be_used_is_kept_counted_and_said_once(place, name):
+def test_a_file_that_cannot_be_used_is_kept_and_said_once(place, name):
     content, why = BAD[name]
     place.file(1).write_text(content)
     place.process(2).exchange(counts(r1=(3, 3)), read=False)
@@ -168,7 +168,6 @@ def test_a_file_that_cannot_be_used_is_kept_counted_and_said_once(place, name):
     assert line.startswith(f"{place.file(1)}: ")
     assert line.endswith(f"{why}; its load is not counted")
     assert reader.exchange({}, read=True).news == ()
-    assert reader.num_unusable == 1
     assert place.file(1).read_text() == content
     place.process(1).exchange(counts(r1=(1, 1)), read=False)  # its writer is back
     assert peers(reader) == counts(r1=(4, 4))
@@ -241,7 +240,6 @@ def test_a_directory_that_is_gone_is_news_once_and_peers_expire(place, tmp_path)
     (tmp_path / "elsewhere").rename(folder)
     writer.exchange(counts(r0=(6, 6)), read=False)
     assert peers(reader) == counts(r0=(6, 6))
-    assert reader.num_unusable == 0
 
 
 def test_two_processes_of_one_rank_are_refused(tmp_path):
