@@ -7,22 +7,13 @@ import traceback
 from collections.abc import Mapping
 from typing import Any
 
-from executor.verl.job import (
-    MANAGER_KEY,
-    OWN_ROUTING,
-    PLACE,
-    Job,
-    VerlSettings,
-    check_program,
-    check_verl,
-    plan_job,
-)
+from executor.verl.job import MANAGER_KEY, OWN_ROUTING, PLACE, Job, check_program, check_verl, plan_job
 from executor.verl.record import Attempt, say
 from libra.core.errors import PolicyError, UserError, file_system_error
 from libra.core.ids import EndReason
 
 
-def begin(settings: Mapping[str, Any], verl: VerlSettings) -> tuple[Attempt, Job]:
+def begin(settings: Mapping[str, Any], verl: Mapping[str, Any]) -> tuple[Attempt, Job]:
     """Validate all settings, and only then open the run record. Raises UserError or PolicyError."""
     version = check_verl(routes=settings.get("policy", OWN_ROUTING) != OWN_ROUTING)
     job = plan_job(settings, verl, version)

@@ -5,14 +5,14 @@ import math
 import re
 import sys
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from importlib import import_module
 from pathlib import Path, PurePath
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from libra.config.document import apply_overrides, load_document
 from libra.config.model_files import locate_model
@@ -25,7 +25,7 @@ from libra.cost.gpu_config import is_gpu_path, read_gpu_file
 from libra.cost.hardware import catalogue_name, find_gpu, find_model
 from libra.frameworks.hosted import HostedJob, by_key_path
 from libra.frameworks.settings import leaves
-from libra.frameworks.verl import MODEL_KEY, read
+from libra.frameworks.verl import MODEL_KEY
 from libra.job.choices import fill
 from libra.job.policies.requirements import check_router
 from libra.job.policies.snapshots import CapturedPolicies, check_can_travel, own_policies
@@ -35,9 +35,6 @@ from libra.job.sources.arguments import put_policies
 from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
 from libra.system.attempts import HOST_JOB_FILE
 from libra.system.secrets import without_secrets
-
-VerlSettings: TypeAlias = Mapping[str, Any] | Callable[[str], Any]
-"""verl's configuration, or a function that returns its value at a key path."""
 
 PLACE: Final = "hydra.callbacks.libra"
 TESTED_VERSIONS: Final = ("0.9.1", "0.10.0")
@@ -157,22 +154,6 @@ def check_settings(config: Mapping[str, Any], *, routes: bool) -> None:
             )
 
 
-def config_of(verl: VerlSettings) -> Mapping[str, Any]:
-    """Return verl's config as a mapping. Given a lookup function, fetch only the keys that Libra reads."""
-    if not callable(verl):
-        return verl
-    asked, config = set[str](), dict[str, Any]()
-    wanted = {*_FOR_RECORDING, *_FOR_ROUTING, f"{_ROLLOUT}.disable_log_stats"}
-    while wanted - asked:  # Which keys the reader needs depends on the values read so far.
-        config |= {key: value for key in sorted(wanted - asked) if (value := verl(key)) is not None}
-        asked |= wanted
-        settings = HostedJob("", config).settings()
-        with suppress(UserError):
-            read(settings)
-        wanted = {key for key in settings.asked if "." in key}
-    return config
-
-
 @dataclass(frozen=True, slots=True)
 class Settings:
     """The settings of Libra's Hydra callback for verl, described in docs/how-to/verl.md."""
@@ -249,7 +230,7 @@ class Job:
         return notes
 
 
-def plan_job(given: Mapping[str, Any], verl: VerlSettings, version: str = TESTED_VERSIONS[-1]) -> Job:
+def plan_job(given: Mapping[str, Any], config: Mapping[str, Any], version: str = TESTED_VERSIONS[-1]) -> Job:
     """Validate the Hydra callback's settings and routing policy, and return the job's configuration.
 
     Failure to detect the hardware or model, or to build a cost model, is an error only if Libra is to route
@@ -257,6 +238,7 @@ def plan_job(given: Mapping[str, Any], verl: VerlSettings, version: str = TESTED
 
     Args:
         given: The callback's settings.
+        config: verl's configuration.
         version: The installed verl version.
 
     Raises:
@@ -265,7 +247,6 @@ def plan_job(given: Mapping[str, Any], verl: VerlSettings, version: str = TESTED
     """
     settings = validate(Settings, dict(given), Document(source=PLACE))
     routes = settings.policy != OWN_ROUTING
-    config = config_of(verl)
     check_settings(config, routes=routes)
     costs = _costs(settings)
     hosted = HostedJob(version, without_secrets(dict(config), under=_MAY_BE_SECRET), _hardware(settings))

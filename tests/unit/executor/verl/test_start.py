@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.frameworks.verl_calls import VERL_SETTINGS
 from executor.verl import Libra
-from executor.verl.job import HOOKS, MANAGER_KEY, TESTED_VERSIONS, plan_job
+from executor.verl.job import HOOKS, MANAGER_KEY, TESTED_VERSIONS
 from executor.verl.record import job_file
 from libra.frameworks.hosted import stored_job
 from tests.support.verl_stand_in import FAULTY
@@ -242,12 +242,6 @@ print(job.resolved().policies["routing"].config.chunk, {{"verl", "ray", "hydra"}
 """
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
     assert done.stdout == "8 set()\n", done.stderr
-
-
-def test_a_function_that_gives_verls_settings_plans_the_same_job():
-    given = {"out": "out", "hardware": "H100", "policy": "srpt"}
-    by_key, whole = (plan_job(given, each).resolved().tree() for each in (VERL_SETTINGS.get, VERL_SETTINGS))
-    assert by_key == whole
 
 
 def test_the_extra_and_the_soak_pin_the_tested_versions():
