@@ -166,7 +166,8 @@ class Sample:
                 "a sample has several calls at once; verl routes all but the first, and the record lacks them"
             )
         if self._is_generating or not self._is_followed:
-            return await unrouted(turn, send)
+            await turn.advance(None, send)
+            return turn.output
         self._is_generating = True
         try:
             await self._routed(turn, send)
@@ -203,12 +204,6 @@ class Sample:
         if self._is_followed:
             self._is_followed = False
             self._link.tell(message)
-
-
-async def unrouted(turn: Turn, send: Send) -> Any:
-    """Generate a turn with verl's own routing, without recording it, and return its output."""
-    await turn.advance(None, send)
-    return turn.output
 
 
 @contextmanager

@@ -161,7 +161,7 @@ class Conversation(ActionReader):
 
     def _reject_if_too_long(self, num_tokens: int) -> None:
         if num_tokens >= self._max_model_len:
-            raise protocol.context_length_exceeded(self._max_model_len, num_tokens)
+            raise ContextFull(self._max_model_len, num_tokens)
 
     def _reject_if_far_too_long(self, request: ChatRequest, known: int, num_tokens: int) -> None:
         """Reject a request that is far too long for the context, without tokenizing all of it."""

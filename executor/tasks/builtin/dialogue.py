@@ -18,7 +18,7 @@ from executor.tasks.environments.base import (
     TurnRules,
 )
 from executor.tasks.prompts.actions import ANSWER, ActionReader, action_end
-from executor.tasks.prompts.tool_calls import Call, Tool, closing_tags, tool_call, tool_messages
+from executor.tasks.prompts.tool_calls import Call, Tool, closing_tags, in_order, read_calls, tool_messages
 from executor.tasks.tools.result import ToolResult
 from libra.config.tasks.parts import DialogueConfig
 from libra.core.ids import Ending
@@ -176,4 +176,5 @@ class Dialogue(ActionReader):
             return ToolCall(
                 first.name, lambda: run(Call(first.name, {next(iter(first.parameters)): turn_text}))
             )
-        return tool_call(turn_text, tools, run, parsed, is_cut_off=self.is_cut_off)
+        calls = read_calls(turn_text, tools, parsed, is_cut_off=self.is_cut_off)
+        return in_order(calls, run) if calls else None

@@ -122,23 +122,6 @@ def read_calls(
     return calls
 
 
-def tool_call(
-    turn_text: str,
-    tools: Sequence[Tool],
-    run: Callable[[Call], Awaitable[ToolResult]],
-    parsed: ParsedCall | None = None,
-    *,
-    is_cut_off: bool = False,
-) -> ToolCall | None:
-    """Parse a turn's tool calls into one `ToolCall` that runs them in order, or None if there are none.
-
-    The result is for `EnvironmentEpisode.step` to return. `run` executes each valid call, and invalid calls
-    fail with a reason.
-    """
-    calls = read_calls(turn_text, tools, parsed, is_cut_off=is_cut_off)
-    return in_order(calls, run) if calls else None
-
-
 def in_order(calls: Sequence[ReadCall], run: Callable[[Call], Awaitable[ToolResult]]) -> ToolCall:
     """Combine calls into one `ToolCall` that runs them in order and succeeds only if all do.
 

@@ -114,11 +114,6 @@ class ContextFull(ApiError):
         self.limit, self.num_tokens = limit, num_tokens
 
 
-def context_length_exceeded(limit: int, num_tokens: int) -> ApiError:
-    """Return the error for a prompt that leaves no context for a response."""
-    return ContextFull(limit, num_tokens)
-
-
 def invalid(param: str, value: Any, wanted: str) -> ApiError:
     """Return the error for a malformed request field."""
     return ApiError(f"{param} must be {wanted}, got {_short_repr(value)}.", code="invalid_value", param=param)

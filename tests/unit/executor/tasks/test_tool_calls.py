@@ -15,8 +15,8 @@ from executor.tasks.prompts.tool_calls import (
     Call,
     Parameter,
     Tool,
+    in_order,
     read_calls,
-    tool_call,
     tool_messages,
 )
 from executor.tasks.tools.result import ToolResult
@@ -116,8 +116,7 @@ def test_a_call_that_cannot_be_carried_out_fails_and_says_why(text, name, reason
     assert isinstance(bad, BadCall)
     assert bad.name == name
     assert reason in bad.reason
-    call = tool_call(text, TOOLS, lambda call: pytest.fail("it is not carried out"))
-    assert call is not None
+    call = in_order(read_calls(text, TOOLS), lambda call: pytest.fail("it is not carried out"))
     result = asyncio.run(call.call())
     assert (call.name, result.status) == (name, ToolStatus.FAILURE)
     assert reason in result.payload
@@ -144,10 +143,9 @@ def test_a_good_call_is_carried_out_with_its_arguments():
     async def run(call):
         return ToolResult(ToolStatus.SUCCESS, call.arguments["query"], 0.1)
 
-    call = tool_call("<search>who?</search>", TOOLS, run)
-    assert call is not None
+    call = in_order(read_calls("<search>who?</search>", TOOLS), run)
     assert asyncio.run(call.call()).payload == "who?"
-    assert tool_call("4", TOOLS, run) is None
+    assert read_calls("4", TOOLS) == []
 
 
 def test_a_tool_is_described_as_openai_does():
@@ -178,7 +176,7 @@ def test_each_call_is_answered_by_its_own_message():
         *(ParsedCall("search", json.dumps({"query": q})) for q in ("break", "b")),
     ]
     result = asyncio.run(
-        tool_call("", TOOLS, run, ParsedCall("search", '{"query": "a"}', tuple(later))).call()
+        in_order(read_calls("", TOOLS, ParsedCall("search", '{"query": "a"}', tuple(later))), run).call()
     )
     assert result.status is ToolStatus.FAILURE
     assert [message.content for message in tool_messages(result).messages] == [
