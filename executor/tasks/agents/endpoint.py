@@ -6,7 +6,7 @@ import secrets
 import socket
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from aiohttp import web
@@ -31,9 +31,6 @@ _SHUTDOWN_S: Final = 0.1
 Handler = Callable[[web.BaseRequest, bytes], Awaitable[web.StreamResponse]]
 """An HTTP handler that takes a request and its body. It may raise `ApiError`, and is cancelled if the client
 disconnects.
-
-Its optional `on_too_large` attribute is called with the error for an oversized body, and its optional
-`on_reward` with each reward that the agent posts.
 """
 
 
@@ -42,13 +39,14 @@ class Grant:
     """The API key and request handler of one trajectory.
 
     Attributes:
+        on_too_large: Called with the error for an oversized body.
         reward: The last reward that the agent posted.
     """
 
-    key: str
     handler: Handler
-    reward: float | None = None
     on_too_large: Callable[[ApiError], None] | None = None
+    reward: float | None = None
+    key: str = field(default_factory=lambda: f"sk-libra-{secrets.token_urlsafe(24)}")
 
 
 def path_of(request: web.BaseRequest) -> str:
@@ -128,14 +126,11 @@ class Endpoint:
         self._socket.close()
 
     @contextmanager
-    def grant(self, handler: Handler) -> Iterator[Grant]:
-        """Issue an API key that routes requests to `handler` until the block exits."""
-        grant = Grant(
-            f"sk-libra-{secrets.token_urlsafe(24)}", handler, None, getattr(handler, "on_too_large", None)
-        )
+    def accepting(self, grant: Grant) -> Iterator[None]:
+        """Route requests with the grant's API key to its handler until the block exits."""
         self._grants[grant.key] = grant
         try:
-            yield grant
+            yield
         finally:
             del self._grants[grant.key]
 
@@ -156,8 +151,6 @@ class Endpoint:
             if isinstance(reward := reward_in(read_body(data)), str):
                 raise ApiError(f'Post {{"reward": NUMBER}}; got {data[:80]!r}.', param="reward")
             grant.reward = reward
-            if (on_reward := getattr(handler, "on_reward", None)) is not None:
-                on_reward(reward)
             return json_response({"reward": reward})
         except ApiError as error:
             is_call = path_of(request) not in COUNTS

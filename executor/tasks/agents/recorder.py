@@ -17,7 +17,7 @@ from typing import Any, Final
 import aiohttp
 from aiohttp import web
 
-from executor.tasks.agents.endpoint import CHAT_PATH, Endpoint, refuse_unknown_path
+from executor.tasks.agents.endpoint import CHAT_PATH, Endpoint, Grant, refuse_unknown_path
 from executor.tasks.agents.protocols import protocol
 from executor.tasks.agents.protocols.protocol import ApiError
 from executor.tasks.agents.runner import AgentRunner
@@ -324,7 +324,7 @@ class _Recorder:
             handler = partial(proxy.forward, on_answer=partial(self.trace.add, trajectory=trajectory))
             try:
                 async with asyncio.timeout(config.timeout_s):
-                    reward = await runner.run(row, handler)
+                    reward = await runner.run(row, Grant(handler))
                 if not trajectory.rows:
                     raise runner.failure("none of its calls was answered")
             except (EnvironmentFailed, TimeoutError) as error:

@@ -19,7 +19,7 @@ from executor.system.launchers.base import Launcher, Node, NodeLost, Process, Pr
 from executor.system.launchers.local import ManagedProcess
 from executor.system.launchers.reverse_connection import address_seen_from, call_from
 from executor.tasks.agents import worker
-from executor.tasks.agents.endpoint import Endpoint, Handler
+from executor.tasks.agents.endpoint import Endpoint, Grant
 from executor.tasks.environments.faults import STALLED
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import CallFailed, EnvironmentFailed
@@ -146,14 +146,14 @@ class AgentRunner:
                     raise self.failure("no node of the job is left for it")
                 return self._endpoint, min(servers, key=lambda server: server.channel.num_pending)
 
-    async def run(self, row: dict[str, Any], handler: Handler) -> float | None:
+    async def run(self, row: dict[str, Any], grant: Grant) -> float | None:
         """Run the agent on a dataset row, and return the reward that it returned or posted, or None.
 
         Raises:
             EnvironmentFailed: If the agent fails.
         """
         endpoint, server = await self.start()
-        with endpoint.grant(handler) as grant:
+        with endpoint.accepting(grant):
             # The row is pickled apart, so that a failure to unpickle it fails only this agent.
             report = await server.ask({"row": pickle.dumps(row), "key": grant.key})
         if report["error"]:

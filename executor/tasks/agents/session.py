@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from executor.tasks.agents.endpoint import APIS, COUNTS, Handler, json_response, local_models, path_of
+from executor.tasks.agents.endpoint import APIS, COUNTS, Grant, json_response, local_models, path_of
 from executor.tasks.agents.protocols import protocol
 from executor.tasks.agents.protocols.protocol import ApiError, ChatRequest
 from executor.tasks.agents.protocols.tools import Api, Json
@@ -56,18 +56,6 @@ class Call:
     key: str = field(default_factory=lambda: secrets.token_hex(12))
 
 
-@dataclass(frozen=True, slots=True)
-class _Handler:
-    """An HTTP handler with callbacks for oversized requests and posted rewards."""
-
-    handle: Handler
-    on_too_large: Callable[[ApiError], None]
-    on_reward: Callable[[float], None]
-
-    async def __call__(self, http: web.BaseRequest, data: bytes) -> web.StreamResponse:
-        return await self.handle(http, data)
-
-
 class Session:
     """Starts an agent on one task and exposes its model calls as a queue.
 
@@ -111,10 +99,8 @@ class Session:
         self.last_refusal: ApiError | None = None
         self.num_retries = 0
         self.delivered: list[Call] = []
-        self._posted: float | None = None
-        self._agent = asyncio.create_task(
-            runner.run(row, _Handler(self._handle, self._record_rejection, self._note_reward)), name="agent"
-        )
+        self._grant = Grant(self._handle, self._record_rejection)
+        self._agent = asyncio.create_task(runner.run(row, self._grant), name="agent")
         self._agent.add_done_callback(self._on_exit)
 
     async def first_call(self) -> Call:
@@ -142,7 +128,7 @@ class Session:
                     await self._changed.wait()
         except TimeoutError:
             self.ending = Ending.TIME
-            if self.delivered and self._posted is not None:
+            if self.delivered and self._grant.reward is not None:
                 return None
             why = f"it took more than timeout_s, {self._config.timeout_s:g} s"
             # A hang before the agent has received any response cannot be the model's fault.
@@ -163,11 +149,11 @@ class Session:
         Raises:
             EnvironmentFailed: If the agent failed before it posted a reward.
         """
-        if self._posted is not None and not self._agent.done():
-            return self._posted
-        if self._posted is not None and (error := self._agent.exception()):
+        if self._grant.reward is not None and not self._agent.done():
+            return self._grant.reward
+        if self._grant.reward is not None and (error := self._agent.exception()):
             self._runner.note_late_failure(error)
-            return self._posted
+            return self._grant.reward
         return self._agent.result()
 
     def reward(self) -> float:
@@ -256,9 +242,6 @@ class Session:
         self.undelivered.append(call)
         self._changed.set()
         return call
-
-    def _note_reward(self, reward: float) -> None:
-        self._posted = reward
 
     def _record_rejection(self, error: ApiError) -> None:
         self.last_refusal, self.open_limit = error, _LIMITS.get(error.code or "", "")
