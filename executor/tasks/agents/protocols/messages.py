@@ -14,6 +14,7 @@ from executor.tasks.agents.protocols.protocol import (
     decoded,
     invalid,
     split_thought,
+    tool_call,
     unsupported,
     without_attribution,
 )
@@ -26,7 +27,6 @@ from executor.tasks.agents.protocols.tools import (
     field,
     named_events,
     text_of,
-    tool_call,
 )
 
 _UNSUPPORTED_FIELDS: Final = {

@@ -185,10 +185,15 @@ def _template_keys(message: ChatMessage, raw: Mapping[str, Any]) -> dict[str, An
         keys["reasoning_content"] = message.reasoning
     if message.calls:
         keys["tool_calls"] = [
-            {"id": call.get("id"), "type": "function", "function": {"name": name, "arguments": decoded(text)}}
+            tool_call(call.get("id"), name, decoded(text))
             for (name, text), call in zip(message.calls, raw["tool_calls"], strict=True)
         ]
     return keys
+
+
+def tool_call(call_id: str | None, name: str, arguments: Any) -> dict[str, Any]:
+    """Return an item of an assistant message's `tool_calls`."""
+    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}}
 
 
 def decoded(text: str) -> Any:
@@ -384,11 +389,7 @@ def completion(
     if reply.calls:
         message["content"] = reply.content or None
         message["tool_calls"] = [
-            {
-                "id": "".join(secrets.choice(_ID_CHARACTERS) for _ in range(_CALL_ID_LENGTH)),
-                "type": "function",
-                "function": {"name": n, "arguments": a},
-            }
+            tool_call("".join(secrets.choice(_ID_CHARACTERS) for _ in range(_CALL_ID_LENGTH)), n, a)
             for n, a in reply.calls
         ]
     reason = "length" if is_cut_off else "tool_calls" if reply.calls else "stop"

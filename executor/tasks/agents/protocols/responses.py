@@ -12,6 +12,7 @@ from executor.tasks.agents.protocols.protocol import (
     decoded,
     invalid,
     split_thought,
+    tool_call,
     unsupported,
 )
 from executor.tasks.agents.protocols.tools import (
@@ -28,7 +29,6 @@ from executor.tasks.agents.protocols.tools import (
     named_events,
     openai_tools,
     text_of,
-    tool_call,
 )
 
 _UNSUPPORTED_FIELDS: Final = {

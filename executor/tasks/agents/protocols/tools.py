@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from executor.tasks.agents.protocols import protocol
-from executor.tasks.agents.protocols.protocol import ApiError, decoded, invalid, unsupported
+from executor.tasks.agents.protocols.protocol import ApiError, decoded, invalid, tool_call, unsupported
 
 Json = dict[str, Any]
 
@@ -97,13 +97,7 @@ def field(holder: Mapping[str, Any], key: str, kind: type, place: str = "", defa
     """
     value = default if holder.get(key) is None else holder[key]
     if type(value) is not kind:
-        wanted = {
-            str: "a string",
-            dict: "an object",
-            list: "a list",
-            int: "an integer",
-            bool: "true or false",
-        }
+        wanted = {str: "a string", dict: "an object", list: "a list"}
         raise invalid(f"{place}.{key}" if place else key, value, wanted[kind])
     return value
 
@@ -128,11 +122,6 @@ def text_of(content: Any, place: str) -> str:
             raise unsupported(f"{at}.type", kind, "only text can be trained on")
         texts.append(field(part, "text", str, at))
     return "".join(texts)
-
-
-def tool_call(call_id: str, name: str, arguments: str) -> Json:
-    """Return an item of an assistant message's `tool_calls`."""
-    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}}
 
 
 def named_events(events: Iterable[Json]) -> bytes:
