@@ -5,7 +5,7 @@ import pickle
 import tempfile
 import weakref
 from array import array
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -69,7 +69,7 @@ class Dataset:
             prompt = Observation(messages=messages, tools=task.tools)
         else:
             prompt = Observation(text="\n".join(message.content for message in messages), formatted=True)
-        return _Turn(prompt, partial(self._reward, task, token_ids=()), self._reward, task)
+        return SingleTurn(prompt, self._reward, task)
 
     async def preflight(self) -> list[str]:
         """Test the reward functions on an empty response or a dummy group, and return summary lines.
@@ -118,31 +118,21 @@ class SingleTurn:
     """An episode that ends after the first response."""
 
     first_prompt: Observation
-    score: Callable[[str], Awaitable[float]]
-
-    def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> End:
-        """End the episode, with a callback that scores the response."""
-        return End(score=partial(self.score, turn_text))
-
-    def observe(self, result: ToolResult) -> Observation:
-        """Raise `AssertionError`, because a single-turn episode calls no tools."""
-        raise AssertionError("a single turn has no tool result")
-
-
-@dataclass(frozen=True, slots=True)
-class _Turn(SingleTurn):
-    """A single-turn episode that also supports TRL-style rewards, which need token ids and whole groups."""
-
     rewards: WeightedRewards
     task: Task
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> End:
+        """End the episode, with a callback that scores the response, or its whole group for TRL-style rewards."""
         rewards, task = self.rewards, self.task
         score = partial(rewards, task, turn_text, tuple(turn_token_ids))
         if not rewards.of_groups:
             return End(score=score)
         own = End(score=partial(rewards.own_part, task, turn_text)) if rewards.of_responses else None
         return GroupEnd(score=score, score_group=rewards.score_group, task=task, own=own)
+
+    def observe(self, result: ToolResult) -> Observation:
+        """Raise `AssertionError`, because a single-turn episode calls no tools."""
+        raise AssertionError("a single turn has no tool result")
 
 
 class StoredTasks(Sequence[Task]):
