@@ -35,6 +35,7 @@ from executor.tasks.tools.math_grader import MAX_ANSWER_CHARACTERS, MathGrader
 from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
+from libra.config.tasks.parts import DialogueConfig
 from libra.config.tasks.questions import DapoMathConfig, Gsm8kConfig
 from libra.core.ids import Ending, ToolStatus
 
@@ -60,7 +61,32 @@ _REASONING: Final = re.compile(
 _MAX_WORDS: Final = 20
 
 
-class DapoMath(HasTaskData):
+class _MathProblems(HasTaskData):
+    """A base class for an environment whose answers `_grader` compares with the tasks' own."""
+
+    _grader: MathGrader
+
+    async def close(self) -> None:
+        """Shut down the math grader."""
+        await self._grader.close()
+
+    def _episode(
+        self, kind: type[Dialogue], config: DialogueConfig, task: Task, instructions: str, toolbox: Toolbox
+    ) -> Dialogue:
+        score = math_score(self._grader, task.answer, task.meta.get("accepted", ()))
+        return kind(
+            config,
+            task.text,
+            instructions,
+            toolbox,
+            score,
+            task.messages,
+            task.tools,
+            is_whole=has_whole_math_answer,
+        )
+
+
+class DapoMath(_MathProblems):
     """The DAPO-Math-17K environment, with a reward of 1 for a correct answer, checked by math-verify."""
 
     def __init__(self, config: DapoMathConfig) -> None:
@@ -77,30 +103,16 @@ class DapoMath(HasTaskData):
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """Start an episode for `task`."""
-        score = math_score(self._grader, task.answer, task.meta.get("accepted", ()))
         kind = CheckedDialogue if self.config.tool == "checker" else Dialogue
         toolbox = Toolbox((PYTHON,), self._run) if self.config.tool == "python" else Toolbox()
         # The dataset's prompts already include answer instructions.
-        return kind(
-            self.config.dialogue,
-            task.text,
-            "",
-            toolbox,
-            score,
-            task.messages,
-            task.tools,
-            is_whole=has_whole_math_answer,
-        )
+        return self._episode(kind, self.config.dialogue, task, "", toolbox)
 
     async def preflight(self) -> list[str]:
         """Check that the sandbox and the math grader work, and describe the dataset and the isolation."""
         isolation = [f"programs run in {await self._sandbox.isolation()}"] if self._sandbox else []
         await self._grader.check()
         return [self._data.summary, *isolation]
-
-    async def close(self) -> None:
-        """Shut down the math grader."""
-        await self._grader.close()
 
     async def _run(self, call: Call) -> ToolResult:
         assert self._sandbox is not None
@@ -146,7 +158,7 @@ def _make_checker(score: Callable[[], Awaitable[float]]) -> Callable[[], Awaitab
     return check
 
 
-class Gsm8k(HasTaskData):
+class Gsm8k(_MathProblems):
     """The single-turn GSM8K environment, without tools, with a reward of 1 for the correct number."""
 
     def __init__(self, config: Gsm8kConfig) -> None:
@@ -164,26 +176,12 @@ class Gsm8k(HasTaskData):
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """Start an episode for `task`."""
-        score = math_score(self._grader, task.answer, task.meta.get("accepted", ()))
-        return Dialogue(
-            self.config.dialogue,
-            task.text,
-            INSTRUCTIONS,
-            Toolbox(),
-            score,
-            task.messages,
-            task.tools,
-            is_whole=has_whole_math_answer,
-        )
+        return self._episode(Dialogue, self.config.dialogue, task, INSTRUCTIONS, Toolbox())
 
     async def preflight(self) -> list[str]:
         """Check that the math grader works, and return the dataset summary."""
         await self._grader.check()
         return [self._data.summary]
-
-    async def close(self) -> None:
-        """Shut down the math grader."""
-        await self._grader.close()
 
 
 def _task_of(config: Gsm8kConfig, row: Row) -> Task:
