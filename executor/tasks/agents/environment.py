@@ -54,7 +54,7 @@ class Agent:
         self._noted: set[str] = set()
         self._reward = None
         if config.rewards:
-            self._reward = WeightedRewards.load(
+            self._reward = WeightedRewards(
                 config.rewards, config.reward_timeout_s, _REWARD_CONCURRENCY, None, False
             )
             self._reward.assume_groups()

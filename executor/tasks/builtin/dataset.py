@@ -51,7 +51,7 @@ class Dataset:
                 )
         self.config = config
         parts = config.rewards or (Part(config.reward_function, 1.0, config.reward_kwargs),)
-        self._reward = WeightedRewards.load(
+        self._reward = WeightedRewards(
             parts, config.reward_timeout_s, config.reward_concurrency, config.reward_on_error, True
         )
         tasks = StoredTasks()

@@ -200,19 +200,6 @@ class TaskData:
     summary: str
     with_repeats: tuple[Task, ...] = ()
 
-    def every_row(self) -> list[Task]:
-        """Return a task for each usable dataset row, including a data file's duplicates.
-
-        Identical rows get the same `Task` object, and rows with the same question get the same `prompt_id`.
-        """
-        by_prompt = {_dedup_key(task): task for task in self.tasks}
-        found: list[Task] = []
-        for row in self.with_repeats:
-            first = by_prompt[_dedup_key(row)]
-            task = dataclasses.replace(row, prompt_id=first.prompt_id)
-            found.append(first if task == first else task)
-        return found or list(self.tasks)
-
 
 class HasTaskData:
     """A base class for an environment that keeps its dataset in `_data`."""
@@ -225,8 +212,17 @@ class HasTaskData:
         return self._data.tasks
 
     def tasks_with_repeats(self) -> Sequence[Task]:
-        """Return one task per dataset row, including duplicates, for evaluation."""
-        return self._data.every_row()
+        """Return a task for each usable dataset row, including a data file's duplicates, for evaluation.
+
+        Identical rows get the same `Task` object, and rows with the same question get the same `prompt_id`.
+        """
+        by_prompt = {_dedup_key(task): task for task in self._data.tasks}
+        found: list[Task] = []
+        for row in self._data.with_repeats:
+            first = by_prompt[_dedup_key(row)]
+            task = dataclasses.replace(row, prompt_id=first.prompt_id)
+            found.append(first if task == first else task)
+        return found or list(self._data.tasks)
 
 
 def load_tasks(

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from statistics import fmean
-from typing import Any, Final, Self
+from typing import Any, Final
 
 from executor.tasks.environments.base import Task
 from executor.tasks.rewards.groups import Completion, Reward, Schedule, Scores, trial_group
@@ -19,8 +19,9 @@ _LOG: Final = logging.getLogger(__name__)
 class WeightedRewards:
     """A weighted sum of reward functions.
 
+    The constructor loads each function, normally in its own process, and raises `UserError` on failure.
+
     Args:
-        functions: The name, weight and callable of each function.
         on_error: The reward to use if a call fails, or None to raise.
         is_all: Whether nothing else adds to the reward. If so, a single function's metrics are logged without
             its name.
@@ -30,30 +31,21 @@ class WeightedRewards:
     """The run's group size and step counts, used for test calls."""
 
     def __init__(
-        self,
-        functions: Sequence[tuple[str, float, RewardFunction]],
-        on_error: float | None = None,
-        is_all: bool = True,
+        self, parts: Sequence[Part], timeout_s: float, concurrency: int, on_error: float | None, is_all: bool
     ) -> None:
-        self.name = " + ".join(name for name, _, _ in functions)
-        self._named = [part for name, _, _ in functions for part in (" + ", Function(name))][1:]
-        self.needs_answer = any(function.needs_answer for _, _, function in functions)
-        labels = [name.rpartition(":")[2] for name, _, _ in functions]
+        self.name = " + ".join(part.function for part in parts)
+        self._named = [piece for part in parts for piece in (" + ", Function(part.function))][1:]
+        labels = [part.function.rpartition(":")[2] for part in parts]
         self._functions = {
-            label if labels.count(label) == 1 else f"{label}_{number}": (weight, function)
-            for number, (label, (_, weight, function)) in enumerate(zip(labels, functions, strict=True))
+            label if labels.count(label) == 1 else f"{label}_{number}": (
+                part.weight,
+                RewardFunction(part.function, part.kwargs, timeout_s=timeout_s, max_concurrent=concurrency),
+            )
+            for number, (label, part) in enumerate(zip(labels, parts, strict=True))
         }
-        self.is_single = is_all and len(functions) == 1
+        self.needs_answer = any(function.needs_answer for _, function in self._functions.values())
+        self.is_single = is_all and len(parts) == 1
         self._on_error = on_error
-
-    @classmethod
-    def load(
-        cls, parts: Sequence[Part], timeout_s: float, concurrency: int, on_error: float | None, is_all: bool
-    ) -> Self:
-        """Load each reward function, normally in its own process, raising `UserError` on failure."""
-        limits: dict[str, Any] = {"timeout_s": timeout_s, "max_concurrent": concurrency}
-        functions = [(e.function, e.weight, RewardFunction(e.function, e.kwargs, **limits)) for e in parts]
-        return cls(functions, on_error, is_all)
 
     def settle_forms(self, task: Task) -> None:
         """Test whether each function with an ambiguous signature scores one response or a group.
