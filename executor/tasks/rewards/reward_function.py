@@ -200,10 +200,7 @@ class RewardFunction:
         try:
             signature = self._runner.signature
             parameters = signature.parameters
-            takes_all = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-            self._wanted = [
-                key for key in _ARGUMENTS if (takes_all or key in parameters) and key not in kwargs
-            ]
+            self._wanted = [key for key in accepted(signature, _ARGUMENTS) if key not in kwargs]
             is_wrapper = self._hides_form and any(e.kind is e.VAR_POSITIONAL for e in parameters.values())
             self._wanted += [
                 key for key in _ALIASES if (is_wrapper or key in parameters) and key not in kwargs
@@ -227,12 +224,6 @@ class RewardFunction:
     def files_read(self) -> list[str]:
         """Return the user files that the function's worker processes have read but never written."""
         return self._runner.files_read() if isinstance(self._runner, RewardPool) else []
-
-    async def __call__(self, task: Task, text: str) -> float:
-        """Return the reward for one response, or raise `RewardFailed`."""
-        if "score" not in (scores := await self.scores(task, text, ())):
-            raise RewardFailed(_error_text(self._name, f", task {task.prompt_id}: returned None"))
-        return scores["score"]
 
     async def settle_form(self, task: Task) -> None:
         """Detect by test calls whether the function scores one response or a TRL-style group, and log which.
@@ -408,7 +399,7 @@ class _InThread:
                 functools.partial(self._function, **(group.arguments if group else copied))
             )
             value = await value if inspect.isawaitable(value) else value
-            return group.answer(value) if group else scores_in(value, arguments)
+            return group.answer(value) if group else scores_in(value)
 
         return await await_in_time("a reward function", limit_s, score)
 

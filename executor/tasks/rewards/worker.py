@@ -62,7 +62,7 @@ class GroupCall:
             return (
                 f"returned {value!r:.80}, not a list with a reward for each of its {self._size} completions"
             )
-        scores = [{} if _is_missing(each) else scores_in(each, {}) for each in values]
+        scores = [{} if _is_missing(each) else scores_in(each) for each in values]
         fault = next((each for each in scores if isinstance(each, str)), "")
         return fault or {"scores": scores, "metrics": self._metrics, "columns": self._columns}
 
@@ -77,24 +77,17 @@ def accepted(signature: inspect.Signature, offered: Mapping[str, Any]) -> dict[s
     return {key: value for key, value in offered.items() if takes_all or key in signature.parameters}
 
 
-def scores_in(value: Any, arguments: Mapping[str, Any]) -> dict[str, float] | str:
+def scores_in(value: Any) -> dict[str, float] | str:
     """Convert a reward function's return value to a dict of `score` and other numbers, or an error message."""
-    if isinstance(reward := reward_in(value), str):
-        return reward
+    score = value.get("score") if isinstance(value, Mapping) else value
+    reward = float(score) if isinstance(score, SupportsFloat) else math.nan
+    if not math.isfinite(reward):
+        return f"returned {value!r:.80}, not a finite number or a dict with one as score"
     others = value.items() if isinstance(value, Mapping) else ()
     numbers = {
         str(key): float(each) for key, each in others if isinstance(each, Real) and math.isfinite(each)
     }
     return numbers | {"score": reward}
-
-
-def reward_in(value: Any) -> float | str:
-    """Extract the reward from a reward function's return value, or return an error message."""
-    score = value.get("score") if isinstance(value, Mapping) else value
-    reward = float(score) if isinstance(score, SupportsFloat) else math.nan
-    if math.isfinite(reward):
-        return reward
-    return f"returned {value!r:.80}, not a finite number or a dict with one as score"
 
 
 def form_of(names: Collection[str]) -> str:
@@ -211,7 +204,7 @@ class _Server:
                 if inspect.isawaitable(value):
                     self._loop = self._loop or importlib.import_module("asyncio").new_event_loop()
                     value = self._loop.run_until_complete(value)
-                answer = group.answer(value) if group else scores_in(value, arguments)
+                answer = group.answer(value) if group else scores_in(value)
             except BaseException as error:
                 how = self._kind_of(error), "".join(traceback.format_exception(error))
                 answer = _describe_error(error), type(error).__name__, bool(_error_location(error)), *how

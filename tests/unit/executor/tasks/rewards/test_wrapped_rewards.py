@@ -11,9 +11,11 @@ import executor
 from executor.tasks.builtin.dataset import Dataset
 from executor.tasks.environments.base import Task
 from executor.tasks.environments.registry import find_environment
-from executor.tasks.rewards.reward_function import RewardFailed, RewardFunction
+from executor.tasks.rewards.reward_function import RewardFailed
+from executor.tasks.rewards.weighted_rewards import WeightedRewards
 from executor.tasks.rewards.worker import in_trls_form
 from libra.config.document import load_document
+from libra.config.tasks.parts import Part
 from libra.config.tasks.questions import DatasetConfig
 from libra.core.errors import UserError
 
@@ -91,7 +93,8 @@ def loaded(function, monkeypatch, **kwargs):
     module = types.ModuleType("in_memory")
     module.score = function
     monkeypatch.setitem(sys.modules, "in_memory", module)
-    return RewardFunction("in_memory:score", kwargs, timeout_s=60, max_concurrent=1)
+    rewards = WeightedRewards([Part("in_memory:score", 1.0, kwargs)], 60, 1, None, True)
+    return functools.partial(rewards, token_ids=())
 
 
 def reward_of(function, monkeypatch):
