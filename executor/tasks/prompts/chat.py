@@ -79,7 +79,7 @@ class ChatTokens:
         self.stop_token_ids = tuple(stop_token_ids)
 
     @classmethod
-    def load(cls, model_path: str | Path, template_options: Mapping[str, Any] | None = None) -> "ChatTokens":
+    def load(cls, model_path: str | Path) -> "ChatTokens":
         """Load the tokenizer from a local Hugging Face model folder, or raise `UserError`.
 
         Nothing is downloaded.
@@ -96,9 +96,16 @@ class ChatTokens:
             raise UserError(
                 f"model {path}: its tokenizer cannot be read ({type(error).__name__}: {line})"
             ) from error
-        bare = cls(tokenizer, (), template_options)
-        found = (*_stop_token_ids(path, tokenizer), *bare._message_end(), *bare._call_stop())
-        return cls(tokenizer, tuple(dict.fromkeys(found)), template_options).checked(path)
+        bare = cls(tokenizer, ())
+        eos = [] if tokenizer.eos_token_id is None else [int(tokenizer.eos_token_id)]
+        found = (*eos, *declared_end_tokens(path), *bare._message_end(), *bare._call_stop())
+        # `transformers` creates an empty tokenizer from a folder without tokenizer files.
+        if not bare._known or not bare.encode(_PROBE):
+            raise UserError(
+                f"model {path}: its tokenizer makes no tokens of {_PROBE!r}; copy the tokenizer's files of this "
+                "model into it"
+            )
+        return cls(tokenizer, tuple(dict.fromkeys(found)))
 
     def _message_end(self) -> list[int]:
         """Return the marker token, such as `<|im_end|>`, that ends an assistant message, or an empty list."""
@@ -164,18 +171,6 @@ class ChatTokens:
         ids = self._tokenizer(_PROBE).input_ids
         whole, bare = [int(token) for token in ids], self.encode(_PROBE)
         return whole[: next((i for i in range(len(whole)) if whole[i : i + len(bare)] == bare), 0)]
-
-    def checked(self, path: Path) -> "ChatTokens":
-        """Return `self`, or raise `UserError` if the tokenizer has no vocabulary.
-
-        `transformers` creates an empty tokenizer from a folder without tokenizer files.
-        """
-        if not self._known or not self.encode(_PROBE):
-            raise UserError(
-                f"model {path}: its tokenizer makes no tokens of {_PROBE!r}; copy the tokenizer's files of this "
-                "model into it"
-            )
-        return self
 
     def with_options(self, options: Mapping[str, Any]) -> "ChatTokens":
         """Return a tokenizer wrapper with additional chat template variables.
@@ -580,12 +575,6 @@ def _with_placeholders(messages: Sequence[Message]) -> list[dict[str, Any]]:
 
 def _only_calls(message: Message) -> bool:
     return not message.content and bool(message.extra.get("tool_calls"))
-
-
-def _stop_token_ids(path: Path, tokenizer: Any) -> tuple[int, ...]:
-    """Return the EOS tokens of the tokenizer and of the model's generation config."""
-    found: list[int] = [] if tokenizer.eos_token_id is None else [int(tokenizer.eos_token_id)]
-    return tuple(dict.fromkeys([*found, *declared_end_tokens(path)]))
 
 
 def declared_end_tokens(path: Path) -> list[int]:
