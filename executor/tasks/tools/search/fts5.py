@@ -30,7 +30,6 @@ uninformative.
 """
 _DEADLINE_CHECK_INSTRUCTIONS: Final = 10_000
 """The number of SQLite instructions between deadline checks. Ranking one passage takes about ten."""
-_BATCH_ROWS: Final = 10_000
 _TITLE_WEIGHT: Final = 2.0
 """The BM25 weight of a match in the title, relative to one in the text."""
 _QUERY: Final = (
@@ -53,13 +52,8 @@ def build_index(pages: Iterable[Hit], path: str | Path = ":memory:") -> sqlite3.
         connection.execute(
             "CREATE VIRTUAL TABLE pages USING fts5(title, text, url UNINDEXED, tokenize='porter unicode61')"
         )
-        batch: list[tuple[str, str, str]] = []
-        for page in pages:
-            batch.append((page.title, page.text, page.url))
-            if len(batch) == _BATCH_ROWS:
-                connection.executemany("INSERT INTO pages VALUES (?, ?, ?)", batch)
-                batch.clear()
-        connection.executemany("INSERT INTO pages VALUES (?, ?, ?)", batch)
+        rows = ((page.title, page.text, page.url) for page in pages)
+        connection.executemany("INSERT INTO pages VALUES (?, ?, ?)", rows)
         connection.commit()
     except sqlite3.Error as error:
         raise UserError(f"{path}: no index can be made there ({error})") from error
