@@ -143,14 +143,8 @@ def _limit_processes(max_processes: int) -> None:
 
 
 def _mount(source: str, target: str, kind: str | None, flags: int, options: str | None = None) -> None:
-    given = (
-        os.fsencode(source),
-        os.fsencode(target),
-        kind and kind.encode(),
-        flags,
-        options and options.encode(),
-    )
-    if _LIBC.mount(given[0], given[1], given[2], ctypes.c_ulong(flags), given[4]):
+    paths = os.fsencode(source), os.fsencode(target)
+    if _LIBC.mount(*paths, kind and kind.encode(), ctypes.c_ulong(flags), options and options.encode()):
         _raise(f"mount {target}")
 
 

@@ -48,9 +48,7 @@ async def run_python(
     )
 
 
-async def calculate(
-    sandbox: Sandbox, expression: str, *, sleep_s: float = 0.0, time_limit_s: float | None = None
-) -> ToolResult:
+async def calculate(sandbox: Sandbox, expression: str, *, sleep_s: float = 0.0) -> ToolResult:
     """Evaluate an untrusted expression with the sandboxed calculator, after a delay of `sleep_s`.
 
     The calculator only parses the expression and never runs it as code, so it needs no confinement.
@@ -58,4 +56,4 @@ async def calculate(
     sleep_args = ("--sleep", str(sleep_s)) if sleep_s > 0 else ()
     argv = (sys.executable, *_BARE, _CALCULATOR, *sleep_args)
     stdin = expression.encode("utf-8", "replace")
-    return await sandbox.run(argv, stdin=stdin, time_limit_s=time_limit_s, is_trusted=True)
+    return await sandbox.run(argv, stdin=stdin, is_trusted=True)

@@ -166,22 +166,6 @@ def _expand_prefix(
     return [*line, folder or "/", str(max_processes), "--"]
 
 
-class FoundOnce:
-    """Detects the machine's sandbox isolation on first use and caches the result."""
-
-    def __init__(self, *, network: bool, folders: Sequence[str] = ()) -> None:
-        self._network, self._folders = network, folders
-        self._looking = asyncio.Lock()
-        self._found: Isolation | None = None
-
-    async def get(self) -> Isolation:
-        """Return the isolation, detecting it on the first call. Concurrent callers wait for that result."""
-        async with self._looking:
-            if self._found is None:
-                self._found = await Isolation.find(network=self._network, folders=self._folders)
-        return self._found
-
-
 def slots_of(max_concurrent: int) -> int:
     """Return how many sandboxed programs may run at once on this host: `max_concurrent`, or 8 if it is 0."""
     return max_concurrent or SandboxConfig().max_concurrent
@@ -221,7 +205,8 @@ class Sandbox:
     def __init__(self, config: SandboxConfig) -> None:
         self.config = config
         self._places = Slots(slots_of(config.max_concurrent))
-        self._isolation = FoundOnce(network=config.network, folders=config.folders)
+        self._looking = asyncio.Lock()
+        self._isolation: Isolation | None = None
 
     async def isolation(self) -> str:
         """Check that programs can run, and return a label for their isolation, such as `net+pid+files`.
@@ -230,9 +215,18 @@ class Sandbox:
             UserError: If confinement is required and unavailable, or one of the config's `folders` cannot be shown.
         """
         check_folders(self.config.folders)
-        isolation = await self._isolation.get()
+        isolation = await self._find_isolation()
         self._require_confinement(isolation)
         return isolation.name
+
+    async def _find_isolation(self) -> Isolation:
+        """Return the isolation, detecting it on the first call. Concurrent callers wait for that result."""
+        async with self._looking:
+            if self._isolation is None:
+                self._isolation = await Isolation.find(
+                    network=self.config.network, folders=self.config.folders
+                )
+        return self._isolation
 
     def _require_confinement(self, isolation: Isolation) -> None:
         if isolation.confining_head is None and not self.config.allow_unconfined:
@@ -279,7 +273,7 @@ class Sandbox:
         called_s = clock()
         limit_s = time_limit_s or config.time_limit_s
         limits = OutputLimits(output_limit_bytes or config.output_limit_bytes, config.flood_limit_bytes)
-        isolation = await self._isolation.get()
+        isolation = await self._find_isolation()
         if not is_trusted:
             self._require_confinement(isolation)
         async with self._places, _folder(folder) as cwd:
