@@ -121,7 +121,7 @@ async def judge(
         right.append(
             case_result is not None
             and "answer" in case_result
-            and _is_right(case_result["answer"], case, function)
+            and is_right(case_result["answer"], case, function)
         )
         if not right[-1] and not remark:
             late = run.status is ToolStatus.TIMEOUT if case_result is None else "late" in case_result
@@ -129,24 +129,19 @@ async def judge(
     return Verdict(tuple(right), remark, late), run
 
 
-def _is_right(answer: Any, case: Case, function: str) -> bool:
-    if not function:
-        return same(answer, case.expected)
-    return _same_value(answer, case.expected) or (
-        case.may_be_wrapped and _same_value([answer], case.expected)
-    )
+def is_right(answer: Any, case: Case, function: str) -> bool:
+    """Return whether a program's output matches the case's expected output, with a tolerance for floats.
 
-
-def same(answer: Any, expected: Any) -> bool:
-    """Return whether a program's output matches the expected output, with a tolerance for floats.
-
-    If both are strings, they are compared word by word. Otherwise, they are compared by value, and `answer`
-    also matches the one-element list `[answer]`.
+    Printed text is compared word by word, and the result of a `function` by value.
     """
-    if isinstance(expected, str) and isinstance(answer, str):
-        said, meant = answer.split(), expected.split()
-        return len(said) == len(meant) and all(map(_same_word, said, meant))
-    return _same_value(answer, expected) or _same_value([answer], expected)
+    if function:
+        return _same_value(answer, case.expected) or (
+            case.may_be_wrapped and _same_value([answer], case.expected)
+        )
+    if not isinstance(answer, str):
+        return False
+    said, meant = answer.split(), case.expected.split()
+    return len(said) == len(meant) and all(map(_same_word, said, meant))
 
 
 def _same_value(answer: Any, expected: Any) -> bool:

@@ -10,7 +10,7 @@ import pytest
 
 from executor.tasks.builtin.code_agent import CodeAgent
 from executor.tasks.datasets.rows import BadRow, Row
-from executor.tasks.programs.judge import Case, same
+from executor.tasks.programs.judge import Case, is_right
 from executor.tasks.programs.tasks import made_tasks, read_task, solutions
 from libra.config.tasks.coding import CodeAgentConfig
 from libra.core.errors import UserError
@@ -42,7 +42,8 @@ from libra.core.errors import UserError
     ],
 )
 def test_answers_that_are_right(answer, expected, right):
-    assert same(answer, expected) is right
+    function = "" if isinstance(expected, str) else "f"
+    assert is_right(answer, Case("", expected), function) is right
 
 
 def packed(tests: object) -> str:
