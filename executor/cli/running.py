@@ -130,7 +130,7 @@ def prepare_driver(root: Path, job: Job | None, hang_timeout_s: float) -> None:
         liveness.expect("the checks before the run", starting=True)
 
 
-def job_to_run_in(plan: RunPlan, allocation: Allocation | None, root: Path | None = None) -> Job | None:
+def job_to_run_in(plan: RunPlan, allocation: Allocation | None, root: Path) -> Job | None:
     """Return the Slurm job that this process runs in, or None without Slurm.
 
     Raises:
@@ -145,7 +145,7 @@ def job_to_run_in(plan: RunPlan, allocation: Allocation | None, root: Path | Non
     job = allocation.job if allocation else None
     if job is None:
         return None
-    count = requeues_without_progress(root, job.job_id, job.num_requeues) if root else job.num_requeues
+    count = requeues_without_progress(root, job.job_id, job.num_requeues)
     if count > plan.slurm.max_requeues:
         raise UserError(
             f"job {job.job_id} was requeued {count} times without a new checkpoint; submit it again",

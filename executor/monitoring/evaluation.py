@@ -58,12 +58,12 @@ class EpisodePlayer:
         tokens: ChatTokens,
         config: ExecutorConfig,
         max_model_len: int,
-        open_episodes: OpenEpisodes | None = None,
-        outages: Outages | None = None,
+        open_episodes: OpenEpisodes,
+        outages: Outages,
     ) -> None:
         self.lowest_reward: Callable[[], float] = float
         """Returns the lowest reward known from outside the evaluation, and at most 0."""
-        self._referee = Referee(outages or Outages(config.outage_limit_s), config.limit_reward, {})
+        self._referee = Referee(outages, config.limit_reward, {})
         self._runner = TurnRunner(config.engines)
         self._open_episodes = open_episodes
         self._slots: asyncio.Semaphore | None = None
@@ -79,13 +79,12 @@ class EpisodePlayer:
         """Allow at most `max_open` concurrent episodes, counting those still being cleaned up."""
         self._slots = asyncio.Semaphore(max_open)
 
-    async def play(self, index: int, client: EngineClient, attempts: Attempts | None = None) -> Episode:
+    async def play(self, index: int, client: EngineClient, attempts: Attempts) -> Episode:
         """Run evaluation episode `index`. The result has no outcome if its prompt is too long or it needs `settle`.
 
         Args:
             attempts: The replica's request runner, which decides whether a failure is the engine's fault.
         """
-        attempts = attempts or Attempts(client, self._config.engines, client.health)
         episode, port = self._new(index)
         try:
             port.open(episode)

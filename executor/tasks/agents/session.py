@@ -81,8 +81,8 @@ class Session:
         runner: AgentRunner,
         config: AgentConfig,
         row: dict[str, Any],
-        prepare: Callable[[ChatRequest], Any] = lambda request: None,
-        count: Callable[[ChatRequest], int] | None = None,
+        prepare: Callable[[ChatRequest], Any],
+        count: Callable[[ChatRequest], int] | None,
     ) -> None:
         self._count = count
         self._runner, self._config, self._prepare = runner, config, prepare

@@ -119,10 +119,8 @@ class ProgramEpisode(ActionReader):
         row: The dataset row's chat messages and tool definitions, if any.
     """
 
-    def __init__(
-        self, config: CodeAgentConfig, sandbox: Sandbox, task: ProgramTask, row: Task | None = None
-    ) -> None:
-        self._row = row or Task(0, task.question)
+    def __init__(self, config: CodeAgentConfig, sandbox: Sandbox, task: ProgramTask, row: Task) -> None:
+        self._row = row
         self._config = config
         self._sandbox = sandbox
         self._task = task

@@ -127,8 +127,8 @@ class PlayedEpisode:
     chunk: Chunk
     index: int
     bonus: float
+    _slots: PlayedSlots = field(compare=False)
     turn: int = 0
-    _slots: PlayedSlots = field(default_factory=lambda: PlayedSlots(EpisodeSlots(), 1), compare=False)
 
     @property
     def start_latency_s(self) -> float:
@@ -279,7 +279,7 @@ class Playback:
         chunk, first = task.meta["chunk"], task.meta["first"]
         if draw:
             chunk, first = sample_again(self._source, chunk, int(chunk.group_id[first]), draw), 0
-        return PlayedEpisode(chunk, first + sample_index, self._reward_step * sample_index, 0, self._slots)
+        return PlayedEpisode(chunk, first + sample_index, self._reward_step * sample_index, self._slots)
 
 
 def _check(chunk: Chunk, n_samples: int, max_model_len: int) -> None:
