@@ -48,7 +48,6 @@ class Call:
     answer: asyncio.Future[dict[str, Any] | ApiError]
     arrived_s: float
     num_clients: int = 0
-    is_delivered: bool = False
     api: Api = field(default_factory=Api)
     body: Json = field(default_factory=dict)
     response: Json | None = None
@@ -281,8 +280,7 @@ class Session:
         self._unconfirmed[http.transport] = call
         if len(self._unconfirmed) > _MAX_UNCONFIRMED:
             del self._unconfirmed[next(iter(self._unconfirmed))]
-        if not call.is_delivered:
-            call.is_delivered = True
+        if call in self.undelivered:
             self.undelivered.remove(call)
             self.delivered.append(call)
 
