@@ -62,7 +62,6 @@ async def _open_site(site: Site) -> AsyncIterator[tuple[RunPlan, Launcher]]:
 
 
 async def _last_output_line(node: Node, argv: Sequence[str], log: Path) -> str:
-    """Run a program on a node and return the last line of its output."""
     process = await node.start(Program(f"a probe on {node.name}", argv, log, {"PYTHONPATH": import_path()}))
     try:
         if await process.wait():

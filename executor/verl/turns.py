@@ -145,7 +145,6 @@ def _response_counts(part: Any, count: int) -> tuple[int, int, int]:
 
 @cache
 def _say_once(line: str) -> None:
-    """Print a log line, unless the same line has already been printed."""
     say(line)
 
 

@@ -298,7 +298,6 @@ def _programs(rng: np.random.Generator) -> Iterator[RepairTask]:
 
 
 def _program_task(bug: PlantedBug) -> RepairTask:
-    """Build a repair task whose repository contains the planted bug."""
     texts = {
         f"{bug.name}.py": bug.source.replace(bug.right, bug.wrong),
         f"test_{bug.name}.py": _tests(bug.name, "TestSeen", {"test_simple": bug.visible}),
