@@ -53,8 +53,8 @@ def build_index(pages: Iterable[Hit], path: str | Path = ":memory:") -> sqlite3.
             "CREATE VIRTUAL TABLE pages USING fts5(title, text, url UNINDEXED, tokenize='porter unicode61')"
         )
         rows = ((page.title, page.text, page.url) for page in pages)
-        connection.executemany("INSERT INTO pages VALUES (?, ?, ?)", rows)
-        connection.commit()
+        with connection:  # An invalid page rolls the transaction back, which removes its journal file.
+            connection.executemany("INSERT INTO pages VALUES (?, ?, ?)", rows)
     except sqlite3.Error as error:
         raise UserError(f"{path}: no index can be made there ({error})") from error
     return connection
