@@ -11,7 +11,7 @@ from typing import Any
 
 from executor.startup.model_source import find_source
 from executor.storage.run_folder import CHECKPOINTS, RUN_FILE
-from executor.tasks.environments.serving import serving_notes, write_template_defaults
+from executor.tasks.prompts.serving import serving_notes, write_template_defaults
 from executor.trainer.checkpoint_metadata import MODEL_FILES, read_facts
 from executor.trainer.models.shape import shape_from
 from libra.config.install_paths import install_executor
@@ -104,10 +104,8 @@ def _start_model(checkpoint: Path) -> Path:
     with suppress(OSError, ValueError, LookupError, TypeError):
         spec = checkpoint.absolute().parents[2] / "logs" / "trainer_spec.json"
         folders.append(Path(json.loads(spec.read_bytes())["model_path"]))
-    with suppress(OSError, ValueError, LookupError, TypeError):
-        run = json.loads((checkpoint.absolute().parents[2] / RUN_FILE).read_bytes())
-        if (named := Path(run["config"]["executor"]["model_path"])).is_absolute():
-            folders.append(named)
+    if (named := Path(_run_settings(checkpoint).get("model_path") or "")).is_absolute():
+        folders.append(named)
     for folder in folders:
         if (folder / "config.json").is_file():
             return folder

@@ -13,7 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, TextIO, cast
 
-from executor.cli.error_file import report
+from executor.cli.error_file import report, say
 from executor.system import progress
 from executor.system.importing import lasting_imports
 from libra.config.install_paths import install_executor
@@ -77,7 +77,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         with (
             redirect_stderr(cast(TextIO, RedactedStream(sys.stderr))),
-            progress.reporting(_say) if args.subcommand == ("running", "run") else nullcontext(),
+            progress.reporting(say) if args.subcommand == ("running", "run") else nullcontext(),
         ):
             return _dispatch(args)
     except ModuleNotFoundError as error:
@@ -107,10 +107,6 @@ def _use_submitted_files(args: argparse.Namespace) -> None:
         _submitted.redirect_imports()
 
 
-def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
-
-
 def _dispatch(args: argparse.Namespace) -> int:
     module, function = args.subcommand
     with progress.stage("driver", "importing"), lasting_imports() if args.own_process else nullcontext():
@@ -129,7 +125,8 @@ def _dispatch(args: argparse.Namespace) -> int:
                 raise UserError(f"{args.experiment} is a fleet; name one of its pipelines' experiments")
             if getattr(args, "submit", False):
                 raise UserError(f"--submit: {args.experiment} is a fleet; check it under salloc")
-            subcommand = getattr(import_module("executor.cli.fleet"), function)
+            fleet = import_module("executor.cli.fleet")
+            subcommand = fleet.show_config if args.show_config else getattr(fleet, function)
         resumes = "experiment" in args and not getattr(args, "fresh", False)
         with copies_first(getattr(args, "out", None) if resumes else None):
             return subcommand(args)

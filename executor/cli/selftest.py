@@ -10,13 +10,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from executor.cli.checking import run_in_job, say
+from executor.cli.checking import run_in_job
+from executor.cli.error_file import say
 from executor.runtime.batch_job import job_log, short_script, time_left_s
 from executor.runtime.dead_job import not_started
 from executor.selftest import report
-from executor.selftest.checks import CHECKS, run_checks, set_variables, write_model
+from executor.selftest.checks import CHECKS, run_checks, set_variables
+from executor.selftest.model import write_tiny_model
 from executor.selftest.report import ARCHIVE, COSTS, JOB_BEGINS, WHAT_REMAINS, Row
-from executor.selftest.site import EXPERIMENT, Site, read_site
+from executor.selftest.site import EXPERIMENT, MODEL, Site, read_site
 from executor.startup.checks.submitting import check_reach, cluster_hosts
 from executor.storage.run_state import Exit
 from executor.system.launchers.allocation import current_allocation
@@ -76,7 +78,7 @@ def _chosen(only: Sequence[str]) -> list[str]:
 def _prepare(site: Site) -> None:
     site.folder.mkdir(parents=True, exist_ok=True)
     site.store()
-    write_model(site)
+    write_tiny_model(site.folder / MODEL)
     say(f"testing with a tiny model in {site.folder}")
 
 
@@ -119,7 +121,7 @@ def _run_in_job(site: Site, names: Sequence[str]) -> int:
             _print_row(row)
 
     try:
-        job_id, job = run_in_job(text, folder, say, timeout_s=_QUEUE_S + limit_s, meanwhile=tell_new_rows)
+        job_id, job = run_in_job(text, folder, timeout_s=_QUEUE_S + limit_s, meanwhile=tell_new_rows)
     except KeyboardInterrupt:
         say(f"interrupted; the job is cancelled, and what it has found stays in {folder}")
         return Exit.STOPPED

@@ -8,8 +8,8 @@ from typing import Any, Final, cast
 
 from executor.tasks.datasets.loading import data_files, held_out_path, split_notes
 from executor.tasks.environments.base import Environment, Task
-from executor.tasks.environments.oversized import most_characters
 from executor.tasks.environments.registry import BUILT_IN, PLACE, EnvironmentEntry, find_environment
+from executor.tasks.prompts.oversized import most_characters
 from libra.config.executor.block import EvaluationConfig
 from libra.config.reading.tree import Document
 from libra.config.tasks.registry import merged
@@ -27,18 +27,14 @@ class HeldOut:
     Attributes:
         source: A description of the tasks' origin.
         num_overlapping: How many are also training tasks.
+        config: The evaluation environment's config, or None if unknown.
     """
 
     environment: Environment
     tasks: Sequence[Task]
     source: str
     num_overlapping: int
-    _config: Any = field(default=None, compare=False, repr=False)
-
-    @property
-    def config(self) -> Any:
-        """The evaluation environment's config, or None if unknown."""
-        return self._config
+    config: Any = field(default=None, compare=False, repr=False)
 
     @property
     def baseline_reward(self) -> float | None:

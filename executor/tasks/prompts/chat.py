@@ -74,12 +74,12 @@ class ChatTokens:
         self, tokenizer: Any, stop_token_ids: Sequence[int], template_options: Mapping[str, Any] | None = None
     ) -> None:
         self._tokenizer = tokenizer
-        self._options = dict(template_options or {})
+        self.template_options = dict(template_options or {})
         self._known = len(tokenizer)
         self.stop_token_ids = tuple(stop_token_ids)
 
     @classmethod
-    def load(cls, model_path: str | Path, template_options: Mapping[str, Any] | None = None) -> "ChatTokens":
+    def load(cls, model_path: str | Path) -> "ChatTokens":
         """Load the tokenizer from a local Hugging Face model folder, or raise `UserError`.
 
         Nothing is downloaded.
@@ -96,9 +96,16 @@ class ChatTokens:
             raise UserError(
                 f"model {path}: its tokenizer cannot be read ({type(error).__name__}: {line})"
             ) from error
-        bare = cls(tokenizer, (), template_options)
-        found = (*_stop_token_ids(path, tokenizer), *bare._message_end(), *bare._call_stop())
-        return cls(tokenizer, tuple(dict.fromkeys(found)), template_options).checked(path)
+        bare = cls(tokenizer, ())
+        eos = [] if tokenizer.eos_token_id is None else [int(tokenizer.eos_token_id)]
+        found = (*eos, *declared_end_tokens(path), *bare._message_end(), *bare._call_stop())
+        # `transformers` creates an empty tokenizer from a folder without tokenizer files.
+        if not bare._known or not bare.encode(_PROBE):
+            raise UserError(
+                f"model {path}: its tokenizer makes no tokens of {_PROBE!r}; copy the tokenizer's files of this "
+                "model into it"
+            )
+        return cls(tokenizer, tuple(dict.fromkeys(found)))
 
     def _message_end(self) -> list[int]:
         """Return the marker token, such as `<|im_end|>`, that ends an assistant message, or an empty list."""
@@ -165,18 +172,6 @@ class ChatTokens:
         whole, bare = [int(token) for token in ids], self.encode(_PROBE)
         return whole[: next((i for i in range(len(whole)) if whole[i : i + len(bare)] == bare), 0)]
 
-    def checked(self, path: Path) -> "ChatTokens":
-        """Return `self`, or raise `UserError` if the tokenizer has no vocabulary.
-
-        `transformers` creates an empty tokenizer from a folder without tokenizer files.
-        """
-        if not self._known or not self.encode(_PROBE):
-            raise UserError(
-                f"model {path}: its tokenizer makes no tokens of {_PROBE!r}; copy the tokenizer's files of this "
-                "model into it"
-            )
-        return self
-
     def with_options(self, options: Mapping[str, Any]) -> "ChatTokens":
         """Return a tokenizer wrapper with additional chat template variables.
 
@@ -194,7 +189,7 @@ class ChatTokens:
             if name == "enable_thinking" and not isinstance(value, bool):
                 raise UserError(f"got {value!r}; write true or false, without quotes", key=key)
         return (
-            ChatTokens(self._tokenizer, self.stop_token_ids, {**self._options, **options})
+            ChatTokens(self._tokenizer, self.stop_token_ids, {**self.template_options, **options})
             if options
             else self
         )
@@ -231,13 +226,8 @@ class ChatTokens:
         if not ((options := json.loads(options_json)) or continues):
             return self
         variant = copy.copy(self)
-        variant._options, variant._continues = self._options | options, continues
+        variant.template_options, variant._continues = self.template_options | options, continues
         return variant
-
-    @property
-    def template_options(self) -> Mapping[str, Any]:
-        """The variables passed to the chat template."""
-        return self._options
 
     @property
     def has_chat_template(self) -> bool:
@@ -519,7 +509,11 @@ class ChatTokens:
         try:
             return str(
                 self._tokenizer.apply_chat_template(
-                    list(messages), tools=tools, tokenize=False, add_generation_prompt=prompt, **self._options
+                    list(messages),
+                    tools=tools,
+                    tokenize=False,
+                    add_generation_prompt=prompt,
+                    **self.template_options,
                 )
             )
         except Exception as error:  # Templates are programs and can raise anything.
@@ -581,12 +575,6 @@ def _with_placeholders(messages: Sequence[Message]) -> list[dict[str, Any]]:
 
 def _only_calls(message: Message) -> bool:
     return not message.content and bool(message.extra.get("tool_calls"))
-
-
-def _stop_token_ids(path: Path, tokenizer: Any) -> tuple[int, ...]:
-    """Return the EOS tokens of the tokenizer and of the model's generation config."""
-    found: list[int] = [] if tokenizer.eos_token_id is None else [int(tokenizer.eos_token_id)]
-    return tuple(dict.fromkeys([*found, *declared_end_tokens(path)]))
 
 
 def declared_end_tokens(path: Path) -> list[int]:
