@@ -28,7 +28,7 @@ from libra.job.deriving.episodes import has_graded_rewards
 from libra.job.deriving.hardware import other_model
 from libra.job.loading.aliases import shown
 from libra.job.loading.steps import is_real_job
-from libra.job.spec import GrpoSpec, Spec
+from libra.job.spec import Spec
 from libra.usercode.loading import is_file, located
 from libra.workloads.synthetic import PresetWorkload
 
@@ -76,7 +76,7 @@ def derive_profile(spec: Spec) -> None:
     starts_engines = abilities_of(spec.executor.launcher).starts_engines
     experiment.cost.sync.mode = experiment.cost.sync.mode or ("direct" if starts_engines else "disk")
     trainer.implementation = trainer.implementation or "libra"
-    _derive_loss_defaults(spec.executor.trainer.grpo)
+    _derive_loss_defaults(spec)
     if trainer.implementation == "libra" and not trainer.fsdp and (cause := _needs_fsdp(spec)):
         trainer.fsdp = True
         spec.credit("trainer.fsdp", True, origin_at(spec.document, cause))
@@ -350,11 +350,15 @@ def _checked_estimator(spec: Spec) -> Traits:
     return traits
 
 
-def _derive_loss_defaults(grpo: GrpoSpec) -> None:
+def _derive_loss_defaults(spec: Spec) -> None:
     """Derive the default loss aggregation and clip range from the advantage estimator and the loss."""
+    grpo = spec.executor.trainer.grpo
     if grpo.loss == "cispo" or (grpo.advantage == "dr_grpo" and grpo.loss != "gspo"):
         usual = "sequence_mean" if grpo.fixed_length_tokens else "token_mean"
         grpo.loss_aggregation = grpo.loss_aggregation or usual
-    if grpo.loss in _CLIP_RANGES and grpo.clip is None:
-        grpo.clip, high = _CLIP_RANGES[grpo.loss]
-        grpo.clip_high = high if grpo.clip_high is None else grpo.clip_high
+    if grpo.loss in _CLIP_RANGES:
+        low, high = _CLIP_RANGES[grpo.loss]
+        if grpo.clip is None:
+            grpo.clip = low
+        if not has_key(spec.document, f"{SECTION}.clip_high"):  # A null uses `clip`.
+            grpo.clip_high = high

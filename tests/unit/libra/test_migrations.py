@@ -82,6 +82,23 @@ def test_a_run_keeps_an_old_default_through_every_resume(tmp_path, add_step, was
     assert not stored_config(root).kept_defaults
 
 
+@pytest.mark.parametrize("loss", ["gspo", "cispo"])
+def test_a_run_whose_clip_also_set_the_upper_bound_keeps_that_bound(tmp_path, loss):
+    def attempt(*sets):
+        sets = (f"executor.trainer.grpo.loss={loss}", f"{CLIP}=0.1", *sets)
+        job = resolve(document(tmp_path, *sets), REAL_RUN, stored=stored_config(root))
+        open_folder(job, root, print, fresh=False).close()
+        return job
+
+    root = tmp_path / "run"
+    write_model(tmp_path / "model")
+    attempt(f"{CLIP}_high=null")
+    known = json.loads((root / "run.json").read_text())
+    (root / "run.json").write_text(json.dumps(known | {"config_version": 2}))
+    for _ in range(2):
+        assert attempt().executor.trainer.grpo.clip_high is None
+
+
 # -- module paths ---------------------------------------------------------------------------------------------
 
 
