@@ -5,7 +5,7 @@ from functools import partial
 
 from libra.config.unchecked import origin_at
 from libra.job.choices import CHOSEN, PLANNED, RESUMED_PLAN
-from libra.job.deriving.assembly import assemble
+from libra.job.deriving.assembly import assemble, lifted_limit_notes
 from libra.job.deriving.asynchrony import derive_limits
 from libra.job.deriving.context import (
     cut_at_model_limit,
@@ -47,6 +47,7 @@ def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
     derive_placement(spec)
     job = assemble(spec)
     job.document.is_settled = True
+    after += lifted_limit_notes(given, job.experiment)
     is_planned = any(origin_at(job.document, key) in (PLANNED, RESUMED_PLAN) for key in PLACEMENT_KEYS)
     return replace(
         job, spec=given, notes=(*before, *([placement_note(job.experiment)] if is_planned else []), *after)

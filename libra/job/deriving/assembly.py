@@ -14,12 +14,14 @@ from libra.config.unchecked import origin_at
 from libra.config.validate import named_field, nearest_hint, validate
 from libra.core.asynchrony import AGE, AHEAD
 from libra.core.errors import Subject, UserError
+from libra.job.choices import is_chosen
 from libra.job.deriving.asynchrony import check_starts_ahead, check_work_ahead
 from libra.job.deriving.episodes import derive_episodes
 from libra.job.deriving.executor_block import (
     derive_api_server,
     derive_kv_cache,
     executor_of,
+    lacks_sync_waiver,
     with_derived_settings,
 )
 from libra.job.deriving.mix import derive_mix_episodes
@@ -101,6 +103,26 @@ def _without_syncs(experiment: ExperimentConfig, spec: Spec) -> ExperimentConfig
     for key, value in limits.items():
         spec.credit(key, value, Origin("executor.weight_sync.mode none"))
     return replace(experiment, **limits)
+
+
+def lifted_limit_notes(given: Spec, experiment: ExperimentConfig) -> list[str]:
+    """Return a note on each limit that the user set, and that a run without weight sync lifts.
+
+    It is no error, because a base config often sets the limits, and a variable turns the sync off.
+
+    Args:
+        given: The job before any key was derived.
+    """
+    # A real run that has not confirmed the mode is about to be rejected, in one line.
+    if experiment.cost.sync.mode != "none" or (given.runs and lacks_sync_waiver(given)):
+        return []
+    return [
+        f"note: {key} is {getattr(experiment, key)}, not {value:g} ({origin_at(given.document, key)}), because "
+        "with weight_sync.mode none no step may wait for new weights"
+        for key in ("sync_interval", AGE, AHEAD)
+        if not is_chosen(given.document, key)
+        and (value := getattr(given.experiment, key)) < getattr(experiment, key)
+    ]
 
 
 def _with_plans_as_applied(experiment: ExperimentConfig, spec: Spec) -> ExperimentConfig:
