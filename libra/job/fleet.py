@@ -19,6 +19,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
+from libra.config import at_least
 from libra.config.document import apply_sets, load_document
 from libra.config.reading.tree import DEFAULT, Document, KeyPath, Tree
 from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
@@ -82,8 +83,7 @@ class PipelineSection:
     def __post_init__(self) -> None:
         if not self.weight > 0:
             raise ValueError(f"weight must be above 0, not {self.weight:g}")
-        if self.rollout_tp < 0:
-            raise ValueError(f"rollout_tp must be at least 0, not {self.rollout_tp}")
+        at_least(self, 0, "rollout_tp")
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,9 +107,7 @@ class DualSection:
     """Overrides of the experiment, for both pipelines."""
 
     def __post_init__(self) -> None:
-        for name in ("rollout_gpus", "train_gpus", "rollout_tp"):
-            if getattr(self, name) < 0:
-                raise ValueError(f"{name} must be at least 0, not {getattr(self, name)}")
+        at_least(self, 0, "rollout_gpus", "train_gpus", "rollout_tp")
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,8 +184,7 @@ class FleetDocument:
     """
 
     def __post_init__(self) -> None:
-        if self.seed < 0:
-            raise ValueError(f"seed must be at least 0, not {self.seed}")
+        at_least(self, 0, "seed")
 
 
 _FIELDS: Final = {

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final, Literal
 
+from libra.config import at_least, not_negative, positive
 from libra.config.executor.overlong import OverlongConfig
 from libra.config.executor.trainer import TrainerConfig
 from libra.config.launchers import abilities_of
@@ -40,14 +41,11 @@ class SamplingConfig:
     """Sample only from this many most likely tokens; 0 means all. It has the same requirements as `top_p`."""
 
     def __post_init__(self) -> None:
-        if self.max_new_tokens < 1:
-            raise ValueError(f"max_new_tokens must be at least 1, got {self.max_new_tokens}")
-        if self.temperature < 0:
-            raise ValueError(f"temperature must not be negative, got {self.temperature}")
+        at_least(self, 1, "max_new_tokens")
+        not_negative(self, "temperature")
         if not 0 < self.top_p <= 1:
             raise ValueError(f"top_p must lie in (0, 1], got {self.top_p}")
-        if self.top_k < 0:
-            raise ValueError(f"top_k must be 0 or more, got {self.top_k}")
+        not_negative(self, "top_k")
         if "" in self.stop:
             raise ValueError("stop contains an empty string; remove it")
 
@@ -131,17 +129,11 @@ class EnginesConfig:
     """Time after which an engine that has requests but produces no tokens is considered lost."""
 
     def __post_init__(self) -> None:
-        for name in ("startup_timeout_s", "health_period_s", "request_timeout_s", "silence_timeout_s"):
-            if getattr(self, name) is not None and getattr(self, name) <= 0:
-                raise ValueError(f"{name} must be above 0, got {getattr(self, name)}")
-        for name in ("lost_after_failures", "stream_interval_tokens", "omp_threads"):
-            if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
-        for name in ("stop_grace_s", "sleeping_gib"):
-            if (getattr(self, name) or 0) < 0:
-                raise ValueError(f"{name} must not be negative, got {getattr(self, name)}")
-        if self.kv_cache_memory_bytes is not None and self.kv_cache_memory_bytes < 1:
-            raise ValueError(f"kv_cache_memory_bytes must be at least 1, got {self.kv_cache_memory_bytes}")
+        positive(self, "startup_timeout_s", "health_period_s", "request_timeout_s", "silence_timeout_s")
+        at_least(
+            self, 1, "lost_after_failures", "stream_interval_tokens", "omp_threads", "kv_cache_memory_bytes"
+        )
+        not_negative(self, "stop_grace_s", "sleeping_gib")
         if self.api_key_variable and not self.api_key_variable.isidentifier():
             raise ValueError(
                 "api_key_variable must be the name of an environment variable, not the key itself"
@@ -187,9 +179,8 @@ class EvaluationConfig:
     """Seed of every evaluation's tasks, problems and sampling."""
 
     def __post_init__(self) -> None:
-        _require_non_negative(self, "interval_steps", "max_tasks", "temperature", "max_new_tokens", "seed")
-        if self.n_samples < 1:
-            raise ValueError(f"n_samples must be at least 1, got {self.n_samples}")
+        not_negative(self, "interval_steps", "max_tasks", "temperature", "max_new_tokens", "seed")
+        at_least(self, 1, "n_samples")
         if not 0 < self.top_p <= 1:
             raise ValueError(f"top_p must lie in (0, 1], got {self.top_p}")
         if self.temperature == 0 and self.top_p < 1:
@@ -245,16 +236,8 @@ class LoggingConfig:
     wandb: WandbConfig = field(default_factory=WandbConfig)
 
     def __post_init__(self) -> None:
-        _require_non_negative(self, "samples")
-        for name in ("max_sample_characters", "keep_sample_files"):
-            if (value := getattr(self, name)) < 1:
-                raise ValueError(f"{name} must be at least 1, got {value}")
-
-
-def _require_non_negative(config: object, *names: str) -> None:
-    for name in names:
-        if (value := getattr(config, name)) < 0:
-            raise ValueError(f"{name} must not be negative, got {value}")
+        not_negative(self, "samples")
+        at_least(self, 1, "max_sample_characters", "keep_sample_files")
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,10 +264,8 @@ class WeightSyncConfig:
                 "mode none loads no weights, so required (REQUIRE_ROLLOUT_WEIGHT_SYNC) cannot be true; set "
                 "required: false, or use mode disk or direct"
             )
-        if self.deadline_s <= 0:
-            raise ValueError(f"deadline_s must be positive, got {self.deadline_s}")
-        if self.keep_versions < 1:
-            raise ValueError(f"keep_versions must be at least 1, got {self.keep_versions}")
+        positive(self, "deadline_s")
+        at_least(self, 1, "keep_versions")
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,10 +284,8 @@ class CheckpointConfig:
     """Also keep the trained weights with the highest evaluation reward, as the model `checkpoints/best-STEP`."""
 
     def __post_init__(self) -> None:
-        if self.interval_steps < 0:
-            raise ValueError(f"interval_steps must not be negative, got {self.interval_steps}")
-        if self.keep < 1:
-            raise ValueError(f"keep must be at least 1, got {self.keep}")
+        not_negative(self, "interval_steps")
+        at_least(self, 1, "keep")
 
 
 @dataclass(frozen=True, slots=True)
@@ -373,28 +352,15 @@ class ExecutorConfig:
     """How long episodes wait for a sandbox, tool or judge that is down, before the run saves and stops."""
 
     def __post_init__(self) -> None:
-        if self.metrics_period_s <= 0 or self.tool_timeout_s <= 0:
-            raise ValueError(
-                "metrics_period_s and tool_timeout_s must be positive, got "
-                f"metrics_period_s={self.metrics_period_s}, tool_timeout_s={self.tool_timeout_s}"
-            )
+        positive(self, "metrics_period_s", "tool_timeout_s")
         if not abs(self.limit_reward or 0) <= 1e15:
             raise ValueError(f"limit_reward must be finite and within 1e15 of 0, got {self.limit_reward}")
-        if self.heartbeat_timeout_s <= 0:
-            raise ValueError(f"heartbeat_timeout_s must be positive, got {self.heartbeat_timeout_s}")
-        for name in ("trainer_timeout_s", "score_timeout_s"):
-            if (value := getattr(self, name)) <= 0:
-                raise ValueError(f"{name} must be positive, got {value}")
+        positive(self, "heartbeat_timeout_s", "trainer_timeout_s", "score_timeout_s")
         # The driver sends a heartbeat every 2 s, and idle ranks contact each other every 60 s.
-        for name, least in (("outage_limit_s", 0), ("hang_timeout_s", 5), ("collective_timeout_s", 120)):
-            if (value := getattr(self, name)) < least:
-                raise ValueError(f"{name} must be at least {least}, got {value}")
-        if self.max_trainer_restarts < 0:
-            raise ValueError(f"max_trainer_restarts must be 0 or more, got {self.max_trainer_restarts}")
-        if self.rank < 0:
-            raise ValueError(f"rank must be 0 or more, got {self.rank}")
-        if self.max_run_s < 0:
-            raise ValueError(f"max_run_s must not be negative (0 for no limit), got {self.max_run_s}")
+        at_least(self, 5, "hang_timeout_s")
+        at_least(self, 120, "collective_timeout_s")
+        not_negative(self, "outage_limit_s", "max_trainer_restarts", "rank")
+        not_negative(self, "max_run_s", hint="0 for no limit")
         if self.weight_sync.mode == "none" and self.evaluation.is_on and self.evaluation.interval_steps:
             raise ValueError(
                 f"evaluation.interval_steps is {self.evaluation.interval_steps}, but with weight_sync.mode none the "

@@ -8,6 +8,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Final, Literal, Self
 
+from libra.config import at_least, not_negative, positive
 from libra.core.errors import UserError
 from libra.cost.training.layout import Recompute, TrainerKeys
 from libra.cost.training.layout_search import TrainerOptimizerConfig
@@ -48,19 +49,14 @@ class OptimizerConfig(TrainerOptimizerConfig):
     """Learning rate at the end of the schedule."""
 
     def __post_init__(self) -> None:
-        if self.lr < 0 or self.eps <= 0 or self.weight_decay < 0 or self.clip_grad < 0:
-            raise ValueError(
-                "lr, weight_decay and clip_grad must not be negative, and eps must be positive, got "
-                f"lr={self.lr}, eps={self.eps}, weight_decay={self.weight_decay}, clip_grad={self.clip_grad}"
-            )
+        not_negative(self, "lr", "weight_decay", "clip_grad")
+        positive(self, "eps")
         if not (0 <= self.beta1 < 1 and 0 <= self.beta2 < 1):
             raise ValueError(
                 f"beta1 and beta2 must lie in [0, 1), got beta1={self.beta1}, beta2={self.beta2}"
             )
         TrainerOptimizerConfig.__post_init__(self)
-        for name in ("lr_warmup_steps", "lr_decay_steps"):
-            if (value := getattr(self, name)) < 0:
-                raise ValueError(f"{name} must be 0 or more, not {value}")
+        not_negative(self, "lr_warmup_steps", "lr_decay_steps")
         if not 0 <= self.min_lr <= self.lr:
             raise ValueError(f"min_lr must lie between 0 and lr, {self.lr:g}, not {self.min_lr:g}")
         if self.lr_schedule == "constant" and (self.min_lr or self.lr_decay_steps):
@@ -138,8 +134,7 @@ class GrpoConfig:
     """
 
     def __post_init__(self) -> None:
-        if self.mini_batches < 1:
-            raise ValueError(f"mini_batches must be at least 1, got {self.mini_batches}")
+        at_least(self, 1, "mini_batches")
         _check_name("advantage", self.advantage)
         _check_name("loss", self.loss)
         is_unbounded = self.clip == 1 and self.loss != "clipped"
@@ -148,8 +143,7 @@ class GrpoConfig:
                 f"clip must lie in (0, 1), and clip_high be positive or null, got clip={self.clip}, "
                 f"clip_high={self.clip_high}"
             )
-        if self.kl_coef < 0:
-            raise ValueError(f"kl_coef must not be negative, got {self.kl_coef}")
+        not_negative(self, "kl_coef")
         if self.fixed_length_tokens < 0 or (
             self.fixed_length_tokens and self.loss_aggregation == "token_mean"
         ):
@@ -159,8 +153,7 @@ class GrpoConfig:
             )
         if self.importance_cap is not None and self.importance_cap < 1:
             raise ValueError(f"importance_cap must be at least 1, or null, got {self.importance_cap}")
-        if self.max_empty_batches < 1:
-            raise ValueError(f"max_empty_batches must be at least 1, got {self.max_empty_batches}")
+        at_least(self, 1, "max_empty_batches")
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,24 +227,10 @@ class TrainerConfig(TrainerKeys):
         return self.optimizer.lr_at(version)
 
     def __post_init__(self) -> None:
-        if min(self.train_tp_size, self.train_pp_size, self.micro_batch_size) < 1 or self.train_dp_size < 0:
-            raise ValueError(
-                "train_tp_size, train_pp_size and micro_batch_size must be at least 1, got "
-                f"train_tp_size={self.train_tp_size}, train_pp_size={self.train_pp_size}, "
-                f"micro_batch_size={self.micro_batch_size}, train_dp_size={self.train_dp_size}"
-            )
-        if min(self.train_cp_size, self.train_ep_size, self.train_etp_size) < 1:
-            raise ValueError(
-                "train_cp_size, train_ep_size and train_etp_size must be at least 1, got "
-                f"{self.train_cp_size}, {self.train_ep_size} and {self.train_etp_size}"
-            )
-        if min(self.micro_batch_tokens, self.recompute_layers) < 0:
-            raise ValueError(
-                "micro_batch_tokens and recompute_layers must not be negative, got "
-                f"{self.micro_batch_tokens} and {self.recompute_layers}"
-            )
-        if self.max_seq_length_tokens < 2:
-            raise ValueError(f"max_seq_length_tokens must be at least 2, got {self.max_seq_length_tokens}")
+        at_least(self, 1, "train_tp_size", "train_pp_size", "micro_batch_size")
+        at_least(self, 1, "train_cp_size", "train_ep_size", "train_etp_size")
+        not_negative(self, "train_dp_size", "micro_batch_tokens", "recompute_layers")
+        at_least(self, 2, "max_seq_length_tokens")
 
     def with_dp(self, train_gpus: int) -> Self:
         """Return a copy with `train_dp_size` set to use all `train_gpus`, at one process per GPU.

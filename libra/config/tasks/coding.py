@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal, NamedTuple, TypeAlias
 
+from libra.config import at_least, not_negative, positive
 from libra.config.tasks.parts import SandboxConfig
 
 FOLDERS: Final = "{folders}"
@@ -148,17 +149,9 @@ class R2EGymConfig:
     """Add the tools' definitions to the prompt; switch it off if `system_prompt` describes them."""
 
     def __post_init__(self) -> None:
-        for name in ("num_tasks", "max_turns"):
-            if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
-        for name in ("max_prompt_tokens", "max_turn_tokens"):
-            if getattr(self, name) < 0:
-                raise ValueError(
-                    f"{name} must not be negative (0 for no bound of its own), got {getattr(self, name)}"
-                )
-        for name in ("tool_time_limit_s", "tests_time_limit_s"):
-            if not getattr(self, name) > 0:
-                raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
+        at_least(self, 1, "num_tasks", "max_turns")
+        not_negative(self, "max_prompt_tokens", "max_turn_tokens", hint="0 for no bound of its own")
+        positive(self, "tool_time_limit_s", "tests_time_limit_s")
         if not 0 <= self.stop_reward <= 1:
             raise ValueError(f"stop_reward must lie in [0, 1], got {self.stop_reward}")
         self._check_places()
@@ -173,10 +166,7 @@ class R2EGymConfig:
             raise ValueError("container.variables and .folders need backend: apptainer or docker")
         if self.backend != "local":
             with_folders(self.container, [os.path.abspath(each) for each in self.sandbox.folders])
-        if self.slots_per_node < 0:
-            raise ValueError(
-                f"slots_per_node must not be negative (0 follows the cores), got {self.slots_per_node}"
-            )
+        not_negative(self, "slots_per_node", hint="0 follows the cores")
         if self.slots_per_node and not self.all_nodes:
             raise ValueError("slots_per_node needs all_nodes: true; on one host, set sandbox.max_concurrent")
 
@@ -223,14 +213,6 @@ class CodeAgentConfig:
     """Let programs import installed packages, such as numpy."""
 
     def __post_init__(self) -> None:
-        for name in ("num_tasks", "max_turns"):
-            if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
-        for name in ("case_time_limit_s", "cases_time_limit_s"):
-            if not getattr(self, name) > 0:
-                raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
-        if self.max_turn_tokens < 0:
-            raise ValueError(
-                "max_turn_tokens must not be negative (0 for the experiment's own bound), got "
-                f"{self.max_turn_tokens}"
-            )
+        at_least(self, 1, "num_tasks", "max_turns")
+        positive(self, "case_time_limit_s", "cases_time_limit_s")
+        not_negative(self, "max_turn_tokens", hint="0 for the experiment's own bound")

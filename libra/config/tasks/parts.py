@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from libra.config import at_least, not_negative, positive
+
 CORE_FRACTION: Final = 0.75
 """The fraction of a node's cores for sandboxes. The rest are for its engines, trainer ranks and driver."""
 
@@ -39,30 +41,21 @@ class SandboxConfig:
     """
 
     def __post_init__(self) -> None:
-        if not self.time_limit_s > 0:
-            raise ValueError(f"time_limit_s must be positive, got {self.time_limit_s}")
-        if self.cpu_limit_s < 0:
-            raise ValueError(
-                f"cpu_limit_s must not be negative (0 for a little over time_limit_s), got {self.cpu_limit_s}"
-            )
+        positive(self, "time_limit_s")
+        not_negative(self, "cpu_limit_s", hint="0 for a little over time_limit_s")
         if self.memory_limit_bytes < 1 << 26:
             raise ValueError(
                 "memory_limit_bytes must be at least 67108864 (64 MiB), or no program starts, got "
                 f"{self.memory_limit_bytes}"
             )
-        if self.output_limit_bytes < 1:
-            raise ValueError(f"output_limit_bytes must be at least 1, got {self.output_limit_bytes}")
+        at_least(self, 1, "output_limit_bytes")
         if self.flood_limit_bytes < self.output_limit_bytes:
             raise ValueError(
                 "flood_limit_bytes must be at least output_limit_bytes, got "
                 f"flood_limit_bytes={self.flood_limit_bytes}, output_limit_bytes={self.output_limit_bytes}"
             )
-        if self.max_processes < 1:
-            raise ValueError(f"max_processes must be at least 1, got {self.max_processes}")
-        if self.max_concurrent < 0:
-            raise ValueError(
-                f"max_concurrent must not be negative (0 for the default), got {self.max_concurrent}"
-            )
+        at_least(self, 1, "max_processes")
+        not_negative(self, "max_concurrent", hint="0 for the default")
         if not all(self.folders):
             raise ValueError("folders has an empty name; name a folder, or leave it out")
 
@@ -92,13 +85,8 @@ class DialogueConfig:
     """Text that replaces the built-in instructions, for rows without a system message."""
 
     def __post_init__(self) -> None:
-        if self.max_turns < 1:
-            raise ValueError(f"max_turns must be at least 1, got {self.max_turns}")
-        if self.max_turn_tokens < 0:
-            raise ValueError(
-                "max_turn_tokens must not be negative (0 for the experiment's own bound), got "
-                f"{self.max_turn_tokens}"
-            )
+        at_least(self, 1, "max_turns")
+        not_negative(self, "max_turn_tokens", hint="0 for the experiment's own bound")
         if self.chat and self.turn_start:
             raise ValueError(
                 "turn_start is for plain text: with chat: true the template says how a turn begins"
@@ -129,9 +117,7 @@ class GraderConfig:
     """The maximum number of grader processes."""
 
     def __post_init__(self) -> None:
-        for name in ("time_limit_s", "max_programs"):
-            if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
+        at_least(self, 1, "time_limit_s", "max_programs")
 
 
 @dataclass(frozen=True, slots=True)

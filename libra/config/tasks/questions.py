@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from math import comb
 from typing import Any, Final, Literal
 
+from libra.config import at_least, not_negative, positive
 from libra.config.tasks.parts import ColumnsConfig, DialogueConfig, GraderConfig, Part, SandboxConfig
 
 INDEX_SUFFIX: Final = ".sqlite"
@@ -60,9 +61,7 @@ class DatasetConfig:
                 raise ValueError(
                     f"reward_function must be file.py:function or package.module:function, got {name!r}"
                 )
-        for name in ("reward_timeout_s", "reward_concurrency"):
-            if not (value := getattr(self, name)) > 0:
-                raise ValueError(f"{name} must be positive, got {value}")
+        positive(self, "reward_timeout_s", "reward_concurrency")
         if self.reward_on_error is not None and not math.isfinite(self.reward_on_error):
             raise ValueError(f"reward_on_error must be finite, got {self.reward_on_error}")
 
@@ -84,8 +83,7 @@ class Gsm8kConfig:
     columns: ColumnsConfig = field(default_factory=ColumnsConfig)
 
     def __post_init__(self) -> None:
-        if self.num_tasks < 1:
-            raise ValueError(f"num_tasks must be at least 1, got {self.num_tasks}")
+        at_least(self, 1, "num_tasks")
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,13 +110,8 @@ class DapoMathConfig:
     columns: ColumnsConfig = field(default_factory=ColumnsConfig)
 
     def __post_init__(self) -> None:
-        if self.num_tasks < 1:
-            raise ValueError(f"num_tasks must be at least 1, got {self.num_tasks}")
-        if self.max_prompt_characters < 0:
-            raise ValueError(
-                "max_prompt_characters must not be negative (0 for no limit), got "
-                f"{self.max_prompt_characters}"
-            )
+        at_least(self, 1, "num_tasks")
+        not_negative(self, "max_prompt_characters", hint="0 for no limit")
         if (self.tool != "none") != (self.dialogue.max_turns > 1):
             raise ValueError(
                 f"tool is {self.tool} with dialogue.max_turns {self.dialogue.max_turns}: a tool needs at least 2 "
@@ -148,17 +141,10 @@ class SearxngConfig:
     def __post_init__(self) -> None:
         if self.url and not self.url.startswith(("http://", "https://")):
             raise ValueError(f"url must begin with http:// or https://, got {self.url!r}")
-        if not self.time_limit_s > 0:
-            raise ValueError(f"time_limit_s must be positive, got {self.time_limit_s}")
-        if not self.outage_limit_s >= 0:
-            raise ValueError(f"outage_limit_s must not be negative, got {self.outage_limit_s}")
-        if self.num_tries < 1:
-            raise ValueError(f"num_tries must be at least 1, got {self.num_tries}")
-        if self.retry_wait_s < 0 or self.max_requests_per_s < 0:
-            raise ValueError(
-                "retry_wait_s and max_requests_per_s must not be negative, got "
-                f"retry_wait_s={self.retry_wait_s}, max_requests_per_s={self.max_requests_per_s}"
-            )
+        positive(self, "time_limit_s")
+        not_negative(self, "outage_limit_s")
+        at_least(self, 1, "num_tries")
+        not_negative(self, "retry_wait_s", "max_requests_per_s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,11 +176,8 @@ class SearchR1Config:
     columns: ColumnsConfig = field(default_factory=ColumnsConfig)
 
     def __post_init__(self) -> None:
-        for name in ("num_tasks", "num_hits", "max_hit_characters"):
-            if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
-        if not self.search_limit_s > 0:
-            raise ValueError(f"search_limit_s must be positive, got {self.search_limit_s}")
+        at_least(self, 1, "num_tasks", "num_hits", "max_hit_characters")
+        positive(self, "search_limit_s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,15 +200,13 @@ class CipherConfig:
     def __post_init__(self) -> None:
         if not 2 <= self.num_keys <= len(KEY_LETTERS):
             raise ValueError(f"num_keys must lie between 2 and {len(KEY_LETTERS)}, got {self.num_keys}")
-        if self.answer_length < 1:
-            raise ValueError(f"answer_length must be at least 1, got {self.answer_length}")
+        at_least(self, 1, "answer_length")
         if self.num_keys * self.answer_length > len(CODE_CHARACTERS):
             raise ValueError(
                 f"num_keys times answer_length must be at most {len(CODE_CHARACTERS)}: code words share no "
                 f"character, got num_keys={self.num_keys}, answer_length={self.answer_length}"
             )
-        if self.key_repeats < 1:
-            raise ValueError(f"key_repeats must be at least 1, got {self.key_repeats}")
+        at_least(self, 1, "key_repeats")
         if not 0 <= self.elsewhere_credit < 1:
             raise ValueError(f"elsewhere_credit must lie in [0, 1), got {self.elsewhere_credit}")
 
@@ -270,8 +251,7 @@ class CompareConfig:
                 f"num_tasks and num_test_tasks add up to {wanted}, but {low} to {high} gives only {possible} "
                 "questions; lower them or widen the range"
             )
-        if self.max_turn_tokens < 1:
-            raise ValueError(f"max_turn_tokens must be at least 1, got {self.max_turn_tokens}")
+        at_least(self, 1, "max_turn_tokens")
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,8 +281,7 @@ class LookupConfig:
         for name in ("num_tasks", "num_test_tasks"):
             if not 1 <= (count := getattr(self, name)) <= _MAX_TASKS:
                 raise ValueError(f"{name} must be from 1 to {_MAX_TASKS}, got {count}")
-        if self.max_turn_tokens < 1:
-            raise ValueError(f"max_turn_tokens must be at least 1, got {self.max_turn_tokens}")
+        at_least(self, 1, "max_turn_tokens")
 
 
 @dataclass(frozen=True, slots=True)
@@ -340,21 +319,14 @@ class ArithmeticConfig:
     )
 
     def __post_init__(self) -> None:
-        for name, least in (("num_tasks", 1), ("num_operands", 1), ("max_operand", 1), ("max_turns", 1)):
-            if getattr(self, name) < least:
-                raise ValueError(f"{name} must be at least {least}, got {getattr(self, name)}")
+        at_least(self, 1, "num_tasks", "num_operands", "max_operand", "max_turns")
         if not self.operators or set(self.operators) - set("+-*"):
             raise ValueError(f"operators must be a non-empty subset of + - *, got {self.operators!r}")
-        if self.max_turn_tokens < 0:
-            raise ValueError(
-                "max_turn_tokens must not be negative (0 for the experiment's own bound), got "
-                f"{self.max_turn_tokens}"
-            )
+        not_negative(self, "max_turn_tokens", hint="0 for the experiment's own bound")
         for name in ("answer_share", "slow_call_share"):
             if not 0 <= getattr(self, name) <= 1:
                 raise ValueError(f"{name} must lie in [0, 1], got {getattr(self, name)}")
-        if self.slow_call_s < 0:
-            raise ValueError(f"slow_call_s must not be negative, got {self.slow_call_s}")
+        not_negative(self, "slow_call_s")
         if self.sandbox.folders:
             raise ValueError(
                 "sandbox.folders has no effect, because the calculator reads no files; remove it"
