@@ -3,7 +3,6 @@
 import pickle
 from typing import Any
 
-from libra.policies.registry import load_file as load_file
 from libra.usercode.pickling import cached, with_hints
 
 _cached = cached
