@@ -84,9 +84,7 @@ def _read_trainer(settings: Settings, strategy: str) -> Trainer:
         granularity = settings.text(f"{RECOMPUTE}granularity")
         # Every layer is recomputed, as the cost model assumes.
         if settings.peek(f"{RECOMPUTE}method") == "uniform":
-            settings.used |= {
-                key: settings.peek(key) for key in settings.entries if key.startswith(RECOMPUTE)
-            }
+            jobs.use_all(settings, RECOMPUTE)
         if minor_of(settings) == 4 and settings.flag(f"{MODEL}enable_gradient_checkpointing"):
             older = f"{MODEL}gradient_checkpointing_kwargs.activations_checkpoint_granularity"
             granularity = granularity or settings.text(older)
@@ -136,7 +134,7 @@ def read_drafts(settings: Settings, engines: Engines) -> dict[str, Any]:
     return {"draft_tokens": settings.count(mtp + key, default, 32), "drafts_by_mtp": True}
 
 
-def fixed_settings(settings: Settings, strategy: str) -> frozenset[str]:
+def fixed_settings(settings: Settings, strategy: str, engines: Engines) -> frozenset[str]:
     fixed = {"megatron": set[str](), "fsdp": {"tp", "pp", "ep"}}.get(strategy, {*keys.SIZES, "recompute"})
     stages = ("virtual_pipeline", "pipeline_stage", "pipeline_split", "pipeline_model_parallel_layout")
     if any(settings.peek(key) for key in settings.entries if any(each in key for each in stages)):
@@ -159,7 +157,7 @@ def fixed_settings(settings: Settings, strategy: str) -> frozenset[str]:
         "max_num_seqs": minor_of(settings) < 6,
         # In these versions, vLLM cannot free a KV cache that CUDA graphs use, and SGLang receives no graph
         # options.
-        "eager": minor_of(settings) < (6 if engine.startswith("sglang") else 3),
+        "eager": minor_of(settings) < (6 if engines.is_sglang else 3),
         "engines": engine == "hf",
         "rollout_tp": engine == "hf" or not widths <= {"", "1"},
         "recompute": settings.peek(f"{RECOMPUTE}granularity") == "selective",

@@ -99,13 +99,13 @@ def read(settings: Settings) -> Job:
         deployment=deployment,
         fsdp=strategy not in ("megatron", "mlite", "mindspeed"),
         micro_batch_size=1 if is_dynamic else _micro_batch_size(settings, f"{ACTOR}ppo_", ranks) or 1,
-        fixed=fixed_settings(settings, strategy),
+        fixed=fixed_settings(settings, strategy, deployment.engines),
         stays_on_gpu=len(swapped) < 2,
         max_in_flight=prompts_in_flight(settings, deployment, prompts) * n_samples
         if program == "fully_async"
         else 0,
         **read_drafts(settings, deployment.engines),
-        cost_settings=_cost_settings(settings, program),
+        cost_settings=_cost_settings(settings, program, deployment.engines.is_sglang),
         learning=_read_learning(settings),
         objective=_read_objective(settings),
         assumptions=(*notes, *_assumptions(settings, program, strategy, deployment)),
@@ -300,9 +300,8 @@ def _has_reference(settings: Settings) -> bool:
     )
 
 
-def _cost_settings(settings: Settings, program: str) -> dict[str, Any]:
+def _cost_settings(settings: Settings, program: str, is_sglang: bool) -> dict[str, Any]:
     engine = "heterogeneous_rollout.engine."
-    is_sglang = settings.setting(f"{ROLLOUT}name").startswith("sglang")
     cost_settings: dict[str, Any] = {
         **verl_costs(minor_of(settings), fsdp=strategy_of(settings) != "megatron", is_sglang=is_sglang),
         "trainer.reference_model": _has_reference(settings),
