@@ -296,7 +296,6 @@ class HostCosts:
         layer_s: Seconds that the GPU idles per layer of a forward pass, regardless of micro-batch size.
         sync_in_generation: Whether the logged generation time includes the weight sync, unless the log times
             the sync separately.
-        eager: Multipliers on the fitted `cost.rollout.eager_factor`, for dense and for MoE models.
         reallocation_s: Seconds to reallocate memory after offloading has emptied PyTorch's cache. A forward
             pass pays this once, and an update three times.
     """
@@ -305,7 +304,6 @@ class HostCosts:
     offloaded_byte_s: float = 0.0
     layer_s: float = 0.0
     sync_in_generation: bool = False
-    eager: tuple[float, float] = (1.0, 1.0)
     reallocation_s: float = 0.0
 
 
@@ -325,7 +323,6 @@ class Job:
         cost_settings: Additional Libra experiment settings for the cost model.
         learning: The dataset, reward and learning rates, for Libra's executor.
         shape: The model's dimensions, under the keys of a `config.json`.
-        not_in_executor: Why Libra's executor cannot run the job, or "".
         logprob_batch: The micro-batch of the log-prob pass, or None for the same as the update.
         reference_batch: The micro-batch of the reference model, or None for the same as the update.
         padded: Whether samples are padded to the maximum length.
@@ -372,7 +369,6 @@ class Job:
     cost_settings: Mapping[str, Any] = field(default_factory=dict)
     learning: Mapping[str, Any] = field(default_factory=dict)
     shape: Mapping[str, Any] = field(default_factory=dict)
-    not_in_executor: str = ""
     assumptions: tuple[str, ...] = ()
     algorithm: str = "grpo"
     turns: Turns = Turns()

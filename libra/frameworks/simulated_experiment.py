@@ -35,7 +35,6 @@ from libra.frameworks.job import (
 from libra.frameworks.settings import Routine, holding
 from libra.frameworks.train_stages import Stages, buffers_of
 from libra.job.loading.profiles import with_profile
-from libra.planner.history import TrajectorySizes
 
 _LOGITS_CHUNK_TOKENS: Final = 1024
 _ENGINE: Final = "heterogeneous_rollout.engine."
@@ -188,17 +187,12 @@ class CostModel:
         other.stages = replace(self.stages, mean_tokens=mean_tokens)
         return other
 
-    def layout(self, trainer: Trainer, num_gpus: int, mean_tokens: float = 0.0) -> TrainLayout:
+    def layout(self, trainer: Trainer, num_gpus: int) -> TrainLayout:
         """Return the trainer's parallel layout on `num_gpus` GPUs.
-
-        Args:
-            mean_tokens: If nonzero, overrides the mean sample length.
 
         Raises:
             UserError: If the parallelism sizes do not suit the GPU count or the model.
         """
-        if mean_tokens:
-            return self.with_mean(mean_tokens).layout(trainer, num_gpus)
         job, per_copy = self.job, trainer.tp * trainer.pp * trainer.cp
         if num_gpus % per_copy:
             raise UserError(
@@ -271,15 +265,14 @@ class CostModel:
         With speculative decoding on SGLang, that limit includes the draft tokens, because SGLang's graphs
         cover them too.
         """
-        is_moe = self.model.num_experts > 0
         tokens = self.graph_limit(engines) * (self.draft_tokens + 1 if engines.is_sglang else 1)
         return {
             "max_graph_tokens": tokens or None,
-            "eager_factor": self.job.host.eager[is_moe] * eager_factor(self.model, engines.tp),
+            "eager_factor": eager_factor(self.model, engines.tp),
             "step_time_factors": {engines.tp: min(100.0, self.job.rounds)},
         }
 
-    def experiment(self, job: Job, sizes: TrajectorySizes | None = None) -> dict[str, Any]:
+    def experiment(self, job: Job) -> dict[str, Any]:
         """Build the Libra experiment config that simulates `job`.
 
         `job` may differ from `self.job` only in its deployment.
@@ -287,8 +280,6 @@ class CostModel:
         Raises:
             UserError: If the deployment is infeasible.
         """
-        if sizes is not None:
-            return self.with_mean(float(sizes.context_tokens.mean())).experiment(job)
         # The config does not specify the batch size.
         if (own := self.job).turns.mini_batch or own.step_tokens:
             job = replace(

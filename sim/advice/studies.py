@@ -297,8 +297,6 @@ def executor_job(
         UserError: If the job cannot be run or modelled on the executor.
     """
     model, lora, learning = cost_model.model, cost_model.model.lora, job.learning
-    if job.not_in_executor:
-        raise UserError(job.not_in_executor)
     grpo = job.objective.for_executor()
     if model.layers or (model.weight_dtype, model.kv_dtype) != ("bf16", "bf16"):
         raise UserError(
