@@ -17,7 +17,6 @@ from libra.cost.hardware import require_tp
 from libra.cost.serving.sources import rollout_costs
 from libra.cost.sync import SyncCost
 from libra.frameworks.job import Deployment, Engines, Framework, Mode, nodes_of
-from libra.frameworks.settings import Settings
 from libra.frameworks.simulated_experiment import CostModel, trajectories_in_flight
 from libra.planner.problem import Problem
 from libra.planner.step_model import StepModel
@@ -45,7 +44,6 @@ class FrameworkSpace:
     def __init__(
         self,
         framework: Framework,
-        settings: Settings,
         cost_model: CostModel,
         trainers: Trainers,
         timer: StepTimer,
@@ -53,7 +51,7 @@ class FrameworkSpace:
         any_memory: bool = False,
     ) -> None:
         self.document = Document(source="the job")
-        self._framework, self._settings = framework, settings
+        self._framework = framework
         self._cost_model, self._trainers = cost_model, trainers
         self._timer, self._job = timer, cost_model.job
         self.mode, self._num_gpus = place
@@ -75,14 +73,6 @@ class FrameworkSpace:
         grows |= own.graph_limit != given.graph_limit
         return grows or self._trainers.takes_more_memory(setup.trainer, setup.train_gpus)
 
-    def changed(self, setup: Deployment) -> Settings:
-        """Return the user's framework settings, modified to use this deployment.
-
-        Raises:
-            UserError: If the settings cannot be changed that way.
-        """
-        return self._trainers.changed(self._framework, self._settings, setup)
-
     def settings(self, setup: Deployment) -> dict[str, Any]:
         """Return the Libra experiment config that simulates this deployment.
 
@@ -92,7 +82,7 @@ class FrameworkSpace:
         return deepcopy(self._experiment(setup))
 
     def _experiment_of(self, setup: Deployment) -> dict[str, Any]:
-        changed, title = self.changed(setup), self._framework.DIALECT.title
+        changed, title = self._trainers.changed(setup), self._framework.DIALECT.title
         job = self._framework.read(changed)
         if job.deployment != replace(setup, trainer=replace(setup.trainer, switches=frozenset())):
             raise UserError(f"the settings of {title} cannot express it")
@@ -171,12 +161,9 @@ class FrameworkSpace:
         given = self._job.deployment.engines
         engines = replace(setup.engines, **{name: getattr(given, name) for name in fields})
         other, is_less = replace(setup, engines=engines), engines.memory_share <= setup.engines.memory_share
-        if other == setup or not (is_less and self._fits_longest_sequence(engines)):
+        if other == setup or not (is_less and self._cost_model.holds_longest(engines)):
             return None
         return other if self.predicted_s(other) <= _PROMISING**2 * self.predicted_s(setup) else None
-
-    def _fits_longest_sequence(self, engines: Engines) -> bool:
-        return self._cost_model.holds_longest(engines)
 
     def with_given_tp(self, setup: Deployment) -> Deployment | None:
         """Return the best alternative to `setup` that keeps the user's rollout TP size.
@@ -248,13 +235,13 @@ class FrameworkSpace:
             demand = min(self._demand(setup, tp), max(_MAX_SEQS, given.max_num_seqs))
             is_short = self._kv_capacity_seqs(
                 engines
-            ) < self._peak * demand or not self._fits_longest_sequence(engines)
+            ) < self._peak * demand or not self._cost_model.holds_longest(engines)
             if is_short and self._may_change("memory_share"):
                 engines = replace(engines, memory_share=ceiling)
             useful = min(demand, _MAX_SEQS / 2 + 1, self._kv_capacity_seqs(engines) / 1.2)
             while self._may_change("max_num_seqs") and engines.max_num_seqs < useful:
                 engines = replace(engines, max_num_seqs=2 * engines.max_num_seqs)
-            if self._fits_longest_sequence(engines) and self._trainers.holds(
+            if self._cost_model.holds_longest(engines) and self._trainers.holds(
                 sized := replace(setup, engines=engines)
             ):
                 found = True

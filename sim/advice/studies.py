@@ -99,8 +99,36 @@ class FrameworkStudy:
         self._source, self.cost_model, self._timer = source, cost_model, timer
 
     def shares(self, wanted: Deployment, steps_s: tuple[float, float]) -> dict[str, float]:
-        """Return each change's effect on step time in percent, given the original and new step times."""
-        return shares_of(wanted, self.cost_model, self._timer, steps_s, self.trainers)
+        """Return each config change's effect on the step time, in percent of the original step time.
+
+        Changes are applied cumulatively, so the effects add up. A change that cannot run alone is merged with the
+        next.
+
+        Args:
+            steps_s: The step times of the original setup and of `wanted`.
+        """
+        (given_s, wanted_s), trainers, timer = steps_s, self.trainers, self._timer
+        before_s, names, shares = given_s, list[str](), dict[str, float]()
+        for name, setup in _cumulative_changes(self.cost_model.job.deployment, wanted):
+            names.append(name)
+            try:
+                cost_model = trainers.cost_model(setup.trainer.switches)
+                if not setup.mode.staleness and replace(setup, trainer=wanted.trainer) == wanted:
+                    # Rollout and training alternate, so only the trainer's time differs.
+                    own_s, last_s = (
+                        trainers.train_s(each.trainer, each.train_gpus) for each in (setup, wanted)
+                    )
+                    step_s = wanted_s + timer.calibration.training * (own_s - last_s)
+                else:
+                    tree = cost_model.experiment(replace(cost_model.job, deployment=setup))
+                    step_s = (
+                        wanted_s if setup == wanted else timer.times(Document(tree, source="the job")).step_s
+                    )
+            except UserError:
+                continue
+            shares[" with ".join(names)] = 100 * (step_s - before_s) / given_s
+            before_s, names = step_s, []
+        return shares
 
     def stages_s(self) -> dict[str, float]:
         """Return the predicted seconds per training stage in the user's setup.
@@ -132,13 +160,13 @@ class FrameworkStudy:
         """Return the search space of deployments for a mode and GPU count."""
         source, place = self._source, (mode, num_gpus)
         return FrameworkSpace(
-            source.framework, source.settings, self.cost_model, self.trainers, self._timer, place, any_memory
+            source.framework, self.cost_model, self.trainers, self._timer, place, any_memory
         )
 
     def describe(self, space: FrameworkSpace | None, setup: Deployment) -> tuple[list[str], Render]:
         """Return a setup's changed flags, and a function that renders the modified file."""
         source = self._source
-        changes = source.written.differences(self.trainers.changed(source.framework, source.settings, setup))
+        changes = source.written.differences(self.trainers.changed(setup))
         render = cache(lambda folder: rewritten(source, changes, folder))
         # Only YAML output depends on the folder. Scripts share one cache entry, as they are slow to check.
         return shown(source, changes), lambda folder: render(folder if self.suffix == ".yaml" else Path())
@@ -365,41 +393,6 @@ def executor_job(
 
 def _path(text: str) -> str:
     return text.strip().strip("'\"")
-
-
-def shares_of(
-    wanted: Deployment,
-    cost_model: CostModel,
-    timer: StepTimer,
-    steps_s: tuple[float, float],
-    trainers: Trainers | None = None,
-) -> dict[str, float]:
-    """Return each config change's effect on the step time, in percent of the original step time.
-
-    Changes are applied cumulatively, so the effects add up. A change that cannot run alone is merged with the
-    next.
-
-    Args:
-        steps_s: The step times of the original setup and of `wanted`.
-    """
-    (given_s, wanted_s), trainers = steps_s, trainers or Trainers(cost_model, timer)
-    before_s, names, shares = given_s, list[str](), dict[str, float]()
-    for name, setup in _cumulative_changes(cost_model.job.deployment, wanted):
-        names.append(name)
-        try:
-            cost_model = trainers.cost_model(setup.trainer.switches)
-            if not setup.mode.staleness and replace(setup, trainer=wanted.trainer) == wanted:
-                # Rollout and training alternate, so only the trainer's time differs.
-                own_s, last_s = (trainers.train_s(each.trainer, each.train_gpus) for each in (setup, wanted))
-                step_s = wanted_s + timer.calibration.training * (own_s - last_s)
-            else:
-                tree = cost_model.experiment(replace(cost_model.job, deployment=setup))
-                step_s = wanted_s if setup == wanted else timer.times(Document(tree, source="the job")).step_s
-        except UserError:
-            continue
-        shares[" with ".join(names)] = 100 * (step_s - before_s) / given_s
-        before_s, names = step_s, []
-    return shares
 
 
 def _cumulative_changes(given: Deployment, wanted: Deployment) -> Iterator[tuple[str, Deployment]]:

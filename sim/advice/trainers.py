@@ -18,7 +18,7 @@ from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
 from libra.frameworks import job as jobs
-from libra.frameworks.job import Deployment, Framework, Job, Trainer
+from libra.frameworks.job import Deployment, Job, Trainer
 from libra.frameworks.settings import Settings
 from libra.frameworks.simulated_experiment import CostModel
 from sim.advice.readers.source import Source
@@ -52,7 +52,7 @@ class Trainers:
     """
 
     def __init__(
-        self, cost_model: CostModel, timer: StepTimer, source: Source | None = None, *, has_run: bool = False
+        self, cost_model: CostModel, timer: StepTimer, source: Source, *, has_run: bool = False
     ) -> None:
         if not cost_model.stages.mean_tokens:
             cost_model = cost_model.with_mean(float(timer.sizes.context_tokens.mean()))
@@ -62,12 +62,12 @@ class Trainers:
         self._switched, self._is_accepted = cache(self._switch), cache(self._accepts)
         self.best, self._fitting_s = cache(self._best), cache(self._seconds)
         self.least_gain_s = self.given_gib = self.given_resident_gib = 0.0
-        self._refused = source.framework.refusals(source.settings.changed({}), self._job) if source else []
+        self._refused = source.framework.refusals(source.settings.changed({}), self._job)
         self._long_tokens = float(np.percentile(timer.sizes.context_tokens, 99.5))
         self._is_plain = all(
             layer.mixer.kind in ("attention", "latent") for layer, _ in cost_model.model.kinds
         )
-        self._offered = frozenset(self._job.switches if source else ())
+        self._offered = frozenset(self._job.switches)
         if not self._is_plain or any(each.startswith("images") for each in self._job.unpriced_memory):
             self._offered -= {jobs.UNPADDED, *_NEED_PACKING}
         given, gib = self._job.deployment, cost_model.gpu.memory_gib
@@ -96,25 +96,25 @@ class Trainers:
         return self._switched(switches)[1]
 
     def _switch(self, switches: Switches) -> tuple[Job, CostModel]:
-        if not (switches and self._source):
+        if not switches:
             return self._job, self._cost_model
-        job = self._source.framework.read(self._applied(self._source.settings, switches))
+        job = self._source.framework.read(self._applied(switches))
         return job, self._cost_model.switched(job, fused=jobs.FUSED in switches)
 
-    def _applied(self, settings: Settings, switches: Switches) -> Settings:
-        return settings.changed(
+    def _applied(self, switches: Switches) -> Settings:
+        return self._source.settings.changed(
             {key: text for name in sorted(switches) for key, text in self._job.switches[name].items()}
         )
 
-    def changed(self, framework: Framework, settings: Settings, setup: Deployment) -> Settings:
+    def changed(self, setup: Deployment) -> Settings:
         """Return a copy of the user's settings, edited to use the deployment `setup`.
 
         Raises:
             UserError: If the framework does not support that deployment.
         """
-        settings = self._applied(settings, setup.trainer.switches)
+        settings = self._applied(setup.trainer.switches)
         job = self.cost_model(setup.trainer.switches).job
-        return settings.changed(framework.changes(settings.changed({}), job, setup))
+        return settings.changed(self._source.framework.changes(settings.changed({}), job, setup))
 
     def layout(self, trainer: Trainer, num_gpus: int) -> TrainLayout:
         """Return the trainer's parallel layout on `num_gpus` GPUs, raising `UserError` if it is invalid."""
@@ -215,7 +215,7 @@ class Trainers:
 
     def new_refusals(self, settings: Settings, job: Job) -> list[str]:
         """Return the RL framework's assertions that `settings` fail but the user's original settings pass."""
-        refusals = self._source.framework.refusals(settings, job) if self._source else []
+        refusals = self._source.framework.refusals(settings, job)
         return [each for each in refusals if each not in self._refused]
 
     def _seconds(self, trainer: Trainer, num_gpus: int, colocate: bool) -> float | None:
@@ -310,13 +310,11 @@ class Trainers:
         return next((each for each in near if self._is_accepted(each, num_gpus)), None)
 
     def _accepts(self, trainer: Trainer, num_gpus: int) -> bool:
-        if self._source is None:
-            return True
         framework, given = self._source.framework, self._job.deployment
         rollout_gpus = num_gpus if given.colocated else given.rollout_gpus
         wanted = replace(given, trainer=trainer, train_gpus=num_gpus, rollout_gpus=rollout_gpus)
         try:
-            changed = self.changed(framework, self._source.settings, wanted)
+            changed = self.changed(wanted)
             return not self.new_refusals(changed, framework.read(changed))
         except UserError:
             return True  # The GPU count was rejected, but that depends on the whole deployment.
