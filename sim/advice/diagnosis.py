@@ -21,7 +21,7 @@ from sim.advice.readers.logs import Log
 from sim.advice.readers.source import Source
 from sim.advice.request import JOB, Inputs
 from sim.advice.steps import Calibration, StepTimer, StepTimes
-from sim.advice.studies import FrameworkStudy, LibraStudy, Study
+from sim.advice.studies import FrameworkStudy, Study
 from sim.advice.wording import number
 
 _FINDING_SHARE: Final = 0.1
@@ -220,7 +220,7 @@ class _Row:
         return 0.0 if self.logged_s is None else self.logged_s - self.fitted_s
 
 
-def calibrate(timer: StepTimer, given: Document, log: Log, study: Study | None = None) -> dict[str, Any]:
+def calibrate(timer: StepTimer, given: Document, log: Log, study: Study) -> dict[str, Any]:
     """Calibrate the costs in `timer` and `study` to a training log, and return a summary of the fit.
 
     Args:
@@ -230,7 +230,6 @@ def calibrate(timer: StepTimer, given: Document, log: Log, study: Study | None =
     Raises:
         UserError: If the setup cannot run, or the logged times are implausibly short for this job.
     """
-    study = study or LibraStudy(given, given)
     before, is_serial = timer.times(given), not timer.resolved(given).experiment.batches_ahead
     stages = study.stages_s() if isinstance(study, FrameworkStudy) else {"update": before.training_s}
     training = _training_rows(stages, log, by_stage=isinstance(study, FrameworkStudy))

@@ -361,7 +361,7 @@ def _add_executor(prepared: Prepared, inputs: Inputs, source: Source, cost_model
         apply_overrides(document, inputs.speculation or draft, origin)
         resolved = resolved_of(document)
         prepared.warnings += [f"libra.yaml: {note}" for note in rollout_notes(resolved)]
-        prepared.executor = LibraStudy(document, document, keep=("pool", "router", "admission"))
+        prepared.executor = LibraStudy(document, keep=("pool", "router", "admission"))
         if inputs.speculation and (note := untried_drafts(resolved)):
             prepared.warnings.append(f"--acceptance: {note}")
         if needs:
@@ -490,7 +490,7 @@ def _prepare_experiment(
     warnings += dict.fromkeys([*rollout_notes(resolved), *refusal_warnings(faults(resolved))])
     warnings += workload_warnings(source)
     not_modelled = [f"{name} (see `libra search`)" for name in left_out]
-    study = LibraStudy(started, started)
+    study = LibraStudy(started)
     timer = StepTimer(sizes, on_work, has_workload=True)
     return Prepared(study, timer, facts, lengths, assumptions, not_modelled, warnings)
 

@@ -188,12 +188,10 @@ class LibraStudy:
     """The setup search for a Libra experiment.
 
     Attributes:
-        original: The config that output files are based on.
-        document: The config that is simulated.
+        document: The config that is simulated, and that output files are based on.
         keep: The parts of the job that the search must not change, such as "router" (see `Space`).
     """
 
-    original: Document
     document: Document
     keep: tuple[str, ...] = ("pool",)
     framework: str = "libra"
@@ -230,7 +228,7 @@ class LibraStudy:
             for path, value in leaves(settings)
             if value != value_of(before, key := ".".join(path))
         ]
-        body = planned_experiment(self.original, setup.plan, settings).partition("\n")[2]
+        body = planned_experiment(self.document, setup.plan, settings).partition("\n")[2]
         # A path that starts with a shell variable is not relative.
         body = body.replace(f"{Path.cwd()}/$", "$")
         return changes, lambda folder: f"{HEADER}: {setup}.\n{body}"

@@ -207,7 +207,7 @@ def test_slimes_extra_forward_pass_is_priced(flags):
 @pytest.mark.parametrize("by_std", [True, False])
 def test_the_executors_job_keeps_the_normalisation_of_advantages(by_std):
     executor = prepared(f"{MAIN} {SMALL} algorithm.norm_adv_by_std_in_grpo={by_std}").executor
-    assert executor.original.tree["executor"]["trainer"]["grpo"]["normalize_advantage_std"] is by_std
+    assert executor.document.tree["executor"]["trainer"]["grpo"]["normalize_advantage_std"] is by_std
 
 
 def test_dynamic_sampling_takes_its_number_of_batches_from_the_log():

@@ -79,7 +79,7 @@ def test_changes_go_into_the_program_that_holds_the_arguments(tmp_path, name):
 def test_lora_is_carried_into_the_job_for_the_executor(tmp_path):
     job = prepared(write(tmp_path, PROGRAM), for_executor=True, gpus=2, mean_response_tokens=200)
     wanted = {"rank": 32, "alpha": 64, "target_modules": ["o_proj", "q_proj"]}
-    assert yaml.safe_load(yaml.safe_dump(job.executor.original.tree))["trainer"]["lora"] == wanted
+    assert yaml.safe_load(yaml.safe_dump(job.executor.document.tree))["trainer"]["lora"] == wanted
 
 
 @pytest.mark.parametrize(
