@@ -382,7 +382,7 @@ def _uniform_tp(experiment: Document) -> int:
     if len(tp_sizes) == 1:
         return tp_sizes[0]
     raise UserError(
-        f"{experiment.origin(tuple(_INSTANCES.split('.')))}: {_INSTANCES}: has engines of "
+        f"{origin_at(experiment, _INSTANCES)}: {_INSTANCES}: has engines of "
         f"{', '.join(map(str, tp_sizes))} GPUs, but a fleet pipeline needs one size; set rollout_tp"
     )
 
@@ -456,20 +456,17 @@ class _ExperimentAdapter:
         Args:
             field: The pipeline's GPU list (`train` or `rollout`) from which the value is derived.
         """
-        given = self._own(dotted)
+        given = value_at(self.own, dotted)
         if given is not None and given != value:
             raise UserError(
-                f"{self.own.origin(tuple(dotted.split('.')))}: {dotted}: {given} disagrees with the mapping "
+                f"{origin_at(self.own, dotted)}: {dotted}: {given} disagrees with the mapping "
                 f"{'.'.join(map(str, self.place))}.{field}, by which it is {value}; leave it out"
             )
         self.experiment.replace(dotted, value, self.document.origin((*self.place, field)))
 
     def _set_default(self, key: str, value: Any, origin: str) -> None:
-        if self._own(key) is None:
+        if value_at(self.own, key) is None:
             self.experiment.replace(key, value, origin)
-
-    def _own(self, dotted: str) -> Any:
-        return value_at(self.own, dotted)
 
 
 def with_dual(

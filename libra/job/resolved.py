@@ -24,10 +24,11 @@ from libra.core.streams import stream
 from libra.job.choices import Kind, without_choices
 from libra.job.loading.aliases import without_aliases
 from libra.job.policies.requirements import ahead_limits
-from libra.job.policies.sections import SECTIONS, kind_key
+from libra.job.policies.sections import kind_key, section_key
 from libra.job.problem import planning_problem
 from libra.job.router_files import HistoryPaths, history_paths
 from libra.job.spec import Spec
+from libra.migrations.tree import put
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.guard import described
 from libra.policies.kv_aware import KvAware
@@ -135,13 +136,12 @@ class Resolved:
         """Return the full config for another process of this job. It must not be stored or shown."""
         tree = to_plain(self.experiment)
         for role, chosen in self.policies.items():
-            section = SECTIONS[role]
             own = {
                 name: value
                 for name, value in to_plain(chosen.config).items()
                 if name not in SHARED_SETTINGS and name != kind_key(role)
             }
-            _put(tree, section, {kind_key(role): chosen.entry.kind, **own})
+            put(tree, section_key(role), {kind_key(role): chosen.entry.kind, **own})
         for name, block in self.private.items():
             tree[name] = to_plain(block)
         return without_aliases(tree)
@@ -345,12 +345,6 @@ def to_plain(value: Any) -> Any:
     if isinstance(value, np.generic):
         return cast(Any, value.item())  # pyright: ignore[reportUnknownMemberType]
     return value
-
-
-def _put(tree: Tree, section: KeyPath, value: Any) -> None:
-    for name in section[:-1]:
-        tree = tree[str(name)]
-    tree[str(section[-1])] = value
 
 
 def flatten(value: Any, place: KeyPath, document: Document, rows: list[tuple[str, Any, str]]) -> None:

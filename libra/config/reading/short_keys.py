@@ -8,8 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, cast
 
-from libra.config.reading.tree import Document, KeyPath, Origin, copied
+from libra.config.reading.tree import Document, KeyPath, Origin, copied, dotted
 from libra.core.errors import UserError
+from libra.migrations.tree import value_of
 from libra.system.attempts import ATTEMPTS
 
 _TASKS: Final = "workload.environment"
@@ -59,11 +60,11 @@ def _expand_table(document: Document) -> None:
 def _expand_source_slots(document: Document) -> None:
     """Move each data source's concurrency limits (`slots`) into that source's `workload` section."""
     for place in source_places(document).values():
-        source = _section(document, ".".join(map(str, place[:-1])))
+        source = _section(document, dotted(place[:-1]))
         if isinstance(source.get("slots"), dict) and isinstance(source.get("workload"), dict):
             for name, value in source.pop("slots").items():
                 origin = document.origin((*place[:-1], "slots", name))
-                document.replace(".".join(map(str, (*place, "slots", name))), value, origin)
+                document.replace(dotted((*place, "slots", name)), value, origin)
 
 
 def expand_short_keys(document: Document) -> None:
@@ -128,10 +129,8 @@ def short_key_errors(document: Document) -> list[UserError]:
     ]
 
 
-def _section(document: Document, dotted: str) -> dict[str, Any]:
-    node: Any = document.tree
-    for name in dotted.split("."):
-        node = cast(dict[str, Any], node).get(name) if isinstance(node, dict) else None
+def _section(document: Document, key: str) -> dict[str, Any]:
+    node = value_of(document.tree, key)
     return cast(dict[str, Any], node) if isinstance(node, dict) else {}
 
 
@@ -151,7 +150,7 @@ def source_places(document: Document) -> dict[str, KeyPath]:
 
 def workload_keys(document: Document) -> list[str]:
     """Return the dotted key of each data source's workload, or `["workload"]` for a job with one workload."""
-    return [".".join(map(str, place)) for place in source_places(document).values()] or ["workload"]
+    return [dotted(place) for place in source_places(document).values()] or ["workload"]
 
 
 def source_document(document: Document, name: str) -> Document:

@@ -12,6 +12,7 @@ from typing import Any, Final, Self, TypeAlias, cast
 import yaml
 
 from libra.core.errors import UserError
+from libra.migrations.tree import drop
 from libra.system.bounded_yaml import MAX_DEPTH
 
 _OUTSIDE_FILES: Final = ("--set", "$")
@@ -212,12 +213,7 @@ class Document:
 
     def remove(self, dotted: str) -> None:
         """Remove the value at a dotted key path, if there is one."""
-        *sections, name = dotted.split(".")
-        node: Any = self.tree
-        for key in sections:
-            node = cast(Tree, node).get(key) if isinstance(node, dict) else None
-        if isinstance(node, dict):
-            cast(Tree, node).pop(name, None)
+        drop(self.tree, dotted)
 
     def claim(self, path: KeyPath, origin: str) -> None:
         """Record `origin` as the source of `path` and everything under it, including absent keys."""

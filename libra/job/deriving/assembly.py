@@ -8,7 +8,7 @@ from math import ceil
 from typing import Any, Final
 
 from libra.config.executor.block import ExecutorConfig
-from libra.config.reading.tree import Document, KeyPath, Origin
+from libra.config.reading.tree import Document, KeyPath, Origin, dotted
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.config.validate import named_field, nearest_hint, validate
@@ -225,16 +225,15 @@ def _choose(role: Role, given: Any, experiment: ExperimentConfig, spec: Spec) ->
         raise
     except (Exception, SystemExit) as error:  # Raised by the validation in a user-defined config class.
         what = described(error, entry.config.__module__)
-        place = ".".join(map(str, section))
         raise UserError(
-            f"{entry.kind} refuses its config: {what}", place=document.origin(section), key=place
+            f"{entry.kind} refuses its config: {what}", place=document.origin(section), key=dotted(section)
         ) from error
     return ChosenPolicy(entry, config)
 
 
 def _entry(role: Role, kind: object, document: Document) -> PolicyEntry:
     path = (*SECTIONS[role], kind_key(role))
-    key = ".".join(map(str, path))
+    key = dotted(path)
     if not isinstance(kind, str):
         raise UserError(
             (Subject(key), f" must name a policy, such as {DEFAULT_KINDS[role]}"), place=document.origin(path)
@@ -250,9 +249,7 @@ def _check_keys(own: dict[str, Any], entry: PolicyEntry, document: Document) -> 
     section, key = SECTIONS[entry.role], kind_key(entry.role)
     declared = {field.name for field in dataclasses.fields(entry.config)}
     for name in own:
-        at = partial(
-            UserError, place=document.origin((*section, name)), key=".".join(map(str, (*section, name)))
-        )
+        at = partial(UserError, place=document.origin((*section, name)), key=dotted((*section, name)))
         if name in SHARED_SETTINGS:
             raise at(f"set {name} at the top of the experiment; every policy shares it")
         if name in declared:
@@ -277,4 +274,4 @@ def _check_replicas(config: Any, tp_degrees: list[int], section: KeyPath, docume
     except ValueError as error:
         field, rest = named_field(error)
         path = (*section, field)
-        raise UserError((Subject(".".join(map(str, path))), rest), place=document.origin(path)) from None
+        raise UserError((Subject(dotted(path)), rest), place=document.origin(path)) from None

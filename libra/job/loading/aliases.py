@@ -1,7 +1,7 @@
 """Config keys that have an alias under `executor`, and the rules for merging the two."""
 
 from dataclasses import fields
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from libra.config.reading.tree import Document, Tree
 from libra.config.unchecked import has_key, origin_at, value_at
@@ -85,7 +85,8 @@ def _merge_alias(document: Document, alias: str, key: str) -> None:
     other = origin_at(document, key)
     if shared is None or origin.rank > other.rank:
         document.remove(key)
-        _set_default(document, key, value, origin)
+        if not has_key(document, key):
+            document.replace(key, value, origin)
     elif shared != value and origin.rank == other.rank:
         raise UserError(
             f"{shown(value)}, but {key} is {shown(shared)}; give it once (see {other})",
@@ -97,15 +98,3 @@ def _merge_alias(document: Document, alias: str, key: str) -> None:
 def shown(value: Any) -> str:
     """Format a value for a message, with booleans in lowercase as in YAML."""
     return str(value).lower() if isinstance(value, bool) else str(value)
-
-
-def _set_default(document: Document, key: str, value: Any, origin: str) -> None:
-    """Set a dotted key if it is absent. Do nothing if one of its parents is not a mapping."""
-    node: Any = document.tree
-    for name in key.split("."):
-        if not isinstance(node, dict):
-            return
-        if name not in node:
-            document.replace(key, value, origin)
-            return
-        node = cast(Tree, node)[name]
