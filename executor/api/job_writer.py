@@ -28,7 +28,7 @@ from libra.config.trl import DEFAULTS, GRPO, LORA, SETTINGS, Translation
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError, all_of
 from libra.job.planned_file import absolute_yaml
-from libra.job.resolved import flatten
+from libra.job.resolved import origins_of
 from libra.migrations.tree import value_of
 from libra.usercode.snapshot import identity, pickled
 
@@ -83,9 +83,7 @@ class JobWriter:
         for key, each in own.items():
             (one := Document(source="")).replace(key, self._serializable(key, each), SET)
             self._own.merge(one)
-        rows: list[tuple[str, Any, str]] = []
-        flatten(self._own.tree, (), self._own, rows)
-        self._leaves = {key: value for key, value, _ in rows if key}
+        self._leaves = {key: value for key, value, _ in origins_of(self._own.tree, self._own)}
         for key in self._leaves.keys() & ARGUMENT_OF:
             raise UserError(f"set=: {key}: is given by the argument {ARGUMENT_OF[key]}; leave that key out")
         model.check_keys(self._leaves)

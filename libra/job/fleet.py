@@ -47,7 +47,7 @@ from libra.job.choices import fill
 from libra.job.deriving.trainer import PLANS_MEMORY
 from libra.job.loading.aliases import SYNC_MODE
 from libra.job.resolve import resolve
-from libra.job.resolved import Resolved, flatten, to_plain
+from libra.job.resolved import Resolved, origins_of, to_plain
 from libra.job.sizes import check_sizes
 from libra.record.manifest import config_sha256
 from libra.system.secrets import without_secrets
@@ -569,8 +569,7 @@ class ResolvedFleet:
         """Return `(key path, value, source)` for every setting, for `--show-config`."""
         tree = self.tree()
         experiments = {name: own.pop("experiment") for name, own in tree["fleet"]["pipelines"].items()}
-        rows: list[tuple[str, Any, str]] = []
-        flatten(tree, (), self.document, rows)
+        rows = origins_of(tree, self.document)
         for name in experiments:
             for path, value, origin in self.pipelines[name].resolved.origins():
                 rows.append((f"fleet.pipelines.{name}.experiment.{path}", value, origin))

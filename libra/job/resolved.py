@@ -152,9 +152,7 @@ class Resolved:
 
     def origins(self) -> list[tuple[str, Any, str]]:
         """Return `(key path, value, source)` for every setting, for `--show-config`."""
-        rows: list[tuple[str, Any, str]] = []
-        flatten(self.tree(), (), self.document, rows)
-        return rows
+        return origins_of(self.tree(), self.document)
 
     def shown(self) -> str:
         """Return the `--show-config` output: one line per setting, with its source."""
@@ -347,14 +345,15 @@ def to_plain(value: Any) -> Any:
     return value
 
 
-def flatten(value: Any, place: KeyPath, document: Document, rows: list[tuple[str, Any, str]]) -> None:
-    """Append `(key path, value, source)` to `rows` for every leaf of `value`, located at key path `place`."""
-    is_tree = _is_section(place, value)
-    for path, leaf in leaves(value, _is_section, place) if is_tree else [(place, value)]:
+def origins_of(tree: Tree, document: Document) -> list[tuple[str, Any, str]]:
+    """Return `(key path, value, source)` for every leaf of a resolved config."""
+    rows: list[tuple[str, Any, str]] = []
+    for path, leaf in leaves(tree, _is_section):
         origin = document.origin(path)
         if not (_is_given(document.tree, path) or path in document.origins or origin.rank <= Rank.CHOSEN):
             origin = DEFAULT
         rows.append((dotted(path), leaf, origin.label))
+    return rows
 
 
 def _is_section(path: KeyPath, value: Any) -> bool:

@@ -14,7 +14,7 @@ from libra.core.events import RunStarted
 from libra.job.loading.aliases import ALIASES
 from libra.job.loading.steps import is_real_job
 from libra.job.resolve import resolve
-from libra.job.resolved import Resolved, flatten, to_plain
+from libra.job.resolved import Resolved, origins_of, to_plain
 from libra.job.sources.arguments import Experiment, Policy, given_document, put_policies, say
 from libra.results.run import RecordedRun
 from libra.usercode.edits import reload_edited
@@ -50,7 +50,7 @@ class CheckedJob:
         self.warnings = findings.warnings
         rows = job.origins()
         if is_real_job(job.document):
-            flatten(to_plain(job.executor), ("executor",), job.document, rows)
+            rows += origins_of({"executor": to_plain(job.executor)}, job.document)
         self._rows = [row for row in rows if row[0] not in ALIASES]
 
     @cached_property
