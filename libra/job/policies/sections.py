@@ -63,28 +63,18 @@ def own_kinds(document: Document) -> Iterator[tuple[Role, str]]:
 
 def with_full_policy_names(document: Document) -> Document:
     """Expand a router's short name and make policies' file paths absolute, in place. May raise UserError."""
-    for key, (value, origin) in (
-        _router_alias_overrides(document) | _absolute_path_overrides(document)
-    ).items():
-        document.replace(key, value, origin)
+    _expand_router_alias(document)
+    for role, kind in own_kinds(document):  # With absolute paths, a stored run replays from any folder.
+        key = f"{section_key(role)}.{kind_key(role)}"
+        document.replace(key, kind, origin_at(document, key))
     return document
 
 
-def _absolute_path_overrides(document: Document) -> dict[str, tuple[Any, str]]:
-    """Return overrides that make policy file paths absolute, so that a stored run replays from any folder."""
-    kinds = {f"{section_key(role)}.{kind_key(role)}": kind for role, kind in own_kinds(document)}
-    return {key: (kind, origin_at(document, key)) for key, kind in kinds.items()}
-
-
-def _router_alias_overrides(document: Document) -> dict[str, tuple[Any, str]]:
-    section = section_key("routing")
-    settings, origin = (
-        document.section(SECTIONS["routing"]).tree,
-        origin_at(document, f"{section}.scheduler_type"),
-    )
+def _expand_router_alias(document: Document) -> None:
+    section, settings = section_key("routing"), document.section(SECTIONS["routing"]).tree
     name = settings.get("scheduler_type")
     if not isinstance(name, str) or name not in ROUTER_ALIASES:
-        return {}
+        return
     strategy, key = ROUTER_ALIASES[name], f"{section}.load_balance_strategy"
     if (given := settings.get("load_balance_strategy")) not in (None, strategy):
         raise UserError(
@@ -92,7 +82,8 @@ def _router_alias_overrides(document: Document) -> dict[str, tuple[Any, str]]:
             place=origin_at(document, key),
             key=key,
         )
-    return {f"{section}.scheduler_type": ("load_balance", origin), key: (strategy, origin)}
+    origin = origin_at(document, f"{section}.scheduler_type")
+    apply_overrides(document, {f"{section}.scheduler_type": "load_balance", key: strategy}, origin)
 
 
 def check_built_in_role(role: Role, kind: str) -> None:
