@@ -15,6 +15,7 @@ from itertools import accumulate, combinations
 from math import prod
 from typing import Any, Final
 
+from libra.config.engine_layouts import wide_sizes
 from libra.config.schema import ClusterConfig, EngineConfig, ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.core.asynchrony import describe_limits
@@ -62,7 +63,7 @@ def candidates(spec: Spec) -> Iterator[Settings]:
         return
     cluster, colocate = spec.cluster, spec.experiment.colocate
     within = [tp for tp in ROLLOUT_TP if cluster.gpus_per_node % tp == 0]
-    across = [nodes * cluster.gpus_per_node for nodes in (2, 4, 8) if nodes <= cluster.num_nodes]
+    across = wide_sizes(cluster.gpus_per_node, cluster.num_nodes)
     mixes = [mix for count in range(2, len(within) + 1) for mix in combinations(within, count)]
     for kinds in ([(tp,) for tp in (*within, *across)], mixes):
         split = [] if colocate is True else list(_splits(spec, kinds))
@@ -90,9 +91,8 @@ def _trainers_beside(spec: Spec, rollout_gpus: int) -> Iterator[Settings]:
     A disaggregated trainer takes all the free GPUs if it can, and otherwise only some of them.
     """
     colocate, left = spec.experiment.colocate, spec.cluster.num_gpus - rollout_gpus
-    sizes = (
-        [_pinned_size(spec)] if _pinned_size(spec) else [left, *_trainer_sizes(spec), *range(left, 0, -1)[:8]]
-    )
+    pinned = _pinned_size(spec)
+    sizes = [pinned] if pinned else [left, *_trainer_sizes(spec), *range(left, 0, -1)[:8]]
     for train_gpus in () if colocate is True else dict.fromkeys(sizes):
         if 0 < train_gpus <= left:
             yield {"train_gpus": train_gpus}

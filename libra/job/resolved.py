@@ -255,7 +255,7 @@ class Resolved:
 
     def history_paths(self) -> HistoryPaths | None:
         """Return the router's paths for reading and writing trajectory history, or None if no policy uses it."""
-        if not any("evidence" in chosen.entry.asks for chosen in self.policies.values()):
+        if not self.asks_for("evidence"):
             return None
         return history_paths(self.policies["routing"].config)
 

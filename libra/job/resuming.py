@@ -80,7 +80,8 @@ def resumed(
     is_placed = has_key(document, "train_gpus") and has_key(document, "heterogeneous_rollout.instances")
     recorded = stored.choices if isinstance(stored, StoredJob) else None
     chosen = stored_choices(document.tree, dict(stored), recorded, is_placed=is_placed)
-    fill(document, _of_same_policies(chosen["job"], document, stored), RESUMED)
+    sizes = {key: value for key, value in chosen["job"].items() if _has_same_policy(document, stored, key)}
+    fill(document, sizes, RESUMED)
     _keep_defaults(document, stored)
     lean = document.copy()
     for key, value in chosen["out_of_memory"].items():
@@ -113,12 +114,6 @@ def _keep_defaults(document: Document, stored: Mapping[str, Any]) -> None:
     for key in sorted(keys, key=lambda key: key not in _POLICY_KINDS):
         if not has_key(document, key) and _has_same_policy(document, stored, key):
             document.replace(key, kept_value(dict(stored), key), KEPT_DEFAULT)
-
-
-def _of_same_policies(
-    values: Mapping[str, Any], document: Document, stored: Mapping[str, Any]
-) -> dict[str, Any]:
-    return {key: value for key, value in values.items() if _has_same_policy(document, stored, key)}
 
 
 def keep_uninherited(document: Document, inherited: Iterable[str], stored: Mapping[str, Any]) -> None:

@@ -8,7 +8,6 @@ and no new version. Renaming or removing one, or changing its type or meaning, n
 entry in `UPGRADES` (CONTRIBUTING.md).
 """
 
-import contextlib
 import dataclasses
 import pickle
 import re
@@ -232,7 +231,7 @@ class _Unpickler(pickle.Unpickler):
 
 def pickled_entries(file: BufferedReader) -> Iterator[Any]:
     """Yield the header and controller steps of a pickled (version 1) event journal, as JSON-style dicts."""
-    with contextlib.suppress(EOFError, pickle.UnpicklingError):  # The last entry may be truncated.
+    with suppress(EOFError, pickle.UnpicklingError):  # The last entry may be truncated.
         info, files = _Unpickler(file).load()
         yield {"info": info, "files": {name: b64encode(each).decode() for name, each in files.items()}}
         while True:

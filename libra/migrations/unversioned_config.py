@@ -116,7 +116,7 @@ def _has_first_cmlfq(config: Tree) -> bool:
     return _is_cmlfq(config) and not value_of(config, f"{_ROUTER}.cmlfq_count_tool_tokens")
 
 
-def _has_planner(config: Tree) -> bool:
+def has_planner(config: Tree) -> bool:
     return bool(value_of(config, f"{_PLANNER}.enabled"))
 
 
@@ -133,7 +133,7 @@ UNVERSIONED: Final = Step(
         *(OldDefault(f"{_ROUTER}.{key}", was, "kept", _has_first_cmlfq) for key, was in _CMLFQ_RULES.items()),
         OldDefault(f"{_ROUTER}.cmlfq_buckets_follow_plan", False, "replayed", _is_cmlfq),
         *(
-            OldDefault(f"{_PLANNER}.{key}", was, "replayed", _has_planner)
+            OldDefault(f"{_PLANNER}.{key}", was, "replayed", has_planner)
             for key, was in _PLANNER_RULES.items()
         ),
         OldDefault("cost.rollout.dispersed_kv", "always", "estimate", _predates_gpu_fits),

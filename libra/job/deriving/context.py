@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from libra.config.executor.block import SamplingConfig
-from libra.config.schema import HeterogeneousRolloutConfig
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
 from libra.config.tasks.questions import DapoMathConfig, SearchR1Config
@@ -22,7 +21,7 @@ from libra.job.deriving.hardware import trained_folder
 from libra.job.deriving.table import RecordedSizes
 from libra.job.loading.profiles import VERSIONS
 from libra.job.spec import Spec, default_of
-from libra.job.workload import own_preset, preset_context
+from libra.job.workload import DEFAULT_CONTEXT, own_preset, preset_context
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
@@ -158,7 +157,7 @@ def cut_at_model_limit(spec: Spec) -> None:
 def _preset_context(workload: object) -> int:
     if isinstance(workload, PresetWorkload):
         return workload.max_context_tokens or load_preset(workload.preset).max_context_tokens
-    return default_of(HeterogeneousRolloutConfig, "max_model_len")
+    return DEFAULT_CONTEXT
 
 
 def _table_context(spec: Spec, table: RecordedSizes) -> int:

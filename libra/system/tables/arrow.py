@@ -20,11 +20,6 @@ def to_numbers(array: Any, dtype: type[np.generic] | None = None) -> npt.NDArray
     return np.frombuffer(array.buffers()[1], dtype, array.offset + len(array))[array.offset :]
 
 
-def from_floats(values: npt.NDArray[np.float64]) -> Any:
-    """Convert NumPy floats to an Arrow array, keeping NaN as NaN rather than null."""
-    return from_numbers(values)
-
-
 def from_numbers(values: npt.NDArray[Any], is_null: npt.NDArray[np.bool_] | None = None) -> Any:
     """Convert NumPy numbers or booleans to an Arrow array, keeping NaN as NaN rather than null."""
     kind = pa.from_numpy_dtype(values.dtype)

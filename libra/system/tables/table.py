@@ -20,7 +20,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from libra.core.errors import Text, UserError
-from libra.system.tables.arrow import compute, from_floats, to_numbers
+from libra.system.tables.arrow import compute, from_numbers, to_numbers
 from libra.system.tables.names import find_name, listed
 from libra.system.tables.streams import BadRecord
 
@@ -37,7 +37,7 @@ def to_array(values: Any) -> Any:
     if isinstance(values, pa.Array):
         return values
     if type(values) is np.ndarray and values.dtype == np.float64 and values.ndim == 1:
-        return from_floats(cast(Floats, values))
+        return from_numbers(cast(Floats, values))
     try:
         return pa.array(values)
     except (pa.ArrowException, OverflowError, UnicodeError):
