@@ -88,7 +88,6 @@ def _download(hub_id: str, folder: Path) -> dict[str, Any]:
     import huggingface_hub as hub
 
     repo, _, revision = hub_id.partition("@")
-    path = None
     try:
         if snapshot := cached_snapshot(repo, revision or None):
             path = snapshot / "config.json"

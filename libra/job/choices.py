@@ -140,7 +140,7 @@ def _with_remark(error: UserError, remark: Text) -> UserError:
 
 def refuse_ambiguous_files(document: Document) -> None:
     """Raise UserError if a `--set` path exists in both the current folder and the experiment's folder."""
-    for path, value in leaves(document.tree, lambda _, value: isinstance(value, dict)):
+    for path, value in leaves(document.tree):
         if len(document.origin(path).folders) < 2 or not _may_name_file(path, value):
             continue
         folders = document.folders_with_file(path)

@@ -83,7 +83,7 @@ def assumed_preset(resolved: Resolved) -> str | None:
     return simulated.preset if is_assumed and isinstance(simulated, PresetWorkload) else None
 
 
-def preset_context(name: str, context_tokens: int, *, has_limits: bool) -> int | None:
+def preset_context(name: str, context_tokens: int) -> int | None:
     """Return the `max_context_tokens` for simulating the preset `name` in place of real episodes.
 
     None means that no override is needed: `workload.limits` truncates the episodes, and the preset's own
@@ -91,10 +91,9 @@ def preset_context(name: str, context_tokens: int, *, has_limits: bool) -> int |
 
     Args:
         context_tokens: The job's `max_model_len`.
-        has_limits: Whether the job has `workload.limits`.
     """
     usual = max(load_preset(name).max_context_tokens, DEFAULT_CONTEXT)
-    return None if has_limits and context_tokens <= usual else context_tokens
+    return None if context_tokens <= usual else context_tokens
 
 
 def opened_workload(resolved: Resolved) -> WorkloadSource:

@@ -308,7 +308,7 @@ def derive_preset(spec: Spec, num_turns: int) -> list[str]:
     )
     if (name := next(fitting, None)) is None:
         return []
-    preset = PresetWorkload(preset=name, max_context_tokens=preset_context(name, context, has_limits=True))
+    preset = PresetWorkload(preset=name, max_context_tokens=preset_context(name, context))
     spec.experiment.workload = replace(workload, simulated=preset)
     spec.credit(SIMULATED, name, CHOSEN)
     notes = [
