@@ -19,6 +19,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
+from libra.config import at_least
 from libra.config.document import apply_sets, load_document
 from libra.config.reading.tree import DEFAULT, Document, KeyPath, Tree
 from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
@@ -46,7 +47,7 @@ from libra.job.choices import fill
 from libra.job.deriving.trainer import PLANS_MEMORY
 from libra.job.loading.aliases import SYNC_MODE
 from libra.job.resolve import resolve
-from libra.job.resolved import Resolved, flatten, to_plain
+from libra.job.resolved import Resolved, origins_of, to_plain
 from libra.job.sizes import check_sizes
 from libra.record.manifest import config_sha256
 from libra.system.secrets import without_secrets
@@ -82,8 +83,7 @@ class PipelineSection:
     def __post_init__(self) -> None:
         if not self.weight > 0:
             raise ValueError(f"weight must be above 0, not {self.weight:g}")
-        if self.rollout_tp < 0:
-            raise ValueError(f"rollout_tp must be at least 0, not {self.rollout_tp}")
+        at_least(self, 0, "rollout_tp")
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,9 +107,7 @@ class DualSection:
     """Overrides of the experiment, for both pipelines."""
 
     def __post_init__(self) -> None:
-        for name in ("rollout_gpus", "train_gpus", "rollout_tp"):
-            if getattr(self, name) < 0:
-                raise ValueError(f"{name} must be at least 0, not {getattr(self, name)}")
+        at_least(self, 0, "rollout_gpus", "train_gpus", "rollout_tp")
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,8 +184,7 @@ class FleetDocument:
     """
 
     def __post_init__(self) -> None:
-        if self.seed < 0:
-            raise ValueError(f"seed must be at least 0, not {self.seed}")
+        at_least(self, 0, "seed")
 
 
 _FIELDS: Final = {
@@ -385,7 +382,7 @@ def _uniform_tp(experiment: Document) -> int:
     if len(tp_sizes) == 1:
         return tp_sizes[0]
     raise UserError(
-        f"{experiment.origin(tuple(_INSTANCES.split('.')))}: {_INSTANCES}: has engines of "
+        f"{origin_at(experiment, _INSTANCES)}: {_INSTANCES}: has engines of "
         f"{', '.join(map(str, tp_sizes))} GPUs, but a fleet pipeline needs one size; set rollout_tp"
     )
 
@@ -459,20 +456,17 @@ class _ExperimentAdapter:
         Args:
             field: The pipeline's GPU list (`train` or `rollout`) from which the value is derived.
         """
-        given = self._own(dotted)
+        given = value_at(self.own, dotted)
         if given is not None and given != value:
             raise UserError(
-                f"{self.own.origin(tuple(dotted.split('.')))}: {dotted}: {given} disagrees with the mapping "
+                f"{origin_at(self.own, dotted)}: {dotted}: {given} disagrees with the mapping "
                 f"{'.'.join(map(str, self.place))}.{field}, by which it is {value}; leave it out"
             )
         self.experiment.replace(dotted, value, self.document.origin((*self.place, field)))
 
     def _set_default(self, key: str, value: Any, origin: str) -> None:
-        if self._own(key) is None:
+        if value_at(self.own, key) is None:
             self.experiment.replace(key, value, origin)
-
-    def _own(self, dotted: str) -> Any:
-        return value_at(self.own, dotted)
 
 
 def with_dual(
@@ -575,8 +569,7 @@ class ResolvedFleet:
         """Return `(key path, value, source)` for every setting, for `--show-config`."""
         tree = self.tree()
         experiments = {name: own.pop("experiment") for name, own in tree["fleet"]["pipelines"].items()}
-        rows: list[tuple[str, Any, str]] = []
-        flatten(tree, (), self.document, rows)
+        rows = origins_of(tree, self.document)
         for name in experiments:
             for path, value, origin in self.pipelines[name].resolved.origins():
                 rows.append((f"fleet.pipelines.{name}.experiment.{path}", value, origin))

@@ -24,10 +24,11 @@ from libra.core.streams import stream
 from libra.job.choices import Kind, without_choices
 from libra.job.loading.aliases import without_aliases
 from libra.job.policies.requirements import ahead_limits
-from libra.job.policies.sections import SECTIONS, kind_key
+from libra.job.policies.sections import kind_key, section_key
 from libra.job.problem import planning_problem
 from libra.job.router_files import HistoryPaths, history_paths
 from libra.job.spec import Spec
+from libra.migrations.tree import put
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.guard import described
 from libra.policies.kv_aware import KvAware
@@ -135,13 +136,12 @@ class Resolved:
         """Return the full config for another process of this job. It must not be stored or shown."""
         tree = to_plain(self.experiment)
         for role, chosen in self.policies.items():
-            section = SECTIONS[role]
             own = {
                 name: value
                 for name, value in to_plain(chosen.config).items()
                 if name not in SHARED_SETTINGS and name != kind_key(role)
             }
-            _put(tree, section, {kind_key(role): chosen.entry.kind, **own})
+            put(tree, section_key(role), {kind_key(role): chosen.entry.kind, **own})
         for name, block in self.private.items():
             tree[name] = to_plain(block)
         return without_aliases(tree)
@@ -152,9 +152,7 @@ class Resolved:
 
     def origins(self) -> list[tuple[str, Any, str]]:
         """Return `(key path, value, source)` for every setting, for `--show-config`."""
-        rows: list[tuple[str, Any, str]] = []
-        flatten(self.tree(), (), self.document, rows)
-        return rows
+        return origins_of(self.tree(), self.document)
 
     def shown(self) -> str:
         """Return the `--show-config` output: one line per setting, with its source."""
@@ -257,7 +255,7 @@ class Resolved:
 
     def history_paths(self) -> HistoryPaths | None:
         """Return the router's paths for reading and writing trajectory history, or None if no policy uses it."""
-        if not any("evidence" in chosen.entry.asks for chosen in self.policies.values()):
+        if not self.asks_for("evidence"):
             return None
         return history_paths(self.policies["routing"].config)
 
@@ -347,20 +345,15 @@ def to_plain(value: Any) -> Any:
     return value
 
 
-def _put(tree: Tree, section: KeyPath, value: Any) -> None:
-    for name in section[:-1]:
-        tree = tree[str(name)]
-    tree[str(section[-1])] = value
-
-
-def flatten(value: Any, place: KeyPath, document: Document, rows: list[tuple[str, Any, str]]) -> None:
-    """Append `(key path, value, source)` to `rows` for every leaf of `value`, located at key path `place`."""
-    is_tree = _is_section(place, value)
-    for path, leaf in leaves(value, _is_section, place) if is_tree else [(place, value)]:
+def origins_of(tree: Tree, document: Document) -> list[tuple[str, Any, str]]:
+    """Return `(key path, value, source)` for every leaf of a resolved config."""
+    rows: list[tuple[str, Any, str]] = []
+    for path, leaf in leaves(tree, _is_section):
         origin = document.origin(path)
         if not (_is_given(document.tree, path) or path in document.origins or origin.rank <= Rank.CHOSEN):
             origin = DEFAULT
         rows.append((dotted(path), leaf, origin.label))
+    return rows
 
 
 def _is_section(path: KeyPath, value: Any) -> bool:

@@ -8,18 +8,20 @@ from math import ceil
 from typing import Any, Final
 
 from libra.config.executor.block import ExecutorConfig
-from libra.config.reading.tree import Document, KeyPath, Origin
+from libra.config.reading.tree import Document, KeyPath, Origin, dotted
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.config.validate import named_field, nearest_hint, validate
 from libra.core.asynchrony import AGE, AHEAD
 from libra.core.errors import Subject, UserError
+from libra.job.choices import is_chosen
 from libra.job.deriving.asynchrony import check_starts_ahead, check_work_ahead
 from libra.job.deriving.episodes import derive_episodes
 from libra.job.deriving.executor_block import (
     derive_api_server,
     derive_kv_cache,
     executor_of,
+    lacks_sync_waiver,
     with_derived_settings,
 )
 from libra.job.deriving.mix import derive_mix_episodes
@@ -101,6 +103,26 @@ def _without_syncs(experiment: ExperimentConfig, spec: Spec) -> ExperimentConfig
     for key, value in limits.items():
         spec.credit(key, value, Origin("executor.weight_sync.mode none"))
     return replace(experiment, **limits)
+
+
+def lifted_limit_notes(given: Spec, experiment: ExperimentConfig) -> list[str]:
+    """Return a note on each limit that the user set, and that a run without weight sync lifts.
+
+    It is no error, because a base config often sets the limits, and a variable turns the sync off.
+
+    Args:
+        given: The job before any key was derived.
+    """
+    # A real run that has not confirmed the mode is about to be rejected, in one line.
+    if experiment.cost.sync.mode != "none" or (given.runs and lacks_sync_waiver(given)):
+        return []
+    return [
+        f"note: {key} is {getattr(experiment, key)}, not {value:g} ({origin_at(given.document, key)}), because "
+        "with weight_sync.mode none no step may wait for new weights"
+        for key in ("sync_interval", AGE, AHEAD)
+        if not is_chosen(given.document, key)
+        and (value := getattr(given.experiment, key)) < getattr(experiment, key)
+    ]
 
 
 def _with_plans_as_applied(experiment: ExperimentConfig, spec: Spec) -> ExperimentConfig:
@@ -203,16 +225,15 @@ def _choose(role: Role, given: Any, experiment: ExperimentConfig, spec: Spec) ->
         raise
     except (Exception, SystemExit) as error:  # Raised by the validation in a user-defined config class.
         what = described(error, entry.config.__module__)
-        place = ".".join(map(str, section))
         raise UserError(
-            f"{entry.kind} refuses its config: {what}", place=document.origin(section), key=place
+            f"{entry.kind} refuses its config: {what}", place=document.origin(section), key=dotted(section)
         ) from error
     return ChosenPolicy(entry, config)
 
 
 def _entry(role: Role, kind: object, document: Document) -> PolicyEntry:
     path = (*SECTIONS[role], kind_key(role))
-    key = ".".join(map(str, path))
+    key = dotted(path)
     if not isinstance(kind, str):
         raise UserError(
             (Subject(key), f" must name a policy, such as {DEFAULT_KINDS[role]}"), place=document.origin(path)
@@ -228,9 +249,7 @@ def _check_keys(own: dict[str, Any], entry: PolicyEntry, document: Document) -> 
     section, key = SECTIONS[entry.role], kind_key(entry.role)
     declared = {field.name for field in dataclasses.fields(entry.config)}
     for name in own:
-        at = partial(
-            UserError, place=document.origin((*section, name)), key=".".join(map(str, (*section, name)))
-        )
+        at = partial(UserError, place=document.origin((*section, name)), key=dotted((*section, name)))
         if name in SHARED_SETTINGS:
             raise at(f"set {name} at the top of the experiment; every policy shares it")
         if name in declared:
@@ -255,4 +274,4 @@ def _check_replicas(config: Any, tp_degrees: list[int], section: KeyPath, docume
     except ValueError as error:
         field, rest = named_field(error)
         path = (*section, field)
-        raise UserError((Subject(".".join(map(str, path))), rest), place=document.origin(path)) from None
+        raise UserError((Subject(dotted(path)), rest), place=document.origin(path)) from None
