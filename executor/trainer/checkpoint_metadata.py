@@ -3,7 +3,7 @@
 - Format 1 (no `format_version` key) has `version` and `with_optimizer`.
 - Format 2 adds `model_path`, the initial model's folder, and stores that model's config and tokenizer in
   `model/` beside this file.
-- Format 3 adds `adam_steps`, which earlier formats keep in Megatron's `common.pt`.
+- Format 3 adds `adam_steps`, which earlier formats keep in Megatron's common state.
 - Format 4, written only by the FSDP backend, adds `fsdp`: the `lora` settings or null, a digest of the `base`
   model, the compute `dtype` and, if training began from an adapter, its digest as `start`.
 

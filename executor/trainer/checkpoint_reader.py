@@ -9,6 +9,7 @@ import pickle
 import re
 import warnings
 from collections.abc import Iterator
+from io import BytesIO
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
@@ -16,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemReader
-from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
+from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex, TensorStorageMetadata
 from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPlanner
 from torch.distributed.checkpoint.state_dict_loader import load
 
@@ -71,6 +72,18 @@ class CheckpointReader(FileSystemReader):
         if any(item.type != LoadItemType.TENSOR for item in plan.items):
             raise pickle.UnpicklingError("an entry is not a tensor")
         return super().read_data(plan, planner)
+
+    def read_common_state(self) -> Any:
+        """Load what Megatron's own writer stored besides tensors, in checkpoint formats 1 and 2.
+
+        Megatron-Core 0.16 wrote that to `common.pt`, and 0.19 to an entry among the tensors.
+        """
+        stored: Any = self.read_metadata().storage_data
+        if (entry := stored.get(MetadataIndex("common_state/shard_0_1"))) is None:
+            return torch.load(Path(self.path, "common.pt"), map_location="cpu", weights_only=True)
+        with Path(self.path, entry.relative_path).open("rb") as file:
+            file.seek(entry.offset)
+            return torch.load(BytesIO(file.read(entry.length)), map_location="cpu", weights_only=True)[0]
 
 
 class _KnownClasses(pickle.Unpickler):

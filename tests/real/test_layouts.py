@@ -212,7 +212,10 @@ def test_the_switches_move_and_shrink_the_state(root):
 
 @pytest.mark.parametrize("version", versions_with("trainer"))
 def test_a_stored_checkpoint_is_taken_up_whole_under_another_layout(root, version):
-    """A tied MoE in bfloat16 after three steps, of which one had no signal."""
+    """A tied MoE in bfloat16 after three steps, of which one had no signal.
+
+    Commit 3cbee70 wrote `checkpoint-v2` with Megatron-Core 0.19.2, which leaves no `common.pt`.
+    """
     import torch
     from torch.distributed import checkpoint
 
@@ -221,7 +224,7 @@ def test_a_stored_checkpoint_is_taken_up_whole_under_another_layout(root, versio
         found = {
             key: torch.empty(e.size, dtype=e.properties.dtype)
             for key, e in entries.items()
-            if "_extra_state" not in key
+            if "_extra_state" not in key and not key.startswith("common_state/")
         }
         checkpoint.load(found, checkpoint_id=folder, no_dist=True)
         return found

@@ -83,7 +83,7 @@ def load(model: Any, optimizer: ShardedAdam, folder: str | Path) -> int:
 
 def _legacy_adam_steps(folder: Path) -> int:
     """Read Adam's step count from Megatron's common state, where checkpoint formats 1 and 2 store it."""
-    stored: Any = torch.load(folder / "common.pt", map_location="cpu", weights_only=True)["optimizer"]
+    stored: Any = CheckpointReader(folder).read_common_state()["optimizer"]
     # In bfloat16, the state is nested one level deeper.
     return int(stored.get("optimizer", stored)["state"]["common_step"])
 
