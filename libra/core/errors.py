@@ -9,10 +9,12 @@ command line's wording. The same error can thus mention `--out` on the command l
 text in the message stays as it is.
 """
 
+import contextlib
+import os
 import sys
 import traceback
+import warnings
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import PurePath
 from types import FrameType, TracebackType
@@ -262,7 +264,7 @@ def _python_line(error: UserError) -> str:
     return error.worded(in_python)
 
 
-@contextmanager
+@contextlib.contextmanager
 def worded_for_python(word: Callable[[UserError], str] = _python_line) -> Generator[None]:
     """Reword any `UserError` from this block or function to mention Python arguments, not CLI flags.
 
@@ -307,6 +309,14 @@ class ResultWarning(UserWarning):
     For example, work was rejected or dropped, prompts ran out, or the compared variants use cost models from
     different sources.
     """
+
+
+def warn_caller(text: str, category: type[Warning] = ResultWarning) -> None:
+    """Issue a warning that points to the user's line that called Libra, however deep inside Libra it arises."""
+    root = PurePath(__file__).parents[2]
+    own = [f"{root / package}{os.sep}" for package in ("libra", "sim", "executor")]
+    decorators = contextlib.__file__.removesuffix(".py")  # A prefix must be shorter than the file's path.
+    warnings.warn(text, category, skip_file_prefixes=(*own, decorators))  # noqa: TID251
 
 
 def refused_by_file_system(error: OSError) -> str:

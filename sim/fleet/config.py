@@ -22,7 +22,7 @@ from libra.policies.base import SHARED_SETTINGS
 from libra.record.fleet_runs.metrics import FleetRun, Standing
 from libra.workloads.environment import episode_slots, prompt_limit
 from sim.backend.cluster import build_backend
-from sim.backend.config import FaultConfig
+from sim.backend.config import FaultConfig, SimConfig
 from sim.backend.driver import SimulatedBackend
 
 
@@ -81,6 +81,17 @@ class FleetSimConfig:
                 raise ValueError(f"{name} must be above 0, not {getattr(self, name):g}")
         if not self.stop_s >= 0:
             raise ValueError(f"stop_s must be at least 0, not {self.stop_s:g}")
+
+
+def check_modelled(resolved: Resolved) -> None:
+    """Raise UserError if a pipeline has a `sim` setting that only a run of its own follows."""
+    for name in ("group_reward_s", "host", "merged_turns", "scale", "estimate"):
+        if (value := getattr(resolved.private["sim"], name)) != getattr(SimConfig(), name):
+            raise UserError(
+                f"{value}, but a simulated fleet does not model it; leave it out",
+                place=resolved.document.origin(("sim", name)),
+                key=f"sim.{name}",
+            )
 
 
 def check_turn_level(resolved: Resolved) -> None:
