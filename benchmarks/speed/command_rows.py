@@ -117,8 +117,8 @@ str(s); cell("print(sweep)")
 draw(s.plot_differences()); cell("plot_differences")
 """
 _LARGE_CELLS: Final = """
-from sim.results.sweep import open_result
-r = open_result("run32"); cell("open_result")
+from sim.results.run import RunResult
+r = RunResult("run32"); cell("open the run")
 str(r); cell("print(run)")
 r.turns; cell("turns")
 r.trajectories; cell("trajectories")
