@@ -5,7 +5,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -32,7 +31,7 @@ from libra.config.reading.locating import with_origin
 from libra.config.reading.tree import SET, Document, Rank, argument
 from libra.config.trl import GRPO
 from libra.config.unchecked import value_at
-from libra.core.errors import ResultWarning, RunFinished, UserError, worded_for_python
+from libra.core.errors import RunFinished, UserError, warn_caller, worded_for_python
 from libra.job.loading.steps import name_of
 from libra.job.planned_file import dumped, standing_alone
 from libra.job.policies.sections import section_key
@@ -232,7 +231,7 @@ def train(
 def _warn_if_stopped(root: Path) -> None:
     if (state := RunState.read(root)).phase == "stopped":
         line = f"{root}: the run was stopped at step {state.step} of {state.total_steps}; the same call resumes it"
-        warnings.warn(line, ResultWarning, stacklevel=4)
+        warn_caller(line)
 
 
 def _policies_of(roles: Mapping[Any, Policy | None], config: Any, keys: Mapping[str, Any]) -> Document:

@@ -2,7 +2,6 @@
 
 import linecache
 import sys
-import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,7 +11,7 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, cast
 
-from libra.core.errors import ResultWarning
+from libra.core.errors import warn_caller
 from libra.usercode.digest import code_of, nested_code
 from libra.usercode.sources import imports_in, is_users_file
 
@@ -49,11 +48,9 @@ def reload_edited(*arguments: object) -> None:
             remember(name)
         held.update(modules)
         for file in edited_files(modules):
-            warnings.warn(
+            warn_caller(
                 f"{file} was edited, but {cls.__name__} runs as Python loaded it; reload that module with "
-                "importlib.reload and import from it again, or name the policy as file.py:Class",
-                ResultWarning,
-                stacklevel=4,
+                "importlib.reload and import from it again, or name the policy as file.py:Class"
             )
     for file in unload_edited(held):
         linecache.checkcache(str(file))

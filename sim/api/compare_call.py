@@ -1,9 +1,8 @@
 """`sim.compare`, which shows the metrics of several runs side by side."""
 
-import warnings
 from collections.abc import Mapping, Sequence
 
-from libra.core.errors import ResultWarning
+from libra.core.errors import warn_caller
 from libra.results.run import RecordedRun
 from sim.api.arguments import GivenRun, baseline_run, named_runs
 from sim.api.job_check import warn_if_resumed
@@ -43,5 +42,5 @@ def compare(
         warn_if_resumed(name, result)
     found = comparison_of({name: result.record for name, result in results.items()}, base)
     for line in found.warnings:
-        warnings.warn(line, ResultWarning, stacklevel=2)
+        warn_caller(line)
     return found

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import logging
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from libra.config.reading.tree import DEFAULT
-from libra.core.errors import ResultWarning, worded_for_python
+from libra.core.errors import warn_caller, worded_for_python
 from libra.core.events import RunStarted
 from libra.job.loading.aliases import ALIASES
 from libra.job.loading.steps import is_real_job
@@ -177,11 +176,9 @@ def warn_if_resumed(name: str, result: RecordedRun) -> None:
         return
     first = next(result.record.steps(), None)
     if first is not None and isinstance(first.event, RunStarted) and first.event.version:
-        warnings.warn(
+        warn_caller(
             f"{name} was resumed, so its metrics cover only the steps after step {first.event.version}; compare "
-            "rates, not totals",
-            ResultWarning,
-            stacklevel=3,
+            "rates, not totals"
         )
 
 
@@ -191,9 +188,9 @@ def _warn(runs: Sequence[RunResult], problems: Iterable[str], of_result: Iterabl
             # A fix follows a semicolon. Unless logging is configured, only such a note goes to stderr.
             logging.getLogger("libra").log(logging.WARNING if ";" in note else logging.INFO, "note: %s", note)
     for line in (*_unapplied_splits(runs), *problems):
-        warnings.warn(line, stacklevel=5)
+        warn_caller(line, UserWarning)
     for line in of_result:
-        warnings.warn(line, ResultWarning, stacklevel=5)
+        warn_caller(line)
 
 
 def _unapplied_splits(runs: Iterable[RunResult]) -> list[str]:

@@ -6,7 +6,6 @@ import pickle
 import random  # noqa: TID251 - only to see whether a policy draws from it
 import shutil
 import tempfile
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -20,7 +19,7 @@ import numpy as np
 from libra.config.document import apply_overrides
 from libra.core import events as ev
 from libra.core.actions import AbortTurn, Action, DropTrajectory, SetTimer, Step
-from libra.core.errors import PolicyError, UserError, worded_for_python
+from libra.core.errors import PolicyError, UserError, warn_caller, worded_for_python
 from libra.core.ids import DropReason, EndReason, Place, WeightVersion
 from libra.core.invariants import InvariantViolation
 from libra.core.views import ClusterView
@@ -364,10 +363,10 @@ class _Check:
             self._simulate("a resumed run", resolved, self._checkpoint, resumes=True)
         for entry in own:
             if not has_state_dict(entry.policy):
-                warnings.warn(
+                warn_caller(
                     f"{entry.policy.__name__} resumes without its state; give it state_dict and load_state_dict, "
                     "and return {} if it has no state",
-                    stacklevel=4,
+                    UserWarning,
                 )
 
     def run_once(self, name: str) -> None:
@@ -391,10 +390,10 @@ class _Check:
         try:
             self._simulate("a run with start_ahead", resolved)
         except PolicyError:
-            warnings.warn(
+            warn_caller(
                 f"{admission.policy.__name__} fails with start_ahead; give it admits_in_order = False, or see the "
                 f"error with set={settings}",
-                stacklevel=4,
+                UserWarning,
             )
 
     def _check_determinism(self, first: Watch) -> None:

@@ -1,12 +1,11 @@
 """`sim.run`, which simulates one job."""
 
-import warnings
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from libra.core.errors import ResultWarning, UserError
+from libra.core.errors import UserError, warn_caller
 from libra.core.ids import EndReason
 from libra.core.names import explains_keywords
 from libra.job.sources.arguments import Experiment, Policy
@@ -99,9 +98,9 @@ def run(
     if problems and reason is not EndReason.TIME_LIMIT:
         raise UserError(f"{problems[0]}; what happened is in {directory}")
     if problems:
-        warnings.warn(problems[0], stacklevel=3)
+        warn_caller(problems[0], UserWarning)
     if global_random_state() != random_state and any(each.is_own for each in entries_of([job])):
-        warnings.warn(_GLOBAL_RANDOM, ResultWarning, stacklevel=3)
+        warn_caller(_GLOBAL_RANDOM)
     delete_when_unreferenced(temporary, [result.record])
     warn_of_run(result)
     return result

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from libra.core.asynchrony import AGE, AHEAD, NO_AGE_LIMIT, limits_label
-from libra.core.errors import ResultWarning, UserError, option
+from libra.core.errors import ResultWarning, UserError, option, warn_caller
 from libra.core.names import explains_keywords
 from libra.job.choices import is_chosen
 from libra.job.deriving.asynchrony import staleness_window
@@ -74,7 +74,7 @@ def sweep_staleness(
         sweep = sweep_call.sweep(experiment, seeds=seeds, set=settings, out=out, jobs=jobs, fresh=fresh)
     result = StalenessResult(sweep, dict(zip(points, pairs, strict=True)))
     for line in result.warnings:
-        warnings.warn(line, ResultWarning, stacklevel=3)
+        warn_caller(line)
     return result
 
 

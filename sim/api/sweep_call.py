@@ -2,13 +2,12 @@
 
 import os
 import sys
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
 from libra.config.reading.tree import Document
-from libra.core.errors import worded_for_python
+from libra.core.errors import warn_caller, worded_for_python
 from libra.core.names import explains_keywords
 from libra.job.policies.snapshots import check_can_travel, is_from_main
 from libra.job.resolved import Resolved
@@ -207,7 +206,7 @@ def sweep(
     try:
         with opened_sweep(directory, grid, document, provenance(), level=record, fresh=fresh) as output:
             for warning in grid.warnings:
-                _warn(warning)
+                warn_caller(warning, UserWarning)
             _, failed = run_sweep(output, grid.cells, where, estimate_option="estimate=True" * is_watched())
             if wait and chosen.kind == "slurm":
                 SweepJob(directory).wait()
@@ -246,7 +245,3 @@ def _check_processes(resolved: Iterable[Resolved]) -> None:
         for entry in entries_of(resolved):
             if is_from_main(entry.kind):
                 check_can_travel(capture({entry.kind: entry.policy}), "use jobs=1")
-
-
-def _warn(text: str) -> None:
-    warnings.warn(text, stacklevel=2)

@@ -172,6 +172,14 @@ def test_failed_cells_are_told():
         sim.sweep(QUICKSTART, {"raises": Raises}, seeds=2, set=GRID)
 
 
+def test_a_warning_points_to_the_callers_line():
+    axes = {"size": {"small": {"max_concurrent_rollouts": 8}, "other": {"sync_interval": 2}}}
+    settings = {**TINY, "max_concurrent_rollouts": 16, "sweep.axes": axes, "sweep.baseline": None}
+    with pytest.warns(UserWarning, match="max_concurrent_rollouts") as caught:
+        sim.sweep(QUICKSTART, set=settings, seeds=1, jobs=1)
+    assert {each.filename for each in caught} == {__file__}
+
+
 def test_a_run_that_was_cut_off_is_returned_with_a_warning():
     with pytest.warns(UserWarning, match=r"the run was cut off at sim\.max_sim_s = 1 s"):
         found = sim.run(QUICKSTART, set={**TINY, "sim.max_sim_s": 1.0})
