@@ -19,13 +19,13 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
-from libra.config import at_least
 from libra.config.document import apply_sets, load_document
 from libra.config.reading.tree import DEFAULT, Document, KeyPath, Tree
 from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.config.validate import take_private, validate
 from libra.core.errors import UserError
+from libra.core.ranges import at_least
 from libra.core.streams import stream
 from libra.cost.transitions import TransitionCost
 from libra.fleet.allocators.registry import ALLOCATORS, DEFAULT_ALLOCATOR, make_allocator

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from functools import reduce
 from typing import Any, ClassVar, Final, Optional, Self, cast, get_args, get_type_hints
 
-from libra.config import at_least
 from libra.config.document import locate_files
 from libra.config.executor.block import (
     EnginesConfig,
@@ -41,6 +40,7 @@ from libra.config.tasks.registry import (
 from libra.config.unchecked import origin_at
 from libra.config.validate import PRIVATE_BLOCKS, construct, nearest_hint, validate
 from libra.core.errors import UserError, all_of
+from libra.core.ranges import at_least
 from libra.cost.config import CostConfig
 from libra.cost.layers import LoraConfig
 from libra.cost.serving.sources import RolloutCostConfig

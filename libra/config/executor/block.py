@@ -5,11 +5,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final, Literal
 
-from libra.config import at_least, not_negative, positive
 from libra.config.executor.overlong import OverlongConfig
 from libra.config.executor.trainer import TrainerConfig
 from libra.config.launchers import abilities_of
 from libra.core.errors import UserError
+from libra.core.ranges import at_least, not_negative, positive
 from libra.system.ports import parse_ports
 
 _NON_TRUNCATING_KEYS: Final = ("max_new_tokens", "temperature", "stop", "seeded")

@@ -8,8 +8,8 @@ import math
 from dataclasses import dataclass, field
 from typing import Final, Literal, Self
 
-from libra.config import at_least, not_negative, positive
 from libra.core.errors import UserError
+from libra.core.ranges import at_least, not_negative, positive
 from libra.cost.training.layout import Recompute, TrainerKeys
 from libra.cost.training.layout_search import TrainerOptimizerConfig
 

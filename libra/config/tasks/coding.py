@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-from libra.config import at_least, not_negative, positive
 from libra.config.tasks.parts import SandboxConfig
+from libra.core.ranges import at_least, not_negative, positive
 
 FOLDERS: Final = "{folders}"
 _VARIABLE: Final = re.compile(r"[A-Za-z_*][\w*]*", re.ASCII)

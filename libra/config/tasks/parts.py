@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from libra.config import at_least, not_negative, positive
+from libra.core.ranges import at_least, not_negative, positive
 
 CORE_FRACTION: Final = 0.75
 """The fraction of a node's cores for sandboxes. The rest are for its engines, trainer ranks and driver."""

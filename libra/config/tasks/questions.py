@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from math import comb
 from typing import Any, Final, Literal
 
-from libra.config import at_least, not_negative, positive
 from libra.config.tasks.parts import ColumnsConfig, DialogueConfig, GraderConfig, Part, SandboxConfig
+from libra.core.ranges import at_least, not_negative, positive
 
 INDEX_SUFFIX: Final = ".sqlite"
 NUM_CONNECTIONS: Final = 4

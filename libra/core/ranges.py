@@ -1,0 +1,27 @@
+"""Range checks for the `__post_init__` of a config class.
+
+Each skips a field that is None, and starts its message with the field's name, by which validation finds the file and
+line.
+"""
+
+
+def at_least(config: object, least: int, *names: str) -> None:
+    """Raise ValueError if any of the named fields of `config` is less than `least`."""
+    for name in names:
+        if (value := getattr(config, name)) is not None and value < least:
+            raise ValueError(f"{name} must be at least {least}, not {value}")
+
+
+def positive(config: object, *names: str) -> None:
+    """Raise ValueError unless each of the named fields of `config` is above 0."""
+    for name in names:
+        if (value := getattr(config, name)) is not None and not value > 0:
+            raise ValueError(f"{name} must be positive, got {value}")
+
+
+def not_negative(config: object, *names: str, hint: str = "") -> None:
+    """Raise ValueError unless each of the named fields of `config` is 0 or more. `hint` says what 0 means."""
+    for name in names:
+        if (value := getattr(config, name)) is not None and not value >= 0:
+            remark = f" ({hint})" if hint else ""
+            raise ValueError(f"{name} must not be negative{remark}, got {value}")
