@@ -8,29 +8,22 @@ import dataclasses
 import inspect
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias, get_type_hints
 
 from libra.core.errors import UserError
-from libra.policies.admission import Admission, AdmissionConfig
+from libra.policies.admission import Admission
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE
-from libra.policies.kv_aware import KvAware, KvAwareConfig
-from libra.policies.over_provision import (
-    OverProvision,
-    OverProvisionConfig,
-    TailBatching,
-    TailBatchingConfig,
-    VerlRefill,
-    VerlRefillConfig,
-)
-from libra.policies.recovery import Recovery, RecoveryConfig
-from libra.policies.replanning.replan import Replan, ReplanConfig
-from libra.policies.routing.cmlfq import Cmlfq, CmlfqConfig
-from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig, Oracle, OracleConfig
-from libra.policies.routing.la_mlfq import LaMlfq, LaMlfqConfig
-from libra.policies.routing.length_baselines import IdTurn, IdTurnConfig, LengthAware, LengthAwareConfig
-from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig, VerlRouter, VerlRouterConfig
-from libra.policies.routing.srpt import Srpt, SrptConfig
-from libra.policies.train_loop import TrainLoop, TrainLoopConfig
+from libra.policies.kv_aware import KvAware
+from libra.policies.over_provision import OverProvision, TailBatching, VerlRefill
+from libra.policies.recovery import Recovery
+from libra.policies.replanning.replan import Replan
+from libra.policies.routing.cmlfq import Cmlfq
+from libra.policies.routing.cmlfq_cost import CmlfqCost, Oracle
+from libra.policies.routing.la_mlfq import LaMlfq
+from libra.policies.routing.length_baselines import IdTurn, LengthAware
+from libra.policies.routing.load_balance import LoadBalance, VerlRouter
+from libra.policies.routing.srpt import Srpt
+from libra.policies.train_loop import TrainLoop
 from libra.policies.user_code_checks import place_of, takes
 from libra.usercode.classes import is_importable, load_class
 from libra.usercode.loading import config_class
@@ -76,9 +69,8 @@ class PolicyEntry:
         return ""
 
 
-def _entry(
-    kind: str, role: Role, policy: type[Any], config: type[Any]
-) -> tuple[tuple[Role, str], PolicyEntry]:
+def _entry(kind: str, role: Role, policy: type[Any]) -> tuple[tuple[Role, str], PolicyEntry]:
+    config = get_type_hints(policy.__init__)["config"]
     return (role, kind), PolicyEntry(kind, role, policy, config, _requested_dependencies(policy))
 
 
@@ -90,23 +82,23 @@ def _requested_dependencies(policy: type[Any]) -> frozenset[str]:
 
 BUILT_IN: dict[tuple[Role, str], PolicyEntry] = dict(
     [
-        _entry("concurrency_and_staleness", "admission", Admission, AdmissionConfig),
-        _entry("kv_aware", "admission", KvAware, KvAwareConfig),
-        _entry("over_provision", "admission", OverProvision, OverProvisionConfig),
-        _entry("tail_batching", "admission", TailBatching, TailBatchingConfig),
-        _entry("verl_refill", "admission", VerlRefill, VerlRefillConfig),
-        _entry("async_grpo", "training", TrainLoop, TrainLoopConfig),
-        _entry("replan", "planning", Replan, ReplanConfig),
-        _entry("load_balance", "routing", LoadBalance, LoadBalanceConfig),
-        _entry("length_aware", "routing", LengthAware, LengthAwareConfig),
-        _entry("cmlfq", "routing", Cmlfq, CmlfqConfig),
-        _entry("cmlfq_cost", "routing", CmlfqCost, CmlfqCostConfig),
-        _entry("la_mlfq", "routing", LaMlfq, LaMlfqConfig),
-        _entry("id_turn", "routing", IdTurn, IdTurnConfig),
-        _entry("srpt", "routing", Srpt, SrptConfig),
-        _entry("verl", "routing", VerlRouter, VerlRouterConfig),
-        _entry("oracle", "routing", Oracle, OracleConfig),
-        _entry("give_up_or_restart", "recovery", Recovery, RecoveryConfig),
+        _entry("concurrency_and_staleness", "admission", Admission),
+        _entry("kv_aware", "admission", KvAware),
+        _entry("over_provision", "admission", OverProvision),
+        _entry("tail_batching", "admission", TailBatching),
+        _entry("verl_refill", "admission", VerlRefill),
+        _entry("async_grpo", "training", TrainLoop),
+        _entry("replan", "planning", Replan),
+        _entry("load_balance", "routing", LoadBalance),
+        _entry("length_aware", "routing", LengthAware),
+        _entry("cmlfq", "routing", Cmlfq),
+        _entry("cmlfq_cost", "routing", CmlfqCost),
+        _entry("la_mlfq", "routing", LaMlfq),
+        _entry("id_turn", "routing", IdTurn),
+        _entry("srpt", "routing", Srpt),
+        _entry("verl", "routing", VerlRouter),
+        _entry("oracle", "routing", Oracle),
+        _entry("give_up_or_restart", "recovery", Recovery),
     ]
 )
 
