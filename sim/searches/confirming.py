@@ -54,6 +54,10 @@ class Confirmed:
         """Return a metric's mean over the seeds."""
         return fmean(each.metrics[metric] for each in self.measurements)
 
+    def first(self, count: int) -> "Confirmed":
+        """Return the results of only the first `count` seeds."""
+        return Confirmed(self.source, self.trials[:count], self.measurements[:count])
+
     def against(self, baseline: "Confirmed", range_percent: tuple[float, float] | None = None) -> Judgement:
         """Judge this setup's throughput against the baseline's, on the seeds that both have."""
         return judge(

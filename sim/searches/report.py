@@ -256,19 +256,19 @@ def _baseline_row(space: Space, given: Confirmed) -> dict[str, Any]:
     job = space.given
     setup = f"{placement_of(job.tree())}, {job.experiment.max_concurrent_rollouts} in flight"
     name = "the planner's" if has_no_split(space) else AS_GIVEN
-    return {"choice": name, "setup": setup, **_metrics(space, given)}
+    return {"choice": name, "setup": setup, **_metrics(space, given, given)}
 
 
 def _row(choice: Choice, given: Confirmed, across: GainRange | None) -> dict[str, Any]:
     row = {
         "choice": choice.name,
         "setup": str(choice.setup),
-        **_metrics(choice.space, choice.confirmed),
+        **_metrics(choice.space, choice.confirmed, given),
     }
     return row | ({} if given.error else _gain(given, choice.confirmed, across)) | {"file": choice.file}
 
 
-def _metrics(space: Space, confirmed: Confirmed) -> dict[str, Any]:
+def _metrics(space: Space, confirmed: Confirmed, given: Confirmed) -> dict[str, Any]:
     source = confirmed.source
     whole_job = replace(confirmed.trials[0], num_steps=source.given.experiment.total_steps)
     experiment = source.cell(whole_job).resolve().experiment
@@ -278,14 +278,23 @@ def _metrics(space: Space, confirmed: Confirmed) -> dict[str, Any]:
         "num_gpus": experiment.cluster.num_gpus,
         "batches_ahead": experiment.batches_ahead,
         "live_sandboxes": _live_sandboxes(experiment) if has_sandboxes else None,
-        "tokens_per_s": confirmed.rate,
+        "tokens_per_s": _mean_of_all_seeds("trained_tokens_per_s", confirmed, given),
         "num_seeds": len(confirmed.trials),
         "staleness_mean": confirmed.mean("staleness_mean"),
         "staleness_max": max(each.metrics["staleness_max"] for each in confirmed.measurements),
-        "hours": confirmed.mean("job_hours"),
-        "gpu_hours": confirmed.mean("job_gpu_hours"),
+        "hours": _mean_of_all_seeds("job_hours", confirmed, given),
+        "gpu_hours": _mean_of_all_seeds("job_gpu_hours", confirmed, given),
         "is_estimate": any(each.is_estimate for each in confirmed.measurements),
     }
+
+
+def _mean_of_all_seeds(metric: str, own: Confirmed, given: Confirmed) -> float:
+    """Estimate a setup's mean on all the baseline's seeds from its first ones, so that the table's rows compare.
+
+    This is the ratio estimator: own(first seeds) * given(all seeds) / given(first seeds).
+    """
+    scale = 1.0 if given.error else given.mean(metric) / given.first(len(own.trials)).mean(metric)
+    return own.mean(metric) * scale
 
 
 def _live_sandboxes(experiment: ExperimentConfig) -> int:

@@ -148,7 +148,8 @@ class Stages:
         """Search for alternatives to the winning setup, and write their experiment files."""
         given, winner, fresh = found.given, found.winner, self._seeds_of(found)
         chooser = Chooser(found.raced.checked, self.scope, self.rounds, fresh, self.progress)
-        others = chooser.choices(winner, found.raced.standings)
+        on_same_seeds = replace(winner, confirmed=winner.confirmed.first(len(fresh.seeds)))
+        others = chooser.choices(on_same_seeds, found.raced.standings)
         for choice in others:
             write_setup(self.directory / choice.file, choice.space, choice.setup)
         found.content |= overview_of(given, [winner, *others], found.across, chooser.notes)

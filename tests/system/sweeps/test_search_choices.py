@@ -10,6 +10,7 @@ import pytest
 import sim
 from libra.core.errors import UserError
 from sim.searches import progress
+from sim.searches.choices import Chooser
 from sim.searches.confirming import Confirmed
 from sim.searches.files import _write_with_backup
 from sim.searches.space import Space
@@ -93,6 +94,27 @@ def test_each_choices_file_runs_with_its_figures(found):
         runs = [sim.run(row.file, seed=seed, record="summary") for seed in found.confirmation["seeds"]]
         assert sum(run.summary["trained_tokens_per_s"] for run in runs) / 2 == pytest.approx(row.tokens_per_s)
         assert for_simulator(row.file).experiment.cluster.num_gpus == row.num_gpus
+
+
+def test_choices_on_fewer_seeds_than_the_winner_are_chosen_and_shown_on_equal_terms(tmp_path, monkeypatch):
+    parents, choices = [], Chooser.choices
+
+    def recording(self, winner, standings):
+        parents.append(winner.confirmed)
+        return choices(self, winner, standings)
+
+    monkeypatch.setattr("sim.searches.confirming._is_clear", lambda _: False)
+    monkeypatch.setattr(Chooser, "choices", recording)
+    job = slow_tools(tmp_path, total_steps=2, **TWO_GPUS)
+    rows = sim.search(job, out=tmp_path / "out", candidates=1, static=True, jobs=1).choices
+    given, ahead = rows.loc["as given"], rows.loc["1 batch ahead"]
+    assert (given.num_seeds, ahead.num_seeds, len(parents[0].trials)) == (5, 3, 3)
+    assert ahead.tokens_per_s / given.tokens_per_s == pytest.approx(1 + ahead.gain_percent / 100)
+    own, theirs = (
+        sum(sim.run(each, seed=trial.seed).summary["job_hours"] for trial in parents[0].trials)
+        for each in (ahead.file, job)
+    )
+    assert ahead.hours / given.hours == pytest.approx(own / theirs)
 
 
 def test_the_reports_first_screen_has_the_job_the_choices_and_the_command(found):
