@@ -4,6 +4,17 @@ Each skips a field that is None, and starts its message with the field's name, b
 line.
 """
 
+from collections.abc import Callable
+from typing import Final, Literal
+
+_Interval = Literal["[0, 1]", "[0, 1)", "(0, 1]", "(0, 1)"]
+_CONTAINS: Final[dict[_Interval, Callable[[float], bool]]] = {
+    "[0, 1]": lambda value: 0 <= value <= 1,
+    "[0, 1)": lambda value: 0 <= value < 1,
+    "(0, 1]": lambda value: 0 < value <= 1,
+    "(0, 1)": lambda value: 0 < value < 1,
+}
+
 
 def at_least(config: object, least: int, *names: str) -> None:
     """Raise ValueError if any of the named fields of `config` is less than `least`."""
@@ -25,3 +36,10 @@ def not_negative(config: object, *names: str, hint: str = "") -> None:
         if (value := getattr(config, name)) is not None and not value >= 0:
             remark = f" ({hint})" if hint else ""
             raise ValueError(f"{name} must not be negative{remark}, got {value}")
+
+
+def within(config: object, interval: _Interval, *names: str) -> None:
+    """Raise ValueError unless each of the named fields of `config` is a fraction in `interval`."""
+    for name in names:
+        if (value := getattr(config, name)) is not None and not _CONTAINS[interval](value):
+            raise ValueError(f"{name} must lie in {interval}, got {value}")

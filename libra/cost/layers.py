@@ -10,6 +10,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal, NamedTuple
 
+from libra.core.ranges import within
+
 MAX_RANK: Final = 512
 """The largest LoRA rank that vLLM supports."""
 _NOT_SERVED: Final = ("kv_b_proj",)
@@ -328,8 +330,7 @@ class LoraConfig:
             )
         if not 0 < self.alpha < math.inf:
             raise ValueError(f"alpha must be above 0, got {self.alpha:g}; twice the rank is usual")
-        if not 0 <= self.dropout < 1:
-            raise ValueError(f"dropout must lie in [0, 1), got {self.dropout:g}")
+        within(self, "[0, 1)", "dropout")
         object.__setattr__(self, "target_modules", tuple(sorted(set(self.target_modules))))
 
     def adapted(self, layer: Layer) -> list[Projection]:

@@ -17,6 +17,7 @@ from math import inf
 from typing import Final, Protocol
 
 from libra.core.errors import UserError
+from libra.core.ranges import not_negative, positive
 from libra.core.value import value
 from libra.fleet import events as ev
 from libra.fleet.demand import DEMAND_UNIT, Demand
@@ -47,10 +48,8 @@ class FleetConfig:
     debug: bool = False
 
     def __post_init__(self) -> None:
-        if not self.lease_s >= 0:
-            raise ValueError(f"lease_s: {self.lease_s} must be at least 0")
-        if not self.move_timeout_s > 0:
-            raise ValueError(f"move_timeout_s: {self.move_timeout_s} must be above 0")
+        not_negative(self, "lease_s")
+        positive(self, "move_timeout_s")
 
 
 class FleetPolicy(Protocol):

@@ -14,6 +14,7 @@ from typing import Final, TypeGuard
 import numpy as np
 
 from libra.core.errors import UserError
+from libra.core.ranges import at_least
 from libra.fleet.names import Role, pipeline_namespace
 from libra.fleet.pipeline import ClusterSpec, MoveCosts, PipelineSpec, gpu_ranges, gpu_set
 
@@ -32,9 +33,7 @@ class Pool:
     gpus_per_node: int = 8
 
     def __post_init__(self) -> None:
-        for name in ("num_nodes", "gpus_per_node"):
-            if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, not {getattr(self, name)}")
+        at_least(self, 1, "num_nodes", "gpus_per_node")
         if self.num_gpus > MAX_GPUS:
             raise ValueError(
                 f"num_nodes: {self.num_gpus:,} GPUs exceed the pool size limit; use at most {MAX_GPUS:,}"

@@ -25,7 +25,7 @@ from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.config.validate import take_private, validate
 from libra.core.errors import UserError
-from libra.core.ranges import at_least
+from libra.core.ranges import at_least, not_negative, positive
 from libra.core.streams import stream
 from libra.cost.transitions import TransitionCost
 from libra.fleet.allocators.registry import ALLOCATORS, DEFAULT_ALLOCATOR, make_allocator
@@ -81,8 +81,7 @@ class PipelineSection:
     """
 
     def __post_init__(self) -> None:
-        if not self.weight > 0:
-            raise ValueError(f"weight must be above 0, not {self.weight:g}")
+        positive(self, "weight")
         at_least(self, 0, "rollout_tp")
 
 
@@ -147,8 +146,7 @@ class FleetSection:
 
     def __post_init__(self) -> None:
         _ = self.pool, self.controller()  # Constructing these runs their validation.
-        if not self.drain_s >= 0:
-            raise ValueError(f"drain_s must be at least 0, not {self.drain_s:g}")
+        not_negative(self, "drain_s")
         if self.yield_after_s is not None and not 0 <= self.yield_after_s < inf:
             raise ValueError(f"yield_after_s must be at least 0, or null, not {self.yield_after_s:g}")
         if self.drain_s >= self.move_timeout_s:

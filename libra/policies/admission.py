@@ -23,6 +23,7 @@ from libra.core import events as ev
 from libra.core.actions import Action, FetchPrompts, StartTrajectory
 from libra.core.asynchrony import batches_ahead, groups_ahead
 from libra.core.ids import GroupId, Place, Supply, TrajectoryId
+from libra.core.ranges import at_least
 from libra.core.views import ClusterView, TrajectoryView
 
 
@@ -50,9 +51,7 @@ class IntakeConfig(Protocol):
 
 def check_intake(config: IntakeConfig) -> None:
     """Raise ValueError if `prefetch_trajectories` or `max_concurrent_rollouts` is below 1."""
-    for name in ("prefetch_trajectories", "max_concurrent_rollouts"):
-        if getattr(config, name) < 1:
-            raise ValueError(f"{name} must be at least 1, got {getattr(config, name)}")
+    at_least(config, 1, "prefetch_trajectories", "max_concurrent_rollouts")
 
 
 def opens_no_gate(event: ev.Event, view: ClusterView) -> bool:

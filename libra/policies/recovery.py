@@ -21,6 +21,7 @@ from libra.core.actions import (
 )
 from libra.core.bookkeeping.ranks import node_shares
 from libra.core.ids import LIVE_PLACES, SAMPLED_AGAIN, DropReason, FailureKind, Place, ReplicaId, TrajectoryId
+from libra.core.ranges import at_least, not_negative, within
 from libra.core.state import GONE
 from libra.core.views import ClusterView, ReplicaView
 
@@ -105,22 +106,10 @@ class RecoveryConfig:
     """The number of most recent episodes over which `max_failure_rate` is measured."""
 
     def __post_init__(self) -> None:
-        if self.max_turn_failures < 1:
-            raise ValueError(f"max_turn_failures must be at least 1, got {self.max_turn_failures}")
-        if self.restart_delay_s < 0:
-            raise ValueError(f"restart_delay_s must not be negative, got {self.restart_delay_s}")
-        if self.max_restarts < 0:
-            raise ValueError(f"max_restarts must not be negative, got {self.max_restarts}")
-        if not 0 <= self.max_failure_rate < 1:
-            raise ValueError(f"max_failure_rate must lie in [0, 1), got {self.max_failure_rate}")
-        if self.failure_window < 1:
-            raise ValueError(f"failure_window must be at least 1, got {self.failure_window}")
-        if self.batch_collection_timeout_s < 0 or self.batch_collection_max_retries < 0:
-            raise ValueError(
-                "batch_collection_timeout_s and _max_retries must not be negative, got "
-                f"batch_collection_timeout_s={self.batch_collection_timeout_s}, "
-                f"batch_collection_max_retries={self.batch_collection_max_retries}"
-            )
+        at_least(self, 1, "max_turn_failures", "failure_window")
+        not_negative(self, "restart_delay_s", "max_restarts")
+        within(self, "[0, 1)", "max_failure_rate")
+        not_negative(self, "batch_collection_timeout_s", "batch_collection_max_retries")
 
 
 class Recovery:

@@ -15,6 +15,7 @@ from typing import Final
 from libra.core import events as ev
 from libra.core.actions import Action, FetchPrompts, PrepareEnvironment
 from libra.core.ids import GroupId, Supply
+from libra.core.ranges import at_least
 from libra.core.views import ClusterView
 from libra.policies.admission import opens_no_gate
 
@@ -40,10 +41,7 @@ class StartAheadConfig:
     def __post_init__(self) -> None:
         if self.max_environments is not None and self.max_environments < 1:
             raise ValueError(f"max_environments must be at least 1, or null, not {self.max_environments}")
-        if self.evaluation_environments < 0:
-            raise ValueError(
-                f"evaluation_environments must be at least 0, not {self.evaluation_environments}"
-            )
+        at_least(self, 0, "evaluation_environments")
 
     def check_room(self, max_concurrent_rollouts: int) -> None:
         """Raise ValueError if prewarming is on and `max_environments` is too low for rollouts plus evaluation."""

@@ -9,7 +9,7 @@ from libra.config.executor.overlong import OverlongConfig
 from libra.config.executor.trainer import TrainerConfig
 from libra.config.launchers import abilities_of
 from libra.core.errors import UserError
-from libra.core.ranges import at_least, not_negative, positive
+from libra.core.ranges import at_least, not_negative, positive, within
 from libra.system.ports import parse_ports
 
 _NON_TRUNCATING_KEYS: Final = ("max_new_tokens", "temperature", "stop", "seeded")
@@ -43,8 +43,7 @@ class SamplingConfig:
     def __post_init__(self) -> None:
         at_least(self, 1, "max_new_tokens")
         not_negative(self, "temperature")
-        if not 0 < self.top_p <= 1:
-            raise ValueError(f"top_p must lie in (0, 1], got {self.top_p}")
+        within(self, "(0, 1]", "top_p")
         not_negative(self, "top_k")
         if "" in self.stop:
             raise ValueError("stop contains an empty string; remove it")
@@ -181,8 +180,7 @@ class EvaluationConfig:
     def __post_init__(self) -> None:
         not_negative(self, "interval_steps", "max_tasks", "temperature", "max_new_tokens", "seed")
         at_least(self, 1, "n_samples")
-        if not 0 < self.top_p <= 1:
-            raise ValueError(f"top_p must lie in (0, 1], got {self.top_p}")
+        within(self, "(0, 1]", "top_p")
         if self.temperature == 0 and self.top_p < 1:
             raise ValueError(f"top_p {self.top_p} has no effect at temperature 0; set a temperature")
         if "data_path" in self.environment:

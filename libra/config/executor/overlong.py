@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from libra.core.ids import SAMPLED_AGAIN, Ending
+from libra.core.ranges import within
 
 _SIDE_CALL_TOKENS: Final = 64
 
@@ -77,8 +78,7 @@ class OverlongConfig:
                 raise ValueError(f"mask_endings has {ending!r}; choose among {', '.join(trained)}")
         if not 0 <= self.penalty < math.inf:
             raise ValueError(f"penalty is subtracted, so it must be finite and 0 or more, got {self.penalty}")
-        if not 0 < self.buffer_fraction <= 1:
-            raise ValueError(f"buffer_fraction must lie in (0, 1], got {self.buffer_fraction}")
+        within(self, "(0, 1]", "buffer_fraction")
 
     def masks(self, episode: Episode) -> bool:
         """Return whether the whole episode is masked out of the loss."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, Self
 
 from libra.core.errors import UserError
-from libra.core.ranges import at_least, not_negative, positive
+from libra.core.ranges import at_least, not_negative, positive, within
 from libra.cost.training.layout import Recompute, TrainerKeys
 from libra.cost.training.layout_search import TrainerOptimizerConfig
 
@@ -51,10 +51,7 @@ class OptimizerConfig(TrainerOptimizerConfig):
     def __post_init__(self) -> None:
         not_negative(self, "lr", "weight_decay", "clip_grad")
         positive(self, "eps")
-        if not (0 <= self.beta1 < 1 and 0 <= self.beta2 < 1):
-            raise ValueError(
-                f"beta1 and beta2 must lie in [0, 1), got beta1={self.beta1}, beta2={self.beta2}"
-            )
+        within(self, "[0, 1)", "beta1", "beta2")
         TrainerOptimizerConfig.__post_init__(self)
         not_negative(self, "lr_warmup_steps", "lr_decay_steps")
         if not 0 <= self.min_lr <= self.lr:

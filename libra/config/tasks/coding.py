@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from libra.config.tasks.parts import SandboxConfig
-from libra.core.ranges import at_least, not_negative, positive
+from libra.core.ranges import at_least, not_negative, positive, within
 
 FOLDERS: Final = "{folders}"
 _VARIABLE: Final = re.compile(r"[A-Za-z_*][\w*]*", re.ASCII)
@@ -152,8 +152,7 @@ class R2EGymConfig:
         at_least(self, 1, "num_tasks", "max_turns")
         not_negative(self, "max_prompt_tokens", "max_turn_tokens", hint="0 for no bound of its own")
         positive(self, "tool_time_limit_s", "tests_time_limit_s")
-        if not 0 <= self.stop_reward <= 1:
-            raise ValueError(f"stop_reward must lie in [0, 1], got {self.stop_reward}")
+        within(self, "[0, 1]", "stop_reward")
         self._check_places()
         self._check_tools()
 

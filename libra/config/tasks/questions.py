@@ -7,7 +7,7 @@ from math import comb
 from typing import Any, Final, Literal
 
 from libra.config.tasks.parts import ColumnsConfig, DialogueConfig, GraderConfig, Part, SandboxConfig
-from libra.core.ranges import at_least, not_negative, positive
+from libra.core.ranges import at_least, not_negative, positive, within
 
 INDEX_SUFFIX: Final = ".sqlite"
 NUM_CONNECTIONS: Final = 4
@@ -207,8 +207,7 @@ class CipherConfig:
                 f"character, got num_keys={self.num_keys}, answer_length={self.answer_length}"
             )
         at_least(self, 1, "key_repeats")
-        if not 0 <= self.elsewhere_credit < 1:
-            raise ValueError(f"elsewhere_credit must lie in [0, 1), got {self.elsewhere_credit}")
+        within(self, "[0, 1)", "elsewhere_credit")
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,9 +322,7 @@ class ArithmeticConfig:
         if not self.operators or set(self.operators) - set("+-*"):
             raise ValueError(f"operators must be a non-empty subset of + - *, got {self.operators!r}")
         not_negative(self, "max_turn_tokens", hint="0 for the experiment's own bound")
-        for name in ("answer_share", "slow_call_share"):
-            if not 0 <= getattr(self, name) <= 1:
-                raise ValueError(f"{name} must lie in [0, 1], got {getattr(self, name)}")
+        within(self, "[0, 1]", "answer_share", "slow_call_share")
         not_negative(self, "slow_call_s")
         if self.sandbox.folders:
             raise ValueError(

@@ -16,6 +16,7 @@ from itertools import groupby, pairwise
 from typing import Final, Literal, NamedTuple
 
 from libra.core.errors import UserError
+from libra.core.ranges import at_least, within
 from libra.cost import layers
 from libra.cost.hardware import BF16_BYTES, Gpu, Model, architecture_of
 from libra.cost.serving.analytic import SHARES, analytic_cost
@@ -126,10 +127,8 @@ class AcceptanceConfig:
                 f"group_accepted_tokens has {len(self.group_accepted_tokens)} draft lengths, but accepted_tokens has "
                 f"{len(self.accepted_tokens)}; measure both with python -m sim acceptance"
             )
-        if not 0 <= self.draft_rate <= 1:
-            raise ValueError(f"draft_rate must lie between 0 and 1, got {self.draft_rate:g}")
-        if self.context_tokens < 1:
-            raise ValueError(f"context_tokens must be at least 1, got {self.context_tokens}")
+        within(self, "[0, 1]", "draft_rate")
+        at_least(self, 1, "context_tokens")
         if self.measured_on and not self.accepted_tokens:
             raise ValueError("measured_on names rollouts, but accepted_tokens is empty; give both or neither")
 

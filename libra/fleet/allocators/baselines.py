@@ -10,6 +10,7 @@ from heapq import heapify, heappop, heappush
 from math import floor
 from typing import TypeAlias
 
+from libra.core.ranges import positive, within
 from libra.fleet.allocators.draft import Draft, barred, gpus_of, pick, ranks_on, serve_gangs
 from libra.fleet.allocators.holders import Claims
 from libra.fleet.pipeline import NO_GPUS, GpuSet, PipelineSpec, gpu_ids
@@ -29,8 +30,7 @@ class RoundRobinConfig:
     """
 
     def __post_init__(self) -> None:
-        if not self.turn_s > 0:
-            raise ValueError(f"turn_s: {self.turn_s} must be above 0")
+        positive(self, "turn_s")
 
 
 class RoundRobin:
@@ -190,9 +190,7 @@ class GapRatioConfig:
     """
 
     def __post_init__(self) -> None:
-        for name in ("min_gap", "poll_gap"):
-            if not 0 <= getattr(self, name) < 1:
-                raise ValueError(f"{name}: {getattr(self, name)} must be at least 0 and below 1")
+        within(self, "[0, 1)", "min_gap", "poll_gap")
 
 
 class GapRatio:

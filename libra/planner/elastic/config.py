@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from libra.core.errors import UserError
+from libra.core.ranges import not_negative, positive, within
 from libra.cost.training.layout import TrainLayout
 
 
@@ -46,9 +47,8 @@ class ElasticHybridConfig:
     """
 
     def __post_init__(self) -> None:
-        for name in ("max_workers", "replica_size_gpus", "min_rollout_gpus", "signal_ttl_steps"):
-            if (value := getattr(self, f"elastic_hybrid_{name}")) < 0:
-                raise ValueError(f"elastic_hybrid_{name} must not be negative, got {value}")
+        not_negative(self, "elastic_hybrid_max_workers", "elastic_hybrid_replica_size_gpus")
+        not_negative(self, "elastic_hybrid_min_rollout_gpus", "elastic_hybrid_signal_ttl_steps")
         borrow = self.elastic_hybrid_borrow_train_rollout_ratio
         release = self.elastic_hybrid_release_train_rollout_ratio
         if not 0 < release <= borrow:
@@ -56,19 +56,8 @@ class ElasticHybridConfig:
                 f"elastic_hybrid_release_train_rollout_ratio ({release}) must be positive and not above "
                 f"elastic_hybrid_borrow_train_rollout_ratio ({borrow}), or what is lent is released at once"
             )
-        if self.elastic_hybrid_max_rollout_pressure <= 0:
-            raise ValueError(
-                "elastic_hybrid_max_rollout_pressure must be positive, got "
-                f"{self.elastic_hybrid_max_rollout_pressure}"
-            )
-        if not 0 <= self.elastic_hybrid_min_gain_ratio < 1:
-            raise ValueError(
-                f"elastic_hybrid_min_gain_ratio must lie in [0, 1), got {self.elastic_hybrid_min_gain_ratio}"
-            )
-        if self.elastic_hybrid_join_timeout_s <= 0:
-            raise ValueError(
-                f"elastic_hybrid_join_timeout_s must be positive, got {self.elastic_hybrid_join_timeout_s}"
-            )
+        positive(self, "elastic_hybrid_max_rollout_pressure", "elastic_hybrid_join_timeout_s")
+        within(self, "[0, 1)", "elastic_hybrid_min_gain_ratio")
 
     def replica_gpus(self, layout: TrainLayout) -> int:
         """Return the GPU count of one model copy in the trainer, which is the smallest unit of lending.

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from libra.core.ids import PromptId
+from libra.core.ranges import at_least
 from libra.policies.prediction.history import CausalState, CompletedTrajectory, Signals
 
 MAX_TOKENS: Final = 2**31 - 1
@@ -52,9 +53,8 @@ class TreeConfig:
     count_payloads: bool = False
 
     def __post_init__(self) -> None:
-        counts = (self.min_support, self.window, self.global_window, self.max_depth)
-        if min(*counts, self.max_nodes, self.global_max_nodes, self.max_prompts) < 1:
-            raise ValueError(f"support, windows and bounds of prefix trees must be at least 1, got {self}")
+        at_least(self, 1, "min_support", "window", "global_window", "max_depth")
+        at_least(self, 1, "max_nodes", "global_max_nodes", "max_prompts")
 
     @property
     def max_bytes(self) -> int:

@@ -15,6 +15,7 @@ from libra.core.actions import AbortTurn, Action, MigrateTrajectory
 from libra.core.events import Event, MetricsSampled, ReplicaReady, TurnFinished
 from libra.core.ids import Place, ReplicaId
 from libra.core.ports import Foresight
+from libra.core.ranges import at_least, not_negative, within
 from libra.core.views import ClusterView, TrajectoryView
 from libra.cost.kv_transfer import MigrationCost
 from libra.cost.serving.step_time import ReplicaCost
@@ -80,14 +81,9 @@ class CmlfqCostConfig:
                 raise ValueError(
                     "cmlfq_cost_quantile has no effect beside cmlfq_cost_constant_tokens; remove one of them"
                 )
-        if self.cmlfq_cost_quantile is not None and not 0 < self.cmlfq_cost_quantile < 1:
-            raise ValueError(f"cmlfq_cost_quantile must lie in (0, 1), got {self.cmlfq_cost_quantile}")
-        for name in ("cmlfq_cost_care", "cmlfq_cost_turn_moves"):
-            if getattr(self, name) < 0:
-                raise ValueError(f"{name} must be 0 or more, got {getattr(self, name)}")
-        for name in ("cmlfq_cost_min_gain", "cmlfq_cost_turn_min_gain"):
-            if not 0 <= getattr(self, name) < 1:
-                raise ValueError(f"{name} must lie in [0, 1), got {getattr(self, name)}")
+        within(self, "(0, 1)", "cmlfq_cost_quantile")
+        not_negative(self, "cmlfq_cost_care", "cmlfq_cost_turn_moves")
+        within(self, "[0, 1)", "cmlfq_cost_min_gain", "cmlfq_cost_turn_min_gain")
         check_shared_load(self.cmlfq_shared_load_ttl_s, self.cmlfq_shared_load_heartbeat_s)
 
 
@@ -312,17 +308,9 @@ class OracleConfig:
     """The minimum gain for a mid-turn migration, as a fraction of the cost of staying."""
 
     def __post_init__(self) -> None:
-        if min(self.power, self.backlog_power) < 1 or self.care < 0 or self.turn_moves < 0:
-            raise ValueError(
-                "power and backlog_power must be 1 or more, care and turn_moves 0 or more, got "
-                f"power={self.power}, backlog_power={self.backlog_power}, care={self.care}, "
-                f"turn_moves={self.turn_moves}"
-            )
-        if not (0 <= self.min_gain < 1 and 0 <= self.turn_min_gain < 1):
-            raise ValueError(
-                f"min_gain and turn_min_gain must lie in [0, 1), got min_gain={self.min_gain}, "
-                f"turn_min_gain={self.turn_min_gain}"
-            )
+        at_least(self, 1, "power", "backlog_power")
+        not_negative(self, "care", "turn_moves")
+        within(self, "[0, 1)", "min_gain", "turn_min_gain")
 
 
 class Oracle:

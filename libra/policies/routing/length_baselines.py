@@ -10,6 +10,7 @@ import numpy as np
 from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import PromptId, ReplicaId, ReplicaStatus
+from libra.core.ranges import at_least
 from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.prediction.history import CompletedTrajectory, Histories
 from libra.policies.prediction.length import MAX_PROMPTS, OnlineLengths
@@ -99,8 +100,7 @@ class LengthAwareConfig:
     """
 
     def __post_init__(self) -> None:
-        if self.max_queue_length < 1:
-            raise ValueError(f"max_queue_length must be at least 1, got {self.max_queue_length}")
+        at_least(self, 1, "max_queue_length")
 
 
 class LengthAware:
@@ -201,8 +201,7 @@ class IdTurnConfig:
 
     def __post_init__(self) -> None:
         check_buckets(self.id_turn_buckets, "id_turn_buckets")
-        if self.max_queue_length < 1:
-            raise ValueError(f"max_queue_length must be at least 1, got {self.max_queue_length}")
+        at_least(self, 1, "max_queue_length")
 
 
 class TurnVotes:

@@ -11,6 +11,7 @@ from libra.core.actions import Action
 from libra.core.asynchrony import NO_LIMIT_IN_FLIGHT
 from libra.core.events import Event, TurnPlaced
 from libra.core.ids import ReplicaId, ReplicaStatus, TrajectoryId
+from libra.core.ranges import at_least
 from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.routing.buckets import least_for_weight
 from libra.policies.routing.placement import Placement
@@ -33,8 +34,7 @@ class LoadBalanceConfig:
     """Make `least_connections` break ties round-robin, instead of by which replica has had its load longest."""
 
     def __post_init__(self) -> None:
-        if self.max_queue_length < 1:
-            raise ValueError(f"max_queue_length must be at least 1, got {self.max_queue_length}")
+        at_least(self, 1, "max_queue_length")
         if any(weight <= 0 for weight in self.weights.values()):
             raise ValueError(f"weights must be positive, got {self.weights}")
         if self.rotate_ties and self.load_balance_strategy != "least_connections":

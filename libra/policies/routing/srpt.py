@@ -11,6 +11,7 @@ from libra.core.actions import Action
 from libra.core.asynchrony import NO_LIMIT_IN_FLIGHT
 from libra.core.events import Event
 from libra.core.ids import ReplicaId, ReplicaStatus, TrajectoryId
+from libra.core.ranges import at_least
 from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.prediction.history import CompletedTrajectory
 from libra.policies.prediction.length import OnlineLengths
@@ -135,8 +136,7 @@ class SrptConfig:
             raise ValueError(
                 f"rebalance_ratio must be at least 1, or 0 for never, got {self.rebalance_ratio}"
             )
-        if self.max_queue_length < 1:
-            raise ValueError(f"max_queue_length must be at least 1, got {self.max_queue_length}")
+        at_least(self, 1, "max_queue_length")
 
 
 class Srpt:

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from libra.core.ranges import not_negative
+
 SECRET_NAME: Final = re.compile(r"(\w*_)?(TOKEN|SECRET|PASSWORD|PASSWD|KEY|CREDENTIALS)(_ID)?")
 """Matches the names of environment variables that hold secrets, whose values are never stored."""
 
@@ -85,10 +87,7 @@ class SlurmConfig:
     """The maximum number of consecutive automatic requeues without a new checkpoint. 0 disables requeueing."""
 
     def __post_init__(self) -> None:
-        if self.max_requeues < 0:
-            raise ValueError(
-                f"max_requeues must not be negative (0 disables requeueing), got {self.max_requeues}"
-            )
+        not_negative(self, "max_requeues", hint="0 disables requeueing")
         if not 1 <= self.checkpoint_margin_s <= 65535:  # The range that sbatch accepts for --signal.
             raise ValueError(
                 f"checkpoint_margin_s must lie between 1 and 65535, got {self.checkpoint_margin_s}"

@@ -26,8 +26,8 @@ def test_ours_is_the_default() -> None:
         ("fair_share", {"min_hold_s": 0.0}, "fair_share: min_hold_s: 0.0 must be above 0"),
         ("fair_share", {"turn_s": 10.0}, "turn_s: 10.0 must be at least min_hold_s, 20.0"),
         ("fair_share", {"priority_level_s": -1.0}, "priority_level_s: -1.0 must be at least 0"),
-        ("gap_ratio", {"min_gap": 1.0}, "min_gap: 1.0 must be at least 0 and below 1"),
-        ("round_robin", {"turn_s": 0.0}, "turn_s: 0.0 must be above 0"),
+        ("gap_ratio", {"min_gap": 1.0}, "min_gap must lie in [0, 1), got 1.0"),
+        ("round_robin", {"turn_s": 0.0}, "turn_s must be positive, got 0.0"),
     ],
 )
 def test_what_is_wrong_is_named(kind: str, options: dict[str, object], message: str) -> None:
