@@ -1,9 +1,10 @@
 # pandas and pyarrow ship no type stubs, so their return types are unknown in this file.
 # pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false, reportUnknownVariableType=false
 # pyright: reportUnknownArgumentType=false
-"""Reading of a recorded verl job: its config from `job.json`, and its train steps from the run record.
+"""Reading of a recorded verl job, and the experiment settings that simulate it.
 
-The record contains no train steps, only the weight versions that each sample used.
+Its config comes from `job.json`, and its train steps from the run record. The record contains no train steps,
+only the weight versions that each sample used.
 """
 
 import json
@@ -222,3 +223,39 @@ def _most_in_flight(rows: Any) -> int:
     began_s, ended_s = (np.sort(rows[name].to_numpy(np.float64)) for name in ("arrival_s", "finished_s"))
     ended = np.searchsorted(ended_s, began_s, side="left")
     return int((np.arange(1, len(rows) + 1) - ended).max())
+
+
+def settings_of(hosted: HostedJob, record: Path) -> dict[str, Any]:
+    """Return the Libra experiment settings that simulate a recorded verl job, by dotted key.
+
+    Raises:
+        UserError: If the record is unusable, or no cost model can be built for the job.
+    """
+    steps = steps_of(record)
+    try:
+        job = _as_it_ran(hosted.job(), steps)
+        # Size the micro-batches from the first step, so that costs fitted early in a job stay valid for all
+        # of it.
+        tree = hosted.cost_model(job, float(steps.mean_tokens[0])).experiment(job)
+    except UserError as error:
+        raise UserError(error, place=record) from None
+    if job.filters and not job.deployment.mode.staleness:
+        tree["policies"]["admission"] = {
+            "kind": "verl_refill",
+            "kept_groups": job.batch_size // job.n_samples,
+        }
+    return by_key_path(tree) | {"sim.host": "verl", "sim.metrics_period_s": POLL_S * hosted.has_counters}
+
+
+def _as_it_ran(job: Job, steps: Steps) -> Job:
+    """Return the job with its sequence length limit raised to cover the longest recorded sequence.
+
+    If the job filters out groups, its generated batch size and concurrency limit also come from the record.
+    """
+    # An agent's last turn may start just below the limit, and verl truncates it only afterwards.
+    job = replace(job, max_model_len=max(job.max_model_len, steps.longest_tokens + 1))
+    if not job.filters:
+        return job
+    # Groups that verl filtered out take as much engine time as the others.
+    generated = max(job.batch_size, int(steps.sizes.mean()) // job.n_samples * job.n_samples)
+    return replace(job, generated=generated, max_in_flight=steps.most_in_flight)

@@ -97,7 +97,7 @@ def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dic
     The concurrency limit is rescaled to this experiment's batch size and staleness. The experiment's GPU and
     model are used if the record lacks them.
     """
-    from libra.frameworks.hosted_experiment import settings_of
+    from libra.frameworks.hosted import settings_of
 
     if hosted.hardware is None:
         hosted = replace(hosted, hardware=document.tree.get("hardware_config"))
