@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
-import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
 from libra.cost.hardware import find_model
@@ -25,6 +24,7 @@ from libra.frameworks.simulated_experiment import CostModel
 from libra.frameworks.verl.keys import ROLLOUT
 from libra.migrations.json_files import stored_settings
 from libra.system.attempts import HOST_JOB_FILE
+from libra.workloads.recorded import read_columns
 
 POLL_S: Final = 1.0
 """The interval at which Libra's router in a verl job polls engine metrics."""
@@ -180,10 +180,10 @@ def steps_of(record: Path) -> Steps:
     Raises:
         UserError: If the record is unreadable or no trajectory finished.
     """
-    rows = _read(
+    rows = read_columns(
         record, "trajectories", ["trajectory_id", "group_id", "arrival_s", "finished_s", "version_last"]
     )
-    turns = _read(
+    turns = read_columns(
         record, "turns", ["trajectory_id", "submitted_s", "finished_s", "prompt_tokens", "output_tokens"]
     )
     turns["tokens"] = turns["prompt_tokens"] + turns["output_tokens"]
@@ -208,15 +208,6 @@ def steps_of(record: Path) -> Steps:
     )
     began_s, ended_s, sizes, mean_tokens = steps.to_numpy(np.float64).T
     return Steps(began_s, ended_s, sizes, mean_tokens, _most_in_flight(finished), int(rows["tokens"].max()))
-
-
-def _read(record: Path, name: str, columns: list[str]) -> Any:
-    path = record / f"{name}.parquet"
-    try:
-        return pq.read_table(path, columns=columns).to_pandas()
-    except (OSError, ValueError, KeyError) as error:
-        reason = str(error).splitlines()[0]
-        raise UserError(f"{path}: cannot be read as a run's table ({reason}); run it again") from None
 
 
 def _most_in_flight(rows: Any) -> int:

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pyarrow as pa
 import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
@@ -92,6 +91,18 @@ def is_recorded_run(directory: Path) -> bool:
     return (record_folder(directory) / "events.parquet").is_file() and not (directory / "workload").is_dir()
 
 
+def read_columns(record: Path, name: str, columns: list[str]) -> Any:
+    """Read columns of a run record's table as a DataFrame, raising `UserError` if it is missing or unreadable."""
+    path = record / f"{name}.parquet"
+    try:
+        return pq.read_table(path, columns=columns).to_pandas()
+    except FileNotFoundError:
+        raise UserError(f"{path}: no such file; name the directory of a finished run") from None
+    except (OSError, ValueError, KeyError) as error:
+        reason = str(error).splitlines()[0]
+        raise UserError(f"{path}: cannot be read as a run's table ({reason}); run it again") from None
+
+
 def num_finished(record: Path) -> int:
     """Return the number of completed trajectories in a run record."""
     places = pq.read_table(record / "trajectories.parquet", columns=["place"]).to_pandas()["place"]
@@ -136,13 +147,12 @@ class RecordedSource:
 
     def __init__(self, directory: Path) -> None:
         self._directory = record_folder(directory)
-        trajectories = self._read("trajectories", _TRAJECTORIES)
+        trajectories = read_columns(self._directory, "trajectories", _TRAJECTORIES)
         trajectories["source_id"] = self._source_ids(trajectories["trajectory_id"])
         self._has_forks = False
         if "forked_tokens" in pq.read_schema(self._directory / "trajectories.parquet").names:
-            trajectories["forked_tokens"] = self._read("trajectories", ["forked_tokens"])[
-                "forked_tokens"
-            ].fillna(0)
+            forks = read_columns(self._directory, "trajectories", ["forked_tokens"])
+            trajectories["forked_tokens"] = forks["forked_tokens"].fillna(0)
             self._has_forks = bool(trajectories["forked_tokens"].any())
         trajectories["data_source"] = self._data_sources()
         self._has_sources = bool((trajectories["data_source"] != "").any())
@@ -153,7 +163,7 @@ class RecordedSource:
         self._trajectories = trajectories[ended].sort_values("trajectory_id", ignore_index=True)
         if self._trajectories.empty:
             raise UserError(f"{directory}: no trajectory of this run finished; there is nothing to play")
-        turns = self._read("turns", _TURNS)
+        turns = read_columns(self._directory, "turns", _TURNS)
         self._turns = self._merged_turns(turns)
         self._prefixes = read_prefixes(self._directory)
         self.lost_prefixes = _lost_prefix_warning(turns, trajectories) if self._prefixes is None else ""
@@ -189,7 +199,7 @@ class RecordedSource:
         """
         is_hosted = (self._directory / HOST_JOB_FILE).is_file()
         column = "version_last" if is_hosted else "train_step"
-        rows = self._read("trajectories", ["group_id", column])
+        rows = read_columns(self._directory, "trajectories", ["group_id", column])
         steps = rows[column].fillna(-1).groupby(rows["group_id"]).max().loc[self._groups]
         if steps.max() < 0:
             return {}
@@ -265,7 +275,8 @@ class RecordedSource:
             notes.append(f"{count} trajectories were unfinished when the run ended, and are left out")
         if not dropped.any():
             return notes
-        reasons = self._read("trajectories", ["drop_reason"])["drop_reason"].astype(object)[dropped]
+        rows = read_columns(self._directory, "trajectories", ["drop_reason"])
+        reasons = rows["drop_reason"].astype(object)[dropped]
         counts = reasons.fillna(DropReason.SKIPPED.value).value_counts()
         listed = ", ".join(f"{count} {reason}" for reason, count in sorted(counts.items()))
         note = f"{dropped.sum()} trajectories were dropped by the recorded run ({listed}), and are left out"
@@ -276,20 +287,11 @@ class RecordedSource:
             )
         return [*notes, note]
 
-    def _read(self, name: str, columns: list[str]) -> Any:
-        path = self._directory / f"{name}.parquet"
-        try:
-            return pq.read_table(path, columns=columns).to_pandas()
-        except FileNotFoundError:
-            raise UserError(f"{path}: no such file; name the directory of a finished run") from None
-        except (pa.ArrowInvalid, KeyError, OSError) as error:
-            reason = str(error).splitlines()[0]
-            raise UserError(f"{path}: cannot be read as a run's table ({reason}); run it again") from None
-
     def _data_sources(self) -> Any:
         if "data_source" not in pq.read_schema(self._directory / "trajectories.parquet").names:
             return ""
-        return self._read("trajectories", ["data_source"])["data_source"].astype(object).fillna("")
+        rows = read_columns(self._directory, "trajectories", ["data_source"])
+        return rows["data_source"].astype(object).fillna("")
 
     def _source_ids(self, trajectory_ids: Any) -> list[str]:
         """Return each trajectory's id in the dataset, falling back to its trajectory id.
