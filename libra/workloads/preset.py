@@ -153,7 +153,6 @@ class Preset:
         failure_lengthens: How much more output typically remains after a failed call than after a successful
             call of the same tool (0.5 means 50 % more). Final calls are excluded.
         tools: The tools. The last one ends the episode.
-        published_drift: The mean output tokens per trajectory at the start and end of training, if published.
         call_latency_factors: Latency multipliers for a trajectory's first, second and later tool calls. The last one
             applies to all remaining calls, except the one that ends the episode.
     """
@@ -171,7 +170,6 @@ class Preset:
     start_latency_s: Distribution
     max_context_tokens: int
     tools: tuple[ToolSpec, ...]
-    published_drift: tuple[float, float] | None
     call_latency_factors: tuple[float, ...] = (1.0,)
 
 
@@ -203,9 +201,6 @@ def parse_preset(name: str, data: Mapping[str, Any]) -> Preset:
     end = _tool("end", {**data["end"], "mix": 0.0})
     if abs(sum(tool.mix for tool in tools) - 1.0) > 0.002:
         raise ValueError(f"{name}: the mix of the tools must sum to 1")
-    drift = data.get("drift")
-    if drift is not None:
-        _require_source("drift", drift)
     factors = data.get("call_latency_factors", {"values": [1.0], "source": "all calls are alike"})
     _require_source("call_latency_factors", factors)
     return Preset(
@@ -222,9 +217,6 @@ def parse_preset(name: str, data: Mapping[str, Any]) -> Preset:
         start_latency_s=_distribution("start_latency_s", data["start_latency_s"]),
         max_context_tokens=int(_value("max_context_tokens", data)),
         tools=(*tools, end),
-        published_drift=None
-        if drift is None
-        else (float(drift["from_mean_tokens"]), float(drift["to_mean_tokens"])),
         call_latency_factors=tuple(map(float, factors["values"])),
     )
 

@@ -21,7 +21,8 @@ failure_lengthens: {value: 0.26, source: "assumption: as the terminal data"}
 reward_probability: {value: 0.3, source: assumption}
 start_latency_s: {median: 8, sigma: 0.6, min: 1, max: 120, source: "assumption: container start from a local image"}
 max_context_tokens: {value: 32768, source: "published: setting of the 48-GPU run"}
-drift: {from_mean_tokens: 2500, to_mean_tokens: 11500, source: "published: arXiv 2606.03077 (sequence length; taken as output tokens of a trajectory)"}
+# For the published drift, set workload.drift: {from_mean_tokens: 2500, to_mean_tokens: 11500}.
+# Source: arXiv 2606.03077 (sequence length; taken as output tokens of a trajectory).
 tools:
   - name: read
     mix: 0.40

@@ -139,7 +139,6 @@ def test_r2e_longest_tenth_takes_over_half_and_starts_at_the_published_mean():
     assert got["longest_tenth_share"] > 0.5
     assert got["trajectory_output_tokens"]["mean"] == pytest.approx(2500, rel=0.08)
     assert got["turns"]["max"] == 12
-    assert load_preset("r2e_gym").published_drift == (2500.0, 11500.0)
 
 
 def test_real_agent_tails_are_lighter_than_r2e():
