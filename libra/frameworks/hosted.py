@@ -1,9 +1,10 @@
 # pandas and pyarrow ship no type stubs, so their return types are unknown in this file.
 # pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false, reportUnknownVariableType=false
 # pyright: reportUnknownArgumentType=false
-"""Reading of a recorded verl job: its config from `job.json`, and its train steps from the run record.
+"""Reading of a recorded verl job, and the experiment settings that simulate it.
 
-The record contains no train steps, only the weight versions that each sample used.
+Its config comes from `job.json`, and its train steps from the run record. The record contains no train steps,
+only the weight versions that each sample used.
 """
 
 import json
@@ -13,7 +14,6 @@ from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
-import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
 from libra.cost.hardware import find_model
@@ -24,6 +24,7 @@ from libra.frameworks.simulated_experiment import CostModel
 from libra.frameworks.verl.keys import ROLLOUT
 from libra.migrations.json_files import stored_settings
 from libra.system.attempts import HOST_JOB_FILE
+from libra.workloads.recorded import read_columns
 
 POLL_S: Final = 1.0
 """The interval at which Libra's router in a verl job polls engine metrics."""
@@ -179,10 +180,10 @@ def steps_of(record: Path) -> Steps:
     Raises:
         UserError: If the record is unreadable or no trajectory finished.
     """
-    rows = _read(
+    rows = read_columns(
         record, "trajectories", ["trajectory_id", "group_id", "arrival_s", "finished_s", "version_last"]
     )
-    turns = _read(
+    turns = read_columns(
         record, "turns", ["trajectory_id", "submitted_s", "finished_s", "prompt_tokens", "output_tokens"]
     )
     turns["tokens"] = turns["prompt_tokens"] + turns["output_tokens"]
@@ -209,16 +210,43 @@ def steps_of(record: Path) -> Steps:
     return Steps(began_s, ended_s, sizes, mean_tokens, _most_in_flight(finished), int(rows["tokens"].max()))
 
 
-def _read(record: Path, name: str, columns: list[str]) -> Any:
-    path = record / f"{name}.parquet"
-    try:
-        return pq.read_table(path, columns=columns).to_pandas()
-    except (OSError, ValueError, KeyError) as error:
-        reason = str(error).splitlines()[0]
-        raise UserError(f"{path}: cannot be read as a run's table ({reason}); run it again") from None
-
-
 def _most_in_flight(rows: Any) -> int:
     began_s, ended_s = (np.sort(rows[name].to_numpy(np.float64)) for name in ("arrival_s", "finished_s"))
     ended = np.searchsorted(ended_s, began_s, side="left")
     return int((np.arange(1, len(rows) + 1) - ended).max())
+
+
+def settings_of(hosted: HostedJob, record: Path) -> dict[str, Any]:
+    """Return the Libra experiment settings that simulate a recorded verl job, by dotted key.
+
+    Raises:
+        UserError: If the record is unusable, or no cost model can be built for the job.
+    """
+    steps = steps_of(record)
+    try:
+        job = _as_it_ran(hosted.job(), steps)
+        # Size the micro-batches from the first step, so that costs fitted early in a job stay valid for all
+        # of it.
+        tree = hosted.cost_model(job, float(steps.mean_tokens[0])).experiment(job)
+    except UserError as error:
+        raise UserError(error, place=record) from None
+    if job.filters and not job.deployment.mode.staleness:
+        tree["policies"]["admission"] = {
+            "kind": "verl_refill",
+            "kept_groups": job.batch_size // job.n_samples,
+        }
+    return by_key_path(tree) | {"sim.host": "verl", "sim.metrics_period_s": POLL_S * hosted.has_counters}
+
+
+def _as_it_ran(job: Job, steps: Steps) -> Job:
+    """Return the job with its sequence length limit raised to cover the longest recorded sequence.
+
+    If the job filters out groups, its generated batch size and concurrency limit also come from the record.
+    """
+    # An agent's last turn may start just below the limit, and verl truncates it only afterwards.
+    job = replace(job, max_model_len=max(job.max_model_len, steps.longest_tokens + 1))
+    if not job.filters:
+        return job
+    # Groups that verl filtered out take as much engine time as the others.
+    generated = max(job.batch_size, int(steps.sizes.mean()) // job.n_samples * job.n_samples)
+    return replace(job, generated=generated, max_in_flight=steps.most_in_flight)
