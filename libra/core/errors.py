@@ -10,7 +10,6 @@ text in the message stays as it is.
 """
 
 import contextlib
-import os
 import sys
 import traceback
 import warnings
@@ -314,7 +313,7 @@ class ResultWarning(UserWarning):
 def warn_caller(text: str, category: type[Warning] = ResultWarning) -> None:
     """Issue a warning that points to the user's line that called Libra, however deep inside Libra it arises."""
     root = PurePath(__file__).parents[2]
-    own = [f"{root / package}{os.sep}" for package in ("libra", "sim", "executor")]
+    own = [f"{root / package}/" for package in ("libra", "sim", "executor")]
     decorators = contextlib.__file__.removesuffix(".py")  # A prefix must be shorter than the file's path.
     warnings.warn(text, category, skip_file_prefixes=(*own, decorators))  # noqa: TID251
 
