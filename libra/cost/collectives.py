@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from libra.core.errors import UserError
+from libra.core.ranges import not_negative, within
 from libra.cost.hardware import Gpu
 from libra.cost.sourced_defaults import sourced
 
@@ -53,17 +54,9 @@ class CollectiveConfig:
     """Minimum time of broadcast, all-to-all and point-to-point."""
 
     def __post_init__(self) -> None:
-        shares = (
-            self.nvlink_reduce_efficiency,
-            self.nvlink_copy_efficiency,
-            self.pcie_efficiency,
-            self.network_efficiency,
-        )
-        if not all(0.0 < share <= 1.0 for share in shares):
-            raise UserError(f"collectives cost: efficiencies must lie in (0, 1], got {shares}")
-        times = (self.latency_s, self.copy_latency_s, self.hop_s, self.network_hop_s)
-        if (lowest := min(*times, self.floor_s, self.copy_floor_s)) < 0.0:
-            raise UserError(f"collectives cost: times must not be negative, got {lowest}")
+        within(self, "(0, 1]", "nvlink_reduce_efficiency", "nvlink_copy_efficiency")
+        within(self, "(0, 1]", "pcie_efficiency", "network_efficiency")
+        not_negative(self, "latency_s", "copy_latency_s", "hop_s", "network_hop_s", "floor_s", "copy_floor_s")
 
 
 @dataclass(frozen=True, slots=True)

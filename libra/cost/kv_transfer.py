@@ -13,7 +13,7 @@ of the others. The NVLink carries 361 GiB/s in a single copy, and 419 by its dat
 from dataclasses import dataclass
 from typing import Final
 
-from libra.core.errors import UserError
+from libra.core.ranges import not_negative, within
 from libra.cost.hardware import GIB
 from libra.cost.sourced_defaults import sourced
 from libra.cost.sync import H200, SyncCost, check_tp
@@ -36,13 +36,8 @@ class MigrationCostConfig:
     """The fraction of inter-node bandwidth achieved when copying scattered KV cache blocks."""
 
     def __post_init__(self) -> None:
-        if self.latency_s < 0.0:
-            raise UserError(f"migration cost: latency_s must not be negative, got {self.latency_s}")
-        if not (0.0 < self.node_share <= 1.0 and 0.0 < self.network_share <= 1.0):
-            raise UserError(
-                "migration cost: node_share and network_share must lie in (0, 1], got "
-                f"node_share={self.node_share}, network_share={self.network_share}"
-            )
+        not_negative(self, "latency_s")
+        within(self, "(0, 1]", "node_share", "network_share")
 
 
 @dataclass(frozen=True, slots=True)

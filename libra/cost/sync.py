@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from libra.core.errors import UserError
+from libra.core.ranges import not_negative, positive
 from libra.cost.collectives import Fabric
 from libra.cost.hardware import BF16_BYTES, GIB, Gpu, Model
 from libra.cost.sourced_defaults import sourced
@@ -80,23 +81,9 @@ class SyncCostConfig:
     """
 
     def __post_init__(self) -> None:
-        rates = (
-            self.h2d_gib_per_s,
-            self.d2h_gib_per_s,
-            self.storage_write_gib_per_s,
-            self.storage_read_gib_per_s,
-        )
-        if min(rates) <= 0.0:
-            raise UserError(f"sync cost: bandwidths of copies and storage must be positive, got {min(rates)}")
-        if min(self.network_gib_per_s, self.load_fixed_s, self.publish_fixed_s) < 0.0:
-            raise UserError(
-                "sync cost: network_gib_per_s and times must not be negative, got "
-                f"network_gib_per_s={self.network_gib_per_s}, load_fixed_s={self.load_fixed_s}, "
-                f"publish_fixed_s={self.publish_fixed_s}"
-            )
-        for name in ("tensor_s", "stream_gib_per_s", "handover_fixed_s", "nic_gib_per_s"):
-            if getattr(self, name) < 0.0:
-                raise UserError(f"sync cost: {name} must not be negative, got {getattr(self, name)}")
+        positive(self, "h2d_gib_per_s", "d2h_gib_per_s", "storage_write_gib_per_s", "storage_read_gib_per_s")
+        not_negative(self, "network_gib_per_s", "stream_gib_per_s", "nic_gib_per_s")
+        not_negative(self, "load_fixed_s", "publish_fixed_s", "handover_fixed_s", "tensor_s")
 
 
 @dataclass(frozen=True, slots=True)

@@ -136,10 +136,14 @@ def test_seconds_scale_with_bytes_where_latency_is_nothing(gpu, size, num_bytes,
         (lambda: Fabric(find_gpu("H100"), 0), "gpus_per_node must be at least 1"),
         (lambda: Fabric(find_gpu("H100")).group(4, 0), "both must be at least 1"),
         (lambda: Fabric(find_gpu("H100")).all_reduce_s(-1, Group(2, 2)), "give 0 or more"),
-        (lambda: CollectiveConfig(network_efficiency=0.0), "efficiencies must lie in"),
-        (lambda: CollectiveConfig(hop_s=-1.0), "times must not be negative"),
     ],
 )
 def test_nonsense_is_refused(make, message):
     with pytest.raises(UserError, match=message):
         make()
+
+
+@pytest.mark.parametrize("bad", [{"network_efficiency": 0.0}, {"hop_s": -1.0}])
+def test_a_constant_outside_its_range_is_refused(bad):
+    with pytest.raises(ValueError, match=f"{next(iter(bad))} must"):
+        CollectiveConfig(**bad)

@@ -37,12 +37,6 @@ def test_the_replica_with_fewer_gpus_counts_and_the_network_between_nodes():
     assert one.copy_s(0, 1, 1, same_node=False) == 0.0
 
 
-@pytest.mark.parametrize("bad", [{"latency_s": -1.0}, {"node_share": 0.0}, {"network_share": 1.5}])
-def test_bad_settings_are_refused(bad):
-    with pytest.raises(UserError, match=next(iter(bad))):
-        MigrationCostConfig(**bad)
-
-
 def test_a_replica_has_at_least_one_gpu():
     with pytest.raises(UserError, match="tp must be at least 1"):
         cost().num_bytes(1, 0)

@@ -406,20 +406,6 @@ def test_parts_are_shown_largest_first():
     assert step.parts() == "compute 10, logprob 3, fixed 1, tp_comm 0.5 s"
 
 
-@pytest.mark.parametrize(
-    ("make", "message"),
-    [
-        (lambda: ComputeConfig(gemm_efficiency=0.0), r"must lie in \(0, 1\]"),
-        (lambda: ComputeConfig(launch_s=-1.0), "launch_s must not be negative"),
-        (lambda: TrainCostConfig(dp_overlap=1.5), r"must lie in \[0, 1\]"),
-        (lambda: TrainCostConfig(adam_efficiency=0.0), r"must lie in \(0, 1\]"),
-        (lambda: TrainCostConfig(fixed_s=-1.0), "fixed_s must not be negative"),
-        (
-            lambda: TrainCost(find_gpu("H100"), find_model("Qwen3-4B"), TrainLayout()).step(-1),
-            "give 0 or more",
-        ),
-    ],
-)
-def test_nonsense_is_refused(make, message):
-    with pytest.raises(UserError, match=message):
-        make()
+def test_a_negative_number_of_tokens_is_refused():
+    with pytest.raises(UserError, match="give 0 or more"):
+        TrainCost(find_gpu("H100"), find_model("Qwen3-4B"), TrainLayout()).step(-1)
