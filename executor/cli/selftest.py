@@ -16,8 +16,8 @@ from executor.runtime.batch_job import job_log, short_script, time_left_s
 from executor.runtime.dead_job import not_started
 from executor.selftest import report
 from executor.selftest.checks import CHECKS, run_checks, set_variables
-from executor.selftest.model import write_tiny_model
 from executor.selftest.report import ARCHIVE, COSTS, JOB_BEGINS, WHAT_REMAINS, Row
+from executor.selftest.runs import write_tiny_model
 from executor.selftest.site import EXPERIMENT, MODEL, Site, read_site
 from executor.startup.checks.submitting import check_reach, cluster_hosts
 from executor.storage.run_state import Exit

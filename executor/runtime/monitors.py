@@ -1,6 +1,8 @@
 """Logs a training run's steps, and warns the user about problems in their metrics and samples."""
 
+import ctypes
 import dataclasses
+from typing import Final
 
 from executor.backend.prompt_digests import mixed_groups_warning
 from executor.backend.trainer import StepLog
@@ -9,7 +11,6 @@ from executor.monitoring.batch_checks import ConstantRewards, CopiedSamples, Gap
 from executor.monitoring.run_log import RunLog
 from executor.monitoring.stage_times import TrainStep
 from executor.monitoring.stage_watch import PredictionWatch, groups_of
-from executor.runtime.heap import release_free_pages
 from executor.runtime.stall_detection import Retries
 from executor.runtime.status import Status
 from executor.startup.plan import RunPlan
@@ -20,6 +21,8 @@ from libra.core.actions import Step
 from libra.core.errors import UserError
 from libra.core.views import ClusterView
 from libra.job.runnable.fast_rollouts import fp8_keys
+
+_MALLOC_TRIM: Final = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 
 class Monitors:
@@ -73,7 +76,7 @@ class Monitors:
         expects_gap = (lora and lora.dropout) or self._plan.config.sampling.is_truncated
         if not expects_gap and (warning := self._gap.warning(log.version, log.staleness_mean, log.figures)):
             self._status.say(warning)
-        release_free_pages()
+        _release_free_pages()
 
     def on_batch_trained(self, version: int, episodes: list[Episode]) -> None:
         """Log the episodes of the latest train step, and check them for constant rewards and duplicated samples."""
@@ -88,3 +91,13 @@ class Monitors:
         for line in self._constant_rewards.warnings(episodes, is_last=is_last):
             self._status.say(line)
         self.bad_samples = self._copied_samples.error(episodes) or self._gap.error
+
+
+def _release_free_pages() -> None:
+    """Return free heap pages to the OS, which takes about a millisecond. A no-op without glibc.
+
+    The buffers of thousands of open streams fragment the heap, and glibc only trims its top automatically. The
+    driver's resident memory would otherwise grow with every step, even though the memory in use does not.
+    """
+    if _MALLOC_TRIM is not None:
+        _MALLOC_TRIM(ctypes.c_size_t(0))

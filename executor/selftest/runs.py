@@ -7,6 +7,7 @@ fails, or `TooSmall` if the cluster has too few GPUs.
 import asyncio
 import math
 import re
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +16,6 @@ from typing import Any, Final
 import numpy as np
 import yaml
 
-from executor.selftest.model import write_tiny_model
 from executor.selftest.site import JOIN_TIMEOUT, KV_CACHE, Site
 from executor.startup.checks.memory import Verdict
 from executor.storage.plan_file import PlanFile
@@ -28,6 +28,7 @@ from libra.results.attempts import last_attempt
 from libra.system import atomic
 from libra.usercode.shadowing import module_command
 
+_MODEL_S: Final = 300.0
 MAX_LOGPROB_DIFF: Final = 0.05
 """The limit on a step's mean log-prob difference between engine and trainer. The runs are on-policy, so only
 rounding should cause one.
@@ -67,6 +68,31 @@ _WARNING: Final = " warning: "
 
 class TooSmall(Exception):
     """Raised if the cluster has too few GPUs for a check."""
+
+
+def write_tiny_model(folder: Path, num_experts: int = 0, **sizes: int) -> None:
+    """Write a tiny random model to `folder`, passing `sizes` to `make_tiny_model`.
+
+    A subprocess writes it, so that this process does not need torch.
+
+    Every token is routed to all experts, because in bfloat16 the engine and trainer would sometimes select
+    different ones. Raises UserError on failure.
+    """
+    argv = module_command(sys.executable, "executor.testing.tiny_model")
+    argv += [str(folder), "--initializer-range", "0.1"]
+    argv += [f"--{name.replace('_', '-')}={size}" for name, size in sizes.items()]
+    if num_experts:
+        argv += ["--num-experts", str(num_experts), "--experts-per-token", str(num_experts)]
+    try:
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=_MODEL_S, check=False)
+    except subprocess.TimeoutExpired:
+        raise UserError(
+            f"no model was written in {_MODEL_S:g} s; check its file system", place=folder.parent
+        ) from None
+    if done.returncode:
+        last_line = done.stderr.strip().rpartition("\n")[2]
+        fix = "free space there, and use the Python of `make install-gpu` or `make install-real`"
+        raise UserError(f"the tiny model cannot be written ({last_line})", place=folder.parent, fix=fix)
 
 
 def _smallest_cluster(site: Site, num_gpus: int, tp: int = 1) -> dict[str, int]:
