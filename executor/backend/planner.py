@@ -1,21 +1,62 @@
-"""The real backend's `PlannerPort`, which runs the GPU allocation solver for the controller."""
+"""The real backend's `PlannerPort`, which runs the GPU allocation solver for the controller.
+
+The solver runs in a subprocess, so that it never blocks request routing. The subprocess reads a pure function and
+its argument from stdin, writes the result to stdout, both pickled, and exits. A supervisor kills it on
+cancellation or if the driver dies. It is not for interactive use:
+
+    python -m executor.backend.planner
+"""
 
 import asyncio
+import os
+import pickle
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeAlias
 
-from executor.backend.solving import solve_apart
 from executor.system.clock import WallClock
+from executor.system.launchers.local import guarded
 from libra.core.actions import SolvePlan
 from libra.core.errors import PolicyError, UserError
 from libra.core.events import ActionFailed
 from libra.core.ids import ActionId, FailureKind
 from libra.core.ports import Emit, Solution, Solve
+from libra.usercode.shadowing import module_command
 
 SOLVE_LIMIT_S: Final = 600.0
 """The solver's timeout. A plan that took longer would be out of date."""
+_ORPHAN_GRACE_S: Final = 1.0
 
 Apart: TypeAlias = Callable[[Solve, SolvePlan], Awaitable[Solution]]
+
+
+async def solve_apart(solve: Solve, action: SolvePlan) -> Solution:
+    """Run `solve(action)` in a subprocess and return the solution.
+
+    Raises:
+        UserError: If `solve` raises it.
+        PolicyError: If `solve` fails in any other way.
+    """
+    process = await asyncio.create_subprocess_exec(
+        *guarded(module_command(sys.executable, "executor.backend.planner"), _ORPHAN_GRACE_S),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+        start_new_session=True,
+    )
+    try:
+        answer, stderr_output = await process.communicate(pickle.dumps((solve, action)))
+    finally:
+        if process.returncode is None:  # Cancelled. The supervisor kills the remaining processes.
+            process.terminate()
+            await process.communicate()  # `wait` would never return with a full pipe.
+    if process.returncode:
+        lines = stderr_output.decode(errors="replace").strip().splitlines() or ["it said nothing"]
+        raise PolicyError(f"the solver ended with status {process.returncode}: {lines[-1]}")
+    found, refusal = pickle.loads(answer)
+    if refusal:
+        raise UserError(refusal)
+    return found
 
 
 class RealPlanner:
@@ -63,3 +104,22 @@ class RealPlanner:
             self._emit(ActionFailed(action_id, FailureKind.ENGINE_ERROR, str(error)))
         else:
             self._emit(solution.event(action_id, self._clock.now_s() - started_s))
+
+
+def main() -> int:
+    """Read a pickled solver and request from stdin, and write the pickled result to stdout."""
+    answers = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # Keep the solver's prints out of the result.
+    solve, action = pickle.load(sys.stdin.buffer)
+    answer: tuple[Any, str]
+    try:
+        answer = solve(action), ""
+    except UserError as error:
+        answer = None, str(error)
+    with answers:
+        pickle.dump(answer, answers)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -141,7 +141,7 @@ def test_the_planner_moves_a_gpu_to_the_trainer_by_its_own_decision(start):
 @pytest.mark.fresh_starts
 def test_a_rank_killed_in_mid_swap_and_a_new_trainer_that_fails_to_start_both_leave_the_old_plan(start):
     run = start(*forced(2, [1]), "executor.weight_sync.mode=disk", "executor.checkpoint.interval_steps=1")
-    solver = run.next_process("executor.backend.solving")
+    solver = run.next_process("executor.backend.planner")
     (rank,) = run.running("executor.trainer.worker")
     # The change cannot get past a rank that owes an answer, but it simply replaces an idle one.
     solver.suspend()

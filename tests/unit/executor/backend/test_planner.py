@@ -7,8 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from executor.backend import planner
-from executor.backend.planner import RealPlanner
-from executor.backend.solving import solve_apart
+from executor.backend.planner import RealPlanner, solve_apart
 from libra.core.actions import SolvePlan
 from libra.core.errors import UserError
 from libra.core.events import ActionFailed, PlanReady

@@ -8,8 +8,7 @@ from math import inf
 
 import pytest
 
-from executor.backend.planner import RealPlanner
-from executor.backend.solving import solve_apart
+from executor.backend.planner import RealPlanner, solve_apart
 from executor.config import resolve_for_executor
 from executor.startup.checks.preflight import check_nodes
 from executor.startup.plan import make_plan
