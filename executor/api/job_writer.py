@@ -1,11 +1,14 @@
-"""Conversion of `executor.train`'s arguments into a job's config, data and code files."""
+"""Conversion of `executor.train`'s arguments into a job's config, data and code files.
+
+Callers never see those files, so errors are reworded in terms of the arguments.
+"""
 
 import json
 import keyword
 import math
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from numbers import Real
 from pathlib import Path
@@ -14,7 +17,6 @@ from typing import Any, Final, cast
 
 import pandas as pd
 
-from executor.api.job_errors import ARGUMENT_OF, JobWording
 from executor.api.job_folder import JobFolder
 from executor.api.job_model import JobModel
 from executor.api.trl_objects import TrlArguments, plain
@@ -25,8 +27,8 @@ from libra.config.executor.trainer import Traits
 from libra.config.reading.tree import SET, Document
 from libra.config.schema import ExperimentConfig
 from libra.config.trl import DEFAULTS, GRPO, LORA, SETTINGS, Translation
-from libra.config.unchecked import value_at
-from libra.core.errors import UserError, all_of
+from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import Function, Key, Location, Part, Subject, UserError, all_of, in_python
 from libra.job.planned_file import absolute_yaml
 from libra.job.resolved import origins_of
 from libra.migrations.tree import value_of
@@ -50,6 +52,70 @@ _MAX_STREAM_ROWS: Final = 100_000
 """The row count beyond which a stream that must be read completely is considered endless."""
 _NUM_COMPARED: Final = 100
 _FRAME_ROWS: Final = 1000
+
+_ARGUMENT_OF: Final = {
+    **dict.fromkeys(("model", "executor.model_path"), "model"),
+    **dict.fromkeys(("data", f"{_TASKS}data_path"), "data"),
+    **dict.fromkeys(("reward", f"{_TASKS}reward_function", f"{_TASKS}rewards"), "reward"),
+}
+"""The config keys that only an `executor.train` argument can set, mapped to that argument."""
+_SECTIONS: Final = ("executor.", "heterogeneous_rollout.", "trainer.", "workload.")
+_HOW_TO_SET: Final = " (give a key as set={'its.path': value})"
+_MODEL_KEYS: Final = frozenset(
+    map(Key, ("executor.model_path", "model_arch_config", "trainer.lora.adapter_path"))
+)
+_OTHER_MODEL: Final = (
+    " (the loaded model or tokenizer differs from the run's first; load it as then, with a seed)"
+)
+
+
+@dataclass(frozen=True)
+class JobWording:
+    """An error formatter that replaces generated files and config keys with `executor.train` arguments.
+
+    Attributes:
+        folder: The folder of the generated files.
+        given: Config trees that record which argument set each key.
+        trl_names: Returns a hint with the TRL names of the given keys.
+        is_other_copy: Whether the saved model differs from the one that the resumed run started with.
+    """
+
+    folder: Path
+    given: Sequence[Document]
+    trl_names: Callable[[Iterable[str]], str]
+    is_other_copy: bool
+
+    def __call__(self, error: UserError) -> str:
+        """Return the error message, reworded to refer to the call's arguments, with hints appended."""
+        keys = [part for part in error.parts if isinstance(part, Key)]
+        subjects = [key.path for key in keys if isinstance(key, Subject)]
+        shown = [key.path for key in keys if not (isinstance(key, Subject) and key.path in _ARGUMENT_OF)]
+        needs_set = any(key.startswith(_SECTIONS) for key in shown) and not any(map(self._argument, subjects))
+        is_about_model = self.is_other_copy and not _MODEL_KEYS.isdisjoint(keys)
+        remarks = _HOW_TO_SET * needs_set + self.trl_names(shown) + _OTHER_MODEL * is_about_model
+        return error.worded(self._format_part) + remarks
+
+    def _format_part(self, part: Part) -> str:
+        if isinstance(part, Subject):
+            argument = self._argument(part.path)
+            return _ARGUMENT_OF.get(part.path) or (f"{argument}: {part}" if argument else part.path)
+        if isinstance(part, Function):
+            file, _, function = part.name.rpartition(":")
+            return function if Path(file).parent == self.folder else part.name
+        if (
+            isinstance(part, Location)
+            and isinstance(part.name, str)
+            and Path(part.name).parent == self.folder
+        ):
+            file, _, line = Path(part.name).name.partition(":")
+            if file == "job.yaml":
+                return ""
+            if file in ("data.jsonl", "eval_data.jsonl"):
+                return file.removesuffix(".jsonl") + (f"[{int(line) - 1}]: " if line.isdecimal() else ": ")
+        return in_python(part)
+
+    def _argument(self, key: str) -> str:
+        return next(filter(None, (origin_at(document, key) for document in self.given)), "")
 
 
 class JobWriter:
@@ -84,8 +150,8 @@ class JobWriter:
             (one := Document(source="")).replace(key, self._serializable(key, each), SET)
             self._own.merge(one)
         self._leaves = {key: value for key, value, _ in origins_of(self._own.tree, self._own)}
-        for key in self._leaves.keys() & ARGUMENT_OF:
-            raise UserError(f"set=: {key}: is given by the argument {ARGUMENT_OF[key]}; leave that key out")
+        for key in self._leaves.keys() & _ARGUMENT_OF:
+            raise UserError(f"set=: {key}: is given by the argument {_ARGUMENT_OF[key]}; leave that key out")
         model.check_keys(self._leaves)
         self._is_trls = trl.is_trls or (bool(trl.values) and _uses_trl_conventions(resumed))
         if self._is_trls and os.environ.get("WORLD_SIZE", "1") != "1":
