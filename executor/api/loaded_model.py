@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.api.trl_objects import UNQUANTISED, lora_values
+from executor.system.error_text import first_line
 from libra.config.trl import LORA, Translation
 from libra.core.errors import UserError
 from libra.job.loading.adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, matrix_key
@@ -322,7 +323,7 @@ def resolved_by_peft(peft_config: Any, model_config: Any) -> dict[str, Any]:
             peft.inject_adapter_in_model(copy.deepcopy(peft_config), model)
     except Exception as error:
         raise UserError(
-            f"peft_config: peft cannot apply it to this model ({str(error).strip().splitlines()[0]:.200}); "
+            f"peft_config: peft cannot apply it to this model ({first_line(error):.200}); "
             "give a plain LoraConfig with target_modules='all-linear'"
         ) from error
     return _with_layers(lora_values(peft_config), model, _adapted_layers(model), "peft_config")

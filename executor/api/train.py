@@ -23,6 +23,7 @@ from executor.runtime.batch_job import refuse_if_taken
 from executor.storage.roots import default_root
 from executor.storage.run_folder import deleted_by_fresh, stored_config
 from executor.storage.run_state import Exit, RunState, request_stop
+from executor.system.error_text import first_line
 from executor.system.launchers.base import import_path
 from executor.system.launchers.local import guarded
 from libra.config.document import apply_overrides
@@ -433,6 +434,6 @@ def push(model: Path, name: str, values: Mapping[str, Any]) -> str:
         ).repo_id
         retried(partial(api.upload_folder, repo_id=name, folder_path=folder, revision=revision))
     except Exception as error:  # Training succeeded, so the caller must still get the model.
-        why = str(error).strip().partition("\n")[0]
+        why = first_line(error)
         return f"warning: push_to_hub: {folder} was not uploaded to {name} ({why}); the same call tries again"
     return f"{folder} is uploaded to {name}"

@@ -9,6 +9,7 @@ from enum import Enum
 from types import SimpleNamespace
 from typing import Any, Final
 
+from executor.system.error_text import first_line
 from libra.config.trl import ONLY, SETTINGS, chooses_algorithm
 from libra.core.errors import UserError
 from libra.system.hub_retries import retried
@@ -146,8 +147,7 @@ def pretrained(loader: str, model: str, fix: str) -> Any:
         load = getattr(transformers, loader).from_pretrained
         return retried(lambda: load(name, revision=revision or None, trust_remote_code=False))
     except Exception as error:
-        why = str(error).strip().partition("\n")[0]
-        raise UserError(f"model: {loader} cannot read {model} ({why:.200}); {fix}") from None
+        raise UserError(f"model: {loader} cannot read {model} ({first_line(error):.200}); {fix}") from None
 
 
 def described(tokenizer: Any) -> str:

@@ -15,6 +15,7 @@ from executor.engines.errors import EngineError
 from executor.engines.http.client import EngineClient
 from executor.engines.weights import UNPACKED, DiskUpdate, JointUpdate, Packing, WeightUpdate
 from executor.storage.checkpoints import remove_in_background
+from executor.system.error_text import first_line
 from executor.system.launchers.base import Node
 from executor.trainer.batch import Sample
 from executor.trainer.buckets import BUCKET_BYTES
@@ -269,7 +270,7 @@ class PublishedWeights:
             await self._check_model(probe, client)
         except EngineError as error:
             raise UserError(
-                f"model {self._start_path}: vLLM cannot score a probe ({str(error).partition(chr(10))[0]}); see the "
+                f"model {self._start_path}: vLLM cannot score a probe ({first_line(error)}); see the "
                 "engine's log, and use another version of vLLM or another model"
             ) from error
 

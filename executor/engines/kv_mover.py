@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Final
 
 from executor.engines.errors import EngineError
-from executor.engines.http.session import first_line
 from executor.engines.http.wire import GenerateRequest, GenerateResult
 from executor.engines.replica import RealReplica
 from executor.engines.replica_state import ReplicaState
 from executor.engines.serving import Surroundings, Tasks
 from executor.engines.vllm_plugins import kv_files
 from executor.engines.vllm_plugins.kv_files import FETCH, PARK, VERSION
+from executor.system.error_text import first_line
 from libra.core.actions import MigrateTrajectory
 from libra.core.events import ActionFailed, TrajectoryMigrated
 from libra.core.ids import ActionId, FailureKind

@@ -16,6 +16,7 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import Any, Final, Protocol
 
+from executor.system.error_text import first_line
 from executor.system.importing import without_module
 from libra.config.executor.block import LoggingConfig, WandbConfig
 from libra.core.errors import UserError
@@ -128,7 +129,7 @@ class Wandb:
             run = self._init(wandb, self._config.mode)
         except Exception as error:
             run = self._init(wandb, "offline")
-            self._ask_to_sync(f"is written offline ({_reason(error)})")
+            self._ask_to_sync(f"is written offline ({first_line(error)})")
         # An evaluation can end after the next train step, and W&B's own step must never decrease.
         run.define_metric("*", step_metric="step")
         return run
@@ -161,11 +162,7 @@ class Wandb:
 
 
 def _gap(dashboard: str, error: BaseException) -> str:
-    return f"warning: {dashboard} misses metrics ({_reason(error)}); steps.jsonl has them all"
-
-
-def _reason(error: BaseException) -> str:
-    return str(error).strip().partition("\n")[0] or type(error).__name__
+    return f"warning: {dashboard} misses metrics ({first_line(error)}); steps.jsonl has them all"
 
 
 def check_dashboards(config: LoggingConfig) -> None:

@@ -38,9 +38,9 @@ from executor.storage.checkpoints import version_reached
 from executor.storage.run_folder import CHECKPOINTS, RunFolder
 from executor.storage.run_state import GOES_ON, Exit, Phase, RunState, stop_requested
 from executor.system import liveness, progress
+from executor.system.error_text import says_out_of_memory
 from executor.system.launchers.base import Launcher, NodeLost
 from executor.trainer.client import TrainerLost
-from executor.trainer.memory_errors import says_out_of_memory
 from executor.trainer.spec import running_layout
 from libra.config.reading.tree import SET
 from libra.core.errors import PolicyError, UserError

@@ -15,6 +15,7 @@ from executor.engines.http.wire import (
 )
 from executor.engines.vllm_plugins.token_route import RANK_HEADER
 from executor.system import access
+from executor.system.error_text import first_line
 from executor.system.launchers.connector import PatientConnector
 
 CONNECT_TIMEOUT_S: Final = 10.0
@@ -110,12 +111,6 @@ def _http_error(where: str, status: int, raw: bytes) -> RequestRefused:
     except ValueError:
         answer = raw.decode(errors="replace")
     return refusal(where, answer, status)
-
-
-def first_line(error: BaseException) -> str:
-    """Return the first line of an exception's message, or its type name."""
-    lines = str(error).strip().splitlines()
-    return lines[0] if lines else type(error).__name__
 
 
 def _payload(body: Any) -> aiohttp.Payload | None:

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
+from executor.system.error_text import first_line
 from libra.cost.layers import LoraConfig
 
 _ID: Final = 1
@@ -159,7 +160,7 @@ class _Loader:
         try:
             self._load(folder)
         except Exception as error:
-            return {"error": f"{error}".partition("\n")[0][:200] or type(error).__name__}
+            return {"error": first_line(error)[:200]}
         return {}
 
     def load_taken(self) -> None:

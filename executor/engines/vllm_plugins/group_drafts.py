@@ -19,6 +19,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from executor.system.error_text import first_line
 from libra.cost.serving.group_drafts import NGRAM_SIZES, WINDOW_TOKENS
 
 _RING_BITS: Final = 22
@@ -259,5 +260,5 @@ class GroupDrafts:
             RuntimeError,
             ValueError,
         ) as error:  # `weight_sync` explains why this must not raise.
-            return {"error": str(error).partition("\n")[0] or type(error).__name__}
+            return {"error": first_line(error)}
         return {}

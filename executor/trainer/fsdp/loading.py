@@ -19,6 +19,7 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.utils.checkpoint import checkpoint
 from transformers.core_model_loading import Chunk
 
+from executor.system.error_text import first_line
 from executor.trainer.common.pretrained import from_pretrained, long_ropes
 from executor.trainer.fsdp import attention
 from executor.trainer.fsdp.scorer import Scorer
@@ -48,7 +49,7 @@ def cause_of(error: Exception) -> str:
     """Summarize an exception in one line, but re-raise memory, device and communication errors."""
     if isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError | MemoryError | dist.DistError):
         raise error
-    return str(error).strip().partition("\n")[0][:200] or type(error).__name__
+    return first_line(error)[:200]
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from executor.system.error_text import first_line
 from executor.trainer.common.transfer import rendezvous_store
 
 _DISTRIBUTED: Any = torch.distributed
@@ -188,8 +189,8 @@ class Link:
         try:
             yield
         except (RuntimeError, OSError, ValueError) as error:
-            first_line = (str(error).strip().splitlines() or [type(error).__name__])[0]
-            raise self.reject(first_line.rpartition("] ")[2].partition(". This is typically")[0]) from None
+            why = first_line(error).rpartition("] ")[2].partition(". This is typically")[0]
+            raise self.reject(why) from None
 
 
 def chunks(tensors: Iterable[Tensor]) -> Iterator[Tensor]:

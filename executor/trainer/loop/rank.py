@@ -20,9 +20,9 @@ from datetime import timedelta
 from typing import Any
 
 from executor.system.access import SECRET_VARIABLE
+from executor.system.error_text import says_out_of_memory
 from executor.system.importing import lasting_imports
 from executor.trainer.batch import TrainBatch, pack_arrays
-from executor.trainer.memory_errors import says_out_of_memory
 from executor.trainer.models.fast_kernels import missing_kernels
 from executor.trainer.spec import TrainerSpec
 from libra.core.errors import UserError
