@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
-from executor.system.clock import WallClock
+from executor.system.clock import WallClock, cancel_all
 from libra.controller import Controller
 from libra.core import events as ev
 from libra.core.actions import Step
@@ -164,8 +164,7 @@ class ExecutorDriver:
                 self._wake.clear()
                 await self._wake.wait()
         finally:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+            await cancel_all([task])
         if self._error is not None:
             raise self._error
         return self._end_reason if task.cancelled() else task.result()

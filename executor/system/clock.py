@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from typing import Any, Final
 
 from libra.core import events as ev
@@ -67,6 +67,13 @@ class WallClockPort:
 _SLICES: Final = 10
 
 
+async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
+    """Cancel the tasks and wait for them to end, ignoring their errors."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
 async def unless_silent[T](answer: Coroutine[Any, Any, T], silence_s: float) -> T:
     """Await `answer` and return its result, or raise TimeoutError after `silence_s` seconds.
 
@@ -81,8 +88,16 @@ async def unless_silent[T](answer: Coroutine[Any, Any, T], silence_s: float) -> 
                 return task.result()
         raise TimeoutError
     finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        await cancel_all([task])
+
+
+async def together(*awaitables: Awaitable[object]) -> None:
+    """Run awaitables concurrently. On the first failure, cancel the rest and raise the error."""
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        await cancel_all(tasks)
 
 
 async def await_all[AnswerT](calls: Iterable[Awaitable[AnswerT]]) -> list[AnswerT]:

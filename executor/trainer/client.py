@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from executor.system import access
-from executor.system.clock import unless_silent
+from executor.system.clock import cancel_all, unless_silent
 from executor.system.launchers.connector import PatientConnector
 from executor.trainer.batch import Sample, StepResult, TrainBatch, unpack_arrays
 from libra.core.errors import UserError
@@ -313,9 +313,7 @@ class TrainerClient:
                 raise TrainerLost(death.result())
             return task.result()
         finally:
-            for each in (task, death):
-                each.cancel()
-            await asyncio.gather(task, death, return_exceptions=True)
+            await cancel_all([task, death])
 
 
 def weights_folder(folder: str | Path, version: int) -> Path:

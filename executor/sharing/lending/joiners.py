@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from executor.backend.trainer import BetweenSteps, ResizeFailed
-from executor.engines.replica import together
+from executor.system.clock import together
 from executor.system.launchers.base import Launcher
 from executor.trainer.client import TrainerClient, TrainerLost
 from executor.trainer.processes import TrainerProcesses

@@ -213,15 +213,12 @@ async def knock(endpoints: Sequence[str], key: str = "") -> None:
     from executor.engines.http.session import EngineHttp, new_session  # Deferred, as it loads aiohttp.
 
     async with new_session(key) as session:
-        answers = await asyncio.gather(
-            *(_check_engine_health(EngineHttp(endpoint, session)) for endpoint in endpoints),
-            return_exceptions=True,
-        )
-    for answer in answers:
-        if isinstance(answer, EngineError):
-            raise UserError(f"{answer}; start this engine, or name another", key="executor.engines.endpoints")
-        if isinstance(answer, BaseException):
-            raise answer
+        try:
+            await await_all(_check_engine_health(EngineHttp(endpoint, session)) for endpoint in endpoints)
+        except EngineError as error:
+            raise UserError(
+                f"{error}; start this engine, or name another", key="executor.engines.endpoints"
+            ) from None
 
 
 async def _check_engine_health(engine: "EngineHttp") -> None:

@@ -20,7 +20,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final
 
-from executor.system.clock import unless_silent
+from executor.system.clock import await_all, unless_silent
 from executor.system.launchers import guard
 from executor.system.launchers.agent import NOTICE
 from executor.system.launchers.allocation import AllocatedNode, Allocation
@@ -550,14 +550,13 @@ async def slurm_launcher(
         opening = (
             node.open(batch_node, [peer.address for peer in nodes if peer is not node]) for node in nodes
         )
-        for error in await asyncio.gather(*opening, return_exceptions=True):
-            if isinstance(error, NodeLost):
-                raise UserError(
-                    f"{error}; the nodes must reach each other, and {sys.executable} must run on each; "
-                    "fix that node, or name it in slurm.exclude"
-                )
-            if error is not None:
-                raise error
+        try:
+            await await_all(opening)
+        except NodeLost as error:
+            raise UserError(
+                f"{error}; the nodes must reach each other, and {sys.executable} must run on each; "
+                "fix that node, or name it in slurm.exclude"
+            ) from None
         launcher = SlurmLauncher(nodes, used, batch_node, preempted)
         watching = asyncio.create_task(launcher._watch_isolation())
         try:

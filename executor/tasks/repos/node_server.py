@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any, Final
 
+from executor.system.clock import cancel_all
 from executor.tasks.repos.container_checks import exposure_of, judge_exposure
 from executor.tasks.repos.containers import ContainerWorkspace
 from executor.tasks.repos.tasks import Files
@@ -51,9 +52,7 @@ class _Server:
                     number, body = await frames.read_frame(reader.readexactly)
                     self._dispatch(number, pickle.loads(body))
         finally:
-            for task in self._answering.values():
-                task.cancel()
-            await asyncio.gather(*self._answering.values(), return_exceptions=True)
+            await cancel_all(self._answering.values())
             if self._site is not None:
                 await self._site.close()
 

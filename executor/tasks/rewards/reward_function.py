@@ -29,6 +29,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
+from executor.system.clock import cancel_all
 from executor.tasks.environments.base import Task, describe_error
 from executor.tasks.environments.deadline import OverdueError, await_in_time
 from executor.tasks.environments.faults import STALLED, UNKNOWN, kind_of
@@ -355,9 +356,7 @@ class RewardFunction:
 
     async def close(self) -> None:
         """Stop the function's worker processes. A later call restarts them."""
-        for call in self._calls:
-            call.cancel()
-        await asyncio.gather(*self._calls, return_exceptions=True)
+        await cancel_all(self._calls)
         if isinstance(self._runner, RewardPool):
             await self._runner.close()
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from executor.system.clock import together
 from executor.tasks.datasets.loading import collect, read_rows
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.repos.container_commands import needs_unpacking, reason_of
@@ -310,13 +311,7 @@ class Filling:
                     f"[{len(done):,}/{len(by_image):,}] {image}: {outcome}; {self._disk_usage_text(len(by_image))}"
                 )
 
-        workers = [asyncio.create_task(work()) for _ in range(self.options.jobs)]
-        try:
-            await asyncio.gather(*workers)
-        finally:
-            for worker in workers:
-                worker.cancel()
-            await asyncio.wait(workers)
+        await together(*(work() for _ in range(self.options.jobs)))
 
     async def _fill(self, image: str, rows: Sequence[DataRow]) -> str:
         """Build an image if necessary, validate its rows' reference fixes and return a status message."""
