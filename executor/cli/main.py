@@ -20,7 +20,7 @@ from libra.config.install_paths import install_executor
 from libra.config.launchers import LAUNCHERS
 from libra.core.errors import PolicyError, UserError, escape_unencodable_output, file_system_error
 from libra.job.sizes import check_command
-from libra.system.command_line import Command, HelpAll, Parser, command_list
+from libra.system.command_line import Command, HelpAll, Parser, add_sets, command_list
 from libra.system.secrets import without_secrets
 from libra.system.version import __version__
 from libra.usercode import submitted as _submitted
@@ -232,7 +232,7 @@ def _add_selftest(subparsers: Any) -> None:
         help="a job file, of which only the hardware, the slurm block and the interpreters are used",
     )
     selftest.add_argument("--submit", action="store_true", help="run in a Slurm job, and wait for it")
-    _add_sets(selftest, "one of those keys")
+    add_sets(selftest, "override one of those keys")
     selftest.add_argument(
         "--launcher", choices=list(LAUNCHERS), help="slurm uses the allocation that this command runs in"
     )
@@ -270,7 +270,7 @@ def _add_run_folder_commands(subparsers: Any) -> None:
 
 def _add_experiment(parser: argparse.ArgumentParser, *, has_folder: bool) -> None:
     parser.add_argument("experiment", type=Path, help="job or fleet file (*.yaml), or the name of an example")
-    _add_sets(parser, "a config key")
+    add_sets(parser, "override a config key")
     parser.add_argument(
         "--cell",
         metavar="AXIS=POINT,...",
@@ -282,17 +282,6 @@ def _add_experiment(parser: argparse.ArgumentParser, *, has_folder: bool) -> Non
         )
     parser.add_argument(
         "--show-config", action="store_true", help="print every value and where it came from, then stop"
-    )
-
-
-def _add_sets(parser: argparse.ArgumentParser, what: str) -> None:
-    parser.add_argument(
-        "--set",
-        action="append",
-        default=[],
-        metavar="KEY.PATH=VALUE",
-        dest="sets",
-        help=f"override {what}; may be repeated",
     )
 
 

@@ -199,7 +199,7 @@ async def write_final_model(
         tokens: Supplies the stop tokens and template variables to store with the model.
         dtype: The trainer's dtype.
     """
-    final, staging = root / FINAL, root / f".{FINAL}.partial"
+    final, staging = root / FINAL, atomic.partial_path(root / FINAL)
     written, lines = weights_folder(staging, version), list[str]()
     check = await _write_and_check(trainer, version, root, staging, "final", dtype)
     weights = "trained" if not lora else "merged" if dtype == "float32" else "stochastic"

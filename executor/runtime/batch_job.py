@@ -24,7 +24,7 @@ from libra.config.schema import ClusterConfig
 from libra.core.errors import ANOTHER_OUT, OUT, Option, UserError
 from libra.system.slurm import commands, script
 from libra.system.slurm.commands import stored_cluster
-from libra.system.slurm.config import SlurmConfig, for_sbatch, option_values
+from libra.system.slurm.config import MEMORY_OPTIONS, SlurmConfig, for_sbatch, option_values
 from libra.system.slurm.jobs import Job, find_job, job_on
 from libra.usercode.shadowing import module_command
 
@@ -40,7 +40,6 @@ _CORES_PER_GPU: Final = 4
 _MEMORY_MARGIN: Final = 1.5
 """A factor on the host memory estimate, which omits the driver, its data and its tools."""
 _CORES: Final = ("--cpus-per-task", "-c", "--cpus-per-gpu")
-_MEMORY: Final = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
 _GPUS_PER_NODE: Final = ("--gpus-per-node", "--gpus-per-task")
 
 
@@ -237,7 +236,7 @@ def _cores_and_memory(plans: Sequence[RunPlan], gpus_per_node: int) -> list[str]
     If both are unset, request whole nodes, because Slurm's default is one core per node and memory to match.
     """
     given = plans[0].slurm.options
-    has_cores, has_memory = option_values(given, *_CORES), option_values(given, *_MEMORY)
+    has_cores, has_memory = option_values(given, *_CORES), option_values(given, *MEMORY_OPTIONS)
     if not has_cores and not has_memory:
         return ["--exclusive", "--mem=0"]
     if not has_memory:

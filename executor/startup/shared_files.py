@@ -79,7 +79,7 @@ def _link_or_copy(source: Path, target: Path) -> None:
     try:
         os.link(source, target)
     except OSError:
-        partial = target.with_name(f".{target.name}.partial")
+        partial = atomic.partial_path(target)
         try:
             shutil.copyfile(source, partial)
             partial.replace(target)

@@ -34,7 +34,7 @@ from executor.config import resolve_for_executor
 from executor.storage.checkpoints import Checkpoints, Progress, read_progress, version_reached
 from executor.storage.journal import recover
 from libra.config.reading.short_keys import workload_keys
-from libra.config.reading.tree import Document
+from libra.config.reading.tree import Document, dotted
 from libra.core.errors import ANOTHER_OUT, FRESH, OUT, Key, RunFinished, Text, UserError
 from libra.core.ids import EndReason
 from libra.job.choices import Kind
@@ -51,7 +51,7 @@ from libra.migrations.run_folder import (
     sampling_of,
     without_stored_secrets,
 )
-from libra.migrations.tree import value_of
+from libra.migrations.tree import put, value_of
 from libra.record.directory import remove, report_files
 from libra.record.host import BACKEND_PACKAGES, code_hash
 from libra.record.manifest import config_sha256
@@ -69,13 +69,13 @@ def _with_classes_of(now: dict[str, Any], before: dict[str, Any]) -> dict[str, A
     One config may import a class from its module, and the other from a saved copy. Code changes are detected
     separately, by hash.
     """
-    for path in (
-        *((*SECTIONS[role], kind_key(role)) for role in SECTIONS),
-        *((*key.split("."), "environment", "kind") for key in workload_keys(Document(now))),
+    for key in (
+        *(dotted((*SECTIONS[role], kind_key(role))) for role in SECTIONS),
+        *(f"{workload}.environment.kind" for workload in workload_keys(Document(now))),
     ):
-        names = [str(_at(tree, path)) for tree in (before, now)]
+        names = [str(value_of(tree, key)) for tree in (before, now)]
         if any(map(is_saved, names)) and len({name.rpartition(":")[2] for name in names}) == 1:
-            _at(before, path[:-1])[path[-1]] = names[1]
+            put(before, key, names[1])
     return before
 
 
@@ -131,12 +131,6 @@ def _differences(known: Any, wanted: Any, place: str) -> Iterator[tuple[str, Any
             yield from _differences(known.get(key), wanted.get(key), f"{place}.{key}" if place else str(key))
     elif known != wanted:
         yield place, known, wanted
-
-
-def _at(tree: Any, path: tuple[str | int, ...]) -> Any:
-    for key in path:
-        tree = tree.get(key) if isinstance(tree, dict) else None
-    return tree
 
 
 _RUN_VERSION = 2

@@ -26,6 +26,7 @@ from libra.cost.hardware import catalogue_name, find_gpu, find_model
 from libra.frameworks.hosted import HostedJob, by_key_path
 from libra.frameworks.settings import leaves
 from libra.frameworks.verl import MODEL_KEY
+from libra.frameworks.verl.keys import MAIN
 from libra.job.choices import fill
 from libra.job.policies.requirements import check_router
 from libra.job.policies.snapshots import CapturedPolicies, check_can_travel, own_policies
@@ -40,7 +41,6 @@ PLACE: Final = "hydra.callbacks.libra"
 TESTED_VERSIONS: Final = ("0.9.1", "0.10.0")
 _ROLLOUT: Final = "actor_rollout_ref.rollout"
 MANAGER_KEY: Final = f"{_ROLLOUT}.agent.agent_loop_manager_class"
-_PROGRAM: Final = "verl.trainer.main_ppo"
 HOOKS: Final = {
     "verl.trainer.ppo.v1.agent_loop_tq": (
         "AgentLoopManagerTQ._init_agent_loop_workers",
@@ -112,13 +112,13 @@ def check_program() -> None:
     main = sys.modules["__main__"]
     path = PurePath(getattr(main, "__file__", None) or "this program")
     name = main.__spec__.name if getattr(main, "__spec__", None) and main.__spec__ else str(path)
-    is_command = name == _PROGRAM or path.with_suffix("").parts[-3:] == tuple(_PROGRAM.split("."))
-    calls_command = getattr(getattr(main, "main", None), "__module__", "") == _PROGRAM
+    is_command = name == MAIN or path.with_suffix("").parts[-3:] == tuple(MAIN.split("."))
+    calls_command = getattr(getattr(main, "main", None), "__module__", "") == MAIN
     if not (is_command or calls_command or hasattr(main, "TaskRunnerV1")):
         raise UserError(
             f"{name} does not run verl's V1 trainer, which Libra extends",
             place=PLACE,
-            fix=f"start {_PROGRAM}, whose trainer.v1.trainer_mode has the asynchronous modes, or {_REMOVE}",
+            fix=f"start {MAIN}, whose trainer.v1.trainer_mode has the asynchronous modes, or {_REMOVE}",
         )
 
 
