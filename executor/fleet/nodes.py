@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from executor.fleet.plan import FleetPlan, PipelinePlan
 from executor.startup.launching import open_launcher
-from executor.system.launchers.allocation import Allocation, current_allocation
+from executor.system.launchers.allocation import Allocation
 from executor.system.launchers.base import Launcher, Node, NodeLost, Process, Program
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
@@ -130,19 +130,6 @@ class PipelineLauncher:
         return ""
 
 
-def allocation_for_fleet(plan: FleetPlan) -> Allocation | None:
-    """Return the current Slurm allocation, or None if the fleet does not run in a Slurm job.
-
-    Raises:
-        UserError: If the job has ended or is too small.
-    """
-    first = plan.first
-    allocation = current_allocation(first.slurm.addresses) if first.abilities.needs_allocation else None
-    if allocation is not None:
-        allocation.require(plan.cluster.num_nodes, plan.cluster.gpus_per_node if plan.budget else 0)
-    return allocation
-
-
 @contextlib.asynccontextmanager
 async def open_launchers(
     plan: FleetPlan, allocation: Allocation | None, owner: str, report: Callable[[str], None]
@@ -158,7 +145,7 @@ async def open_launchers(
             for name, own in plan.pipelines.items()
         }
         common = next(iter(launchers.values()))
-        for node_id in sorted({node for own in plan.pipelines.values() for node in own.layout.used_nodes}):
+        for node_id in plan.used_nodes:
             common.node(node_id)  # Assign the node now, so that it is not used as a spare.
         yield {
             name: PipelineLauncher(plan, plan.pipelines[name], own, common) for name, own in launchers.items()

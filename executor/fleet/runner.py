@@ -312,7 +312,7 @@ def check_hosts_before_allocation(plan: FleetPlan) -> Verdict:
     name, available_gib = slurm_node_gib(plan.first)
     if not available_gib:
         return Verdict("host memory", "skipped", "the nodes' memory is unknown here")
-    return check_hosts(plan, dict.fromkeys(_used_nodes(plan), (name, available_gib)))
+    return check_hosts(plan, dict.fromkeys(plan.used_nodes, (name, available_gib)))
 
 
 async def check_pool(plan: FleetPlan, launchers: Mapping[str, PipelineLauncher], root: Path) -> list[Verdict]:
@@ -323,13 +323,9 @@ async def check_pool(plan: FleetPlan, launchers: Mapping[str, PipelineLauncher],
             own = await check_nodes(plan.pipelines[name], launcher, root)
         verdicts += [each for each in own if each not in verdicts and each.subject != "host memory"]
     launcher = next(iter(launchers.values()))
-    nodes = {node_id: launcher.node(node_id) for node_id in _used_nodes(plan)}
+    nodes = {node_id: launcher.node(node_id) for node_id in plan.used_nodes}
     available = {i: (node.name, (await node.look(()))["memory_gib"]) for i, node in nodes.items()}
     return [*verdicts, check_hosts(plan, available)]
-
-
-def _used_nodes(plan: FleetPlan) -> list[NodeId]:
-    return sorted({node_id for own in plan.pipelines.values() for node_id in own.layout.used_nodes})
 
 
 def _host_gib(plan: FleetPlan, node_id: NodeId) -> dict[str, float]:
