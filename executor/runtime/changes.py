@@ -11,9 +11,7 @@ import dataclasses
 import hashlib
 import json
 import re
-import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import fields, replace
 from datetime import date
 from decimal import Decimal
@@ -24,7 +22,7 @@ import numpy as np
 
 from executor.backend.source import fingerprint
 from executor.startup.plan import RunPlan
-from executor.startup.start_adapter import start_folder
+from executor.startup.start_adapter import temporary_start_folder
 from executor.storage.checkpoints import check_readable, version_reached
 from executor.storage.run_folder import (
     CHECKPOINTS,
@@ -153,7 +151,7 @@ def check_resume(plan: RunPlan, root: Path) -> None:
         return
     check_readable(root / CHECKPOINTS)
     if stored := _read(root).get("inputs"):
-        with _start_model(plan) as model:
+        with temporary_start_folder(plan.model_path, plan.trainer.lora) as model:
             _check_model(stored["model"], _model_digests(model), plan, root)
     RunFolder.changed_tasks(
         root, *_fingerprints(plan), allow_change=plan.config.checkpoint.allow_changed_data
@@ -168,7 +166,7 @@ def changed_since_finished(plan: RunPlan, root: Path) -> str:
     entry = _entry(plan)
     plan = with_held_out_of(plan, root)
     before = _inputs_before(known, entry, None)
-    with _start_model(plan) as model:
+    with temporary_start_folder(plan.model_path, plan.trainer.lora) as model:
         now = _inputs(plan, entry, model)
     changed = [f"the start model's {name}" for name in _changed_files(before.model, now.model, plan)]
     changed += _changed(before.training, _without_outputs(now.training, before.training))
@@ -205,13 +203,6 @@ def _reward_digests(plan: RunPlan) -> dict[str, Any]:
         if (rewards := rewards_of(own))
         for label, digest in rewards.digests.items()
     }
-
-
-@contextmanager
-def _start_model(plan: RunPlan) -> Iterator[Path]:
-    """Yield the initial model's folder, with the LoRA adapter's tokenizer if the adapter has one."""
-    with tempfile.TemporaryDirectory(prefix="libra-adapter-") as scratch:
-        yield start_folder(plan.model_path, plan.trainer.lora, Path(scratch) / "model")
 
 
 def _model_digests(folder: Path) -> _Values:

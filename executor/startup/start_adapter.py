@@ -2,6 +2,8 @@
 
 import shutil
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from executor.startup.model_source import TOKENIZER_FILES, ModelSource
@@ -122,12 +124,17 @@ def start_folder(model: Path, lora: LoraConfig | None, below: Path) -> Path:
     return folder
 
 
+@contextmanager
+def temporary_start_folder(model: Path, lora: LoraConfig | None) -> Iterator[Path]:
+    """Yield the initial model's folder, with the LoRA adapter's tokenizer if the adapter has one."""
+    with tempfile.TemporaryDirectory(prefix="libra-adapter-") as scratch:
+        yield start_folder(model, lora, Path(scratch) / "model")
+
+
 def start_tokens(model: Path, lora: LoraConfig | None) -> ChatTokens:
     """Load the initial LoRA adapter's tokenizer if it has one, else the model's, or raise `UserError`.
 
     This does not need a run folder.
     """
-    if not (lora and lora.adapter_path):
-        return ChatTokens.load(model)
-    with tempfile.TemporaryDirectory(prefix="libra-adapter-") as scratch:
-        return ChatTokens.load(start_folder(model, lora, Path(scratch) / "model"))
+    with temporary_start_folder(model, lora) as folder:
+        return ChatTokens.load(folder)
