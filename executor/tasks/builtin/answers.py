@@ -20,7 +20,7 @@ _LABEL = re.compile(
     r"|^[#*_ ]*(?:final )?answer[*_ ]*$",
     re.IGNORECASE | re.MULTILINE,
 )
-_BOX = re.compile(r"\\(?:f?boxed|fbox)\s*\{")
+BOX = re.compile(r"\\(?:f?boxed|fbox)\s*\{")
 _LABEL_IN_BOX = re.compile(
     r"\A(?:\\[a-z]+\s*\{)?\s*(?:the )?(?:final )?answer(?: is)?\s*[:=]?\s*(?:\}\s*:?)?", re.IGNORECASE
 )
@@ -54,7 +54,7 @@ def math_answer(text: str) -> str | None:
     correct" or a Markdown heading, is used only as a last resort.
     """
     visible = without_thoughts(text)
-    box = max(_BOX.finditer(visible), key=lambda match: match.start(), default=None)
+    box = max(BOX.finditer(visible), key=lambda match: match.start(), default=None)
     boxed = _in_braces(visible, box.end()) if box else None
     if box and boxed is None:
         return None

@@ -18,7 +18,7 @@ from typing import Final
 
 import numpy as np
 
-from executor.tasks.builtin.answers import choice_of, has_whole_math_answer, math_answer, math_score
+from executor.tasks.builtin.answers import BOX, choice_of, has_whole_math_answer, math_answer, math_score
 from executor.tasks.builtin.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
@@ -48,8 +48,7 @@ INSTRUCTIONS: Final = (
 )
 
 _PLACEHOLDERS: Final = frozenset(("proof", "notfound", "n/a", "#n/a", "nan", "null", "[]"))
-_BOX: Final = re.compile(r"\\(?:f?boxed|fbox)\s*\{")
-_MARK: Final = re.compile(rf"{_BOX.pattern}|####|\banswer\s*(?:is\b|:)", re.IGNORECASE)
+_MARK: Final = re.compile(rf"{BOX.pattern}|####|\banswer\s*(?:is\b|:)", re.IGNORECASE)
 _UNBRACED_BOX: Final = re.compile(r"\\boxed +([^\s${}]+)")
 _COMMAND: Final = re.compile(r"\\(?:text\w*|mathrm|mbox|operatorname|begin|end)\s*\{[^{}]*\}|\\[A-Za-z]+")
 _FORMULA: Final = re.compile(r"\$+[^$]+\$+|\\\(.+?\\\)|\d+(?:[.,]\d+)*")
@@ -218,7 +217,7 @@ def _final_answer(text: str, column: str) -> str:
     shown = f"{column} ({text[:40]!r})"
     answer = _UNBRACED_BOX.sub(r"\\boxed{\1}", text)
     if _MARK.search(answer):
-        starts = [box.start() for box in _BOX.finditer(answer)]
+        starts = [box.start() for box in BOX.finditer(answer)]
         boxed = {math_answer(answer[a:b]) for a, b in zip(starts, [*starts[1:], None], strict=False)}
         if len(boxed - {None}) > 1:
             raise BadRow(f"{shown} has several different boxed answers")

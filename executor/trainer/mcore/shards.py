@@ -1,6 +1,5 @@
 """The mapping from a rank's parameter shards to the global model and to their process groups."""
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
@@ -11,7 +10,6 @@ from torch import Tensor
 from executor.trainer.models import mapping
 from executor.trainer.models.shape import ModelShape
 
-_LAYER: Final = re.compile(r"decoder\.layers\.(\d+)\.(.+)")
 _EXPERTS: Final = "mlp.experts."
 
 
@@ -83,7 +81,7 @@ def shards_of(gpt: Any) -> list[Shard]:
     numbers = [layer.layer_number - 1 for layer in gpt.decoder.layers]
     return [
         Shard(weight, numbers[int(match[1])], match[2])
-        if (match := _LAYER.fullmatch(name))
+        if (match := mapping.LAYER.fullmatch(name))
         else Shard(weight, None, name, name == mapping.OUTPUT and gpt.share_embeddings_and_output_weights)
         for name, weight in gpt.named_parameters()
     ]

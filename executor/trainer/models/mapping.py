@@ -16,7 +16,7 @@ from executor.trainer.models.shape import ModelShape
 
 EMBEDDING = "embedding.word_embeddings.weight"
 OUTPUT = "output_layer.weight"
-_LAYER = re.compile(r"decoder\.layers\.(\d+)\.(.+)")
+LAYER = re.compile(r"decoder\.layers\.(\d+)\.(.+)")
 _EXPERT = re.compile(r"mlp\.experts\.local_experts\.(\d+)\.(.+)")
 _NON_LAYER_WEIGHTS = {
     EMBEDDING: ("model.embed_tokens.weight", 0),
@@ -57,7 +57,7 @@ def rule_of(name: str, shape: ModelShape) -> Rule:
             (_NON_LAYER_WEIGHTS[EMBEDDING][0] if shape.tied_embeddings and name == OUTPUT else hf_name,),
             split,
         )
-    match = _LAYER.fullmatch(name)
+    match = LAYER.fullmatch(name)
     if match is None:
         raise KeyError(name)
     layer, rest = f"model.layers.{match[1]}", match[2]
