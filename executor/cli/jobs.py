@@ -15,7 +15,7 @@ from executor.cli.resuming import check_folder, open_folder
 from executor.fleet.folder import fleet_status
 from executor.monitoring.models import FINAL
 from executor.runtime.batch_job import ACTIVE_PHASES, job_log, job_script, phase_of, refuse_if_taken
-from executor.runtime.dead_job import why_dead
+from executor.runtime.dead_job import cause_of_death
 from executor.startup.checks.algorithm import try_plugins
 from executor.startup.checks.memory import host_fit, trainer_fit
 from executor.startup.checks.preflight import check_disk, check_inputs
@@ -108,7 +108,7 @@ def status(args: argparse.Namespace) -> int:
     root, job = find_run(args.run)
     state = RunState.read(root) if root else RunState("submitted", job_id=args.run)
     phase = phase_of(state, job, time.time())
-    cause = why_dead(state, job, root) if root and phase == "dead" else ""
+    cause = str(UserError(cause_of_death(state, job, root))) if root and phase == "dead" else ""
     fleet = root and fleet_status(root, phase)
     saved = fleet.num_saved if fleet else version_reached(root / CHECKPOINTS) if root else 0
     plans, plan_rows = _read_plan_history(root, is_alive=phase in _ALIVE)

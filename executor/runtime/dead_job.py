@@ -7,7 +7,7 @@ from typing import Final
 
 from executor.storage.run_state import RunState
 from executor.system.launchers.local import last_lines
-from libra.core.errors import OUT, Text, UserError
+from libra.core.errors import OUT, Text
 from libra.system.slurm.jobs import Job
 
 _MIN_FREE_BYTES: Final = 2**20
@@ -18,11 +18,6 @@ _SLURM_END_REASONS: Final = {
     "PREEMPTED": "was preempted",
     "TIMEOUT": "reached its time limit",
 }
-
-
-def why_dead(state: RunState, job: Job | None, root: Path) -> str:
-    """Explain in one line why a run's driver probably died, with the host and a fix if they are known."""
-    return str(UserError(cause_of_death(state, job, root)))
 
 
 def cause_of_death(state: RunState, job: Job | None, root: Path) -> Text:

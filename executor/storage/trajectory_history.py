@@ -5,7 +5,7 @@ lock prevents two runs from writing the same files at once.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -40,10 +40,7 @@ def history_of(resolved: Resolved, root: Path, say: Callable[[str], None]) -> It
     if lock is None:
         raise UserError(f"{stem}: another run is writing there; wait for it, or give another cmlfq_tree_path")
     try:
-        history = RunHistory(paths.warm(), stem, say=say, sync_every=SYNC_EVERY)
-        try:
+        with closing(RunHistory(paths.warm(), stem, say=say, sync_every=SYNC_EVERY)) as history:
             yield history
-        finally:
-            history.close()
     finally:
         lock.let_go()

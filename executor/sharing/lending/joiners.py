@@ -146,12 +146,6 @@ Slots: TypeAlias = tuple[Slot, ...]
 _POLL_S: Final = 1.0
 
 
-class Core(Protocol):
-    """A client of the core (permanent) trainer, for the commands that add and remove temporary trainer replicas."""
-
-    async def ask(self, name: str, **arguments: Any) -> dict[str, Any]: ...
-
-
 @dataclass(eq=False)
 class _Joiner:
     """The driver's state for one temporary trainer replica.
@@ -192,7 +186,9 @@ class Joiners:
         silence_s: The limit for any other reply.
     """
 
-    def __init__(self, core: Core, hooks: JoinerHooks, *, timeout_s: float, silence_s: float) -> None:
+    def __init__(
+        self, core: TrainerClient, hooks: JoinerHooks, *, timeout_s: float, silence_s: float
+    ) -> None:
         self._core, self._hooks = core, hooks
         self._timeout_s, self._silence_s = timeout_s, silence_s
         self._all: list[_Joiner] = []  # Every joiner that may have a process.
