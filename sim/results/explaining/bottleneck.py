@@ -17,10 +17,11 @@ import pyarrow.parquet as pq
 from libra.config.schema import DEFAULT_KINDS
 from libra.config.tasks.registry import stored_task
 from libra.core.asynchrony import AHEAD, stored_batches_ahead
-from libra.job.deriving.episodes import SLOTS, slot_keys
+from libra.job.deriving.episodes import slot_keys
 from libra.record.reader import Run
 from libra.record.summary.definitions import TP_SIZES
 from libra.record.summary.text import percent
+from libra.workloads.mix import SOURCES, under_source
 from sim.results.data.conditions import setting
 
 _LARGE_SHARE: Final = 0.2
@@ -380,15 +381,21 @@ def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
     of_calls, of_rewards = metrics["straggler_slot_wait_share"], metrics["straggler_reward_wait_share"]
     if not of_calls + of_rewards >= _SLOT_SHARE:
         return None
-    slots: Mapping[str, Any] = setting(run, SLOTS) or {}
+    source = _waiting_source(run)
+    workload: Mapping[str, Any] = setting(run, under_source("workload", source))
+    slots: Mapping[str, Any] = workload.get("slots") or {}
     is_shared = bool(slots.get("rewards_are_calls"))
     is_judge = not is_shared and of_rewards > of_calls
     share = of_calls + of_rewards if is_shared else max(of_calls, of_rewards)
     waiting = f"{_subject(run)} spend {percent(share)} of their time waiting for"
-    keys = slot_keys(stored_task(run.config))
+    own_keys = slot_keys(stored_task({"workload": workload}))
+    keys = {name: under_source(key, source) for name, key in own_keys.items()}
+    where = source and f" in the source {source}"
     if slots.get("calls_per_s") and not is_judge:
-        rate = max(_unqueued_rate(metrics, run), ceil(2 * slots["calls_per_s"]))
-        reason = f"{waiting} the limit of {slots['calls_per_s']:g} tool calls a second; about {rate:,} would end that"
+        per_s: float = slots["calls_per_s"]
+        # Without queueing, trajectories finish sooner, and by Little's law the call rate rises in proportion.
+        rate = ceil(per_s * max(2, 1 / max(0.01, 1 - of_calls)))
+        reason = f"{waiting} the limit of {per_s:g} tool calls a second{where}; about {rate:,} would end that"
         return Outside("slots", reason, {keys["calls_per_s"]: rate})
     num_nodes = setting(run, "cluster.num_nodes", 1)
     nodes = {"rewards": 1} if is_judge else {"calls": 1, "calls_per_node": num_nodes}
@@ -397,13 +404,29 @@ def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
     needed = _slots_needed(run, calls=not is_judge, rewards=is_judge or is_shared)
     needed = needed if needed > present else min(2 * present, _max_in_flight(run))
     count = f"one of the {present:,} slots" if present > 1 else "the one slot" if present else "a slot"
-    reason = f"{waiting} {count} {'of the judge' if is_judge else 'for tool calls'}; about {needed:,} would end that"
+    use = "of the judge" if is_judge else "for tool calls"
+    reason = f"{waiting} {count} {use}{where}; about {needed:,} would end that"
     settings = {
         keys[name]: ceil(needed / nodes[name])
         for name, limit in limits.items()
         if limit < needed and name in keys
     }
     return Outside("judge_slots" if is_judge else "slots", reason, settings, "a service with more slots")
+
+
+def _waiting_source(run: Run) -> str:
+    """Return the source of a mix that waited longest for slots of its own, or "" for the job's shared slots.
+
+    A run without a full record has no waits, so its first source with slots counts.
+    """
+    sources: Mapping[str, Any] = setting(run, SOURCES) or {}
+    seconds = {name: 0.0 for name, each in sources.items() if each["workload"].get("slots")}
+    if seconds and run.is_full:
+        source_of = dict(_rows(run, "trajectories", "trajectory_id", "data_source"))
+        seconds[""] = 0.0
+        for number, wait_s in _rows(run, "turns", "trajectory_id", "slot_wait_s"):
+            seconds[source_of[number] if source_of[number] in seconds else ""] += wait_s or 0.0
+    return max(seconds, key=seconds.__getitem__, default="")
 
 
 def own_time_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
@@ -474,15 +497,6 @@ def _max_in_flight(run: Run) -> int:
         return most
     batches = min(stored_batches_ahead(run.config) + 1, setting(run, "total_steps", 1))
     return min(most, ceil(batches * setting(run, "batch_size", 1)))
-
-
-def _unqueued_rate(metrics: Mapping[str, float], run: Run) -> int:
-    """Estimate the tool calls per second that the run would make without a rate limit.
-
-    Without queueing, trajectories finish sooner, and by Little's law the call rate rises in proportion.
-    """
-    rate: float = setting(run, f"{SLOTS}.calls_per_s")
-    return ceil(rate / max(0.01, 1 - metrics["straggler_slot_wait_share"]))
 
 
 def _slots_needed(run: Run, *, calls: bool, rewards: bool) -> int:
