@@ -1,5 +1,7 @@
 """Every way a trace can be wrong gives one line with the place and the mend."""
 
+import math
+
 import pytest
 
 from libra.core.errors import UserError
@@ -89,6 +91,14 @@ def test_trajectories_table_is_checked_too(tmp_path):
     beside.write_text("trajectory_id,task\nb,1\n")
     with pytest.raises(UserError, match=r"x_trajs\.csv: no row for trajectory a; add it"):
         check_trace(tmp_path / "x_turns.csv")
+
+
+def test_a_table_without_tool_calls_has_no_success_rate(tmp_path):
+    path = tmp_path / "x.csv"
+    path.write_text(f"{T},tool_name\na,0,100,10,\nb,0,100,50,\n")
+    figures = check_trace(path).figures
+    assert math.isnan(figures["tool_ok"])
+    assert math.isnan(figures["tool_timeout"])
 
 
 def test_good_traces_are_summarised(tmp_path):
