@@ -95,8 +95,8 @@ accepted_drafts:
   new: 'np.minimum(positions - offset, last)'
 zero_time_limit:
   file: sim/backend/config.py
-  old: 'and self.max_sim_s <= 0:'
-  new: 'and self.max_sim_s < 0:'
+  old: 'positive(self, "tool_timeout_s", "max_sim_s")'
+  new: 'positive(self, "tool_timeout_s")'
   tests: [tests/unit/sim/backend/test_sim_limits.py]
 failure_slope:
   file: sim/validation/route_accuracy/bayes.py

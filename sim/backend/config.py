@@ -4,6 +4,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Literal
 
+from libra.core.ranges import at_least, not_negative, positive
 from libra.job.resolved import Resolved
 from libra.workloads.mix import has_tasks
 
@@ -18,7 +19,7 @@ class ReplicaLossConfig:
     """The time until a health check detects a failure. The replica's requests hang until then."""
 
     def __post_init__(self) -> None:
-        _not_negative(self, "mean_time_between_losses_s", "detection_delay_s")
+        not_negative(self, "mean_time_between_losses_s", "detection_delay_s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,13 +37,12 @@ class StragglerConfig:
 
     def __post_init__(self) -> None:
         _fraction(self, "fraction")
-        _not_negative(self, "start_s", "end_s")
+        not_negative(self, "start_s", "end_s")
         if 0 < self.end_s <= self.start_s:
             raise ValueError(
                 f"end_s ({self.end_s:g}) must be later than start_s ({self.start_s:g}), or 0: to the end of the run"
             )
-        if self.slowdown < 1:
-            raise ValueError(f"slowdown must be at least 1, got {self.slowdown}")
+        at_least(self, 1, "slowdown")
 
     def num_slow(self, num_replicas: int) -> int:
         """Return how many of `num_replicas` replicas are slow, rounding halves up."""
@@ -62,8 +62,7 @@ class SlowToolConfig:
 
     def __post_init__(self) -> None:
         _fraction(self, "fraction", "hang_fraction")
-        if self.slowdown < 1:
-            raise ValueError(f"slowdown must be at least 1, got {self.slowdown}")
+        at_least(self, 1, "slowdown")
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,21 +129,17 @@ class SimConfig:
     """
 
     def __post_init__(self) -> None:
-        if self.scale < 1:
-            raise ValueError(f"scale must be at least 1, got {self.scale}")
+        at_least(self, 1, "scale")
         if any(count < 1 for count in self.max_num_seqs_by_tp.values()):
             raise ValueError(f"max_num_seqs_by_tp must be at least 1, got {self.max_num_seqs_by_tp}")
-        _not_negative(self, "metrics_period_s", "solve_s", "group_reward_s")
+        not_negative(self, "metrics_period_s", "solve_s", "group_reward_s")
         if self.merged_turns < 0 or self.merged_turns == 1:
             raise ValueError(f"merged_turns must be 0, or at least 2, got {self.merged_turns}")
         if self.merged_turns and (self.faults.slow_tool.fraction or self.faults.slow_tool.hang_fraction):
             raise ValueError(
                 "merged_turns hides the single calls that faults.slow_tool needs; remove one of them"
             )
-        if self.call_limit_s <= 0:
-            raise ValueError(f"tool_timeout_s must be positive, got {self.tool_timeout_s}")
-        if self.max_sim_s is not None and self.max_sim_s <= 0:
-            raise ValueError(f"max_sim_s must be positive, got {self.max_sim_s}")
+        positive(self, "tool_timeout_s", "max_sim_s")
 
     @property
     def call_limit_s(self) -> float:
@@ -161,12 +156,6 @@ def _fraction(config: object, *names: str) -> None:
     for name in names:
         if not 0 <= getattr(config, name) <= 1:
             raise ValueError(f"{name} must lie between 0 and 1, got {getattr(config, name)}")
-
-
-def _not_negative(config: object, *names: str) -> None:
-    for name in names:
-        if getattr(config, name) < 0:
-            raise ValueError(f"{name} must not be negative, got {getattr(config, name)}")
 
 
 def sim_config(resolved: Resolved) -> SimConfig:

@@ -12,6 +12,7 @@ from libra.config.reading.tree import Document
 from libra.config.schema import DEFAULT_KINDS
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
+from libra.core.ranges import at_least, not_negative, positive
 from libra.fleet.pipeline import PipelineSpec
 from libra.job.choices import is_chosen
 from libra.job.deriving.asynchrony import staleness_window
@@ -41,9 +42,7 @@ class FleetFaultConfig:
     """The number of pipelines that stop responding entirely, until the pool closes them after `fleet.lease_s`."""
 
     def __post_init__(self) -> None:
-        for name in ("raising", "deaf", "silent"):
-            if getattr(self, name) < 0:
-                raise ValueError(f"{name} must be at least 0, not {getattr(self, name)}")
+        at_least(self, 0, "raising", "deaf", "silent")
 
     @property
     def total(self) -> int:
@@ -76,11 +75,8 @@ class FleetSimConfig:
     faults: FleetFaultConfig = field(default_factory=FleetFaultConfig)
 
     def __post_init__(self) -> None:
-        for name in ("poll_s", "max_sim_s", "window_s"):
-            if getattr(self, name) is not None and not getattr(self, name) > 0:
-                raise ValueError(f"{name} must be above 0, not {getattr(self, name):g}")
-        if not self.stop_s >= 0:
-            raise ValueError(f"stop_s must be at least 0, not {self.stop_s:g}")
+        positive(self, "poll_s", "max_sim_s", "window_s")
+        not_negative(self, "stop_s")
 
 
 def check_modelled(resolved: Resolved) -> None:
