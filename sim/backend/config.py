@@ -2,8 +2,9 @@
 
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import Literal
+from typing import Any, Literal
 
+from libra.config.schema import ExperimentConfig
 from libra.core.ranges import at_least, not_negative, positive
 from libra.job.resolved import Resolved
 from libra.workloads.mix import has_tasks
@@ -156,6 +157,14 @@ def _fraction(config: object, *names: str) -> None:
     for name in names:
         if not 0 <= getattr(config, name) <= 1:
             raise ValueError(f"{name} must lie between 0 and 1, got {getattr(config, name)}")
+
+
+def simulated_workload(experiment: ExperimentConfig) -> tuple[Any, str]:
+    """Return the config of the workload that the simulator plays, and its config key."""
+    workload = experiment.workload
+    if workload.kind == "environment":
+        return workload.simulated, "workload.simulated"
+    return workload, "workload"
 
 
 def sim_config(resolved: Resolved) -> SimConfig:

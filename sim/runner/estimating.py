@@ -32,7 +32,7 @@ from libra.workloads.shaping.groups import group_sizes
 from libra.workloads.shaping.subsampling import RepresentativeSource, durations_s, first_groups
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from libra.workloads.table import Chunk, Floats, WorkloadSource
-from sim.backend.config import FaultConfig
+from sim.backend.config import FaultConfig, simulated_workload
 from sim.runner.run_checks import history_readers
 
 SHORT: Final = "it is short"
@@ -106,7 +106,7 @@ def fewest_steps(experiment: ExperimentConfig, cycle: int = 0) -> int:
 
 def reason_for_whole(job: Resolved) -> str:
     """Return why the job must be simulated in full instead of estimated from its first steps, or ""."""
-    experiment, workload = job.experiment, _played(job.experiment)
+    experiment, workload = job.experiment, simulated_workload(job.experiment)[0]
     faults, sources = job.private["sim"].faults, job.sources().values() if job.spec.mix else ()
     reasons = {
         "it trains nothing": not experiment.training,
@@ -176,34 +176,29 @@ def _step_groups(experiment: ExperimentConfig) -> int:
     return experiment.batch_size // experiment.n_samples
 
 
-def _played(experiment: ExperimentConfig) -> object:
-    workload = experiment.workload
-    return workload.simulated if isinstance(workload, EnvironmentWorkload) else workload
-
-
 def _varies(source: Resolved) -> bool:
-    workload, played = source.experiment.workload, _played(source.experiment)
+    workload, played = source.experiment.workload, simulated_workload(source.experiment)[0]
     settings = (getattr(played, name, None) for name in ("drift", "num_epochs"))
     return any(settings) or bool(prompt_limit(workload) or getattr(workload, "evaluation", None))
 
 
 def _epoch_groups(job: Resolved) -> float:
     """Return the number of groups in one pass over the job's prompts."""
-    if isinstance(workload := _played(job.experiment), PresetWorkload):
+    if isinstance(workload := simulated_workload(job.experiment)[0], PresetWorkload):
         return workload.num_prompts or inf
     source = opened_workload(job)
     return len(group_sizes(source.trace if isinstance(source, LimitedSource) else source))
 
 
 def _supply(job: Resolved) -> float:
-    num_epochs = getattr(_played(job.experiment), "num_epochs", None)
+    num_epochs = getattr(simulated_workload(job.experiment)[0], "num_epochs", None)
     return min(
         num_epochs * _epoch_groups(job) if num_epochs else inf, prompt_limit(job.experiment.workload) or inf
     )
 
 
 def _prompts_return(job: Resolved, groups: Chunk) -> bool:
-    experiment, workload = job.experiment, _played(job.experiment)
+    experiment, workload = job.experiment, simulated_workload(job.experiment)[0]
     if isinstance(workload, PresetWorkload):
         num_groups = experiment.total_steps * _step_groups(experiment)
         return (workload.num_prompts or inf) < num_groups or (workload.num_epochs or 1) > 1

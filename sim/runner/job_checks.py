@@ -29,7 +29,7 @@ from libra.workloads.parquet import RunWorkload
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import WorkloadSource
 from libra.workloads.turn_table import TurnTableSource
-from sim.backend.config import sim_config
+from sim.backend.config import sim_config, simulated_workload
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,9 +95,8 @@ def _check_passes(resolved: Resolved, source: WorkloadSource | None) -> None:
 def check_prompts_last(resolved: Resolved) -> None:
     """Raise UserError if the user's prompt and epoch counts for a preset are too few for their `total_steps`."""
     experiment, document = resolved.experiment, resolved.document
-    workload, key = experiment.workload, "workload.num_prompts"
-    if workload.kind == "environment":
-        workload, key = workload.simulated, "workload.simulated.num_prompts"
+    workload, section = simulated_workload(experiment)
+    key = f"{section}.num_prompts"
     if not (experiment.training and isinstance(workload, PresetWorkload)):
         return
     if not (workload.num_prompts and workload.num_epochs):

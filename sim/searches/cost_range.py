@@ -14,6 +14,7 @@ from libra.job.resolved import Resolved
 from libra.workloads.mix import MixWorkload
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload
+from sim.backend.config import simulated_workload
 from sim.results.cost_range import CostRange, Effect, differ_in_policy, effect_of
 from sim.searches.batching import together
 from sim.searches.confirming import Confirmed, FreshSeeds
@@ -141,19 +142,9 @@ def _effects(setup: Confirmed, trials: Trials, few: FreshSeeds, notable: Collect
     return [] if None in effects else [each for each in effects if each is not None]
 
 
-def _simulated_workload(experiment: ExperimentConfig) -> tuple[Any, str]:
-    """Return the config of the simulated workload, and its config key."""
-    workload = experiment.workload
-    return (
-        (workload.simulated, "workload.simulated")
-        if workload.kind == "environment"
-        else (workload, "workload")
-    )
-
-
 def workload_source(experiment: ExperimentConfig) -> str:
     """Return a phrase naming the preset, file or data sources that provide the trajectory lengths."""
-    workload, key = _simulated_workload(experiment)
+    workload, key = simulated_workload(experiment)
     if isinstance(workload, MixWorkload):
         return f"those of the sources {', '.join(workload.sources)}"
     if isinstance(workload, PresetWorkload):
@@ -175,7 +166,7 @@ def workload_variants(
     def is_negligible(part: str) -> bool:
         return all(metrics[f"straggler_{part}_share"] < _NEGLIGIBLE_SHARE for _, metrics in runs)
 
-    workload, key = _simulated_workload(runs[0][0])
+    workload, key = simulated_workload(runs[0][0])
     if not isinstance(workload, PresetWorkload):
         return {}
     preset, drift = load_preset(workload.preset), workload.drift

@@ -18,6 +18,7 @@ from libra.job.resolved import Resolved, hash_tree
 from libra.policies.routing.load_balance import LoadBalanceConfig
 from libra.record.reader import Run
 from libra.workloads.synthetic import PresetWorkload
+from sim.backend.config import simulated_workload
 from sim.runner.estimating import expected_steps
 from sim.runner.extent import first_steps
 from sim.runner.measuring import ESTIMATE, Measurement
@@ -197,9 +198,7 @@ class Trials:
         experiment = self.given.experiment
         extent = first_steps(self.given, trial.num_steps) if trial.num_steps else ESTIMATE
         settings = {**trial.settings, **extent, "seed": trial.seed}
-        workload, key = experiment.workload, "workload"
-        if workload.kind == "environment":
-            workload, key = workload.simulated, "workload.simulated"
+        workload, key = simulated_workload(experiment)
         if trial.num_steps and isinstance(workload, PresetWorkload) and workload.drift is not None:
             if count := workload.num_prompts:
                 settings[f"{key}.num_prompts"] = ceil(count * trial.num_steps / experiment.total_steps)
