@@ -71,8 +71,7 @@ def build_backend(
         trainer = trainers.plan(trainers.layout.numbers)
     return SimulatedBackend(
         replicas=plans,
-        train_step_s=trainer.step_s,
-        publish_s=trainer.publish_s,
+        trainer=trainer,
         workload=workload or workload_of(experiment, resolved.workload_folder, redraws=True),
         seed=experiment.seed,
         kv_copy_cost=_kv_migration_cost(experiment.migration_cost()),
@@ -80,9 +79,7 @@ def build_backend(
         solve=solver_of(resolved, evaluate=evaluate),
         colocated=experiment.colocate,
         dedicated_replicas=experiment.dedicated_replicas,
-        train_part_s=trainer.part_s,
         broadcasts=_broadcasts(experiment),
-        train_shared_s=trainer.shared_s,
         skips_equal_rewards=experiment.cost.train.skip_equal_rewards,
         slots=episode_slots(experiment.workload),
         evaluation=None

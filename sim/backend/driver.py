@@ -9,7 +9,7 @@ its tool call computes the reward.
 """
 
 import gc
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,7 +24,6 @@ from libra.core.events import ActionFailed
 from libra.core.ids import ActionId, EndReason, FailureKind, Place, ReplicaId, WeightVersion
 from libra.core.ports import Emit, Ports, Solve
 from libra.core.views import ClusterView
-from libra.cost.training.shared_prompts import Group
 from libra.workloads.environment import prompt_limit
 from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.mix import Mixer, MixWorkload
@@ -69,12 +68,10 @@ class SimulatedBackend:
         cluster: The node topology, or None if unknown. Without it, the replicas and trainer cannot change.
         solve: The plan search, or None if the run does not plan.
         colocated: Whether the trainer shares the GPUs of all replicas except `dedicated_replicas`.
-        train_part_s: Predicts the time of one part of a streamed train step.
-        train_shared_s: Predicts training time if the trainer computes shared prompts once or skips groups.
         train_layout: The trainer's layout, used if `cluster` is None.
         broadcasts: Whether weight loads need the trainer, so that they cannot overlap with its steps.
         skips_equal_rewards: Whether the trainer skips groups whose rewards are all equal. They are not
-            passed to `train_shared_s`.
+            passed to `trainer.shared_s`.
         slots: The concurrency limits on tool calls and rewards, or None if unlimited.
         max_prompts: The number of groups after which the workload ends.
         mix: The workload's config, if the job has several data sources.
@@ -84,8 +81,7 @@ class SimulatedBackend:
     """
 
     replicas: list[ReplicaPlan]
-    train_step_s: Callable[[int, int], float]
-    publish_s: float
+    trainer: TrainerPlan
     workload: WorkloadSource
     seed: int
     kv_copy_cost: KvCopyCost | None = None
@@ -93,10 +89,8 @@ class SimulatedBackend:
     solve: Solve | None = None
     colocated: bool = False
     dedicated_replicas: tuple[ReplicaId, ...] = ()
-    train_part_s: Callable[[Sequence[int], int, bool], float] | None = None
     train_layout: tuple[int, ...] = ()
     broadcasts: bool = False
-    train_shared_s: Callable[[Sequence[Group], int, bool, bool], float] | None = None
     skips_equal_rewards: bool = False
     slots: EpisodeSlots | None = None
     evaluation: EvaluationPlan | None = None
@@ -192,11 +186,10 @@ class SimDriver:
         self._cluster = backend.cluster
         self._colocated, self._dedicated = backend.colocated, backend.dedicated_replicas
         self._train_layout = backend.train_layout
-        trainer = TrainerPlan(
-            backend.train_step_s, backend.publish_s, backend.train_part_s, backend.train_shared_s
-        )
         self._prompts = backend.group_prompts(controller.view)
-        self._trainer = SimTrainer(clock, trainer, emit, backend.cluster, self._prompts, controller.view)
+        self._trainer = SimTrainer(
+            clock, backend.trainer, emit, backend.cluster, self._prompts, controller.view
+        )
         self.engines = SimEngines(
             clock,
             config.engine,

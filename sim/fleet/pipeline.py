@@ -62,6 +62,7 @@ class _PooledTrainer(SimTrainer):
     """A simulated trainer that computes only after `acquire` has obtained its GPUs from the pool.
 
     Args:
+        alone: The timing model of the same trainer on GPUs of its own.
         park_s: The time to offload the trainer to host memory, added to the end of every step to free the
             GPUs.
     """
@@ -69,15 +70,13 @@ class _PooledTrainer(SimTrainer):
     def __init__(
         self,
         clock: Clock,
-        backend: SimulatedBackend,
+        alone: TrainerPlan,
         park_s: float,
         emit: Emit,
         acquire: Callable[[Then], None],
         prompts: GroupPrompts | None = None,
         view: ClusterView | None = None,
     ) -> None:
-        alone = TrainerPlan(backend.train_step_s, backend.publish_s, backend.train_part_s)
-
         def step_s(num_tokens: int, num_trajectories: int) -> float:
             return alone.step_s(num_tokens, num_trajectories) + park_s
 
@@ -88,11 +87,11 @@ class _PooledTrainer(SimTrainer):
             return alone.streamed_part_s(trajectory_tokens, num_ranks, last=last) + park_s * last
 
         def shared_s(groups: Sequence[Group], num_ranks: int, streamed: bool, last: bool) -> float:
-            assert backend.train_shared_s is not None
-            return backend.train_shared_s(groups, num_ranks, streamed, last) + park_s * last
+            assert alone.shared_s is not None
+            return alone.shared_s(groups, num_ranks, streamed, last) + park_s * last
 
         step_time_model = StepTimeModel(step_s, of_lengths)
-        plan = TrainerPlan(step_time_model, alone.publish_s, part_s, backend.train_shared_s and shared_s)
+        plan = TrainerPlan(step_time_model, alone.publish_s, part_s, alone.shared_s and shared_s)
         super().__init__(clock, plan, emit, prompts=prompts, view=view)
         self._acquire = acquire
 
@@ -213,7 +212,13 @@ class PooledPipeline:
             backend.max_prompts,
         )
         self._trainer = _PooledTrainer(
-            clock, backend, self._park_s, self._on_trainer_event, self._before_training, prompts, self.view
+            clock,
+            backend.trainer,
+            self._park_s,
+            self._on_trainer_event,
+            self._before_training,
+            prompts,
+            self.view,
         )
         self._events.ports = Ports(
             self._source,

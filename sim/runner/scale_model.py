@@ -19,7 +19,7 @@ from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.shaping.subsampling import ThinnedSource
 from sim.backend.config import FaultConfig
 from sim.backend.driver import SimulatedBackend
-from sim.backend.plan import Cluster, ReplicaPlan, StepTimeModel, whole_step_s
+from sim.backend.plan import Cluster, ReplicaPlan, StepTimeModel, TrainerPlan, whole_step_s
 
 _FEWEST_REPLICAS: Final = 2
 _FEWEST_SHARED_REPLICAS: Final = 4
@@ -170,15 +170,14 @@ def _with_whole_trainer(
         count = round(len(items) / share)
         return [items[i * len(items) // count] for i in range(count)]
 
-    step_s, part_s, shared_s = backend.train_step_s, backend.train_part_s, backend.train_shared_s
-    return replace(
-        backend,
-        cluster=replace(cluster, train_layout=layout),
-        train_step_s=StepTimeModel(step_s, lambda lengths: whole_step_s(step_s, whole(lengths))),
-        train_part_s=part_s
-        and (lambda lengths, ranks, last: part_s(whole(lengths), ranks * ranks_each, last)),
-        train_shared_s=shared_s
+    step_s, part_s, shared_s = backend.trainer.step_s, backend.trainer.part_s, backend.trainer.shared_s
+    trainer = TrainerPlan(
+        StepTimeModel(step_s, lambda lengths: whole_step_s(step_s, whole(lengths))),
+        backend.trainer.publish_s,
+        part_s and (lambda lengths, ranks, last: part_s(whole(lengths), ranks * ranks_each, last)),
+        shared_s
         and (
             lambda groups, ranks, streamed, last: shared_s(whole(groups), ranks * ranks_each, streamed, last)
         ),
     )
+    return replace(backend, cluster=replace(cluster, train_layout=layout), trainer=trainer)

@@ -153,10 +153,7 @@ class RecordedSteps:
 
     def modelled_s(self, resolved: Resolved) -> list[float]:
         """Return the predicted duration of each train step or streamed chunk under this config."""
-        backend = build_backend(resolved)
-        plan = TrainerPlan(
-            backend.train_step_s, backend.publish_s, backend.train_part_s, backend.train_shared_s
-        )
+        plan = build_backend(resolved).trainer
         return [part.seconds(plan) for part in self._parts]
 
 

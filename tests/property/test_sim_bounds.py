@@ -54,7 +54,8 @@ def world_without_handovers(resolved, **options):
     """Weight syncs, sleeping and waking take no time, as the bound assumes."""
     backend = build_backend(resolved, **options)
     replicas = [dataclasses.replace(each, load_t=1, sleep_t=1, wake_t=1) for each in backend.replicas]
-    return dataclasses.replace(backend, replicas=replicas, publish_s=0.0)
+    trainer = dataclasses.replace(backend.trainer, publish_s=0.0)
+    return dataclasses.replace(backend, replicas=replicas, trainer=trainer)
 
 
 @settings(max_examples=examples(400, in_ci=25), deadline=None, suppress_health_check=list(HealthCheck))

@@ -77,12 +77,15 @@ def play(folder, small: Small, factor: int) -> tuple[EndReason, list[Step], Simu
     """Every step of the run in a world that is `factor` times slower."""
     resolved = resolved_in(folder, slower(small, factor))
     backend = with_small_memory(small, lambda: build_backend(resolved))
-    step_s = backend.train_step_s
+    step_s = backend.trainer.step_s
     backend = dataclasses.replace(
         backend,
         replicas=[slower_plan(plan, factor) for plan in backend.replicas],
-        train_step_s=lambda tokens, number: factor * grained(step_s(tokens, number)),
-        publish_s=factor * grained(backend.publish_s),
+        trainer=dataclasses.replace(
+            backend.trainer,
+            step_s=lambda tokens, number: factor * grained(step_s(tokens, number)),
+            publish_s=factor * grained(backend.trainer.publish_s),
+        ),
     )
     price = backend.kv_copy_cost
     if price is not None:

@@ -9,6 +9,7 @@ from libra.job.resolve import resolve
 from libra.record.reader import Run
 from sim.backend.cluster import build_backend
 from sim.backend.config import SimConfig
+from sim.backend.plan import TrainerPlan
 from sim.engine.clock import to_ticks
 from sim.engine.cost import CostTable
 from sim.runner.simulation import simulate
@@ -35,10 +36,11 @@ def simulate_at_mock_speed(file, out, jitter_seed=0):
     backend = replace(
         backend,
         replicas=[_at_mock_speed(each, jitter) for each in backend.replicas],
-        train_step_s=lambda num_tokens, _: speeds.train_s(num_tokens, updates=True),
-        train_part_s=lambda lengths, _, is_last: speeds.train_s(sum(lengths), updates=is_last),
-        train_shared_s=None,
-        publish_s=speeds.PUBLISH_S * num_publications,
+        trainer=TrainerPlan(
+            step_s=lambda num_tokens, _: speeds.train_s(num_tokens, updates=True),
+            part_s=lambda lengths, _, is_last: speeds.train_s(sum(lengths), updates=is_last),
+            publish_s=speeds.PUBLISH_S * num_publications,
+        ),
     )
     simulate(resolved, out, backend=backend, overwrite=True)
     return Run.open(out)
