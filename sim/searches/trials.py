@@ -6,7 +6,7 @@ with a larger budget. Equivalent configs share one simulation.
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from math import ceil
 from pathlib import Path
@@ -74,15 +74,20 @@ class Simulations:
 
     def has_ended(self, name: str) -> bool:
         """Return whether the named simulation has finished or failed."""
-        return self.owner_of(name) in self._errors
+        return self._owner_of(name) in self._errors
 
-    def owner_of(self, name: str) -> str:
+    def folder_of(self, name: str) -> Path:
+        """Return the directory of the named simulation's run record."""
+        return self._output.directory / CELLS / self._owner_of(name)
+
+    def measurement_of(self, name: str) -> Measurement:
+        """Return the metrics or the error of the named simulation, which must have ended."""
+        error = self._errors[self._owner_of(name)]
+        return Measurement({}, error) if error else Measurement.of(Run.open(self.folder_of(name)))
+
+    def _owner_of(self, name: str) -> str:
         """Return the name under which a simulation's result is stored: `name`, or an equivalent simulation's."""
         return self._owners.get(name, name)
-
-    def error_of(self, name: str) -> str:
-        """Return the named simulation's error message, or an empty string."""
-        return self._errors[self.owner_of(name)]
 
     def _run_batch(self, wanted: Sequence[Wanted]) -> None:
         waiting: dict[str, list[Wanted]] = {}
@@ -138,6 +143,7 @@ class Trials:
     """A runner that simulates trials of one experiment and caches their results on disk.
 
     Attributes:
+        simulations: The cache of results, which all copies of this runner share.
         on_trial: Called with a trial and its error (or "") when the trial ends or is first found in the cache.
         merged_turns: The most turns to condense each trajectory to, for speed. 0 keeps all turns.
         scale: Simulate one in this many replicas, for speed.
@@ -146,12 +152,10 @@ class Trials:
     document: Document
     given: Resolved
     output: Output
-    inputs: Inputs
-    backend: Callable[[Inputs], Backend]
+    simulations: Simulations
     on_trial: Callable[[Trial, str], None]
     merged_turns: int = 0
     scale: int = 1
-    _shared: Simulations | None = field(default=None, repr=False, compare=False)
 
     @property
     def is_rough(self) -> bool:
@@ -168,21 +172,18 @@ class Trials:
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]:
         """Simulate the unfinished trials and return every trial's measurement. May raise UserError."""
-        simulations = self._shared or Simulations(self.output, self.inputs, self.backend)
         trials = list(map(self._as_run, trials))
         wanted: list[Wanted] = []
         for name, trial in {trial.name: trial for trial in trials}.items():
-            if not simulations.has_ended(name):
+            if not self.simulations.has_ended(name):
                 cell, keeps_tables = self.cell(trial), self.output.level == "full"
                 wanted.append(Wanted(cell, cell.resolve(), keeps_tables, partial(self.on_trial, trial)))
-        simulations.run(wanted)
-        names = [trial.name for trial in trials]
-        return [self._measurement(simulations.owner_of(name), simulations.error_of(name)) for name in names]
+        self.simulations.run(wanted)
+        return [self.simulations.measurement_of(trial.name) for trial in trials]
 
     def folder(self, trial: Trial) -> Path:
         """Return the directory of a trial's run record, which may be named after an earlier, equivalent trial."""
-        name = self._as_run(trial).name
-        return self.output.directory / CELLS / (self._shared.owner_of(name) if self._shared else name)
+        return self.simulations.folder_of(self._as_run(trial).name)
 
     def _as_run(self, trial: Trial) -> Trial:
         rough = {"sim.merged_turns": self.merged_turns} if self.merged_turns else {}
@@ -206,13 +207,6 @@ class Trials:
                 settings[f"{key}.drift.over_groups"] = ceil(span * trial.num_steps / experiment.total_steps)
         document = with_settings(self.document, settings)
         return Cell(trial.name, {"setup": trial.label}, trial.seed, document)
-
-    def _measurement(self, name: str, error: str) -> Measurement:
-        return (
-            Measurement({}, error)
-            if error
-            else Measurement.of(Run.open(self.output.directory / CELLS / name))
-        )
 
 
 @contextmanager
@@ -240,6 +234,5 @@ def opened_trials(
     with opened_sweep(
         directory, grid, known_by or document, provenance(), level="summary", fresh=fresh, is_search=True
     ) as output:
-        inputs = Inputs.of([given])
-        shared = Simulations(output, inputs, backend)
-        yield Trials(document.copy(), given, output, inputs, backend, on_trial, _shared=shared)
+        simulations = Simulations(output, Inputs.of([given]), backend)
+        yield Trials(document.copy(), given, output, simulations, on_trial)
