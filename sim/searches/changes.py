@@ -19,13 +19,11 @@ from libra.job.findings.margins import NUM_SEEDS
 from libra.job.findings.statement import placement_of
 from libra.job.loading.aliases import SYNC_MODE
 from libra.job.policies.sections import section_key
-from libra.job.resolve import resolve
 from libra.job.resolved import hash_tree
 from libra.policies.routing.load_balance import LoadBalanceConfig
-from sim.backend.config import SimConfig
 from sim.searches.batching import together
 from sim.searches.confirming import Confirmed, FreshSeeds
-from sim.searches.setups import FP8, FP8_KEYS, MECHANISMS, PLANNER, ROUTERS, Setup, with_settings
+from sim.searches.setups import FP8, FP8_KEYS, MECHANISMS, PLANNER, ROUTERS, Setup
 from sim.searches.space import Space
 from sim.searches.trials import Trials
 
@@ -60,12 +58,7 @@ class _Step(NamedTuple):
 
 
 def changes_of(
-    space: Space,
-    winner: Setup,
-    given: Confirmed,
-    best: Confirmed,
-    fresh: FreshSeeds,
-    trials: Trials | None = None,
+    space: Space, winner: Setup, given: Confirmed, best: Confirmed, fresh: FreshSeeds, trials: Trials
 ) -> list[Change]:
     """Apply the search winner's config changes one by one, and return those that affect throughput.
 
@@ -75,12 +68,11 @@ def changes_of(
         given: The original config's results.
         best: The winner's results.
         fresh: The seeds and steps to simulate.
-        trials: The simulation runner, by default `given.source`. If it is approximate, or `fresh` has other steps
-            than `best`, at most two seeds run, and the gains are rescaled to match the winner's total gain.
+        trials: The simulation runner. If it is approximate, or `fresh` has other steps than `best`, at most two
+            seeds run, and the gains are rescaled to match the winner's total gain.
     """
     if given.error:
         return []
-    trials = trials or given.source
     steps = _effective_steps(space, winner, given.trials[0].settings)
     if len(steps) < 2:
         return _changes(steps, given, [best] * len(steps))
@@ -153,7 +145,7 @@ def _effective_steps(space: Space, winner: Setup, settings: Mapping[str, Any]) -
 
 def _job_hash(space: Space, settings: Mapping[str, Any]) -> str | None:
     try:
-        resolved = resolve(with_settings(space.document, dict(settings)), {"sim": SimConfig})
+        resolved = space.resolved_with(dict(settings))
         resolved.experiment.require_trainer_fits()
     except UserError:
         return None

@@ -16,7 +16,6 @@ from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
 from libra.system.outputs import is_unedited, keep_numbered, refuse_inputs, write_own_file
 from sim.searches.halving import Standings
-from sim.searches.report import rates_of
 from sim.searches.result import RESULT_FILE
 from sim.searches.setups import GivenSetup, Setup, with_settings
 from sim.searches.space import Space
@@ -102,26 +101,21 @@ def write_setup(file: Path, space: Space, setup: Setup) -> None:
 
 
 def write_result(
-    directory: Path,
-    space: Space,
-    standings: Standings[Setup],
-    confirmation: dict[str, Any],
-    winner: Setup | None = None,
+    directory: Path, space: Space, standings: Standings[Setup], confirmation: dict[str, Any], winner: Setup
 ) -> None:
     """Write `search.json` with the setup ranking and the results on held-out seeds.
 
     Args:
         winner: The setup to list first. It has no round results if it is the user's original setup.
     """
-    leaders = [] if winner is None else [winner]
     rows = [
         {
             "setup": str(setup),
             "settings": space.settings(setup),
-            "tokens_per_s": rates_of(standings, setup) if setup in standings.measured else [],
+            "tokens_per_s": standings.rates(setup) if setup in standings.measured else [],
             "error": standings.measured[setup][-1].error if setup in standings.measured else "",
         }
-        for setup in dict.fromkeys([*leaders, *standings.ranking(), *standings.measured])
+        for setup in dict.fromkeys([winner, *standings.ranking(), *standings.measured])
     ]
     content = {VERSION_KEY: OUTPUT_VERSION, "confirmation": confirmation, "ranking": rows}
     write_own_file(directory / RESULT_FILE, json.dumps(content, indent=2, allow_nan=False) + "\n")

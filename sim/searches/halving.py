@@ -54,7 +54,9 @@ class _Space[SetupT: _Placed](Protocol):
     def other_syncs(self, setup: SetupT) -> list[SetupT]: ...
 
 
-class _Trials(Protocol):
+class Runner(Protocol):
+    """The interface of a simulation trial runner."""
+
     def run(self, trials: Sequence[Trial]) -> list[Measurement]: ...
 
 
@@ -111,6 +113,10 @@ class Standings[SetupT: _Placed]:
         """Return a setup's trained tokens per second over its last two rounds."""
         return throughput(self.measured[setup][-2:])
 
+    def rates(self, setup: SetupT) -> list[float]:
+        """Return a setup's throughput in each round that it ran."""
+        return [throughput([each]) for each in self.measured[setup]]
+
     def ranking(self) -> list[SetupT]:
         """Return the setups that did not fail, best first: `preferred`, then by round reached and throughput."""
         working = [setup for setup in self.measured if self.score(setup)]
@@ -125,7 +131,7 @@ class Standings[SetupT: _Placed]:
         seen: set[tuple[float, ...]] = set()
         found: list[SetupT] = []
         for setup in self.ranking():
-            rates = tuple(throughput([each]) for each in self.measured[setup])
+            rates = tuple(self.rates(setup))
             if rates not in seen:
                 found.append(setup)
             seen.update(rates[: end + 1] for end in range(len(rates)))
@@ -155,7 +161,7 @@ class Standings[SetupT: _Placed]:
 
 def search[SetupT: _Placed](
     space: _Space[SetupT],
-    trials: _Trials,
+    trials: Runner,
     rounds: Sequence[Round],
     *,
     also: Sequence[SetupT] = (),
@@ -216,7 +222,7 @@ def search[SetupT: _Placed](
 
 
 def climb[SetupT: _Placed](
-    space: _Space[SetupT], trials: _Trials, standings: Standings[SetupT], this: Round
+    space: _Space[SetupT], trials: Runner, standings: Standings[SetupT], this: Round
 ) -> None:
     """Hill-climb after a one-round search: simulate the best setup's neighbours until none is faster."""
     while True:

@@ -7,17 +7,16 @@ large job by some of its replicas (a scale model). Among setups that tie, the on
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from libra.job.planning import workload_sizes
 from libra.workloads.environment import episode_slots
 from sim.results.judging import judge
 from sim.runner.estimating import expected_steps
-from sim.runner.measuring import Measurement
 from sim.searches.batching import together
 from sim.searches.budget import step_turns
 from sim.searches.confirming import Confirmed, FreshSeeds, SameData
-from sim.searches.halving import Round, Standings, search
+from sim.searches.halving import Round, Runner, Standings, search
 from sim.searches.measurements import Trial, throughput
 from sim.searches.progress import Progress
 from sim.searches.setups import Setup
@@ -206,12 +205,6 @@ class Race:
 
         own, other = together(partial(rate, leader), partial(rate, runner_up))
         standings.preferred = runner_up if own < TIE * other else leader
-
-
-class Runner(Protocol):
-    """The interface of a simulation trial runner."""
-
-    def run(self, trials: Sequence[Trial]) -> list[Measurement]: ...
 
 
 def prefer_simplest(

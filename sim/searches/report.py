@@ -32,7 +32,6 @@ from sim.searches.choices import Choice
 from sim.searches.confirming import Confirmed
 from sim.searches.cost_range import GainRange, workload_source
 from sim.searches.halving import Standings
-from sim.searches.measurements import throughput
 from sim.searches.notes import has_no_split
 from sim.searches.setups import AS_GIVEN, GivenSetup, Setup
 from sim.searches.space import Space
@@ -120,11 +119,6 @@ def _tie(standings: Standings[Setup]) -> str:
     if lead < 0:
         return f"it wins as the simpler of a tie, since the fastest setup leads by only {-lead:.1f} %: {others[0]}"
     return f"it ties with the runner-up, which is only {lead:.1f} % slower: {others[0]}"
-
-
-def rates_of(standings: Standings, setup: Setup) -> list[float]:
-    """Return a setup's throughput in each round that it ran."""
-    return [throughput([each]) for each in standings.measured[setup]]
 
 
 def ranking_table(

@@ -55,9 +55,7 @@ class SearchOptions:
     choices: bool = True
 
 
-def space_of(document: Document, args: SearchOptions) -> Space:
-    """Build the search space and remove any `sweep` section from `document`. Raises UserError on bad input."""
-    document.tree.pop("sweep", None)
+def _checked_space(document: Document, args: SearchOptions) -> Space:
     _check_numbers(args)
     space = Space(document, keep=args.keep, static=args.static, fp8=args.fp8)
     for name, default in _OWN_KEYS.items():
@@ -84,7 +82,7 @@ def prepared_search(
     original = _without_sweep(document)
     begun = Begun() if args.fresh else Begun.read(_folder_of(document, args) / TRIALS, original)
     job = begun.resolve_arm(ONLY_ARM, original)
-    space = space_of(job.document, args)
+    space = _checked_space(job.document, args)
     on_notes(job.notes)
     return original, space
 

@@ -354,7 +354,11 @@ class Space:
 
     def resolved(self, setup: Setup) -> Resolved:
         """Return the resolved config with the setup applied, raising UserError if it is invalid."""
-        return resolve(with_settings(self.document, self.settings(setup)), {"sim": SimConfig})
+        return self.resolved_with(self.settings(setup))
+
+    def resolved_with(self, settings: dict[str, Any]) -> Resolved:
+        """Return the resolved config with the overrides applied, raising UserError if it is invalid."""
+        return resolve(with_settings(self.document, settings), {"sim": SimConfig})
 
     def _ranked_splits(self, mechanisms: Collection[Mechanism]) -> Iterator[Setup]:
         """Yield the disaggregated setups with these optimizations, best predicted step time first."""

@@ -13,9 +13,7 @@ from typing import Any, Final
 from libra.core.errors import UserError
 from libra.job.findings.margins import NUM_SEEDS
 from libra.job.loading.profiles import PROFILE
-from libra.job.resolve import resolve
 from libra.job.runnable.rules import setup_obstacles
-from sim.backend.config import SimConfig
 from sim.results.judging import NEGLIGIBLE_PERCENT, copies_warning, seeds_are_copies
 from sim.searches.batching import together
 from sim.searches.changes import changes_of
@@ -28,7 +26,7 @@ from sim.searches.progress import Progress
 from sim.searches.racing import Race, Raced
 from sim.searches.report import baseline_name, confirm, described_winner, overview_of
 from sim.searches.result import BEST_FILE
-from sim.searches.setups import AS_GIVEN, GivenSetup, Setup, given_setup, is_static, with_settings
+from sim.searches.setups import AS_GIVEN, GivenSetup, Setup, given_setup, is_static
 from sim.searches.space import Space
 from sim.searches.text import closing_lines, reason_lines, warning_lines, winner_lines
 from sim.searches.trials import Trials
@@ -282,7 +280,7 @@ def _obstacle(space: Space, setup: Setup) -> UserError | None:
     """
     settings = space.settings(setup) | {"trainer.implementation": "libra"}
     try:
-        resolved = resolve(with_settings(space.document, settings), {"sim": SimConfig})
+        resolved = space.resolved_with(settings)
     except UserError as error:
         return error
     return next(iter(setup_obstacles(resolved)), None)
