@@ -15,7 +15,8 @@ from libra.job.findings.margins import error_of
 from libra.job.findings.statement import PLACEMENT, job_lines, placement_of
 from libra.job.planning import workload_sizes
 from libra.job.policies.requirements import ahead_limits
-from libra.planner.train_options import HostMemory, host_memory
+from libra.job.resolved import Resolved
+from libra.planner.train_options import host_memory
 from libra.record.summary.text import describe_data, describe_duration, mean_of
 from sim.results.data.conditions import describe_costs, setup_parts
 from sim.results.data.job_differences import job_difference, warnings_of_seeds
@@ -52,20 +53,22 @@ def described_winner(
         best: The winner's measurements on the same seeds.
         notes: The notes already printed, which are omitted from the warnings.
     """
-    experiment, statement = space.given.experiment, _job_lines(space, winner)
+    experiment, resolved = space.given.experiment, space.resolved(winner)
+    job, statement = resolved.experiment, _job_lines(space, winner, resolved)
     is_given = isinstance(winner, GivenSetup)
-    if not is_given and (difference := job_difference(space.given.tree(), space.resolved(winner).tree())):
+    if not is_given and (difference := job_difference(space.given.tree(), resolved.tree())):
         statement.append(f"it differs from {baseline_name(space)} {difference}")
-    statement.append(str(_host_memory(space.resolved(winner).experiment)))
+    memory = host_memory(job.model, job.train_layout(), job.cluster.gpus_per_node, is_colocated=job.colocate)
+    statement.append(str(memory))
     runs = [each.metrics for each in best]
     step_s, hours, gpu_hours = (mean_of(runs, name) for name in ("step_s", "job_hours", "job_gpu_hours"))
     steps = experiment.total_steps if best[0].is_estimate else round(mean_of(runs, "num_train_steps"))
     return {
-        "policies": _policies(space, winner),
+        "policies": _policies(winner, resolved),
         "tie": "" if is_given else _tie(standings),
         "workload": workload_source(experiment),
-        "costs": _costs(space, winner),
-        "step_error_percent": error_of(space.resolved(winner).experiment)["percent"],
+        "costs": _costs(job),
+        "step_error_percent": error_of(job)["percent"],
         "warnings": _warnings(given, best, notes),
         "job": statement,
         "duration": describe_duration(runs, f"{steps:,} train steps"),
@@ -76,18 +79,13 @@ def described_winner(
     }
 
 
-def _host_memory(job: ExperimentConfig) -> HostMemory:
-    return host_memory(job.model, job.train_layout(), job.cluster.gpus_per_node, is_colocated=job.colocate)
-
-
 def baseline_name(space: Space) -> str:
     """Return the display name of the baseline that the winner is compared with."""
     return "the planner's setup" if has_no_split(space) else "the experiment as given"
 
 
-def _job_lines(space: Space, winner: Setup) -> list[str]:
+def _job_lines(space: Space, winner: Setup, resolved: Resolved) -> list[str]:
     """Describe the winner's job, marking searched and unspecified values as chosen by Libra."""
-    resolved = space.resolved(winner)
     marks = findings_of(resolved, None).marks
     searched = [PLACEMENT]
     limit = "max_concurrent_rollouts"
@@ -98,9 +96,8 @@ def _job_lines(space: Space, winner: Setup) -> list[str]:
     return job_lines([(resolved.tree(), marks | {"chosen": [*marks["chosen"], *searched]})])
 
 
-def _policies(space: Space, winner: Setup) -> str:
+def _policies(winner: Setup, resolved: Resolved) -> str:
     """Return a sentence naming the winning setup's trainer layout, router and admission policy."""
-    resolved = space.resolved(winner)
     router = resolved.policies["routing"].entry.kind
     if router == "load_balance":
         router = resolved.tree()["heterogeneous_rollout"]["scheduling"]["load_balance_strategy"]
@@ -209,8 +206,7 @@ def _warnings(given: Sequence[Measurement], best: Sequence[Measurement], notes: 
     return [*of_baseline, *(f"the winner: {line}" for line in of_winner if line not in notes)]
 
 
-def _costs(space: Space, winner: Setup) -> str:
-    experiment = space.resolved(winner).experiment
+def _costs(experiment: ExperimentConfig) -> str:
     methods = [(tp, cost.method) for tp, cost in experiment.rollout_costs().items()]
     return describe_costs(methods, training=True, error=error_of(experiment), experiments=[experiment])
 
