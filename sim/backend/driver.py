@@ -183,9 +183,6 @@ class SimDriver:
         if evaluator and backend.evaluation and backend.evaluation.drain_interval:
             from_episodes = partial(evaluator.after_drain, from_episodes)
         self._environment = SimEnvironment(clock, episodes, config.wait_limit_s, from_episodes, queues)
-        self._cluster = backend.cluster
-        self._colocated, self._dedicated = backend.colocated, backend.dedicated_replicas
-        self._train_layout = backend.train_layout
         self._prompts = backend.group_prompts(controller.view)
         self._trainer = SimTrainer(
             clock, backend.trainer, emit, backend.cluster, self._prompts, controller.view
@@ -308,13 +305,13 @@ class SimDriver:
         )
 
     def _run_started(self) -> ev.RunStarted:
-        cluster = self._cluster
+        backend, cluster = self._backend, self._backend.cluster
         if cluster is None:
             return ev.RunStarted(
                 self._source.supply,
-                train_layout=self._train_layout,
-                colocated=self._colocated,
-                dedicated_replicas=self._dedicated,
+                train_layout=backend.train_layout,
+                colocated=backend.colocated,
+                dedicated_replicas=backend.dedicated_replicas,
             )
         return ev.RunStarted(
             self._source.supply,
@@ -323,8 +320,8 @@ class SimDriver:
             cluster.gpus_per_node,
             cluster.train_layout,
             cluster.node_gpus,
-            self._colocated,
-            self._dedicated,
+            backend.colocated,
+            backend.dedicated_replicas,
         )
 
     def _check_end(self, event: ev.Event) -> None:

@@ -129,17 +129,13 @@ class EventLoop:
         self._num_at_once += 1
         self._num_timers_at_once += type(event) is ev.TimerFired
         if self._num_at_once > MAX_EVENTS_AT_ONCE or self._num_timers_at_once > _MAX_TIMERS_AT_ONCE:
-            fault = (
+            last = self._last_acting
+            who = f"policy {last.policies[-1]}" if last is not None else "a policy"
+            raise PolicyError(
+                f"{self._num_at_once - 1:,} events at t={now:.6g}s without time passing, the next {event}: {who} "
                 "keeps retrying an action that fails immediately, or sets timers without a delay; "
                 "drop it or set a later timer"
             )
-        else:
-            return
-        last = self._last_acting
-        who = f"policy {last.policies[-1]}" if last is not None else "a policy"
-        raise PolicyError(
-            f"{self._num_at_once - 1:,} events at t={now:.6g}s without time passing, the next {event}: {who} {fault}"
-        )
 
     def end(self, reason: EndReason) -> None:
         """Handle the final `RunEnding` event, and ignore all events emitted afterwards."""

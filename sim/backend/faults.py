@@ -63,20 +63,16 @@ class ReplicaFaults:
                     self._schedule_slowdown(ids[i], straggler.end_s, slow=False)
 
     def _plan_losses(self, replica_id: ReplicaId) -> None:
+        self._schedule_loss(replica_id, stream(self._seed, "faults.replica_loss", replica_id))
+
+    def _schedule_loss(self, replica_id: ReplicaId, rng: np.random.Generator) -> None:
         loss = self._config.replica_loss
-        rng = stream(self._seed, "faults.replica_loss", replica_id)
-        self._schedule_loss(
-            replica_id, rng, loss.mean_time_between_losses_s, to_ticks(loss.detection_delay_s)
-        )
 
-    def _schedule_loss(
-        self, replica_id: ReplicaId, rng: np.random.Generator, mean_s: float, notice_t: int
-    ) -> None:
         def strike() -> None:
-            self._engines.lose(replica_id, notice_t)
-            self._schedule_loss(replica_id, rng, mean_s, notice_t)
+            self._engines.lose(replica_id, to_ticks(loss.detection_delay_s))
+            self._schedule_loss(replica_id, rng)
 
-        self._clock.call_later(max(1, to_ticks(rng.exponential(mean_s))), strike)
+        self._clock.call_later(max(1, to_ticks(rng.exponential(loss.mean_time_between_losses_s))), strike)
 
     def _schedule_slowdown(self, replica_id: ReplicaId, at_s: float, *, slow: bool) -> None:
         self._clock.call_later(to_ticks(at_s), lambda: self._engines.set_slow(replica_id, slow))

@@ -102,7 +102,6 @@ class EngineShell(ABC):
         self._env = clock.env
         self._index = index
         self._spec = spec
-        self._waiting: Any = ()  # The queue's items.
         # Submitted requests that the scheduler cannot see yet (rule E5), in submission order.
         self._arriving: deque[Any] = deque()
         self._state = IDLE
@@ -116,7 +115,7 @@ class EngineShell(ABC):
         self._cost = self._validated_cost(cost)
         self._on_end = on_end
         self._queue = make_queue(spec.queue_order)
-        self._waiting = self._queue.items
+        self._waiting: Any = self._queue.items
         self._aborted: list[Any] = []
         self._on_drained: list[Callable[[], None]] = []
         self._num_arrivals = 0
@@ -206,7 +205,7 @@ class EngineShell(ABC):
         while arriving and arriving[0].visible_t <= until:
             seq = arriving.popleft()
             seq.visible_t = -1
-            self._push(seq)
+            self._queue.push(seq)
 
     def _await_arrival(self) -> None:
         """Wake the idle engine when the next submitted request reaches the scheduler.
@@ -393,9 +392,6 @@ class EngineShell(ABC):
             self._on_delayed_arrival(seq)
         elif self._state == IDLE:
             self._await_arrival()
-
-    def _push(self, seq: Any) -> None:
-        self._queue.push(seq)
 
     def _rejection_reason(self, request: Request) -> FailureKind | None:
         prompt, output = request.prompt_tokens, request.output_tokens

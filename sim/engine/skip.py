@@ -12,7 +12,7 @@ An *iteration* generates one token for every decoding sequence. With speculative
 `base.py`), one step can make several iterations, and a step with prefill is always a segment by itself.
 
 No state is updated per token. A sequence stores the iteration at which it began to decode, and the engine
-keeps totals, which `recount` verifies.
+keeps totals, which `check` verifies.
 """
 
 from heapq import heappop, heappush
@@ -909,40 +909,33 @@ class SkipEngine(EngineShell):
     def check(self) -> None:
         """Assert that all totals match a recount from the sequences, without changing the next wake-up."""
         self._catch_up()
-        recount(self, self._state == BUSY and not self._in_boundary)
-
-
-def recount(engine: SkipEngine, in_flight: bool) -> None:
-    """Assert that the engine's token and block totals match a recount from its sequences.
-
-    Args:
-        in_flight: Whether a step is running, so that the next token's blocks are already allocated.
-    """
-    block_size = engine._block_size
-    engine._pool.check()
-    decoding = [seq for seq in engine._running.values() if seq.decoding]
-    computed = [seq.computed + engine._iteration - seq.begin for seq in decoding]
-    assert len(decoding) == engine._num_decoding
-    assert sum(computed) == engine._context
-    growth = [0] * block_size
-    for tokens in computed:
-        growth[(engine._iteration - tokens) % block_size] += 1
-    assert growth == engine._growth
-    after = {seq.admit_no: tokens + in_flight for seq, tokens in zip(decoding, computed, strict=True)}
-    after |= {seq.admit_no: seq.computed + chunk for seq, chunk in engine._prefilling if not seq.decoding}
-    users: dict[Chain, list[int]] = {}
-    used = 0
-    for seq in engine._running.values():
-        tokens = after.get(seq.admit_no, seq.computed)
-        shared = max(tokens // block_size, seq.num_hits)
-        held = max(-(-tokens // block_size), shared)
-        if seq.private_from is not None:
-            shared = min(shared, seq.private_from)
-        used += held - shared + engine._spec.state_blocks
-        for chain, end in seq.ranges:
-            users.setdefault(chain, []).append(end)
-        for chain, start, limit in seq.claims:
-            assert chain.writer is seq
-            users.setdefault(chain, []).append(max(min(shared, limit or shared) - start, 0))
-    used += sum([max(ends) for ends in users.values()])
-    assert used == engine._spec.num_blocks - engine._pool.free - engine._pool.evictable
+        # During a step, the next token's blocks are already allocated.
+        in_flight = self._state == BUSY and not self._in_boundary
+        block_size = self._block_size
+        self._pool.check()
+        decoding = [seq for seq in self._running.values() if seq.decoding]
+        computed = [seq.computed + self._iteration - seq.begin for seq in decoding]
+        assert len(decoding) == self._num_decoding
+        assert sum(computed) == self._context
+        growth = [0] * block_size
+        for tokens in computed:
+            growth[(self._iteration - tokens) % block_size] += 1
+        assert growth == self._growth
+        after = {seq.admit_no: tokens + in_flight for seq, tokens in zip(decoding, computed, strict=True)}
+        after |= {seq.admit_no: seq.computed + chunk for seq, chunk in self._prefilling if not seq.decoding}
+        users: dict[Chain, list[int]] = {}
+        used = 0
+        for seq in self._running.values():
+            tokens = after.get(seq.admit_no, seq.computed)
+            shared = max(tokens // block_size, seq.num_hits)
+            held = max(-(-tokens // block_size), shared)
+            if seq.private_from is not None:
+                shared = min(shared, seq.private_from)
+            used += held - shared + self._spec.state_blocks
+            for chain, end in seq.ranges:
+                users.setdefault(chain, []).append(end)
+            for chain, start, limit in seq.claims:
+                assert chain.writer is seq
+                users.setdefault(chain, []).append(max(min(shared, limit or shared) - start, 0))
+        used += sum([max(ends) for ends in users.values()])
+        assert used == self._spec.num_blocks - self._pool.free - self._pool.evictable
