@@ -21,6 +21,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from libra.record.summary.definitions import BOUNDS
 from libra.workloads.table import Floats, Ints
 from sim.backend.bounds.work import Amount, TokenTimes, Work, best_token_times, prefill_bases
 from sim.backend.plan import ReplicaPlan
@@ -167,13 +168,12 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
 
     The keys are the metric names in `libra.record.summary.definitions.BOUNDS`.
     """
-    names = ("schedule_bound_s", "makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
     count = done.num_consumed
     if work is None or count < 1 or any(plan.cost.speculates for plan in plans):
-        return dict.fromkeys(names, nan)
+        return dict.fromkeys(BOUNDS, nan)
     served = work.servable(max(plan.spec.longest_request for plan in plans))
     if count > served.num_trajectories:  # The trainer reused samples, or the backends differ.
-        return dict.fromkeys(names, nan)
+        return dict.fromkeys(BOUNDS, nan)
     pieces = Pieces(served, plans[0].spec)
     pools = pools_of(plans, pieces.amount)
     alone_s = np.sort(alone(served, pieces, pools))
@@ -195,7 +195,7 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
         train_s = max(0.0, float((by_count_s[np.cumsum(sizes) - 1] + from_here_s).max()))
     parts = [bound_s * _ROUNDING for bound_s in (longest_s, work_s, train_s)]
     cheapest_s = float(np.fmax.reduce(parts))
-    return dict(zip(names, [float(np.maximum(own_s, cheapest_s)), cheapest_s, *parts], strict=True))
+    return dict(zip(BOUNDS, [float(np.maximum(own_s, cheapest_s)), cheapest_s, *parts], strict=True))
 
 
 def _schedule_bound_s(

@@ -26,7 +26,7 @@ Choosing the charges is the dual of finding the best mix of batches. `best_token
 """
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Final
 
 import numpy as np
@@ -44,6 +44,7 @@ MAX_TURNS: Final = 2_000_000
 benchmark.
 """
 
+_PER_TURN: Final = ("owner", "prompt_tokens", "output_tokens", "kept_tokens")
 _KV_SHARES: Final = np.linspace(0.0, 1.0, 9)
 _DECODE_SHARES: Final = np.array([0.0, 0.5, 0.8, 0.9, 0.96, 1.0])
 """The search grid for the per-token bounds. `_KV_SHARES` are fractions of the largest valid charge per
@@ -68,10 +69,9 @@ class Work:
         group_tokens: The length of the prompt shared within its GRPO group, or 0 if no other member shares
             it. At least one member must prefill that prompt's full KV blocks before the last token.
         group_size: The number of trajectories that share that prompt.
-        is_source: Whether other trajectories start from this one's context, and so may prefill it.
         owner: The row of the turn's trajectory.
         kept_tokens: The length of the prompt prefix that may already be in the KV cache.
-        trajectory_id: The ids, if known.
+        is_source: Whether other trajectories start from this one's context, and so may prefill it.
     """
 
     begin_s: Floats
@@ -81,12 +81,12 @@ class Work:
     shared_tokens: Ints
     group_tokens: Ints
     group_size: Ints
-    is_source: npt.NDArray[np.bool_]
     owner: Ints
     prompt_tokens: Ints
     output_tokens: Ints
     kept_tokens: Ints
-    trajectory_id: Ints | None = None
+    trajectory_id: Ints
+    is_source: npt.NDArray[np.bool_]
 
     @property
     def num_trajectories(self) -> int:
@@ -95,7 +95,6 @@ class Work:
 
     def rows_of(self, trajectory_ids: Ints) -> Ints:
         """Return the row index of each given trajectory."""
-        assert self.trajectory_id is not None
         order = np.argsort(self.trajectory_id)
         return order[np.searchsorted(self.trajectory_id, trajectory_ids, sorter=order)]
 
@@ -107,29 +106,12 @@ class Work:
         kept = self.longest_tokens <= longest_request
         if kept.all():
             return self
-        rows = kept[self.owner]
-        renumbered = np.cumsum(kept) - 1
-        of_trajectories = {
-            name: getattr(self, name)[kept]
-            for name in (
-                "begin_s",
-                "tool_s",
-                "last_tool_s",
-                "longest_tokens",
-                "shared_tokens",
-                "group_tokens",
-                "group_size",
-                "is_source",
-            )
+        columns = {
+            each.name: getattr(self, each.name)[kept[self.owner] if each.name in _PER_TURN else kept]
+            for each in fields(self)
         }
-        return Work(
-            **of_trajectories,
-            owner=renumbered[self.owner[rows]],
-            prompt_tokens=self.prompt_tokens[rows],
-            output_tokens=self.output_tokens[rows],
-            kept_tokens=self.kept_tokens[rows],
-            trajectory_id=None if self.trajectory_id is None else self.trajectory_id[kept],
-        )
+        renumbered = np.cumsum(kept) - 1
+        return Work(**columns | {"owner": renumbered[columns["owner"]]})
 
 
 class WorkColumns:
@@ -137,7 +119,7 @@ class WorkColumns:
 
     def __init__(self, tool_timeout_s: float) -> None:
         self._timeout_s = tool_timeout_s
-        self._parts: list[tuple[np.ndarray, ...]] = []
+        self._parts: list[tuple[np.ndarray, ...]] = []  # Columns in the order of the fields of `Work`.
         self._sources: set[int] = set()  # Trajectories whose context is a prefix of other trajectories.
         self._num_trajectories = self._num_turns = 0
 
@@ -168,7 +150,6 @@ class WorkColumns:
         serial = slice(None) if chunk.overlap_s is None else np.isnan(chunk.overlap_s)
         self._parts.append(
             (
-                chunk.trajectory_id,
                 np.maximum(chunk.arrival_s, 0.0) + chunk.start_latency_s,
                 np.add.reduceat(tool_s, first),
                 tool_s[chunk.first_turn[1:] - 1],
@@ -177,6 +158,7 @@ class WorkColumns:
                 group,
                 size,
                 *(column[serial] for column in (owner, prompt, output, kept)),
+                chunk.trajectory_id,
             )
         )
         self._num_trajectories += chunk.num_trajectories
@@ -201,24 +183,9 @@ class WorkColumns:
         """Return the collected workload, or None if it is empty or exceeds `MAX_TURNS`."""
         if not self._parts:
             return None
-        ids, *columns = (np.concatenate(column) for column in zip(*self._parts, strict=True))
+        *columns, ids = (np.concatenate(column) for column in zip(*self._parts, strict=True))
         is_source = np.isin(ids, np.fromiter(self._sources, dtype=np.int64, count=len(self._sources)))
-        begin_s, tool_s, last_tool_s, longest, shared, group, size, owner, prompt, output, kept = columns
-        return Work(
-            begin_s,
-            tool_s,
-            last_tool_s,
-            longest,
-            shared,
-            group,
-            size,
-            is_source,
-            owner,
-            prompt,
-            output,
-            kept,
-            ids,
-        )
+        return Work(*columns, trajectory_id=ids, is_source=is_source)
 
 
 @dataclass(frozen=True, slots=True)

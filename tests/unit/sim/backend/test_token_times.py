@@ -16,7 +16,7 @@ def test_a_shared_prefix_is_not_priced_as_unshared_context(shared):
         ("begin_s", "tool_s", "last_tool_s", "group_tokens", "group_size", "owner", "kept_tokens"), 0
     )
     columns |= {"longest_tokens": prompt + output, "shared_tokens": shared, "is_source": False}
-    columns |= {"prompt_tokens": prompt, "output_tokens": output}
+    columns |= {"prompt_tokens": prompt, "output_tokens": output, "trajectory_id": 0}
     work = Work(**{name: np.array([value]) for name, value in columns.items()})
     pieces = Pieces(work, SimpleNamespace(block_size=16, enable_prefix_caching=True))
     prices = TokenTimes(
