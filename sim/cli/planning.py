@@ -136,7 +136,7 @@ def plan(args: argparse.Namespace) -> int:
     methods = [(cost.tp, cost.method) for cost in problem.replicas]
     error = error_of(experiment, problem.replicas)
     print(*findings.lines(planned), sep="\n", file=sys.stderr)
-    print(describe_costs(methods, training=True, error=error, experiments=[experiment]), file=sys.stderr)
+    print(describe_costs(methods, error=error, experiments=[experiment]), file=sys.stderr)
     for warning in (*findings.warnings, *_warnings(resolved, problem, sizes, best)):
         print(f"warning: {warning}", file=sys.stderr)
     if job_file:

@@ -21,7 +21,8 @@ def ending_problem(reason: EndReason, view: ClusterView, *, training: bool, max_
     So is a run that dropped every trajectory.
     """
     if reason is EndReason.STALLED:
-        return stall_message(view)
+        places = _places(view) or "no trajectory is live"
+        return f"the run stalled: nothing is in flight and no policy schedules the remaining work ({places})"
     if reason is EndReason.FAILED and view.failure:
         return view.failure
     if reason is EndReason.TIME_LIMIT:
@@ -61,12 +62,6 @@ def cut_off_message(names: list[str], num_cells: int) -> str:
         f"{len(names)} of {num_cells} cells were cut off at sim.max_sim_s and are in no mean "
         f"(the first: {names[0]}); raise sim.max_sim_s"
     )
-
-
-def stall_message(view: ClusterView) -> str:
-    """Return the error message for a deadlocked run, with its trajectory counts by state."""
-    places = _places(view) or "no trajectory is live"
-    return f"the run stalled: nothing is in flight and no policy schedules the remaining work ({places})"
 
 
 def _places(view: ClusterView) -> str:

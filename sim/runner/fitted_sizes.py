@@ -36,13 +36,10 @@ class SizeWatch:
     """Collects turn and batch sizes during a simulation, to compare with the calibrated ranges.
 
     It observes events, because the simulation may record no tables.
-
-    Args:
-        share: The fraction of each batch, and of the replicas, that is simulated.
     """
 
-    def __init__(self, experiment: ExperimentConfig, share: float = 1.0) -> None:
-        self._experiment, self._share = experiment, share
+    def __init__(self, experiment: ExperimentConfig) -> None:
+        self._experiment = experiment
         self._turns, self._steps = array("d"), array("d")
         self._tp_sizes: set[int] = set()
 
@@ -54,7 +51,7 @@ class SizeWatch:
             case ev.TurnFailed() if event.started_s >= 0:
                 self._turns.extend((event.replica_id, event.started_s, event.failed_s, 0, 0, False))
             case ev.TrainStepFinished():
-                self._steps.extend((event.num_trajectories / self._share, event.num_tokens / self._share))
+                self._steps.extend((event.num_trajectories, event.num_tokens))
             case ev.ReplicaReady():
                 self._tp_sizes.add(event.tp)
             case _:

@@ -208,7 +208,7 @@ def _warnings(given: Sequence[Measurement], best: Sequence[Measurement], notes: 
 
 def _costs(experiment: ExperimentConfig) -> str:
     methods = [(tp, cost.method) for tp, cost in experiment.rollout_costs().items()]
-    return describe_costs(methods, training=True, error=error_of(experiment), experiments=[experiment])
+    return describe_costs(methods, error=error_of(experiment), experiments=[experiment])
 
 
 def overview_of(

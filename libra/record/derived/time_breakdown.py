@@ -104,14 +104,10 @@ class Attempts:
             )
         return firsts
 
-    def waits(self, turns: Any, ready_s: Floats) -> Waits:
-        """Return the wait times of finished turns. Their failed attempts must be added first."""
-        return self.times(turns, ready_s)[0]
-
     def times(self, turns: Any, ready_s: Floats) -> tuple[Waits, EngineTimes]:
         """Return the timings of finished turns, with and without the wait at the router.
 
-        Both cover each turn's earlier failed attempts too.
+        Both cover each turn's earlier failed attempts too, which must be added first.
         """
         found = Waits(*(turns[name] - ready_s for name in ("submitted_s", "started_s", "first_token_s")))
         queue_s, first_token_s, latency_s = (
@@ -138,7 +134,8 @@ def waits_of(table: Any) -> Waits:
     failed, done = ({name: table[name].to_numpy()[rows] for name in table} for rows in (~is_done, is_done))
     attempts = Attempts()
     attempts.add_failed(failed)
-    return attempts.waits(done, done["ready_s"])
+    waits, _ = attempts.times(done, done["ready_s"])
+    return waits
 
 
 def streamed_s(steps: Mapping[str, Any]) -> Any:

@@ -314,7 +314,7 @@ class MigrationRows:
         action, stats, asked_s = self._asked.pop(event.closes)
         if event.num_tokens:
             stats.served_by = event.target
-        row = _copy_row(action, "copy", stats, "finished", asked_s, now_s)
+        row = _copy_row(action, stats, "finished", asked_s, now_s)
         row |= {"num_tokens": event.num_tokens, "num_bytes": event.num_bytes}
         self.rows.append(row | {"started_s": event.started_s})
 
@@ -323,7 +323,7 @@ class MigrationRows:
         asked = self._asked.pop(event.closes, None)
         if asked is not None:
             action, stats, asked_s = asked
-            self.rows.append(_copy_row(action, "copy", stats, event.kind.value, asked_s, now_s))
+            self.rows.append(_copy_row(action, stats, event.kind.value, asked_s, now_s))
 
     def served(self, stats: TrajectoryStats, event: ev.TurnFinished | ev.TurnFailed) -> None:
         """Record a migration if a turn ran on a replica other than the one with the trajectory's KV cache.
@@ -358,7 +358,7 @@ class MigrationRows:
 
 
 def _copy_row(
-    action: ac.MigrateTrajectory, kind: str, stats: TrajectoryStats, status: str, asked_s: float, now_s: float
+    action: ac.MigrateTrajectory, stats: TrajectoryStats, status: str, asked_s: float, now_s: float
 ) -> _Row:
     """Build the migration table's row for a KV cache copy between replicas.
 
@@ -369,7 +369,7 @@ def _copy_row(
     return {
         "trajectory_id": action.trajectory_id,
         "turn": stats.num_turns,
-        "kind": kind,
+        "kind": "copy",
         "source": action.source,
         "target": action.target,
         "num_tokens": 0,

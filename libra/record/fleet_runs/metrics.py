@@ -77,6 +77,7 @@ class FleetRun:
     Attributes:
         pipelines: Each pipeline's outcome, by name.
         problem: One line on why the run did not complete, or empty if it did.
+        warnings: The run's warning messages, one line each.
     """
 
     reason: EndReason
@@ -86,12 +87,7 @@ class FleetRun:
     timeline: Timeline
     shares: tuple[Share, ...]
     problem: str = ""
-    _warnings: tuple[str, ...] = ()
-
-    @property
-    def warnings(self) -> tuple[str, ...]:
-        """The run's warning messages, one line each."""
-        return self._warnings
+    warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

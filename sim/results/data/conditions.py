@@ -155,13 +155,9 @@ def largest_error(runs: Sequence[Run]) -> Mapping[str, Any] | None:
 
 
 def describe_costs(
-    methods: Iterable[tuple[int, str]],
-    *,
-    training: bool,
-    error: Mapping[str, Any] | None = None,
-    experiments: Sequence[ExperimentConfig] = (),
+    methods: Iterable[tuple[int, str]], *, error: Mapping[str, Any], experiments: Sequence[ExperimentConfig]
 ) -> str:
-    """Describe the cost model's source, expected error and scaling factors in one line.
+    """Describe the source, expected error and scaling factors of training jobs' cost model in one line.
 
     Args:
         methods: Pairs of a TP size and the source of its timings, such as "measured".
@@ -173,7 +169,7 @@ def describe_costs(
         if any(attrgetter(key)(each) != neutral for each in experiments)
     ]
     profiles = [_profile(*attrgetter(_PROFILE, _IMPLEMENTATION)(each)) for each in experiments]
-    return _describe(methods, training, error, factors, profiles)
+    return _describe(methods, True, error, factors, profiles)
 
 
 def _profile(named: str | None, implementation: str) -> str:

@@ -168,13 +168,13 @@ class Texts:
         self.unclear = ""
         self.last: tuple[str, str] | None = None
 
-    def turns(self, prompt: Any, completion: Any, preamble: str = "") -> list[Turn]:
+    def turns(self, prompt: Any, completion: Any) -> list[Turn]:
         """Split a completion into turns. Assistant messages within the prompt count as input, not as turns.
 
         Raises:
             BadMessage: If the prompt or completion is malformed.
         """
-        return turns_of(self.messages(prompt, completion, preamble), self.counter)
+        return turns_of(self.messages(prompt, completion), self.counter)
 
     def messages(self, prompt: Any, completion: Any, preamble: str = "") -> list[Message]:
         """Return `preamble` and the prompt as one message, followed by the completion's messages.
