@@ -496,9 +496,8 @@ class ReplicaStats:
         """Finalize the counters at the end of the run. A lost replica counts as down until then."""
         if self.end_s != self.end_s:
             self.end(now_s)
-        elif self.lost:
-            self.down_s += now_s - self.end_s
-            self.end_s = now_s
+        else:
+            self.abandoned(now_s)
 
 
 class Preempted(Protocol):

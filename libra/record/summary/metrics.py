@@ -441,11 +441,8 @@ class TrainingData:
         self._parts: list[npt.NDArray[np.void]] = [np.empty(0, _ROW)]
 
     def add(self, trajectories: Mapping[str, Any]) -> None:
-        """Accumulate `trajectories` rows. Without a `group_id` column, the metrics stay unknown."""
-        if "group_id" not in trajectories:
-            return
-        place = trajectories["place"]
-        offered = trajectories.get("offered_tokens", np.full(len(place), -1))
+        """Accumulate rows of the `trajectories` table."""
+        place, offered = trajectories["place"], trajectories["offered_tokens"]
         is_finished = np.isin(place, list(FINISHED_PLACES)) | ~np.isnan(trajectories["finished_s"])
         is_predicted = ~is_finished & (offered >= 0)
         rows = np.empty(len(place), _ROW)
@@ -496,8 +493,6 @@ class SourceMetrics:
 
         Trajectories left over at the end of the run, or dropped only to resample their prompt, do not count.
         """
-        if "data_source" not in trajectories:
-            return
         place, reward = trajectories["place"], trajectories["reward"]
         is_trained = place == "trained"
         is_dropped = ((place == "dropped") | (place == "skipped")) & (

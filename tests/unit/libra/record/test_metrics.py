@@ -41,6 +41,8 @@ def hand_made():
             "group_id": column(0, 0, 1, 2),
             "drop_reason": np.array([None, None, None, "stale"], dtype=object),
             "offered_tokens": column(30, 10, 50, 70),
+            "data_source": np.full(4, None),
+            "reward": np.full(4, math.nan),
             "arrival_s": column(0.0, 1.0, 5.0, 0.0),
             "started_s": column(0.0, 2.0, 5.0, 0.0),
             "finished_s": column(10.0, 20.0, 30.0, math.nan),
