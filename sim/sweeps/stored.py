@@ -6,8 +6,9 @@ after the cell was written, so checking a large sweep costs little more than lis
 
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path, PurePath
 from typing import Any, Final
 
@@ -51,7 +52,7 @@ class CellCheck:
     """
 
     moved: Mapping[PurePath, PurePath]
-    _digests: dict[str, str] = field(default_factory=dict[str, str])
+    _digest: Callable[[str], str] = field(default_factory=lambda: cache(digest_of))
 
     def problem(self, cell: Path, stamp: str | None, *, allows_untracked: bool = False) -> str:
         """Return why the stored simulation in the folder `cell` cannot be reused, or "" if it can.
@@ -99,11 +100,6 @@ class CellCheck:
             if not places or os.path.exists(path):
                 places.append(path)
             yield from (each for each in places if self._digest(each) != digest)
-
-    def _digest(self, path: str) -> str:
-        if path not in self._digests:
-            self._digests[path] = digest_of(path)
-        return self._digests[path]
 
 
 def _damaged_files(cell: Path, contents: Mapping[str, tuple[int, str]]) -> Iterator[str]:
