@@ -28,7 +28,7 @@ class SimTrainer:
     Args:
         plan: The step and publication times from the cost model.
         cluster: The cluster's layouts and resize costs, or None if the trainer is never resized.
-        prompts: The groups' sequence lengths and prompts. Without it, `TrainerPlan.shared_s` is not used.
+        prompts: The groups' sequence lengths and prompts.
         view: The controller's cluster view, which shows whether a replica has yet to load the published weights.
     """
 
@@ -37,9 +37,9 @@ class SimTrainer:
         clock: Clock,
         plan: TrainerPlan,
         emit: Emit,
-        cluster: Cluster | None = None,
-        prompts: GroupPrompts | None = None,
-        view: ClusterView | None = None,
+        cluster: Cluster | None,
+        prompts: GroupPrompts,
+        view: ClusterView,
     ) -> None:
         self._prompts = prompts
         self._view = view
@@ -67,8 +67,6 @@ class SimTrainer:
         self._after_broadcast: list[Callable[[], None]] = []
         self.steps: list[tuple[int, float]] = []  # (trajectories, seconds) of each finished step.
         self.streamed_s: list[float] = []  # The gradient accumulation time before each step.
-        self._accumulated: list[int] = []  # The trajectory lengths accumulated for the next step.
-        self._num_lost = 0  # How many leading entries of `_accumulated` have lost their gradients.
         self._accumulated_s = 0.0
         self.published_version = WeightVersion(0)
 
@@ -98,17 +96,16 @@ class SimTrainer:
 
         self._num_running += 1
         if action.group_ids:
-            lengths = self._prompts.lengths(action.group_ids) if self._prompts else action.trajectory_tokens
-            self._accumulated += lengths
             self._kept_groups.update(action.group_ids)
             num_ranks = len(action.dp_ranks)
-            if self._prompts and self._plan.shared_s:
+            if self._plan.shared_s:
                 seconds = self._plan.shared_s(self._prompts.groups(action.group_ids), num_ranks, True, False)
             else:
+                lengths = self._prompts.lengths(action.group_ids)
                 seconds = self._plan.streamed_part_s(lengths, num_ranks, last=False)
         else:
             self._kept_groups.clear()
-            self._accumulated, self._num_lost, seconds = [], 0, 0.0
+            seconds = 0.0
         self._clock.call_later(max(1, to_ticks(seconds)), done)
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
@@ -123,7 +120,7 @@ class SimTrainer:
             self._step(action_id, action)
 
     def _has_outdated_replica(self) -> bool:
-        replicas = self._view.replicas_in(ReplicaStatus.READY) if self._view else ()
+        replicas = self._view.replicas_in(ReplicaStatus.READY)
         return any(each.weight_version < self.published_version and not each.loading for each in replicas)
 
     def _deferred_step(self, action_id: ActionId, action: StartTrainStep) -> None:
@@ -141,7 +138,7 @@ class SimTrainer:
             self._version += 1
             self.steps.append((action.num_trajectories, to_seconds(self._clock.now - start_t)))
             self.streamed_s.append(self._accumulated_s)
-            self._accumulated, self._num_lost, self._accumulated_s = [], 0, 0.0
+            self._accumulated_s = 0.0
             if self.hold_end is None:
                 report()
                 return
@@ -162,18 +159,13 @@ class SimTrainer:
 
         self._num_running += 1
         kept, self._kept_groups = self._kept_groups, set()
-        if self._prompts and self._plan.shared_s:
-            groups = self._prompts.groups(each for each in action.group_ids if each not in kept)
-            step_s = self._plan.shared_s(groups, 0, bool(kept), True)
-        elif self._num_lost < len(self._accumulated):
-            rest = [*self._accumulated[: self._num_lost], *action.trajectory_tokens]
-            if self._prompts:
-                rest = self._prompts.lengths(each for each in action.group_ids if each not in kept)
-            step_s = self._plan.streamed_part_s(rest, last=True)
-        elif self._prompts:
-            step_s = whole_step_s(self._plan.step_s, self._prompts.lengths(action.group_ids))
+        rest = [each for each in action.group_ids if each not in kept]
+        if self._plan.shared_s:
+            step_s = self._plan.shared_s(self._prompts.groups(rest), 0, bool(kept), True)
+        elif kept:
+            step_s = self._plan.streamed_part_s(self._prompts.lengths(rest), last=True)
         else:
-            step_s = self._plan.step_s(action.num_tokens, action.num_trajectories)
+            step_s = whole_step_s(self._plan.step_s, self._prompts.lengths(rest))
         self._clock.call_later(max(1, to_ticks(step_s)), done)
 
     def publish(self, action_id: ActionId, action: PublishWeights) -> None:
@@ -274,7 +266,6 @@ class SimTrainer:
         def done() -> None:
             self._plan, self._has = plan, (action.train_layout, action.node_gpus)
             if not action.lent and not self._has_loans:
-                self._num_lost = len(self._accumulated)
                 self._kept_groups.clear()
             self._changing, self._has_loans = False, bool(action.lent)
             self._broadcast_if_idle()

@@ -74,8 +74,8 @@ class _PooledTrainer(SimTrainer):
         park_s: float,
         emit: Emit,
         acquire: Callable[[Then], None],
-        prompts: GroupPrompts | None = None,
-        view: ClusterView | None = None,
+        prompts: GroupPrompts,
+        view: ClusterView,
     ) -> None:
         def step_s(num_tokens: int, num_trajectories: int) -> float:
             return alone.step_s(num_tokens, num_trajectories) + park_s
@@ -92,7 +92,7 @@ class _PooledTrainer(SimTrainer):
 
         step_time_model = StepTimeModel(step_s, of_lengths)
         plan = TrainerPlan(step_time_model, alone.publish_s, part_s, alone.shared_s and shared_s)
-        super().__init__(clock, plan, emit, prompts=prompts, view=view)
+        super().__init__(clock, plan, emit, None, prompts, view)
         self._acquire = acquire
 
     def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
@@ -105,7 +105,6 @@ class _PooledTrainer(SimTrainer):
 
     def discard(self) -> None:
         """Drop the accumulated gradients."""
-        self._accumulated = []
         self._kept_groups.clear()
 
 

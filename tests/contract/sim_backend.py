@@ -1,6 +1,7 @@
 """The simulator put to the contract: its ports on one clock, without controller and driver."""
 
 from collections.abc import Callable
+from types import SimpleNamespace
 
 from libra.core.ids import NodeId, ReplicaId, Supply
 from libra.core.ports import Ports
@@ -56,7 +57,9 @@ class SimWorld(World):
             return ReplicaPlan(ReplicaId(replica_id), tp, NodeId(node_id), spec, cost, cost, *times)
 
         cluster = Cluster(2, 4, script.LAYOUT, (0, 2), replica, trainers)
-        trainer = SimTrainer(clock, trainers.plan(script.LAYOUT), self.emit, cluster)
+        prompts = SimpleNamespace(lengths=lambda group_ids: [])  # The step time doesn't depend on them.
+        view = SimpleNamespace(replicas_in=lambda status: ())
+        trainer = SimTrainer(clock, trainers.plan(script.LAYOUT), self.emit, cluster, prompts, view)
         self.engines = SimEngines(
             clock,
             kind,
