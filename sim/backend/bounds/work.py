@@ -110,8 +110,8 @@ class Work:
             each.name: getattr(self, each.name)[kept[self.owner] if each.name in _PER_TURN else kept]
             for each in fields(self)
         }
-        renumbered = np.cumsum(kept) - 1
-        return Work(**columns | {"owner": renumbered[columns["owner"]]})
+        columns["owner"] = (np.cumsum(kept) - 1)[columns["owner"]]
+        return Work(**columns)
 
 
 class WorkColumns:
