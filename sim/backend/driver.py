@@ -219,6 +219,7 @@ class SimDriver:
                 columns_of,
                 max_prompts,
                 merge if config.merged_turns else None,
+                backend.overlaps_calls,
             )
 
         self._source: SimSource | MixedPrompts = source(backend.workload, backend.max_prompts)
@@ -240,8 +241,6 @@ class SimDriver:
         )
 
     def _on_open(self, chunk: Chunk, columns: ChunkLists) -> None:
-        if not self._backend.overlaps_calls:
-            columns.overlap_s = []
         self.work.add(chunk, columns)
         self._prompts.add(chunk, columns)
 

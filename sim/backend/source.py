@@ -36,6 +36,7 @@ class SimSource:
         columns_of: Returns the dataset columns of a prompt id.
         max_prompts: The number of groups after which the source ends, excluding requeued groups.
         reshape: A transform applied to each chunk before it is simulated.
+        overlaps_calls: Whether an episode's model calls may run at the same time, as the workload has them.
     """
 
     def __init__(
@@ -51,8 +52,9 @@ class SimSource:
         columns_of: Callable[[int], str] | None = None,
         max_prompts: int | None = None,
         reshape: Callable[[Chunk], Chunk] | None = None,
+        overlaps_calls: bool = True,
     ) -> None:
-        self._reshape = reshape
+        self._reshape, self._overlaps_calls = reshape, overlaps_calls
         self._prompts_left = max_prompts
         self._resampler = Resampler(workload)
         self._live_groups = live_groups
@@ -155,6 +157,8 @@ class SimSource:
             chunk = self._reshape(chunk)
         arrivals, columns = open_chunk(chunk, self._block_size, self._tool_faults)
         columns.fork_lengths = forks
+        if not self._overlaps_calls:
+            columns.overlap_s = []
         if self._on_open is not None:
             self._on_open(chunk, columns)
         return arrivals

@@ -209,6 +209,7 @@ class PooledPipeline:
             self.view.groups,
             columns_of,
             backend.max_prompts,
+            overlaps_calls=backend.overlaps_calls,
         )
         self._trainer = _PooledTrainer(
             clock,

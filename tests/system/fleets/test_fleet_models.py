@@ -10,8 +10,10 @@ moves there before they end, and rollouts take up to a fifth longer than it says
 from pathlib import Path
 
 import pytest
+import yaml
 
 from libra.config.document import apply_overrides, load_document
+from libra.config.reading.tree import Document
 from libra.job.fleet import resolve_fleet
 from libra.record.fleet_runs.metrics import FleetRun, fleet_metrics
 from sim.backend.config import SimConfig
@@ -22,7 +24,7 @@ FLEET = Path(__file__).parents[3] / "experiments" / "fleet" / "two_pipelines.yam
 ROUTER = "fleet.pipelines.{}.set.heterogeneous_rollout.scheduling.scheduler_type"
 
 
-def run_of(rollouts: str, router: str, seed: int, staleness: int) -> FleetRun:
+def run_of(rollouts: str, router: str, seed: int, staleness: int, **of_search) -> FleetRun:
     document = load_document(FLEET)
     changes = {"sim.rollouts": rollouts, "seed": seed, "fleet.allocator": {"kind": "gap_ratio"}}
     changes |= {ROUTER.format(name): router for name in ("dialogue", "search")}
@@ -30,6 +32,7 @@ def run_of(rollouts: str, router: str, seed: int, staleness: int) -> FleetRun:
         f"fleet.pipelines.{name}.set.max_head_offpolicyness": staleness for name in ("dialogue", "search")
     }
     changes |= {f"fleet.pipelines.{name}.set.cost.profile": "generic" for name in ("dialogue", "search")}
+    changes |= {f"fleet.pipelines.search.set.{key}": value for key, value in of_search.items()}
     apply_overrides(document, changes, "the test")
     run = simulate_fleet(resolve_fleet(document, {"sim": SimConfig}, {"sim": FleetSimConfig}))
     assert not run.problem
@@ -66,3 +69,30 @@ def test_on_policy_rollouts_take_as_long_in_both(router, seed):
     assert fluid.end_s == pytest.approx(turns.end_s, rel=0.06)
     rollout_s = [sum(one.rollout_s for one in figures.pipelines) for figures in (fluid, turns)]
     assert rollout_s[0] == pytest.approx(rollout_s[1], rel=0.08)
+
+
+def test_an_adapter_trains_as_fast_in_both():
+    fluid, turns = (
+        run_of(rollouts, "load_balance", 0, staleness=0, trainer={"lora": {"rank": 8}}).pipelines["search"]
+        for rollouts in ("fluid", "turns")
+    )
+    assert training_s(fluid) == pytest.approx(training_s(turns))
+
+
+def test_agents_of_a_job_that_trains_call_the_model_one_after_another(tmp_path):
+    lines = ["trajectory_id,prompt_id,turn,agent,prompt_tokens,output_tokens,call_start_s,call_end_s"]
+    lines += [f"{n},{n // 8},{turn},{turn},100,2000,0,5" for n in range(64) for turn in range(3)]
+    (tmp_path / "turns.csv").write_text("\n".join(lines))
+    table = {"kind": "turns", "path": str(tmp_path / "turns.csv")}
+    tasks = {"kind": "environment", "environment": {"kind": "agent"}, "simulated": table}
+
+    def rollout_s(workload):
+        job = yaml.safe_load(FLEET.with_name("small.yaml").read_text()) | {"workload": workload}
+        (tmp_path / "job.yaml").write_text(yaml.safe_dump(job | {"max_head_offpolicyness": 0}))
+        pipeline = {"experiment": str(tmp_path / "job.yaml"), "train": "0-7", "rollout": "0-15"}
+        pool = {"num_nodes": 2, "gpus_per_node": 8, "pipelines": {"agents": pipeline}}
+        fleet = {"name": "one", "fleet": pool, "sim": {"rollouts": "turns"}}
+        run = simulate_fleet(resolve_fleet(Document(fleet), {"sim": SimConfig}, {"sim": FleetSimConfig}))
+        return fleet_metrics(run).pipelines[0].rollout_s
+
+    assert rollout_s(tasks) > 1.5 * rollout_s(table)
