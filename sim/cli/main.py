@@ -334,7 +334,8 @@ def _add_search(subparsers: Any, chosen: str) -> None:
     search = subparsers.add_parser(
         "search",
         description="Find a job's fastest setup by simulation: its GPU placement, TP size, concurrency, "
-        "router and mechanisms. The winner is written to best.yaml, ready for `libra executor run`.",
+        "router and mechanisms. The winner is written to best.yaml. If the job names a model and tasks, "
+        "`libra executor run` trains that file.",
     )
     _add_experiment(search)
     if chosen == "search":

@@ -20,7 +20,7 @@ TUTORIAL = "docs/start.md"
 GUIDE = {
     "start": ["2.", "3."],
     "concepts": ["Events"],
-    "workloads": ["The job file", "An agent that", "Check the job"],
+    "workloads": ["The job file", "Several tasks", "An agent that", "Check the job"],
     "policies": ["A router", "Compare it", "An admission policy", "Test it"],
     "clusters": ["Add the cluster"],
     "evidence": [],
