@@ -1,5 +1,6 @@
 """Estimates how a search winner's gain varies with simulator costs and the workload, and describes that workload."""
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -142,14 +143,28 @@ def _effects(setup: Confirmed, trials: Trials, few: FreshSeeds, notable: Collect
     return [] if None in effects else [each for each in effects if each is not None]
 
 
-def workload_source(experiment: ExperimentConfig) -> str:
-    """Return a phrase naming the preset, file or data sources that provide the trajectory lengths."""
+def _played(experiment: ExperimentConfig) -> dict[str, Any]:
+    """Return the config of the simulated workload, or of each source of a mix, by its config key."""
     workload, key = simulated_workload(experiment)
-    if isinstance(workload, MixWorkload):
-        return f"those of the sources {', '.join(workload.sources)}"
-    if isinstance(workload, PresetWorkload):
-        return f"assumed from the preset {workload.preset}; give your own rollouts in {key}"
-    return f"read from {workload.path}"
+    if not isinstance(workload, MixWorkload):
+        return {key: workload}
+    played: dict[str, Any] = {}
+    for name, source in workload.sources.items():
+        own, place = source.workload, f"{key}.sources.{name}.workload"
+        played |= {f"{place}.simulated": own.simulated} if own.kind == "environment" else {place: own}
+    return played
+
+
+def workload_source(experiment: ExperimentConfig) -> str:
+    """Return a phrase naming the presets and files that provide the trajectory lengths."""
+    played = _played(experiment)
+    presets = {key: each.preset for key, each in played.items() if isinstance(each, PresetWorkload)}
+    paths = [str(each.path) for key, each in played.items() if key not in presets]
+    phrases = [f"read from {listed(paths)}"] if paths else []
+    if names := list(dict.fromkeys(presets.values())):
+        assumed = f"assumed from the preset{'s' * (len(names) > 1)} {listed(names)}"
+        phrases.append(f"{assumed}; give your own rollouts in {listed(list(presets))}")
+    return ", and ".join(phrases)
 
 
 def workload_variants(
@@ -157,7 +172,7 @@ def workload_variants(
 ) -> dict[str, dict[str, Any]]:
     """Return named overrides that halve or double a synthetic workload's lengths, tool times or sandbox start times.
 
-    Only a preset has variants. A time that is negligible in all runs is skipped, unless prewarming may hide it.
+    Only presets are varied. A time that is negligible in all runs is skipped, unless prewarming may hide it.
 
     Args:
         runs: The config and the metrics of each setup that is compared.
@@ -166,20 +181,22 @@ def workload_variants(
     def is_negligible(part: str) -> bool:
         return all(metrics[f"straggler_{part}_share"] < _NEGLIGIBLE_SHARE for _, metrics in runs)
 
-    workload, key = simulated_workload(runs[0][0])
-    if not isinstance(workload, PresetWorkload):
-        return {}
-    preset, drift = load_preset(workload.preset), workload.drift
-    scaled = {"lengths": {"length_scale": workload.length_scale}}
-    if drift is not None and drift.to_mean_tokens is not None:
-        scaled["lengths"] = {f"drift.{name}": mean for name, mean in asdict(drift).items() if "mean" in name}
-    if any(tool.latency_s.maximum > 0 for tool in preset.tools) and not is_negligible("tool"):
-        scaled["tool times"] = {"tool_time_scale": workload.tool_time_scale}
     may_hide_starts = any(experiment.start_ahead.enabled for experiment, _ in runs)
-    if preset.start_latency_s.maximum > 0 and (may_hide_starts or not is_negligible("start")):
-        scaled["start times"] = {"start_time_scale": workload.start_time_scale}
+    scaled = defaultdict[str, dict[str, float]](dict)
+    for key, workload in _played(runs[0][0]).items():
+        if not isinstance(workload, PresetWorkload):
+            continue
+        preset, drift = load_preset(workload.preset), workload.drift
+        lengths = {"length_scale": workload.length_scale}
+        if drift is not None and drift.to_mean_tokens is not None:
+            lengths = {f"drift.{name}": mean for name, mean in asdict(drift).items() if "mean" in name}
+        scaled["lengths"] |= {f"{key}.{name}": value for name, value in lengths.items()}
+        if any(tool.latency_s.maximum > 0 for tool in preset.tools) and not is_negligible("tool"):
+            scaled["tool times"][f"{key}.tool_time_scale"] = workload.tool_time_scale
+        if preset.start_latency_s.maximum > 0 and (may_hide_starts or not is_negligible("start")):
+            scaled["start times"][f"{key}.start_time_scale"] = workload.start_time_scale
     return {
-        f"{word} {subject}": {f"{key}.{name}": factor * value for name, value in values.items()}
+        f"{word} {subject}": {key: factor * value for key, value in values.items()}
         for subject, values in scaled.items()
         for word, factor in _FACTORS.items()
     }

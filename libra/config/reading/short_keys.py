@@ -65,6 +65,7 @@ def _expand_source_slots(document: Document) -> None:
             for name, value in source.pop("slots").items():
                 origin = document.origin((*place[:-1], "slots", name))
                 document.replace(dotted((*place, "slots", name)), value, origin)
+                document.origins.setdefault((*place, "slots"), origin)
 
 
 def expand_short_keys(document: Document) -> None:

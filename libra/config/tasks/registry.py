@@ -80,9 +80,9 @@ def merged(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, A
     return found
 
 
-def stored_task(config: Mapping[str, Any]) -> TaskConfig | None:
-    """Return the built-in task settings in a run's saved config, or None if they are absent or invalid."""
-    settings: Mapping[str, Any] = config["workload"].get("environment") or {}
+def stored_task(workload: Mapping[str, Any]) -> TaskConfig | None:
+    """Return the built-in task settings in a run's saved workload, or None if they are absent or invalid."""
+    settings: Mapping[str, Any] = workload.get("environment") or {}
     with suppress(UserError):
         return task_config(settings, Document()) if settings.get("kind") in TASK_CONFIGS else None
     return None

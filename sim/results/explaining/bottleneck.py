@@ -388,7 +388,7 @@ def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
     is_judge = not is_shared and of_rewards > of_calls
     share = of_calls + of_rewards if is_shared else max(of_calls, of_rewards)
     waiting = f"{_subject(run)} spend {percent(share)} of their time waiting for"
-    own_keys = slot_keys(stored_task({"workload": workload}))
+    own_keys = slot_keys(stored_task(workload))
     keys = {name: under_source(key, source) for name, key in own_keys.items()}
     where = source and f" in the source {source}"
     if slots.get("calls_per_s") and not is_judge:

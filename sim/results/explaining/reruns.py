@@ -28,6 +28,7 @@ from libra.record.summary.text import describe_hours, is_estimate
 from libra.record.trajectory_history import read_given
 from libra.system import atomic
 from libra.usercode.classes import without_user_code
+from libra.workloads.mix import SOURCES, under_source
 from sim.backend.config import SimConfig
 from sim.results.data.conditions import setting
 from sim.results.explaining.bottleneck import EVALUATION_INTERVAL, REAL_SYNC_MODE, Bottleneck
@@ -69,8 +70,10 @@ def variant(run: Run, settings: Mapping[str, Any]) -> Resolved:
         for key in run.manifest.get("job", {}).get("derived", ()):
             document.remove(key)
     # A record has no `executor` block, so replace the executor's keys with the keys derived from them.
-    derived = {key: f"{SLOTS}.{name}" for name, key in slot_keys(stored_task(document.tree)).items()}
-    derived |= {REAL_SYNC_MODE: SYNC_MODE, EVALUATION_INTERVAL: f"{EVALUATION}.interval_steps"}
+    derived = {REAL_SYNC_MODE: SYNC_MODE, EVALUATION_INTERVAL: f"{EVALUATION}.interval_steps"}
+    for source in setting(run, SOURCES) or [""]:
+        for name, key in slot_keys(stored_task(setting(run, under_source("workload", source)))).items():
+            derived[under_source(key, source)] = under_source(f"{SLOTS}.{name}", source)
     shared = {derived.get(key, key): value for key, value in settings.items()}
     apply_overrides(document, shared, "the hint")
     return resolve(document, {"sim": SimConfig})

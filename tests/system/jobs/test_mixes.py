@@ -1,15 +1,23 @@
 """Simulated jobs with several sources: their shares, limits, results and refusals."""
 
+import re
+from collections import defaultdict
 from dataclasses import replace
 
 import numpy as np
 import pandas as pd
 import pytest
+import yaml
 
 import sim
+from libra.config.reading.tree import Document
 from libra.core.actions import FetchPrompts
 from libra.core.errors import UserError
+from libra.job.resolve import resolve
 from libra.policies.admission import Admission
+from sim.backend.config import SimConfig
+from sim.cli.main import main
+from sim.searches.cost_range import workload_source, workload_variants
 from sim.validation.replay import replay
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -83,6 +91,35 @@ def test_only_sources_that_share_slots_wait_for_each_other(job, key, is_shared):
     waits = {name: of_source(run, name)[["slot_wait_s", "reward_wait_s"]].sum().sum() for name in PASS_RATES}
     assert waits["slow"] > 0
     assert (waits["fast"] > 0) == is_shared
+
+
+def task(kind, simulated, **settings):
+    environment = {"kind": kind, **settings}
+    return {"workload": {"kind": "environment", "environment": environment, "simulated": simulated}}
+
+
+def test_the_hint_names_the_source_whose_slots_bind_and_tries_its_key(job, tmp_path, capsys):
+    tables = {name: each["workload"] for name, each in job["workload"]["sources"].items()}
+    sources = {name: task("r2e_gym", path, sandbox={"max_concurrent": 1}) for name, path in tables.items()}
+    real = {"workload": {"kind": "mix", "sources": sources}, "executor": {"model_path": "Qwen/Qwen3-8B"}}
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(job | real | {"max_head_offpolicyness": 0}))
+    assert main(["run", str(tmp_path / "job.yaml"), "--out", str(tmp_path / "out")]) == 0
+    said = " ".join(capsys.readouterr().out.split())
+    assert "the one slot for tool calls in the source slow" in said
+    assert re.search(r"try workload.sources.slow.workload.environment.sandbox.max_concurrent=\d+ \(sim", said)
+
+
+def test_a_search_names_and_varies_the_presets_of_a_mix(job):
+    preset = {"kind": "preset", "preset": "search_r1", "length_scale": 0.5}
+    sources = {"fast": job["workload"]["sources"]["fast"], "search": task("search_r1", preset)}
+    mix = job | {"n_samples": 2, "workload": {"kind": "mix", "sources": sources}}
+    experiment = resolve(Document(mix), {"sim": SimConfig}).experiment
+    key = "workload.sources.search.workload.simulated"
+    assert workload_source(experiment).endswith(
+        f"fast.csv, and assumed from the preset search_r1; give your own rollouts in {key}"
+    )
+    variants = workload_variants([(experiment, defaultdict(float))])
+    assert variants["doubled lengths"] == {f"{key}.length_scale": 1.0}
 
 
 class OnlySlow(Admission):
