@@ -11,6 +11,7 @@ from executor.startup.tasks import Tasks, by_source, find_tasks, mixed_tasks
 from executor.tasks.environments.base import Environment, TurnRules
 from executor.trainer.models.shape import ModelShape, layered_shape, shape_from, shape_with
 from libra.config.executor.block import ExecutorConfig
+from libra.config.model_files import cached_snapshot
 from libra.cost.hardware import Model, catalogue_name_of_hub_id, find_model
 from libra.cost.model_config import ModelConfig, is_hub_id
 from libra.job.resolved import Resolved
@@ -31,14 +32,12 @@ def local_source(resolved: Resolved) -> ModelSource | None:
         return ModelSource((base / name).resolve()) if (base / name / "config.json").is_file() else None
     if importlib.util.find_spec("huggingface_hub") is None:
         return None
-    from huggingface_hub import try_to_load_from_cache
-
     repo_id, _, revision = name.partition("@")
     try:
-        cached = try_to_load_from_cache(repo_id, "config.json", revision=revision or None)
+        cached = cached_snapshot(repo_id, revision or None)
     except ValueError:  # Not a valid Hub id.
         return None
-    return ModelSource(Path(cached).parent.resolve(), repo_id) if isinstance(cached, str) else None
+    return ModelSource(cached.resolve(), repo_id) if cached else None
 
 
 def model_on_paper(resolved: Resolved) -> tuple[ModelSource, ModelShape]:
