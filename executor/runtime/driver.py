@@ -25,7 +25,7 @@ from libra.core.ids import ActionId, EndReason
 from libra.core.ports import Ports, dispatch
 
 STALL_CHECK_S: Final = 5.0
-"""The interval at which a run without events is checked for a stall or an expired time limit."""
+"""The interval at which a run without events is checked for a stall."""
 CANCEL_S: Final = 60.0
 """The shutdown timeout for cancelled tasks, since a user's tool may ignore cancellation."""
 _FROM_EPISODES: Final = (ev.ToolReturned, ev.TrajectoryFinished, ev.TrajectoryScored)
@@ -110,7 +110,6 @@ class ExecutorDriver:
         ports: Ports,
         begins: ev.RunStarted,
         *,
-        max_run_s: float = float("inf"),
         wind_down: Callable[[EndReason, BaseException | None], Awaitable[None]] | None = None,
     ) -> EndReason:
         """Handle events until the run ends, and return the reason, or raise the error that failed it.
@@ -131,9 +130,9 @@ class ExecutorDriver:
                     may_be_stalled = self._handle_burst(ports) or may_be_stalled
                 except Exception as error:  # A policy or port failed. End the record cleanly here.
                     self.fail(error)
-                self._check_end(max_run_s, may_be_stalled)
+                self._check_end(may_be_stalled)
                 if self._end_reason is None and not self._inbox:
-                    may_be_stalled = not await self._wait(max_run_s)
+                    may_be_stalled = not await self._wait()
                 else:
                     may_be_stalled = False
                     await asyncio.sleep(0)  # Yield to ports and signal handlers even if events keep coming.
@@ -169,12 +168,11 @@ class ExecutorDriver:
             raise self._error
         return self._end_reason if task.cancelled() else task.result()
 
-    async def _wait(self, max_run_s: float) -> bool:
+    async def _wait(self) -> bool:
         """Wait for an event or stop request, and return False on timeout."""
         self._wake.clear()
         with contextlib.suppress(TimeoutError):
-            left_s = max(0.0, max_run_s - self._clock.now_s())
-            async with asyncio.timeout(min(STALL_CHECK_S, left_s)):
+            async with asyncio.timeout(STALL_CHECK_S):
                 await self._wake.wait()
         return self._wake.is_set()
 
@@ -205,18 +203,14 @@ class ExecutorDriver:
         self._record(step)
         return step
 
-    def _check_end(self, max_run_s: float, asked_again: bool) -> None:
-        if self._end_reason is not None:
+    def _check_end(self, asked_again: bool) -> None:
+        if self._end_reason is not None or self._inbox:
             return
-        reason = None
-        if not self._inbox:
-            reason = self.controller.end_reason()
-            if self._clock.now_s() < max_run_s and not all(task.done() for task in self._awaited):
-                return
-            if reason is None and asked_again and self.controller.is_stalled():
-                reason = EndReason.STALLED
-        if reason is None and self._clock.now_s() >= max_run_s:
-            reason = EndReason.TIME_LIMIT
+        if not all(task.done() for task in self._awaited):
+            return
+        reason = self.controller.end_reason()
+        if reason is None and asked_again and self.controller.is_stalled():
+            reason = EndReason.STALLED
         self._end_reason = reason
 
     def _finish(self, reason: EndReason) -> None:
