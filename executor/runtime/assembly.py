@@ -84,8 +84,7 @@ class Assembly:
         tokens: ChatTokens,
         evidence: RunHistory,
         loads: LoadFiles | None,
-        held_out: HeldOut | None = None,
-        dashboards: Sequence[Dashboard] = (),
+        dashboards: Sequence[Dashboard],
     ) -> None:
         self._plan, self._folder, self._trainer, self._weights = plan, folder, trainer, weights
         self._checkpoints, self._tokens = checkpoints, tokens
@@ -158,7 +157,9 @@ class Assembly:
         )
         self._loans = self._build_loans(launcher)
         self._history: PlanHistory | None = None
-        self._evaluator = self._build_evaluator(held_out, tokens) if held_out else None
+        self._evaluator = (
+            self._build_evaluator(plan.splits.held_out, tokens) if plan.splits.held_out else None
+        )
         self._best: BestModel | None = None
         if config.checkpoint.keep_best:
             self._best = BestModel(folder.root / CHECKPOINTS, trainer, tokens, folder.curve)
