@@ -4,7 +4,6 @@ On a terminal, the status line is rewritten in place. In a log, it is printed on
 output. The `status` command shows it too.
 """
 
-import dataclasses
 import shutil
 import sys
 from collections import deque
@@ -83,14 +82,13 @@ class Status:
             self._shown_s = step.now_s
             self._rewrite(self.line(step.now_s))
 
-    def on_train_step(self, log: StepLog, row: Mapping[str, Any] | None = None) -> None:
+    def on_train_step(self, log: StepLog, row: Mapping[str, Any]) -> None:
         """Print a finished train step's metrics and warnings. `row` is its row of `steps.jsonl`."""
         # No tokens arrive during a colocated train step, so average over a whole cycle.
         if self._view.trainer.colocated:
             self._window_s = max(1e-9, log.finished_s - (self._last.finished_s if self._last else 0.0))
         self._last = log
         self._step_ends_s.append(log.finished_s)
-        row = row or dataclasses.asdict(log)
         pace = (self._time_left(log.finished_s), f"{duration(self._step_s())}/step")
         stale = f"staleness {log.staleness_mean:.1f}" * (log.staleness_mean > 0)
         dropped = f"dropped {self._num_dropped:,}" * bool(self._num_dropped)

@@ -104,7 +104,7 @@ def test_elsewhere_there_is_a_line_a_step():
     for now_s, tokens in ((1.0, 999), (11.0, 100), (19.0, 200)):
         status.on_step(turn(now_s, tokens))
     assert out.getvalue() == ""
-    status.on_train_step(LOG)
+    status.on_train_step(LOG, asdict(LOG))
     assert out.getvalue().startswith("   12.5 s | step 4/30")
     assert status.line(20.0) == f"{LINE} | engines 0:3 1:0(lost)"
     status.say("a word")
@@ -162,7 +162,7 @@ def test_a_colocated_run_shows_the_rate_of_its_whole_cycle():
     colocated.trainer.colocated = True
     status = Status(colocated, 30, out)
     status.on_step(turn(1.0, 1000))
-    status.on_train_step(LOG)
+    status.on_train_step(LOG, asdict(LOG))
     assert "| 80 tokens/s |" in status.line(12.5)
 
 
