@@ -410,9 +410,7 @@ class RunFolder:
         Args:
             failed: Mark the run as incomplete, whatever the reason.
         """
-        path = self.root / RUN_FILE
-        known = json.loads(path.read_bytes())
-        write_json(path, {**known, "done": reason in _DONE and not failed, "end_reason": reason.value})
+        self.store({"done": reason in _DONE and not failed, "end_reason": reason.value}, [])
 
     def close(self) -> None:
         """Release the folder's lock."""
