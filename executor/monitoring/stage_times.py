@@ -13,7 +13,6 @@ from libra.core import events as ev
 from libra.core.actions import AccumulateGradients, DropTrajectory, Step, SubmitTurn, WakeReplica
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training.groups import groups_s
 from libra.cost.training.shared_prompts import Group
 from libra.cost.training.step_time import TrainCost
@@ -70,7 +69,7 @@ class PredictedTimes:
         self.engine_tolerance = self.tolerance if knows_engines else _UNKNOWN
         self._layout, self._sync = experiment.train_layout(), experiment.sync_cost()
         self._colocation = experiment.colocation_cost()
-        self._replica = cache(self._replica_cost)
+        self._replica = cache(lambda tp: experiment.rollout_costs(further=(tp,))[tp])
         self._tools_s: dict[str, float] = {}
         self.reward_s = 0.0
         self._has_own_times = False
@@ -130,9 +129,6 @@ class PredictedTimes:
         )
         first_s = cost.admission_s + max(token_s, cost.host_s(new, batch))
         return first_s + num_running * prefill_s + (turn.output_tokens - 1) * token_s * num_running / batch
-
-    def _replica_cost(self, tp: int) -> ReplicaCost:
-        return self._experiment.rollout_costs(further=(tp,))[tp]
 
     def train_s(
         self,

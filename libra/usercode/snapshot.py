@@ -135,7 +135,7 @@ def capture(objects: Mapping[str, Any]) -> Snapshot:
     with suppress(Exception):  # A pickle may also fail to load.
         if modules:
             pickled, _ = dumps((content, {}), codes, [])
-            by_import, expected = pickled, _digests(loads(pickled)[0])
+            by_import, expected = pickled, tuple(code_of(each).digest for each in loads(pickled)[0])
     names, sources = (
         tuple(module.__name__ for module in modules),
         tuple(source_of(vars(each)) for each in modules),
@@ -212,10 +212,6 @@ def _restored(fields: dict[str, Any], index: int) -> Any:
     found = snapshot.restore()[index]
     _captured[id(found)] = found, snapshot.digests[index]
     return found
-
-
-def _digests(objects: list[Any]) -> tuple[str, ...]:
-    return tuple(code_of(each).digest for each in objects)
 
 
 _load_once: Final = lru_cache(maxsize=8)(loads)

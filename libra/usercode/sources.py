@@ -25,6 +25,7 @@ _STDLIB = Path(sysconfig.get_path("stdlib")).resolve()
 """The standard library's folder. It is resolved at import, because the first `sysconfig` call opens files
 that would otherwise be tracked as reads.
 """
+_NON_USER_FOLDERS: Final = (_STDLIB, *(ROOT / name for name in PACKAGES))
 
 
 @cache
@@ -34,7 +35,7 @@ def is_users_file(file: str | None) -> bool:
         return False
     path = Path(file).resolve()
     is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
-    return not is_installed and not any(map(path.is_relative_to, _non_user_folders()))
+    return not is_installed and not any(map(path.is_relative_to, _NON_USER_FOLDERS))
 
 
 def imports_in(source: bytes) -> Iterator[tuple[int, str]]:
@@ -82,11 +83,6 @@ def source_digests(names: Iterable[str], *more_folders: Path) -> dict[str, str |
         name: hashlib.sha256(b"".join(sorted(codes))).hexdigest()[:16]
         for name, codes in sorted(by_name.items())
     }
-
-
-@cache
-def _non_user_folders() -> list[Path]:
-    return [_STDLIB, *(ROOT / name for name in PACKAGES)]
 
 
 def _files_of(module: str, folders: Iterable[Path]) -> Iterator[Path]:

@@ -56,15 +56,6 @@ def device_mismatch(resolved: Resolved, installed: Installed | None) -> str:
     )
 
 
-def check_device(resolved: Resolved, installed: Installed | None) -> None:
-    """Raise UserError if the config explicitly specifies a GPU type but the installed vLLM is a CPU build.
-
-    This is for new jobs. A run that already started on this GPU type only gets a warning.
-    """
-    if line := device_mismatch(resolved, installed):
-        raise UserError(line, key="hardware_config")
-
-
 async def check_mounts(site: SlurmConfig, nodes: Sequence[Node], paths: Sequence[str]) -> None:
     """Raise UserError unless the job's container starts on every node and can read Libra's code and `paths`."""
     libra = Path(import_path().partition(os.pathsep)[0]) / "libra"
