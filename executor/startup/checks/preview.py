@@ -8,7 +8,6 @@ import asyncio
 import inspect
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -280,13 +279,6 @@ class Trial:
                 await self._open.close_all()
                 await close_environment(self.environment)
 
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            pass
-        else:  # An event loop is already running, as in a notebook.
-            with ThreadPoolExecutor(1) as pool:
-                return pool.submit(asyncio.run, closing()).result()
         return asyncio.run(closing())
 
 

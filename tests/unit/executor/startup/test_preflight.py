@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -137,7 +138,12 @@ def test_the_environment_is_made_once_from_the_plan_to_the_end(tmp_path, monkeyp
 
     monkeypatch.setattr(Talk, "__init__", counted)
     talk = "workload.environment={kind: 'tests.support.talk:Talk'}"
-    run = run_fake(tmp_path, talk, on_driver=lambda run: check_prompts(run.plan, tokens_of(tmp_path)))
+
+    def check(run) -> None:
+        with ThreadPoolExecutor(1) as pool:  # The check starts an event loop of its own.
+            pool.submit(check_prompts, run.plan, tokens_of(tmp_path)).result()
+
+    run = run_fake(tmp_path, talk, on_driver=check)
     assert run.outcome.error is None
     assert made == [run.plan.environment]
 
