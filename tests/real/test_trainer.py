@@ -14,6 +14,7 @@ import pytest
 
 from executor.cli.main import main
 from executor.monitoring.models import FinalCheck
+from executor.system.launchers.guard import descendants
 from executor.system.launchers.network import reserve_port
 from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import TrainBatch
@@ -83,7 +84,7 @@ async def running(config, model, folder, use, **more):
             assert await client.wait_ready(300.0) == more.get("start_version", 0)
             return await use(client, processes)
     finally:
-        members = [pid for rank in processes.ranks for pid in (rank.pid, *rank.descendants())]
+        members = [pid for rank in processes.ranks for pid in (rank.pid, *descendants(rank.pid))]
         await processes.stop()
         assert not any(map(alive, members))
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from executor.system.launchers.guard import OWN_TMPDIR
+from executor.system.launchers.guard import OWN_TMPDIR, descendants
 from executor.system.launchers.local import ManagedProcess
 from libra.core.errors import UserError
 from tests.support.launcher_contract import STUBBORN, is_running, until
@@ -45,7 +45,7 @@ def test_stopping_ends_even_what_ignores_it_and_what_left_its_session(tmp_path):
         await until(process.log_tail)
         members = [process.pid, *map(int, process.log_tail().split())]
         assert all(map(is_running, members))
-        assert set(members[1:]) <= set(process.descendants())
+        assert set(members[1:]) <= set(descendants(process.pid))
         assert await process.stop(grace_s=0.1) == 128 + 9
         assert not any(map(is_running, members))
         polite = await start(tmp_path / "polite", "sleep", "300")
