@@ -155,7 +155,7 @@ class Checkpoints:
 
     def latest(self) -> Path | None:
         """Return the newest complete checkpoint, or None."""
-        found = self._all()
+        found = _list_checkpoints(self._folder)
         return found[-1] if found else None
 
     def has(self, version: int) -> bool:
@@ -196,10 +196,10 @@ class Checkpoints:
         if final.exists():
             await _remove(final)
         atomic.commit_folder(final, overwrite=False)
-        for old in self._all()[:-1]:
+        for old in _list_checkpoints(self._folder)[:-1]:
             if (old / _INTERIM).exists():
                 await _remove(old)
-        for old in self._all()[: -self._keep]:
+        for old in _list_checkpoints(self._folder)[: -self._keep]:
             await _remove(old)
         return final
 
@@ -240,9 +240,6 @@ class Checkpoints:
 
     def _path(self, version: int) -> Path:
         return self._folder / f"{_PREFIX}{version:06d}"
-
-    def _all(self) -> list[Path]:
-        return _list_checkpoints(self._folder)
 
 
 async def _remove(folder: Path) -> None:
