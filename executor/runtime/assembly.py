@@ -157,9 +157,8 @@ class Assembly:
         )
         self._loans = self._build_loans(launcher)
         self._history: PlanHistory | None = None
-        self._evaluator = (
-            self._build_evaluator(plan.splits.held_out, tokens) if plan.splits.held_out else None
-        )
+        held_out = plan.splits.held_out
+        self._evaluator = self._build_evaluator(held_out, tokens) if held_out else None
         self._best: BestModel | None = None
         if config.checkpoint.keep_best:
             self._best = BestModel(folder.root / CHECKPOINTS, trainer, tokens, folder.curve)
