@@ -84,8 +84,7 @@ class Assembly:
         tokens: ChatTokens,
         evidence: RunHistory,
         loads: LoadFiles | None,
-        held_out: HeldOut | None = None,
-        dashboards: Sequence[Dashboard] = (),
+        dashboards: Sequence[Dashboard],
     ) -> None:
         self._plan, self._folder, self._trainer, self._weights = plan, folder, trainer, weights
         self._checkpoints, self._tokens = checkpoints, tokens
@@ -158,6 +157,7 @@ class Assembly:
         )
         self._loans = self._build_loans(launcher)
         self._history: PlanHistory | None = None
+        held_out = plan.splits.held_out
         self._evaluator = self._build_evaluator(held_out, tokens) if held_out else None
         self._best: BestModel | None = None
         if config.checkpoint.keep_best:
