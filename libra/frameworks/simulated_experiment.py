@@ -182,11 +182,6 @@ class CostModel:
         other.stages = replace(self.stages, job=job, buffers=buffers)
         return other
 
-    def with_mean(self, mean_tokens: float) -> "CostModel":
-        other = copy(self)
-        other.stages = replace(self.stages, mean_tokens=mean_tokens)
-        return other
-
     def layout(self, trainer: Trainer, num_gpus: int) -> TrainLayout:
         """Return the trainer's parallel layout on `num_gpus` GPUs.
 

@@ -54,8 +54,6 @@ class Trainers:
     def __init__(
         self, cost_model: CostModel, timer: StepTimer, source: Source, *, has_run: bool = False
     ) -> None:
-        if not cost_model.stages.mean_tokens:
-            cost_model = cost_model.with_mean(float(timer.sizes.context_tokens.mean()))
         self._timer = timer
         self._source, self._cost_model, self._job = source, cost_model, cost_model.job
         self.layout, self._gibs = cache(self.layout), cache(self._memory_gibs)
@@ -83,7 +81,8 @@ class Trainers:
             self._most_gib = max(gib, *self.need_gibs(given))
             self._limits_gib[0] = max(free_gib, self.given_gib)
             if self._job.shares_gpus(given.mode):
-                self.given_resident_gib = self.resident_gib(self.layout(given.trainer, given.train_gpus))
+                layout = self.layout(given.trainer, given.train_gpus)
+                self.given_resident_gib = cost_model.stages.resident_gib(layout)
         if self._job.unpriced_memory and self.given_gib:
             self._limits_gib = list(map(min, self._limits_gib, self._given_gibs))
 
@@ -128,13 +127,6 @@ class Trainers:
         """
         return self.cost_model(trainer.switches).train_s(self.layout(trainer, num_gpus))
 
-    def resident_gib(self, layout: TrainLayout, switches: Switches = frozenset()) -> float:
-        """Return the GiB that a colocated trainer keeps on each GPU during rollout.
-
-        `switches` names the optional optimizations to enable.
-        """
-        return self.cost_model(switches).stages.resident_gib(layout)
-
     def _memory_gibs(self, trainer: Trainer, num_gpus: int) -> list[float]:
         """Return a trainer GPU's peak memory in GiB, first as expected and then with all logits materialized.
 
@@ -155,7 +147,8 @@ class Trainers:
         if "engines" in job.fixed or not job.shares_gpus(setup.mode):
             return peak_gib, 0.0
         engine_gib = setup.engines.memory_share * self._cost_model.gpu.memory_gib
-        idle_gib = self.resident_gib(self.layout(setup.trainer, setup.train_gpus), setup.trainer.switches)
+        stages = self.cost_model(setup.trainer.switches).stages
+        idle_gib = stages.resident_gib(self.layout(setup.trainer, setup.train_gpus))
         return (
             peak_gib + engine_gib * (not job.engines_sleep),
             engine_gib + idle_gib + TRAIN_WORKSPACE_GIB * bool(idle_gib),
