@@ -287,17 +287,11 @@ def read_log(path: Path) -> Log:
             notes.append(Routine(f"the time of {name} is left out of the logged steps"))
     if sizes := finder.dump and sorted(finder.changed & set(finder.dump.framework.DIALECT.sizes)):
         raise UserError(f"{path}: holds runs with different {sizes[0]}; give the log of one run")
-    log = summary(path, steps, (*notes, *more), finder.dump, finder.model)
-    return replace(log, command=finder.command, profile=found.profile)
+    log = _summary(path, steps, (*notes, *more))
+    return replace(log, dump=finder.dump, model=finder.model, command=finder.command, profile=found.profile)
 
 
-def summary(
-    path: Path,
-    steps: Sequence[Step],
-    notes: tuple[str, ...] = (),
-    dump: Dump | None = None,
-    model: dict[str, Any] | None = None,
-) -> Log:
+def _summary(path: Path, steps: Sequence[Step], notes: tuple[str, ...]) -> Log:
     """Aggregate per-step metrics into a `Log`, raising `UserError` for implausible values."""
     known = (*_METRIC_NAMES, "training_s", "gpus", "trajectories")
     names = (name for name in Log.__dataclass_fields__ if name in known)
@@ -313,7 +307,7 @@ def summary(
         varying = ("rounds", "generation_s", "step_s")
         metrics |= {name: sum(columns[name]) / len(columns[name]) for name in varying if name in columns}
     steps_s = tuple(value for value in columns.get("step_s", ()) if value > 0)
-    return Log(path, steps_s, **metrics, steps=steps, notes=notes, dump=dump, model=model)
+    return Log(path, steps_s, **metrics, steps=steps, notes=notes)
 
 
 def _figures(step: Mapping[str, float]) -> Step:
