@@ -26,7 +26,7 @@ from sim.advice.request import JOB, Inputs
 from sim.advice.result import Advice, Option
 from sim.advice.space import FrameworkSpace
 from sim.advice.steps import BudgetedTrials, StepTimes
-from sim.advice.studies import FrameworkStudy, Render, Study
+from sim.advice.studies import FrameworkStudy, LibraStudy, Render, Study
 from sim.advice.wording import (
     LEAST_GAIN,
     LEAST_MEMORY_GAIN,
@@ -153,7 +153,7 @@ class _Adviser:
             on_stage(EXECUTOR, 0.75)
             if advised:  # The executor is compared with the recommended setup.
                 self._given = _document(*setups[advised])
-            options += self._executor_row()
+            options += self._executor_row(prepared.executor)
         on_stage("other cluster sizes", 0.9)
         curves = dict.fromkeys((advised, self._fastest(options, 1000)))
         scaling = [
@@ -373,9 +373,8 @@ class _Adviser:
         self._files[file] = lambda folder: (render(folder) or "").replace(scratch, LENGTHS_FILE)
         return replace(option, changes=changes, file=file)
 
-    def _executor_row(self) -> list[Option]:
-        study, job = self._prepared.executor, self._job
-        assert study is not None
+    def _executor_row(self, study: LibraStudy) -> list[Option]:
+        job = self._job
         try:
             space = study.space(Mode(False, job["staleness"]), job["gpus"], any_placement=True)
             budget = max(0.15 * self.budget, 0.9 * self.budget - self._timer.work)

@@ -218,7 +218,8 @@ class StepTimer:
         return cycle + cycle * math.ceil(_BRIEF_STEPS / cycle) if self._is_brief else 0
 
     def _measure(self, document: Document) -> StepTimes:
-        experiment = self.resolved(document).experiment
+        job = self.resolved(document)
+        experiment = job.experiment
         if experiment.cost.sync.mode == "none" or experiment.batches_ahead > 64:
             key = AGE if experiment.max_batches_ahead is None else AHEAD
             raise UserError(f"the job's staleness has no useful bound; set {key} to 64 or less")
@@ -226,7 +227,6 @@ class StepTimer:
         settings = self.calibration.settings(experiment) | ({} if self._has_workload else _DRAWN)
         workload = None if self._has_workload else self._drawn(experiment, scale)
         watch = StageWatch(is_synchronous=not experiment.batches_ahead)
-        job = self.resolved(document)
         found = measure(job, settings, scale=scale, num_steps=num_steps, workload=workload, watch=watch)
         if found.error:
             raise found.cause or UserError(found.error)
