@@ -299,7 +299,7 @@ class Chooser:
             if slots := slot_cause(run.summary, run):
                 name = f"{parent.name}, more slots" if parent.changes else "more slots"
                 keys = ", ".join(f"{key}={value}" for key, value in slots.settings.items())
-                self.notes.append(f"{slots.reason}{keys and f'; the choice with more slots has {keys}'}")
+                self.notes.append(f"{slots.cause}{keys and f'; the choice with more slots has {keys}'}")
                 if not keys:  # The limit belongs to an external service.
                     return None
                 try:
@@ -373,10 +373,10 @@ def _faster_tools_notes(winner: Choice) -> list[str]:
     """
     run = winner.confirmed.record()
     metrics = run.summary
-    if not (cause := own_time_cause(metrics, run)):
+    if not (found := own_time_cause(metrics, run)):
         return []
     share = max(metrics[f"straggler_{part}_share"] for part in ("start", "tool", "reward"))
     most = 100 * (1 / (1 - share / 2) - 1)  # Amdahl's law
     return [
-        f"with the winner, {cause.reason}; halving that time would give at most {most:+.0f} % (not simulated)"
+        f"with the winner, {found.cause}; halving that time would give at most {most:+.0f} % (not simulated)"
     ]

@@ -226,16 +226,16 @@ def _trainer(busy: float, run: Run) -> Bottleneck:
 def _rollout(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
     """Diagnose why rollout is slow. `lead` is the start of the explanatory sentence."""
     if slots := slot_cause(metrics, run):
-        return Bottleneck(slots.kind, f"{lead} because {slots.reason}", slots.settings, slots.advice)
+        return replace(slots, cause=f"{lead} because {slots.cause}")
     found, outside = _engine_bottleneck(metrics, run, lead), own_time_cause(metrics, run)
     if outside is None or found.kind not in ("concurrency", "imbalance", "staleness", "tail"):
         return found
     if found.kind == "concurrency":
-        return replace(found, cause=f"{found.cause}, and {outside.reason}")
+        return replace(found, cause=f"{found.cause}, and {outside.cause}")
     # More work in flight would hide this wait, but try a setting that removes it first.
     tried = [each for each in (outside.settings, found.settings) if each] or [{}]
     return Bottleneck(
-        outside.kind, f"{lead} because {outside.reason}", tried[0], outside.advice, tuple(tried[1:])
+        outside.kind, f"{lead} because {outside.cause}", tried[0], outside.advice, tuple(tried[1:])
     )
 
 
@@ -359,24 +359,10 @@ def _has_tail(metrics: Mapping[str, float], run: Run) -> bool:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class Outside:
-    """A cause of slow rollout that lies outside the GPUs, such as tool calls or rewards.
-
-    `reason` is a clause that follows "because". The suggested fix is config values (`settings`) or text
-    (`advice`).
-    """
-
-    kind: str
-    reason: str
-    settings: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    advice: str = ""
-
-
-def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
+def slot_cause(metrics: Mapping[str, float], run: Run) -> Bottleneck | None:
     """Diagnose whether a concurrency or rate limit on tool or reward calls is slowing the run.
 
-    Returns the cause, with a limit high enough to end the queueing, or None.
+    Returns the cause, as a clause that follows "because", with a limit high enough to end the queueing, or None.
     """
     of_calls, of_rewards = metrics["straggler_slot_wait_share"], metrics["straggler_reward_wait_share"]
     if not of_calls + of_rewards >= _SLOT_SHARE:
@@ -396,7 +382,7 @@ def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
         # Without queueing, trajectories finish sooner, and by Little's law the call rate rises in proportion.
         rate = ceil(per_s * max(2, 1 / max(0.01, 1 - of_calls)))
         reason = f"{waiting} the limit of {per_s:g} tool calls a second{where}; about {rate:,} would end that"
-        return Outside("slots", reason, {keys["calls_per_s"]: rate})
+        return Bottleneck("slots", reason, {keys["calls_per_s"]: rate})
     num_nodes = setting(run, "cluster.num_nodes", 1)
     nodes = {"rewards": 1} if is_judge else {"calls": 1, "calls_per_node": num_nodes}
     limits = {name: slots[name] * count for name, count in nodes.items() if slots.get(name)}
@@ -411,7 +397,7 @@ def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
         for name, limit in limits.items()
         if limit < needed and name in keys
     }
-    return Outside("judge_slots" if is_judge else "slots", reason, settings, "a service with more slots")
+    return Bottleneck("judge_slots" if is_judge else "slots", reason, settings, "a service with more slots")
 
 
 def _waiting_source(run: Run) -> str:
@@ -429,11 +415,11 @@ def _waiting_source(run: Run) -> str:
     return max(seconds, key=seconds.__getitem__, default="")
 
 
-def own_time_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
+def own_time_cause(metrics: Mapping[str, float], run: Run) -> Bottleneck | None:
     """Return which of sandbox startup, tool calls and rewards takes the most of the stragglers' time.
 
     A straggler is the last trajectory of a step's batch. In a run without training, all trajectories count. Returns
-    None if the three together take less than half of that time.
+    None if the three together take less than half of that time. The `cause` is a clause that follows "because".
     """
     shares = {part: metrics[f"straggler_{part}_share"] for part in ("start", "tool", "reward")}
     if not sum(shares.values()) >= _MAJORITY_SHARE:
@@ -442,13 +428,13 @@ def own_time_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
     spend = f"{_subject(run)} spend {percent(shares[part])} of their time"
     if part == "start":
         settings = {} if setting(run, _AHEAD) else {_AHEAD: True}
-        return Outside("start", f"{spend} waiting for their sandboxes to start", settings, "faster starts")
+        return Bottleneck("start", f"{spend} waiting for their sandboxes to start", settings, "faster starts")
     if part == "reward":
-        return Outside(
+        return Bottleneck(
             "judge", f"{spend} waiting for the judge or the tests to give a reward", advice="a faster reward"
         )
     name = _slowest_tool(run)
-    return Outside(
+    return Bottleneck(
         "tools", f"{spend} in tool calls{name and f', mostly {name}'}", advice="shorter tool calls"
     )
 
