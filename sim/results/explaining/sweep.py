@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, Final, cast
 
 from libra.core.errors import UserError
@@ -209,22 +209,15 @@ def reservations(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> Iter
         keys = listed(each.partition(" (")[0] for each in found.settings[:_MAX_NAMES])
         yield f"The arms also differ in {keys}, so this is no comparison of policies alone."
     if row.verdict.startswith("better") and (better := better_layout(sweep.runs(row.points[0])[0].record)):
+        placement, gain = better
         yield (
-            f"The gain may not last on a better layout: {better.placement} gives the baseline "
-            f"{100 * better.gain:.0f} % more throughput on one seed. To compare there, sweep the result of a search."
+            f"The gain may not last on a better layout: {placement} gives the baseline "
+            f"{100 * gain:.0f} % more throughput on one seed. To compare there, sweep the result of a search."
         )
 
 
-@dataclass(frozen=True, slots=True)
-class BetterLayout:
-    """A faster GPU layout: its description, and its relative throughput gain on the run's seed."""
-
-    placement: str
-    gain: float
-
-
-def better_layout(run: Run) -> BetterLayout | None:
-    """Return a GPU layout that is much faster than the run's, or None.
+def better_layout(run: Run) -> tuple[str, float] | None:
+    """Return a much faster GPU layout's description and its relative throughput gain on the run's seed, or None.
 
     Only fixed, user-chosen layouts with a trainer are checked. The check is skipped if the cost model was
     fitted to a recorded run, or the workload's files are missing.
@@ -237,7 +230,7 @@ def better_layout(run: Run) -> BetterLayout | None:
         found = remembered(run, "layout", lambda: _try_plan(run))
     except (UserError, OSError):
         return None
-    return BetterLayout(*found) if found else None
+    return (found[0], found[1]) if found else None
 
 
 def _try_plan(run: Run) -> list[Any]:
