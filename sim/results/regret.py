@@ -63,7 +63,7 @@ def policy_axis(sweep: JudgedSweep[RecordedRun]) -> str:
 
     The axis is detected from the runs' configs. If no config was recorded, an axis named `policy` is used.
     """
-    chosen: tuple[int, str] | None = None
+    most_configs: dict[str, int] = {}
     for axis in sweep.axes:
         found: dict[str, set[str]] = {}
         for point, scheduling in sweep.scheduling:
@@ -71,11 +71,9 @@ def policy_axis(sweep: JudgedSweep[RecordedRun]) -> str:
                 found.setdefault(point[axis], set()).add(json.dumps(scheduling, sort_keys=True))
         if len({frozenset(one) for one in found.values()}) > 1:
             # An axis that sets the routing has a single routing config at each of its values.
-            mixed = max(map(len, found.values()))
-            if chosen is None or mixed < chosen[0]:
-                chosen = (mixed, axis)
-    if chosen is not None:
-        return chosen[1]
+            most_configs[axis] = max(map(len, found.values()))
+    if most_configs:
+        return min(most_configs, key=most_configs.__getitem__)
     unknown = all(scheduling is None for _, scheduling in sweep.scheduling)
     return "policy" if unknown and "policy" in sweep.axes else ""
 

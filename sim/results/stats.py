@@ -132,8 +132,8 @@ def mean_interval(values: Floats) -> Interval:
     if count == 1:
         return Interval(mean, nan, nan, "none")
     if count < MIN_BOOTSTRAP_PAIRS:
-        low, high = _student_bounds(values)
-        return Interval(mean, low, high, "student t")
+        half = _t_quantile(count) * float(values.std(ddof=1)) / sqrt(count)
+        return Interval(mean, mean - half, mean + half, "student t")
     low, high = _percentiles(values[_resamples(count)].mean(axis=1), count)
     return Interval(mean, low, high, "bootstrap")
 
@@ -233,12 +233,6 @@ def _t_quantile(count: int) -> float:
     from scipy.special import stdtrit  # A single run needs no scipy, and scipy.stats takes a second to load.
 
     return float(stdtrit(count - 1, 0.5 + _CONFIDENCE / 2))
-
-
-def _student_bounds(values: Floats) -> tuple[float, float]:
-    mean, count = float(values.mean()), len(values)
-    half = _t_quantile(count) * float(values.std(ddof=1)) / sqrt(count)
-    return mean - half, mean + half
 
 
 @lru_cache(maxsize=16)

@@ -19,7 +19,6 @@ from typing import Final
 
 import numpy as np
 
-from libra.record.summary.metrics import METRICS
 from libra.results.run import RecordedRun
 from sim.results.compared_sweep import JudgedSweep
 from sim.results.data.sweep_files import points_in_order
@@ -214,8 +213,8 @@ def sweep_footnotes(sweep: JudgedSweep[RecordedRun]) -> list[str]:
     rows = sweep.differences()
     if rows:
         against = ", ".join(f"{axis}={point}" for axis, point in sweep.file.baseline.items())
-        known = METRICS.get(sweep.file.metric)
-        better = f"; {known.better} is better" if known and known.better != "neutral" else ""
+        side = direction(sweep.file.metric)
+        better = f"; {side} is better" if side != "neutral" else ""
         notes.append(f"difference: mean of paired differences over seeds, against {against}{better}")
         methods = {row.method for row in rows}
         if "student t" in methods:

@@ -107,13 +107,12 @@ def closing_lines(run: Run) -> list[str]:
 
     They cover its settings, gains from reallocating GPUs, training data, cost model and bottleneck.
     """
-    bottleneck = mean_bottleneck([run])
     lines = (
         *job_statement([run]),
         *change_lines(run),
         *_data_lines(run),
         costs_line([run]),
-        bottleneck and f"bottleneck: {bottleneck}",
+        *bottleneck_lines(run, hint=True),
     )
     return [line for line in lines if line]
 

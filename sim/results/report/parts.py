@@ -13,6 +13,7 @@ from libra.record.timeline import ACTION_COLUMNS, EVENT_COLUMNS, trace_json
 from libra.results.plots.steps import plot_steps
 from libra.results.plots.style import fix_layout, house_style, png_bytes, svg_bytes
 from libra.results.steps import stragglers
+from sim.results.data.sweep import status_of
 from sim.results.explaining.explanation import featured
 from sim.results.explaining.learning import Learning
 from sim.results.labels import number
@@ -23,7 +24,6 @@ from sim.results.report.files import PAGE, TIMELINE, write_files
 from sim.results.shown_run import ShownRun
 from sim.results.shown_sweep import AnySweep
 from sim.results.text import markup
-from sim.runner.endings import FINISHED
 
 MAX_CDF_FIGURES: Final = 4
 _MAX_GPU_TIME_BARS: Final = 24
@@ -122,9 +122,7 @@ def shown_cells(sweep: AnySweep) -> list[tuple[str, str, ShownRun]]:
         base, arm = ({run.manifest["seed"]: run for run in sweep.runs(point)} for point in row.points)
         for seed in sweep.file.seeds:
             pair = [runs[seed] for runs in (base, arm) if seed in runs]
-            if len(pair) == 2 and all(
-                run.is_full and run.manifest["exit_reason"] in FINISHED for run in pair
-            ):
+            if len(pair) == 2 and all(run.is_full and status_of(run) == "finished" for run in pair):
                 role = "Winner" if row.verdict == "better" else "Compared arm"
                 return [
                     ("", f"Baseline, {pair[0].cell}. ", pair[0]),
