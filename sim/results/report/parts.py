@@ -61,12 +61,9 @@ class Picture:
     place: Place = "figures"
 
 
-def run_pictures(run: ShownRun, directory: Path) -> Iterator[Picture]:
-    """Yield the figures for a run's report.
-
-    `directory` is the path that the user gave, which contains a real run's learning curves.
-    """
-    if learning := Learning.read(directory, run.record):
+def run_pictures(run: ShownRun, learning: Learning | None) -> Iterator[Picture]:
+    """Yield the figures for a run's report, with the `learning` curves of a real run."""
+    if learning:
         yield Picture(
             "learning", "Learning curves.", plot_learning(learning.steps, learning.evaluations), "learning"
         )
@@ -145,17 +142,11 @@ def _timelines(cells: list[tuple[str, str, ShownRun]]) -> Iterator[Picture]:
         yield _steps_picture({which.rstrip(". ") or run.name: run.record for _, which, run in cells})
     for suffix, which, run in cells:
         if len(run.record.pools) > 1:
-            caption = "Who has the GPUs, as that changed."
-            yield Picture(
-                f"pools{suffix}", which + caption, _set_time_window(run.plot_pools(), window_s), "timelines"
-            )
-
-
-def _set_time_window(figure: Figure, window_s: tuple[float, float] | None) -> Figure:
-    if window_s is not None:
-        for ax in figure.axes:
-            ax.set_xlim(*window_s)
-    return figure
+            caption, figure = "Who has the GPUs, as that changed.", run.plot_pools()
+            if window_s is not None:
+                for ax in figure.axes:
+                    ax.set_xlim(*window_s)
+            yield Picture(f"pools{suffix}", which + caption, figure, "timelines")
 
 
 def render(picture: Picture, files: dict[str, bytes]) -> str:
