@@ -12,7 +12,6 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, FuncFormatter
 
 from libra.record.frames import Frame
-from libra.results.plots import style
 from libra.results.plots.label_layout import labels_of
 from libra.results.plots.style import (
     MUTED,
@@ -144,10 +143,10 @@ def plot_differences(
     colours: Sequence[str],
     name: str,
     *,
-    unit: str = "",
-    scale: float = 1.0,
-    ax: Axes | None = None,
-    remarks: Sequence[str] = (),
+    unit: str,
+    scale: float,
+    ax: Axes | None,
+    remarks: Sequence[str],
 ) -> Figure:
     """Plot each variant's difference from the baseline: its mean, confidence interval and seeds.
 
@@ -158,11 +157,7 @@ def plot_differences(
         seeds: Each row's per-seed differences.
         remarks: Text to show under each row's verdict.
     """
-    shown = [
-        each
-        for each in zip(rows, seeds, colours, remarks or [""] * len(rows), strict=True)
-        if each[0].num_pairs
-    ]
+    shown = [each for each in zip(rows, seeds, colours, remarks, strict=True) if each[0].num_pairs]
     figure, ax = place(ax, 9.0, 1.15 + (0.46 if any(remarks) else 0.36) * max(1, len(shown)))
     if not shown:
         empty(ax, "no arm shares a finished seed with a baseline")
@@ -231,17 +226,17 @@ class Curves:
     levels: Mapping[str, Interval]
 
 
-@style.styled
+@styled
 def plot_curves(curves: Curves, setting: str, quantity: str, ax: Axes | None = None) -> Figure:
     """Plot a metric against a setting, with dashed horizontal lines for variants that lack the setting.
 
     The band around a dashed line is that variant's confidence interval.
     """
-    figure, ax = style.place(ax, _WIDTH_IN, 3.0)
+    figure, ax = place(ax, _WIDTH_IN, 3.0)
     if not curves.lines:
-        style.empty(ax, f"no finished cell has {setting}")
+        empty(ax, f"no finished cell has {setting}")
         return figure
-    colours = style.colours_of([*curves.lines, *curves.levels])
+    colours = colours_of([*curves.lines, *curves.levels])
     handles: dict[str, Any] = {}
     for number, (name, points) in enumerate(curves.lines.items()):
         places = [place for place, _ in points]
@@ -257,9 +252,9 @@ def plot_curves(curves: Curves, setting: str, quantity: str, ax: Axes | None = N
     ax.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.10g}"))
     ax.set(xlabel=legible(setting), ylabel=quantity)
     has_interval = any(isfinite(each.low) for points in curves.lines.values() for _, each in points)
-    style.note(ax, "means with 95 % intervals" if has_interval else "the seeds give no interval")
+    note(ax, "means with 95 % intervals" if has_interval else "the seeds give no interval")
     if named := {name: handle for name, handle in handles.items() if name}:
-        style.legend_below(figure, list(named.values()), list(named), ax)
+        legend_below(figure, list(named.values()), list(named), ax)
     return figure
 
 

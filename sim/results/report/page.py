@@ -8,7 +8,6 @@ import re
 from base64 import b64encode
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
-from itertools import chain, repeat
 from typing import Any, Final
 
 from libra.system.secrets import without_secrets
@@ -97,11 +96,11 @@ def notes(lines: Iterable[str]) -> str:
     return "\n".join(f'<p class="note">{escape(without_secrets(line))}</p>' for line in lines)
 
 
-def items(lines: Iterable[tuple[str, str]], details: Iterable[str] = ()) -> str:
+def items(lines: Iterable[tuple[str, str]], details: Iterable[str]) -> str:
     """Return an HTML list of (text, CSS class) items, each with its detail in smaller type."""
     inside = "\n".join(
         f'<li class="{name}">{escape(text)}{detail and f"<small>{escape(detail)}</small>"}</li>'
-        for (text, name), detail in zip(lines, chain(details, repeat("")), strict=False)
+        for (text, name), detail in zip(lines, details, strict=True)
     )
     return f'<ul class="verdicts">\n{inside}\n</ul>' if inside else ""
 
