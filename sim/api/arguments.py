@@ -3,7 +3,8 @@
 import shutil
 import tempfile
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeAlias, cast, get_args
 
@@ -34,22 +35,27 @@ def with_estimate(overrides: Mapping[str, Any] | None, estimate: object) -> Mapp
     return {**(overrides or {}), **ESTIMATE} if estimate else overrides
 
 
-def output_folder(out: str | Path | None) -> tuple[Path, Path | None]:
-    """Return (output folder, temporary folder to delete later).
+@contextmanager
+def output_folder(out: str | Path | None, name: str) -> Iterator[tuple[Path, Path | None]]:
+    """Yield (output folder, temporary folder to delete later), which is `(out, None)` if `out` is given.
 
-    If `out` is given, the result is `(out, None)`. Otherwise both are the same new temporary folder.
+    Otherwise the output goes to `name` in a new temporary folder, which is deleted if the block fails.
     """
     if out is not None:
-        return Path(out), None
+        yield Path(out), None
+        return
     temporary = Path(tempfile.mkdtemp(prefix="libra-"))
     temporary_folders.add(temporary)
-    return temporary, temporary
+    try:
+        yield temporary / name, temporary
+    except BaseException:
+        _discard(temporary)
+        raise
 
 
-def discard(temporary: Path | None) -> None:
-    if temporary is not None:
-        shutil.rmtree(temporary, ignore_errors=True)
-        temporary_folders.discard(temporary)
+def _discard(temporary: Path) -> None:
+    shutil.rmtree(temporary, ignore_errors=True)
+    temporary_folders.discard(temporary)
 
 
 def delete_when_unreferenced(temporary: Path | None, holders: Sequence[object]) -> None:
@@ -61,7 +67,7 @@ def delete_when_unreferenced(temporary: Path | None, holders: Sequence[object]) 
     def release(number: int) -> None:
         alive.discard(number)
         if not alive:
-            discard(temporary)
+            _discard(temporary)
 
     for number, holder in enumerate(holders):
         weakref.finalize(holder, release, number)

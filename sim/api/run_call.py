@@ -10,7 +10,7 @@ from libra.core.ids import EndReason
 from libra.core.names import explains_keywords
 from libra.job.sources.arguments import Experiment, Policy
 from libra.record.writer import Level
-from sim.api.arguments import check_level, delete_when_unreferenced, discard, output_folder, with_estimate
+from sim.api.arguments import check_level, delete_when_unreferenced, output_folder, with_estimate
 from sim.api.job_check import given_job, warn_of_run
 from sim.api.one_run import simulate_into
 from sim.results.progress import is_watched, simulated_time
@@ -76,10 +76,8 @@ def run(
     set = with_estimate(set, estimate)
     job = given_job(experiment, policy, config, set, seed, admission, planner, training)
     job.check_effects()
-    folder, temporary = output_folder(out)
-    directory = folder / "run" if temporary else folder
     random_state = global_random_state()
-    try:
+    with output_folder(out, "run") as (directory, temporary):
         with simulated_time() as on_progress:
             reason, _, problems = simulate_into(
                 directory,
@@ -92,9 +90,6 @@ def run(
                 on_estimate=partial(print_estimate, "estimate=True", "") if is_watched() else None,
             )
         result = RunResult(directory)
-    except BaseException:
-        discard(temporary)
-        raise
     if problems and reason is not EndReason.TIME_LIMIT:
         raise UserError(f"{problems[0]}; what happened is in {directory}")
     if problems:

@@ -32,7 +32,6 @@ from sim.api.arguments import (
     baseline_arm,
     check_level,
     delete_when_unreferenced,
-    discard,
     output_folder,
     with_estimate,
 )
@@ -201,21 +200,18 @@ def sweep(
     resolved = [cell.resolve() for cell in grid.cells]
     say([*grid.notes, *retired_option_notes(allow_code_change)])
     where = _sweep_backend(chosen, jobs, document, grid.cells, resolved)
-    folder, temporary = output_folder(out)
-    directory = folder / "sweep" if temporary else folder
-    try:
-        with opened_sweep(directory, grid, document, provenance(), level=record, fresh=fresh) as output:
-            for warning in grid.warnings:
-                warn_caller(warning, UserWarning)
-            _, failed = run_sweep(output, grid.cells, where, estimate_option="estimate=True" * is_watched())
-            if wait and chosen.kind == "slurm":
-                SweepJob(directory).wait()
-            if wait:
-                add_cost_ranges(output, grid, where)
-            result = SweepJob(directory)
-    except BaseException:
-        discard(temporary)
-        raise
+    with (
+        output_folder(out, "sweep") as (directory, temporary),
+        opened_sweep(directory, grid, document, provenance(), level=record, fresh=fresh) as output,
+    ):
+        for warning in grid.warnings:
+            warn_caller(warning, UserWarning)
+        _, failed = run_sweep(output, grid.cells, where, estimate_option="estimate=True" * is_watched())
+        if wait and chosen.kind == "slurm":
+            SweepJob(directory).wait()
+        if wait:
+            add_cost_ranges(output, grid, where)
+        result = SweepJob(directory)
     if chosen.kind == "slurm":
         return result
     delete_when_unreferenced(temporary, [result, *(cell.record for cell in result.runs({}))])
