@@ -309,7 +309,8 @@ def _role_of(policy: Any) -> Role:
     if isinstance(kind, str) and ":" not in kind:
         roles: list[Role] = [entry.role for entry in BUILT_IN.values() if entry.kind == kind]
         return roles[0] if roles else "routing"
-    cls = _class_named(kind) if isinstance(kind, str) else kind
+    # Only the planning role accepts any constructor signature.
+    cls = find_policy("planning", located(kind, Path())).policy if isinstance(kind, str) else kind
     if not isinstance(cls, type):
         return "routing"  # `put_policies` reports the invalid argument later.
     for entry in BUILT_IN.values():
@@ -324,11 +325,6 @@ def _role_of(policy: Any) -> Role:
         if name in names:
             return role
     return "routing"
-
-
-def _class_named(kind: str) -> type[Any]:
-    # Only this role accepts any constructor signature.
-    return find_policy("planning", located(kind, Path())).policy
 
 
 def _names_in(code: CodeType) -> list[str]:

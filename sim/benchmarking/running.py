@@ -136,7 +136,7 @@ def benchmark(
         sweep = suites.accepted_setups(entry, settings, known.values())
         if not sweep.cases:
             raise UserError(sweep.refused[chosen[-1].name].splitlines()[-1])
-        own = list(simulations.outcomes(entry, sweep, chosen))
+        own = simulations.outcomes(entry, sweep, chosen)
         if not settings.keys().isdisjoint(suites.LAYOUT_KEYS):
             own = [replace(each, setup=each.setup and each.setup + suites.CHANGED) for each in own]
     stored, notes = {}, list[str]()
@@ -188,15 +188,18 @@ def _scenarios(
 ) -> tuple[dict[str, Scenario], str]:
     """Return the scenarios, and the name of the folder for their results."""
     if experiment is None:
-        suites.check_suite(suite)
+        if suite not in (None, suites.SUITE.name):
+            raise UserError(
+                f"there is only the suite {suites.SUITE.name}",
+                place=option("suite", suite),
+                fix="leave it out",
+            )
         return suites.read_scenarios(), suites.SUITE.name
     if suite is not None:
         raise UserError(
             "an experiment takes the place of the suite; leave out one", place=option("suite", suite)
         )
-    scenarios, label, notes = _scenarios_of(experiment, best_static)
-    say(notes)
-    return scenarios, label
+    return _scenarios_of(experiment, best_static)
 
 
 def _partial_run_notes(
@@ -363,7 +366,7 @@ def _with_switches(
 
 def _scenarios_of(
     experiment: Experiment, best_static: Callable[[Space, str], Setup]
-) -> tuple[dict[str, Scenario], str, list[str]]:
+) -> tuple[dict[str, Scenario], str]:
     """Build a benchmark scenario from the user's job for each placement (colocated or disaggregated).
 
     A job that specifies its rollout replicas keeps them. Any other job gets the GPU layouts with the shortest
@@ -374,7 +377,7 @@ def _scenarios_of(
             folder's name.
 
     Returns:
-        The scenarios, the name of their results folder, and notes for the user.
+        The scenarios, and the name of their results folder.
     """
     document = given_document(experiment, None, None)
     document.tree.pop("sweep", None)
@@ -414,7 +417,8 @@ def _scenarios_of(
         )
         for is_colocated, trees in by_placement.items()
     ]
-    return {each.name: each for each in scenarios}, label, notes
+    say(notes)
+    return {each.name: each for each in scenarios}, label
 
 
 def _of_other_placement(by_placement: Mapping[bool, _Setups], is_colocated: bool) -> _Setups:

@@ -112,14 +112,6 @@ class MethodSweep:
     lost: Mapping[str, list[str]] = field(default_factory=dict)
 
 
-def check_suite(suite: object) -> None:
-    """Raise `UserError` unless `suite` is None or the name of the suite."""
-    if suite not in (None, SUITE.name):
-        raise UserError(
-            f"there is only the suite {SUITE.name}", place=option("suite", suite), fix="leave it out"
-        )
-
-
 def read_scenarios() -> dict[str, Scenario]:
     """Load the scenarios, with on-policy ones first and those with a free choice of GPU layout last."""
     searched = json.loads((SUITE / SYNC_SETUPS).read_bytes()) if (SUITE / SYNC_SETUPS).exists() else {}

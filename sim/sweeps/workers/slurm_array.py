@@ -260,21 +260,15 @@ def _array_limits(clusters: str) -> list[int]:
 
 def _queue(directory: Path) -> dict[Element, Status]:
     """Return the status of this user's array tasks for the sweep, including those that ended minutes ago."""
-    found: dict[Element, Status] = {}
-    for cluster in sorted({stored_cluster(folder) for folder in (directory / ARRAYS).glob("*")}):
-        found |= _queue_of(cluster, directory)
-    return found
-
-
-def _queue_of(cluster: str, directory: Path) -> dict[Element, Status]:
     options = ["--me", "--all", "--array", "--states=all", "--noheader", "--format=%F|%K|%T|%r|%o"]
     found: dict[Element, Status] = {}
-    for line in ask(["squeue", *on_cluster(cluster), *options]).splitlines():
-        if row := re.fullmatch(r"(\d+)\|(\d+)\|(\w+)\|([^|]*)\|(.+)", line):
-            job_id, index, state, reason, file = row.groups()
-            folder = Path(file).parent
-            if folder.parent == directory / ARRAYS:
-                found[Element(folder, int(index))] = Status(job_id, state, reason, cluster)
+    for cluster in sorted({stored_cluster(folder) for folder in (directory / ARRAYS).glob("*")}):
+        for line in ask(["squeue", *on_cluster(cluster), *options]).splitlines():
+            if row := re.fullmatch(r"(\d+)\|(\d+)\|(\w+)\|([^|]*)\|(.+)", line):
+                job_id, index, state, reason, file = row.groups()
+                folder = Path(file).parent
+                if folder.parent == directory / ARRAYS:
+                    found[Element(folder, int(index))] = Status(job_id, state, reason, cluster)
     return found
 
 
