@@ -13,6 +13,7 @@ from libra.record.timeline import ACTION_COLUMNS, EVENT_COLUMNS, trace_json
 from libra.results.plots.steps import plot_steps
 from libra.results.plots.style import fix_layout, house_style, png_bytes, svg_bytes
 from libra.results.steps import stragglers
+from sim.results.data.sweep import status_of
 from sim.results.explaining.explanation import featured
 from sim.results.explaining.learning import Learning
 from sim.results.labels import number
@@ -23,7 +24,6 @@ from sim.results.report.files import PAGE, TIMELINE, write_files
 from sim.results.shown_run import ShownRun
 from sim.results.shown_sweep import AnySweep
 from sim.results.text import markup
-from sim.runner.endings import FINISHED
 
 MAX_CDF_FIGURES: Final = 4
 _MAX_GPU_TIME_BARS: Final = 24
@@ -61,12 +61,9 @@ class Picture:
     place: Place = "figures"
 
 
-def run_pictures(run: ShownRun, directory: Path) -> Iterator[Picture]:
-    """Yield the figures for a run's report.
-
-    `directory` is the path that the user gave, which contains a real run's learning curves.
-    """
-    if learning := Learning.read(directory, run.record):
+def run_pictures(run: ShownRun, learning: Learning | None) -> Iterator[Picture]:
+    """Yield the figures for a run's report, with the `learning` curves of a real run."""
+    if learning:
         yield Picture(
             "learning", "Learning curves.", plot_learning(learning.steps, learning.evaluations), "learning"
         )
@@ -122,9 +119,7 @@ def shown_cells(sweep: AnySweep) -> list[tuple[str, str, ShownRun]]:
         base, arm = ({run.manifest["seed"]: run for run in sweep.runs(point)} for point in row.points)
         for seed in sweep.file.seeds:
             pair = [runs[seed] for runs in (base, arm) if seed in runs]
-            if len(pair) == 2 and all(
-                run.is_full and run.manifest["exit_reason"] in FINISHED for run in pair
-            ):
+            if len(pair) == 2 and all(run.is_full and status_of(run) == "finished" for run in pair):
                 role = "Winner" if row.verdict == "better" else "Compared arm"
                 return [
                     ("", f"Baseline, {pair[0].cell}. ", pair[0]),
@@ -147,17 +142,11 @@ def _timelines(cells: list[tuple[str, str, ShownRun]]) -> Iterator[Picture]:
         yield _steps_picture({which.rstrip(". ") or run.name: run.record for _, which, run in cells})
     for suffix, which, run in cells:
         if len(run.record.pools) > 1:
-            caption = "Who has the GPUs, as that changed."
-            yield Picture(
-                f"pools{suffix}", which + caption, _set_time_window(run.plot_pools(), window_s), "timelines"
-            )
-
-
-def _set_time_window(figure: Figure, window_s: tuple[float, float] | None) -> Figure:
-    if window_s is not None:
-        for ax in figure.axes:
-            ax.set_xlim(*window_s)
-    return figure
+            caption, figure = "Who has the GPUs, as that changed.", run.plot_pools()
+            if window_s is not None:
+                for ax in figure.axes:
+                    ax.set_xlim(*window_s)
+            yield Picture(f"pools{suffix}", which + caption, figure, "timelines")
 
 
 def render(picture: Picture, files: dict[str, bytes]) -> str:
