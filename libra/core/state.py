@@ -12,7 +12,6 @@ from libra.core.actions import Action, MigrateTrajectory, RequeueGroup, ResizeTr
 from libra.core.bookkeeping.entities import Group, Replica, Source, Trainer, Trajectory
 from libra.core.bookkeeping.indexes import GroupTally, LoadIndex, index_of, least_of, progress_of
 from libra.core.bookkeeping.ranks import node_shares
-from libra.core.bookkeeping.slots import SlotCounts
 from libra.core.events import RunStarted
 from libra.core.ids import (
     LIVE_PLACES,
@@ -94,10 +93,22 @@ _ACTIVE = (Place.STARTING, Place.READY, Place.GENERATING, Place.IN_TOOL)
 class ClusterState:
     """The controller's complete state of a run. Scheduling policies see the subset in `ClusterView`."""
 
-    def __init__(self, *, training: bool, max_head_offpolicyness: int, max_environments: int = 0) -> None:
+    def __init__(
+        self,
+        *,
+        training: bool,
+        max_head_offpolicyness: int,
+        max_environments: int = 0,
+        tool_limit: int | None = None,
+        reward_limit: int | None = None,
+        rewards_are_calls: bool = False,
+    ) -> None:
         self.training = training
         self.max_head_offpolicyness = max_head_offpolicyness
         self.max_environments = max_environments
+        self._tool_limit = tool_limit
+        self._reward_limit = reward_limit
+        self._rewards_are_calls = rewards_are_calls
         self.now = 0.0
         self.supply = Supply.PULL
         self.first_version = WeightVersion(0)
@@ -109,6 +120,7 @@ class ClusterState:
         self.trajectories: dict[TrajectoryId, Trajectory] = {}
         self.backlog: dict[TrajectoryId, Trajectory] = {}
         self.prepared: set[TrajectoryId] = set()  # Backlog trajectories with a prewarmed environment.
+        self.scoring: set[TrajectoryId] = set()  # Past their last turn, while the reward is computed.
         self.groups: dict[GroupId, Group] = {}
         self.complete_groups: dict[GroupId, Group] = {}
         self.group_tally = GroupTally()
@@ -118,7 +130,6 @@ class ClusterState:
         self.peer_loads: dict[ReplicaId, tuple[int, int]] = {}
         self.trainer = Trainer()
         self.gpus = GpuLedger()
-        self.slots = SlotCounts()
         self.pending: dict[ActionId, Action] = {}
         self.closed: Action | None = None
         self.num_arrived = 0
@@ -151,12 +162,13 @@ class ClusterState:
     @property
     def tool_slots(self) -> SlotUsage:
         """The concurrency limit for tool calls, and how many are running and queued."""
-        return self.slots.of_tools(self.counts[Place.IN_TOOL])
+        num_apart = 0 if self._rewards_are_calls else len(self.scoring)
+        return _usage(self._tool_limit, self.counts[Place.IN_TOOL] - num_apart)
 
     @property
     def reward_slots(self) -> SlotUsage:
         """The concurrency limit for reward computations, and how many are running and queued."""
-        return self.slots.of_rewards(self.counts[Place.IN_TOOL])
+        return self.tool_slots if self._rewards_are_calls else _usage(self._reward_limit, len(self.scoring))
 
     @property
     def num_pending(self) -> int:
@@ -417,7 +429,7 @@ class ClusterState:
             _check_invariant(source.num_active == active[name], 13, "a source's trajectories are off")
         _check_invariant(len(self.backlog) == live[Place.BACKLOG], 2, "backlog is off")
         in_tool = {each.trajectory_id for each in self.trajectories.values() if each.place is Place.IN_TOOL}
-        _check_invariant(self.slots.scoring <= in_tool, 2, "rewards in flight are off")
+        _check_invariant(self.scoring <= in_tool, 2, "rewards in flight are off")
         _check_invariant(
             all(each in self.backlog for each in self.prepared), 12, "prepared environments are off"
         )
@@ -475,6 +487,11 @@ class ClusterState:
 def _check_invariant(holds: bool, number: int, message: str) -> None:
     if not holds:
         raise InvariantViolation(number, message)
+
+
+def _usage(limit: int | None, num_in_flight: int) -> SlotUsage:
+    num_busy = num_in_flight if limit is None else min(limit, num_in_flight)
+    return SlotUsage(limit, num_busy, num_in_flight - num_busy)
 
 
 def _total_resident(replica: Replica) -> int:

@@ -225,7 +225,7 @@ def _drop_trajectory(state: ClusterState, action: act.DropTrajectory) -> None:
     place = trajectory.place
     if place is Place.IN_TOOL:
         state.num_started_work -= 1  # Its environment is torn down.
-        state.slots.scoring.discard(action.trajectory_id)
+        state.scoring.discard(action.trajectory_id)
     if place is _GENERATING:
         state.abandoned[trajectory.submit_id] = trajectory.replica_id
     if trajectory.awaits_reward:

@@ -330,7 +330,7 @@ def _turn_finished(state: ClusterState, now: float, event: ev.TurnFinished) -> N
     if event.next_step is not _END:
         trajectory.turn = event.turn + 1
     else:
-        state.slots.scoring.add(event.trajectory_id)
+        state.scoring.add(event.trajectory_id)
 
 
 def _turn_failed(state: ClusterState, event: ev.TurnFailed) -> None:
@@ -374,7 +374,7 @@ def _tool_returned(state: ClusterState, event: ev.ToolReturned) -> None:
 def _trajectory_finished(state: ClusterState, event: ev.TrajectoryFinished) -> None:
     trajectory = _live_trajectory(state, event.trajectory_id)
     state.num_started_work -= 1
-    state.slots.scoring.discard(event.trajectory_id)
+    state.scoring.discard(event.trajectory_id)
     state.move(trajectory, Place.FINISHED)
     state.change_residence(trajectory, None)
     group = trajectory.group
