@@ -44,12 +44,7 @@ class GpuLedger:
 
     __slots__ = ("free", "per_node")
 
-    def __init__(self) -> None:
-        self.per_node = 0
-        self.free: list[int] = []
-
-    def begin(self, num_nodes: int, gpus_per_node: int) -> None:
-        """Set the cluster size and mark all GPUs as free."""
+    def __init__(self, num_nodes: int, gpus_per_node: int) -> None:
         self.per_node = gpus_per_node
         self.free = [gpus_per_node] * num_nodes
 
@@ -129,7 +124,7 @@ class ClusterState:
         # Other routers' (resident trajectories, turns), including on replicas that are not known yet.
         self.peer_loads: dict[ReplicaId, tuple[int, int]] = {}
         self.trainer = Trainer()
-        self.gpus = GpuLedger()
+        self.gpus = GpuLedger(0, 0)
         self.pending: dict[ActionId, Action] = {}
         self.closed: Action | None = None
         self.num_arrived = 0
@@ -240,7 +235,7 @@ class ClusterState:
         self.supply = event.supply
         self.first_version = trainer.version = trainer.published_version = version
         trainer.layout, trainer.node_gpus = event.train_layout, event.node_gpus
-        self.gpus.begin(event.num_nodes, event.gpus_per_node)
+        self.gpus = GpuLedger(event.num_nodes, event.gpus_per_node)
         trainer.colocated, trainer.dedicated_replicas = event.colocated, event.dedicated_replicas
         for node_id, count in enumerate(self._trainer_gpus()):
             self.gpus.take(node_id, count, "the trainer")
