@@ -49,13 +49,6 @@ from libra.core.bookkeeping.resources import (
     start_failed,
     trainer_resized,
 )
-from libra.core.events import (
-    ReplicaReady,
-    ReplicaStopped,
-    TrajectoryMigrated,
-    WeightsLoaded,
-    WeightsPublished,
-)
 from libra.core.ids import (
     NO_ACTION,
     ActionId,
@@ -102,7 +95,7 @@ def end_migration(state: ClusterState, action: MigrateTrajectory) -> Trajectory 
     return trajectory
 
 
-def migrated(state: ClusterState, action: MigrateTrajectory, event: TrajectoryMigrated) -> None:
+def migrated(state: ClusterState, action: MigrateTrajectory, event: ev.TrajectoryMigrated) -> None:
     """Handle a completed KV migration by assigning the trajectory to the target, unless it has ended."""
     if (event.trajectory_id, event.source, event.target) != (
         action.trajectory_id,
@@ -119,13 +112,13 @@ def migrated(state: ClusterState, action: MigrateTrajectory, event: TrajectoryMi
             leave_if_gone(state, trajectory)
 
 
-def replica_stopped(state: ClusterState, event: ReplicaStopped) -> None:
+def replica_stopped(state: ClusterState, event: ev.ReplicaStopped) -> None:
     """Mark a replica as stopped, or as asleep if `SleepReplica` or a shared GPU pool caused the event.
 
     Actions still pending on a sleeping replica, even a start, fail with later events.
     """
     if event.closes != NO_ACTION:
-        asleep = isinstance(close(state, event.closes, ReplicaStopped), SleepReplica)
+        asleep = isinstance(close(state, event.closes, ev.ReplicaStopped), SleepReplica)
         replica_gone(state, event.replica_id, ReplicaStatus.ASLEEP if asleep else ReplicaStatus.STOPPED)
         return
     replica = state.replicas.get(event.replica_id)
@@ -135,14 +128,14 @@ def replica_stopped(state: ClusterState, event: ReplicaStopped) -> None:
     replica_gone(state, event.replica_id, ReplicaStatus.ASLEEP)
 
 
-def replica_up(state: ClusterState, event: ReplicaReady) -> None:
+def replica_up(state: ClusterState, event: ev.ReplicaReady) -> None:
     """Mark a replica as ready, whether it was started, was woken, or was up from the beginning.
 
     A woken replica must have the latest published weights.
     """
     replica = state.replicas.get(event.replica_id)
     if event.closes != NO_ACTION:
-        woke = isinstance(close(state, event.closes, ReplicaReady), WakeReplica)
+        woke = isinstance(close(state, event.closes, ev.ReplicaReady), WakeReplica)
     else:
         woke = replica is not None and replica.status is ReplicaStatus.ASLEEP
     if woke and replica is not None:
@@ -153,11 +146,11 @@ def replica_up(state: ClusterState, event: ReplicaReady) -> None:
     replica_ready(state, event)
 
 
-def weights_published(state: ClusterState, event: WeightsPublished) -> None:
+def weights_published(state: ClusterState, event: ev.WeightsPublished) -> None:
     """Record a weight version published by this controller's trainer or an external training loop."""
     trainer = state.trainer
     if event.closes != NO_ACTION:
-        close(state, event.closes, WeightsPublished)
+        close(state, event.closes, ev.WeightsPublished)
         trainer.publishing = False
     else:
         _require_no_trainer(state, event)
@@ -167,11 +160,11 @@ def weights_published(state: ClusterState, event: WeightsPublished) -> None:
     trainer.published_version = event.version
 
 
-def weights_loaded(state: ClusterState, event: WeightsLoaded) -> None:
+def weights_loaded(state: ClusterState, event: ev.WeightsLoaded) -> None:
     """Validate and record the weight version that a running replica has loaded."""
     replica = state.replicas[event.replica_id]
     if event.closes != NO_ACTION:
-        close(state, event.closes, WeightsLoaded)
+        close(state, event.closes, ev.WeightsLoaded)
         replica.loading = False
     else:
         _require_no_trainer(state, event)
@@ -184,7 +177,7 @@ def weights_loaded(state: ClusterState, event: WeightsLoaded) -> None:
     state.set_version(replica, event.version)
 
 
-def _require_no_trainer(state: ClusterState, event: WeightsPublished | WeightsLoaded) -> None:
+def _require_no_trainer(state: ClusterState, event: ev.WeightsPublished | ev.WeightsLoaded) -> None:
     if state.training:
         raise InvariantViolation(6, f"{event}: no action requested it, and the trainer is this controller's")
 
