@@ -16,40 +16,6 @@ from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.user_code_checks import WrongAnswer, check_callable
 
-
-class WaitingLine[T]:
-    """A priority queue ordered by rank (lowest first), then by arrival, with O(log n) insertion and removal."""
-
-    __slots__ = ("_number", "heap")
-
-    def __init__(self) -> None:
-        # Read-only. Public so that emptiness can be tested without a call.
-        self.heap: list[tuple[int, int, T]] = []
-        self._number = 0  # Breaks ties, so that entries are never compared.
-
-    def __len__(self) -> int:
-        return len(self.heap)
-
-    @property
-    def first(self) -> T:
-        """The item at the head of the queue. Raises IndexError if the queue is empty."""
-        return self.heap[0][2]
-
-    @property
-    def first_rank(self) -> int:
-        """The priority (lower goes first) of the item at the head of the queue. Raises IndexError if it is empty."""
-        return self.heap[0][0]
-
-    def add(self, who: T, rank: int = 0) -> None:
-        """Enqueue `who` with priority `rank`. Lower ranks come first."""
-        heappush(self.heap, (rank, self._number, who))
-        self._number += 1
-
-    def pop(self) -> T:
-        """Remove and return the item at the head of the queue."""
-        return heappop(self.heap)[2]
-
-
 Choose: TypeAlias = Callable[[TrajectoryView, ClusterView], tuple[ReplicaId, str] | MigrateTrajectory | None]
 """A router's callback, which returns a ready replica for a trajectory's next turn and a reason, or None to
 wait.
@@ -98,7 +64,7 @@ class Placement:
         >>> result = sim.run("reasoning", LeastBusy, set={"total_steps": 1})
     """
 
-    __slots__ = ("_choose", "_max_tokens", "_rank", "_waiting")
+    __slots__ = ("_choose", "_max_tokens", "_num_arrived", "_rank", "_waiting")
 
     def __init__(self, choose: Choose, rank: Rank | None = None, max_tokens: int = 0) -> None:
         check_callable("Placement's choose", choose, "trajectory, view")
@@ -115,7 +81,9 @@ class Placement:
         self._max_tokens = max_tokens
         self._choose = choose
         self._rank = rank
-        self._waiting: WaitingLine[TrajectoryId] = WaitingLine()
+        # A heap of (rank, arrival number, trajectory).
+        self._waiting: list[tuple[int, int, TrajectoryId]] = []
+        self._num_arrived = 0
 
     def __len__(self) -> int:
         """Return the number of queued trajectories, including dropped ones that have not been purged yet."""
@@ -126,7 +94,7 @@ class Placement:
         ready = None if type(event) is ev.TurnFinished else became_ready(event, view)  # Saves a call a turn.
         if ready is not None:
             return self.offer(ready, view)
-        if not self._waiting.heap:
+        if not self._waiting:
             return ()
         match event:
             case ev.ReplicaReady() if others_are_waking(view):
@@ -159,29 +127,26 @@ class Placement:
             if type(rank) is not int and not isinstance(rank, Integral):
                 raise WrongAnswer.of(self._rank, rank, "a rank must be a whole number")
         # A running trajectory goes ahead of those that have not started, because its prefix is cached.
-        if (
-            not self._waiting.heap
-            or rank < self._waiting.first_rank
-            or _is_current_replica_ready(trajectory, view)
-        ):
+        if not self._waiting or rank < self._waiting[0][0] or _is_current_replica_ready(trajectory, view):
             chosen = self._choose(trajectory, view)
             if chosen is not None:
                 return (self._action_for(trajectory, chosen, rank),)
-        self._waiting.add(trajectory.trajectory_id, rank)
+        heappush(self._waiting, (rank, self._num_arrived, trajectory.trajectory_id))
+        self._num_arrived += 1
         return ()
 
     def _drain(self, view: ClusterView) -> Iterator[Action]:
         waiting = self._waiting
         while waiting:
-            rank = waiting.first_rank
-            trajectory = view.trajectories.get(waiting.first)
+            rank, _, trajectory_id = waiting[0]
+            trajectory = view.trajectories.get(trajectory_id)
             if trajectory is None or not wants_replica(trajectory):
-                waiting.pop()  # A migrating trajectory is offered again after its migration.
+                heappop(waiting)  # A migrating trajectory is offered again after its migration.
                 continue
             chosen = self._choose(trajectory, view)
             if chosen is None:
                 return
-            waiting.pop()
+            heappop(waiting)
             yield self._action_for(trajectory, chosen, rank)
 
     def _action_for(self, trajectory: TrajectoryView, chosen: Any, priority: int) -> Action:

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from libra.core import actions as act
 from libra.core.ids import DropReason, FailureKind
-from libra.policies.routing.placement import WaitingLine
+from libra.policies.routing.placement import Placement
 from libra.policies.routing.srpt import Srpt, SrptConfig, WorkLedger
 from tests.support.fake_backend import ready, rng
 from tests.unit.libra.policies.board import Board, named
@@ -119,10 +119,17 @@ def test_work_adds_up(bookings):
 
 @given(st.lists(st.integers(0, 5)))
 def test_a_line_is_stable(ranks):
-    line: WaitingLine[int] = WaitingLine()
-    for number, rank in enumerate(ranks):
-        line.add(number, rank)
-    assert [line.pop() for _ in ranks] == sorted(range(len(ranks)), key=lambda number: ranks[number])
+    board = Board(())
+    placement = Placement(
+        lambda trajectory, view: (0, "") if view.replicas else None,
+        lambda trajectory: ranks[trajectory.group_id],
+    )
+    ids = [board.arrive(group)[0] for group in range(len(ranks))]
+    arrivals = list(reversed(range(len(ranks))))  # So that ids cannot be what breaks ties.
+    for group in arrivals:
+        assert not placement.on_event(board.begin(ids[group]), board.state)
+    served = [each.trajectory_id for each in placement.on_event(board.happens(ready(0, 1)), board.state)]
+    assert served == [ids[group] for group in sorted(arrivals, key=lambda group: ranks[group])]
 
 
 @pytest.mark.parametrize(
