@@ -54,11 +54,6 @@ class LoadBalance:
         self._placement = Placement(self._choose)
         self._last = ReplicaId(-1)
         self._ids: list[ReplicaId] = []  # All replica ids, sorted.
-        self._pick = {
-            "least_connections": self._least,
-            "round_robin": self._next_in_turn,
-            "weighted": self._least_for_weight,
-        }[config.load_balance_strategy]
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
         """Assign ready turns to replicas."""
@@ -72,16 +67,16 @@ class LoadBalance:
         least = self._least_of(view, None)
         if least is None or least[1] >= self._config.max_queue_length:
             return None
-        return self._pick(view)
+        if self._config.load_balance_strategy == "weighted":
+            return self._least_for_weight(view)
+        if self._config.load_balance_strategy == "round_robin":
+            return self._next_below(view, self._config.max_queue_length)
+        if self._config.rotate_ties:
+            return self._next_below(view, least[1] + 1)
+        return least[0], "least loaded"
 
     def _least_of(self, view: ClusterView, tp: int | None) -> tuple[ReplicaId, int] | None:
         return view.least_resident(tp) if self._config.sticky else view.least_turns(tp)
-
-    def _least(self, view: ClusterView) -> tuple[ReplicaId, str] | None:
-        least = self._least_of(view, None)
-        if least is not None and self._config.rotate_ties:
-            return self._next_below(view, least[1] + 1)
-        return None if least is None else (least[0], "least loaded")
 
     def _least_for_weight(self, view: ClusterView) -> tuple[ReplicaId, str] | None:
         weights = self._config.weights
@@ -92,9 +87,6 @@ class LoadBalance:
             lambda tp: weights.get(tp, tp),
         )
         return None if chosen is None else (chosen, "least load for its weight")
-
-    def _next_in_turn(self, view: ClusterView) -> tuple[ReplicaId, str] | None:
-        return self._next_below(view, self._config.max_queue_length)
 
     def _next_below(self, view: ClusterView, limit: int) -> tuple[ReplicaId, str] | None:
         if len(self._ids) != len(view.replicas):  # Replicas are added but never removed.
