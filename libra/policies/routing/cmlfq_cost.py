@@ -137,7 +137,8 @@ class CmlfqCost:
         self._router = SoonestFinish(
             finish,
             self._remaining_tokens,
-            TurnMoves(config.cmlfq_cost_turn_moves, config.cmlfq_cost_turn_min_gain),
+            turn_moves=config.cmlfq_cost_turn_moves,
+            turn_min_gain=config.cmlfq_cost_turn_min_gain,
             moves=moves,
             about="about ",
         )
@@ -199,19 +200,6 @@ class CmlfqCost:
         return self._tool_waits.beyond(event.tool_name, work_s)
 
 
-@dataclass(frozen=True, slots=True)
-class TurnMoves:
-    """The limits on migrating trajectories in the middle of a turn.
-
-    Attributes:
-        limit: The maximum migrations per metrics poll.
-        min_gain: The minimum gain, as a fraction of the cost of staying.
-    """
-
-    limit: int
-    min_gain: float
-
-
 class SoonestFinish:
     """Routes each turn to the replica that minimizes the total predicted finish time of all trajectories.
 
@@ -220,6 +208,8 @@ class SoonestFinish:
 
     Args:
         remaining_of: Predicts a trajectory's remaining output tokens.
+        turn_moves: The maximum mid-turn migrations per metrics poll.
+        turn_min_gain: The minimum gain for a mid-turn migration, as a fraction of the cost of staying.
         moves: Starts KV cache migrations as tool calls begin, or None if engines cannot copy caches.
         about: Text before the token count in logged reasons, as in "about 500 tokens left".
     """
@@ -228,8 +218,9 @@ class SoonestFinish:
         self,
         finish: FinishTimes,
         remaining_of: PredictRemaining,
-        turn_moves: TurnMoves,
         *,
+        turn_moves: int,
+        turn_min_gain: float,
         moves: CacheMoves | None,
         about: str = "",
     ) -> None:
@@ -237,6 +228,7 @@ class SoonestFinish:
         self.moves = moves
         self._remaining_of = remaining_of
         self._turn_moves = turn_moves
+        self._turn_min_gain = turn_min_gain
         self._about = about
         self._placement = Placement(self._choose)
         self._now = 0.0
@@ -265,12 +257,12 @@ class SoonestFinish:
         An aborted turn keeps its tokens and is placed again.
         """
         yield from self._placement.on_event(event, view)
-        limit, min_gain = self._turn_moves.limit, self._turn_moves.min_gain
+        limit = self._turn_moves
         if limit and isinstance(event, ReplicaReady):
             num_gpus = sum(replica.tp for replica in view.replicas.values() if replica.wanted)
             limit = view.count(Place.GENERATING) * event.tp // max(event.tp, num_gpus)
         for trajectory, replica_id, gain in self.finish.moves(
-            self._now, view, self._remaining_of, min_gain, limit
+            self._now, view, self._remaining_of, self._turn_min_gain, limit
         ):
             why = f"replica {replica_id} is {gain:.0%} better"
             yield AbortTurn(trajectory.trajectory_id, trajectory.submit_id, why)
@@ -348,8 +340,13 @@ class Oracle:
                 lambda trajectory: self._remaining_tokens(trajectory, 0.0),
                 self._outlasting,
             )
-        turn_moves = TurnMoves(config.turn_moves, config.turn_min_gain)
-        self._router = SoonestFinish(finish, self._remaining_tokens, turn_moves, moves=moves)
+        self._router = SoonestFinish(
+            finish,
+            self._remaining_tokens,
+            turn_moves=config.turn_moves,
+            turn_min_gain=config.turn_min_gain,
+            moves=moves,
+        )
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
         """Assign ready turns to replicas, and migrate some running turns on a metrics poll."""
