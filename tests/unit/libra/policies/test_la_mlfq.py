@@ -174,7 +174,7 @@ def test_a_turn_that_has_ended_meanwhile_is_left_alone():
 
 
 def test_speed_and_wait_are_learned_from_turns():
-    board, watch = Board((1, 4)), TurnWatch("key")
+    board, watch = Board((1, 4)), TurnWatch()
     first, second = board.arrive(0)[0], board.arrive(1)[0]
     for trajectory in (first, second):
         board.begin(trajectory)
@@ -190,7 +190,7 @@ def test_speed_and_wait_are_learned_from_turns():
 
 
 def test_a_turn_that_turned_out_slower_is_looked_at_again():
-    board, watch = Board((1,)), TurnWatch("key")
+    board, watch = Board((1,)), TurnWatch()
     first, second = board.arrive(0)[0], board.arrive(1)[0]
     for trajectory in (first, second):
         board.begin(trajectory)
