@@ -12,7 +12,6 @@ remaining groups start. A group counts against the concurrency limit until its l
 later. That part is in `libra.methods.rollpacker`.
 """
 
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from math import ceil
@@ -110,8 +109,8 @@ class OverProvision:
             num_live = len(view.trajectories)
             yield from self._drop_doomed(event, view)
             yield from self._drop_surplus(view)
-            if isinstance(event, ev.TimerFired | ev.ActionFailed):
-                self._woken = self._woken and not self._is_own_timer(event, view)
+            if isinstance(view.closed, SetTimer) and view.closed.key == _TIMER_KEY:
+                self._woken = False
             has_dropped = len(view.trajectories) < num_live
             if has_dropped and not view.trainer.stepping and not self._woken:
                 self._woken = True
@@ -187,11 +186,6 @@ class OverProvision:
         if event.trajectory_id in view.trajectories:
             yield DropTrajectory(event.trajectory_id, DropReason.SURPLUS, _DROP_REASON)
 
-    def _is_own_timer(self, event: ev.TimerFired | ev.ActionFailed, view: ClusterView) -> bool:
-        if isinstance(event, ev.TimerFired):
-            return event.key == _TIMER_KEY
-        return isinstance(view.closed, SetTimer) and view.closed.key == _TIMER_KEY
-
 
 @dataclass(frozen=True, slots=True)
 class VerlRefillConfig(AdmissionConfig):
@@ -223,7 +217,7 @@ class VerlRefill(Admission):
         # verl adds two groups per filtered group, so half of `generated - kept` were filtered. It added the
         # last ones once those and `kept` more had finished.
         last_end = kept + (generated - kept) / 2
-        earned = kept + math.ceil(ended * (generated - kept) / last_end) - started
+        earned = kept + ceil(ended * (generated - kept) / last_end) - started
         places = max(1, config.max_concurrent_rollouts // config.n_samples) - (started - ended)
         return max(0, min(fresh, earned, places))
 
