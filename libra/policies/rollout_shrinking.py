@@ -46,10 +46,6 @@ class _Point(NamedTuple):
     tokens: int
 
 
-def _no_estimate(view: ClusterView) -> float | None:
-    return None
-
-
 class RolloutShrinker:
     """Decides when a colocated trainer takes GPUs from rollout to train on part of an unfinished batch.
 
@@ -70,7 +66,7 @@ class RolloutShrinker:
         groups_per_step: int,
         group_size: int,
         max_staleness: int,
-        wait_s: Callable[[ClusterView], float | None] = _no_estimate,
+        wait_s: Callable[[ClusterView], float | None],
     ) -> None:
         self._wait_s = wait_s
         self._groups_per_step, self._max_staleness = groups_per_step, max_staleness
