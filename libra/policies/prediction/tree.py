@@ -13,17 +13,6 @@ from libra.policies.prediction.history import CausalState, CompletedTrajectory, 
 MAX_TOKENS: Final = 2**31 - 1
 """The largest length that a node can store, over a thousand times any engine's context length."""
 
-_NODE_BYTES: Final = 700
-"""The size of a node without its values (64-bit CPython 3.11): object 104, two arrays 160, dict up to 360,
-numbers 64.
-"""
-
-_VALUE_BYTES: Final = 9
-"""The size of one stored length: four bytes in each of two arrays, plus up to an eighth of spare capacity."""
-
-_TREE_BYTES: Final = 700
-"""The size of a prompt's tree, excluding its nodes."""
-
 
 @dataclass(frozen=True, slots=True)
 class TreeConfig:
@@ -55,13 +44,6 @@ class TreeConfig:
     def __post_init__(self) -> None:
         at_least(self, 1, "min_support", "window", "global_window", "max_depth")
         at_least(self, 1, "max_nodes", "global_max_nodes", "max_prompts")
-
-    @property
-    def max_bytes(self) -> int:
-        """An upper bound on the memory used by all prefix trees together."""
-        own = self.max_nodes * (_NODE_BYTES + _VALUE_BYTES * self.window) + _TREE_BYTES
-        global_bytes = self.global_max_nodes * (_NODE_BYTES + _VALUE_BYTES * self.global_window) + _TREE_BYTES
-        return global_bytes + (self.max_prompts * own if self.by_prompt else 0)
 
 
 class Estimate(NamedTuple):
@@ -186,7 +168,7 @@ class PrefixTrees:
 
     Paths end at `max_depth`. A tree with `max_nodes` nodes first prunes the leaves that no lookup would use,
     then stops growing. Beyond `max_prompts`, the least recently updated prompt is evicted. Memory thus stays
-    below `max_bytes`, which is 180 MB by default. Insertion takes time linear in the trajectory's length.
+    below 180 MB by default. Insertion takes time linear in the trajectory's length.
     """
 
     def __init__(self, config: TreeConfig, signals: Signals) -> None:
