@@ -154,7 +154,7 @@ class StepTimes:
         self.problem = self._uncorrected = problem
         self._layout = layout
         self._plan: Plan | None = None
-        self._ratios = TrainRatios()
+        self._ratios: deque[float] = deque(maxlen=_MANY_STEPS)  # Measured over predicted training times.
         self.train_error = 0.0
         self._broadcast_ratios: deque[float] = deque(maxlen=_BROADCASTS)
         self._load_s = 0.0  # The longest weight load since the last train step.
@@ -206,12 +206,12 @@ class StepTimes:
         if (
             before is None
         ):  # The first step also compiles kernels, so it can only show that training is faster.
-            self._ratios.add(min(1.0, ratio))
+            self._ratios.append(min(1.0, ratio))
         elif plan.train == before.train:
             if not self._is_warm:
-                self._ratios = TrainRatios()
+                self._ratios.clear()
             self._is_warm = True
-            self._ratios.add(ratio)
+            self._ratios.append(ratio)
 
     def measured_step(self, plan: Plan, sizes: TrajectorySizes) -> Mean | None:
         """Return a GPU plan's measured mean step time, or None if it is not running or has too few steps."""
@@ -235,7 +235,7 @@ class StepTimes:
             found = median_low(self._broadcast_ratios)
             problem = replace(problem, broadcast_scale=_settled(problem.broadcast_scale, found))
         if self._ratios and self._plan is not None:
-            ratio, self.train_error, is_steady = self._ratios.estimate()
+            ratio, self.train_error, is_steady = _estimate(self._ratios)
             found = ratio / _batch_factor(problem, self._plan.train, sizes)
             tolerance = _FINE_TOLERANCE if is_steady else _TOLERANCE
             problem = replace(problem, train_scale=_settled(problem.train_scale, found, tolerance))
@@ -323,32 +323,19 @@ class Estimate(NamedTuple):
     is_steady: bool
 
 
-class TrainRatios:
-    """The ratios of measured to predicted training time in the latest steps."""
-
-    def __init__(self) -> None:
-        self._ratios: deque[float] = deque(maxlen=_MANY_STEPS)
-
-    def __len__(self) -> int:
-        return len(self._ratios)
-
-    def add(self, ratio: float) -> None:
-        """Record one train step's measured time divided by its predicted time."""
-        self._ratios.append(ratio)
-
-    def estimate(self) -> Estimate:
-        """Estimate the ratio of measured to predicted training time in later steps. Requires a recorded step."""
-        ratios = np.array(self._ratios)
-        latest = median_low(ratios[-_FEW_TRAIN_STEPS:].tolist())
-        usual = ratios[ratios <= _OUTLIER_FACTOR * median_low(ratios.tolist())]
-        if len(usual) < 2 or not latest:
-            return Estimate(latest, 0.0, False)
-        # Differences between neighbours show the scatter, and hardly notice a change of the level.
-        scatter = _DEVIATIONS_PER_JUMP * float(np.median(np.abs(np.diff(usual))))
-        mean = float(usual.mean())
-        if not mean or abs(latest - mean) > _MIN_RATIO_ERRORS * scatter / sqrt(_FEW_TRAIN_STEPS):
-            return Estimate(latest, scatter / latest / sqrt(_FEW_TRAIN_STEPS), False)
-        return Estimate(mean, scatter / mean / sqrt(len(usual)), len(usual) >= 2 * _FEW_TRAIN_STEPS)
+def _estimate(recent: deque[float]) -> Estimate:
+    """Estimate the ratio of measured to predicted training time in later steps, from at least one recent ratio."""
+    ratios = np.array(recent)
+    latest = median_low(ratios[-_FEW_TRAIN_STEPS:].tolist())
+    usual = ratios[ratios <= _OUTLIER_FACTOR * median_low(ratios.tolist())]
+    if len(usual) < 2 or not latest:
+        return Estimate(latest, 0.0, False)
+    # Differences between neighbours show the scatter, and hardly notice a change of the level.
+    scatter = _DEVIATIONS_PER_JUMP * float(np.median(np.abs(np.diff(usual))))
+    mean = float(usual.mean())
+    if not mean or abs(latest - mean) > _MIN_RATIO_ERRORS * scatter / sqrt(_FEW_TRAIN_STEPS):
+        return Estimate(latest, scatter / latest / sqrt(_FEW_TRAIN_STEPS), False)
+    return Estimate(mean, scatter / mean / sqrt(len(usual)), len(usual) >= 2 * _FEW_TRAIN_STEPS)
 
 
 class RoutedShares:
