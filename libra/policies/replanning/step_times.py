@@ -215,10 +215,7 @@ class StepTimes:
 
     def measured_step(self, plan: Plan, sizes: TrajectorySizes) -> Mean | None:
         """Return a GPU plan's measured mean step time, or None if it is not running or has too few steps."""
-        serves = self._plan is not None and (self._plan.train, self._plan.rollout_tp) == (
-            plan.train,
-            plan.rollout_tp,
-        )
+        serves = self._plan == plan
         return self._settled.step(sizes) if serves and len(self._settled) >= _MIN_TRIAL_STEPS else None
 
     def corrected(self, sizes: TrajectorySizes, kept_share: float = 1.0) -> Problem:
