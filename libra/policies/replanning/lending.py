@@ -411,31 +411,13 @@ class Borrower:
         Raises:
             UserError: If the step time cannot be predicted.
         """
-        problem, live = self.problem, self.lendable(view)
-        signal = self._signal(step, pool, sizes, live, pressure, view, settled)
-        if (problem.train_scale, problem.rollout_scale) != (1.0, 1.0):
-            scales = f"training x {problem.train_scale:g}, rollout x {problem.rollout_scale:g}"
-            reason = signal.reason.replace(
-                "(predicted)", f"(predicted, corrected by measured steps: {scales})"
-            )
-            signal = replace(signal, reason=reason)
-        return signal, live
-
-    def _signal(
-        self,
-        step: int,
-        pool: HybridPool,
-        sizes: TrajectorySizes,
-        live: list[ReplicaId],
-        pressure: float,
-        view: ClusterView,
-        settled: bool,
-    ) -> BorrowSignal:
+        live = self.lendable(view)
         model = StepModel(self.problem, sizes)
         if self.counts_down(view):
             # From here on loans only grow and cannot oscillate, so any gain counts once lengths are known.
             last = LastSteps(model, sizes, self.last_batches(view))
-            return self._final_steps_signal(step, pool, live, last, 0.0 if settled else _EARLY_GAIN_RATIO)
+            signal = self._final_steps_signal(step, pool, live, last, 0.0 if settled else _EARLY_GAIN_RATIO)
+            return self._with_scales(signal), live
 
         def predict(num_lent: int) -> Prediction:
             return model.predict(pool.outlook(num_lent, live))
@@ -464,7 +446,16 @@ class Borrower:
             doubtful = not settled and num > pool.num_lent and then_s > (1 - _EARLY_GAIN_RATIO) * now.step_s
             return inf if doubtful else then_s
 
-        return borrow_signal(self._config, situation, step_s, change_s)
+        return self._with_scales(borrow_signal(self._config, situation, step_s, change_s)), live
+
+    def _with_scales(self, signal: BorrowSignal) -> BorrowSignal:
+        """Add to the signal's reason the factors by which measured steps corrected its prediction, if any."""
+        problem = self.problem
+        if (problem.train_scale, problem.rollout_scale) == (1.0, 1.0):
+            return signal
+        scales = f"training x {problem.train_scale:g}, rollout x {problem.rollout_scale:g}"
+        reason = signal.reason.replace("(predicted)", f"(predicted, corrected by measured steps: {scales})")
+        return replace(signal, reason=reason)
 
     def _final_steps_signal(
         self, step: int, pool: HybridPool, live: list[ReplicaId], last: LastSteps, min_gain_ratio: float
