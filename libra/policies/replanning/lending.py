@@ -191,10 +191,6 @@ class Lending:
         self._record_reasons(self.pool.make_way(now, transition))
         return self._advance(now, view)
 
-    def settle(self, placement: Placement) -> None:
-        """End a change of GPU plan, whether applied or aborted, by recording who owns each GPU afterwards."""
-        self.pool.settle(placement)
-
     def missing(self, view: ClusterView) -> list[PlacedReplica]:
         """Return the rollout replicas that are down, excluding those lent to the trainer."""
         lent = {replica for loan in self.pool.loans.values() for replica in loan.replicas}
@@ -211,7 +207,7 @@ class Lending:
         stay = tuple(each for each in placement.replicas if each not in gone)
         if not gone or not stay:
             return False
-        self.settle(replace(placement, replicas=stay))
+        self.pool.settle(replace(placement, replicas=stay))
         return True
 
     # Events

@@ -106,7 +106,7 @@ class PlanChange:
             return
         if self.lending.missing(view):
             self._waiting = None
-            self.lending.settle(change.before)
+            self.lending.pool.settle(change.before)
         elif all_serve(view):
             self._waiting = None
             active = ActivePlan(self._version, change.before.plan)
@@ -128,7 +128,7 @@ class PlanChange:
         if not run.finished:
             return
         self._run = None
-        self.lending.settle(run.placement)
+        self.lending.pool.settle(run.placement)
         if run.outcome is Outcome.APPLIED:
             self.applied_at = view.trainer.version
             self._on_applied()
