@@ -14,7 +14,7 @@ from libra.core.errors import UserError
 from libra.core.ports import Solution
 from libra.cost.training.layout_search import ParallelSizes
 from libra.planner.evaluation import Evaluation, check, solve_and_simulate
-from libra.planner.history import TrajectorySizes
+from libra.planner.history import TrajectorySizes, sizes_in
 from libra.planner.problem import Plan, Problem
 from libra.planner.step_model import Prediction, StepModel, predict
 from libra.planner.train_options import layout_of, train_layouts
@@ -41,14 +41,7 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
     Raises:
         UserError: If no plan is feasible, the request has no trajectories, or a plan cannot be checked.
     """
-    sizes = TrajectorySizes(
-        prompt_tokens=np.array(asked.recent_prompt_tokens, dtype=np.int64),
-        context_tokens=np.array(asked.recent_context_tokens, dtype=np.int64),
-        output_tokens=np.array(asked.recent_output_tokens, dtype=np.int64),
-        num_turns=np.array(asked.recent_num_turns, dtype=np.int64),
-        waits_s=np.array(asked.recent_waits_s, dtype=np.float64),
-    ).with_shares(asked.start_share, asked.reward_share)
-    sizes = sizes.with_trained_ratio(asked.trained_ratio)
+    sizes = sizes_in(asked)
     current = _plan_of(problem, asked.train_layout, asked.rollout_tp)
     measured = {
         "train_scale": asked.train_scale,

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from libra.core.actions import SolvePlan
 from libra.core.averages import expectation
 from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
@@ -141,6 +142,18 @@ class TrajectorySizes:
         Long trajectories generate most tokens, so they dominate this mean.
         """
         return float(np.average(self.decode_context_tokens, weights=self.output_tokens))
+
+
+def sizes_in(asked: SolvePlan) -> TrajectorySizes:
+    """Return the trajectory sizes in a plan search request. Raise UserError if a length is invalid."""
+    sizes = TrajectorySizes(
+        prompt_tokens=np.array(asked.recent_prompt_tokens, dtype=np.int64),
+        context_tokens=np.array(asked.recent_context_tokens, dtype=np.int64),
+        output_tokens=np.array(asked.recent_output_tokens, dtype=np.int64),
+        num_turns=np.array(asked.recent_num_turns, dtype=np.int64),
+        waits_s=np.array(asked.recent_waits_s, dtype=np.float64),
+    )
+    return sizes.with_shares(asked.start_share, asked.reward_share).with_trained_ratio(asked.trained_ratio)
 
 
 def sizes_of(source: WorkloadSource, most: int = MAX_HISTORY) -> TrajectorySizes:

@@ -22,7 +22,7 @@ from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import TransitionCost
 from libra.planner.config import PlannerConfig
-from libra.planner.history import TrajectorySizes
+from libra.planner.history import sizes_in
 from libra.planner.placement import Placement, adopt
 from libra.planner.problem import Plan, Problem
 from libra.planner.transition import plan_transition
@@ -196,14 +196,6 @@ class _Cluster:
     gpus_per_node: int
 
 
-def _sizes_in(asked: SolvePlan) -> TrajectorySizes:
-    """Return the trajectory sizes in a plan search request. Raise UserError if a length is invalid."""
-    tokens = asked.recent_prompt_tokens, asked.recent_context_tokens, asked.recent_output_tokens
-    columns = (*tokens, asked.recent_num_turns, asked.recent_waits_s)
-    sizes = TrajectorySizes(*(np.array(column) for column in columns))
-    return sizes.with_shares(asked.start_share, asked.reward_share).with_trained_ratio(asked.trained_ratio)
-
-
 def _rollout_tp(view: ClusterView) -> tuple[int, ...]:
     """Return the TP sizes of the replicas that should be running, largest first."""
     return tuple(sorted((r.tp for r in view.replicas.values() if r.wanted), reverse=True))
@@ -371,7 +363,7 @@ class Replan:
             return ()
         self._searching = self._planner.runtime_dynamic_reconfiguration_enabled
         with suppress(UserError):  # The search gets the same invalid lengths and reports them.
-            sizes = _sizes_in(self._with_measurements(asked))
+            sizes = sizes_in(self._with_measurements(asked))
             self._corrections.corrected(sizes)
             self._chance_gain = self._corrections.chance_gain(sizes)
         return (self._with_measurements(asked),)
@@ -404,7 +396,7 @@ class Replan:
         if self._changes is not None and not self._planner.force_runtime_reconfigure:
             with suppress(UserError):  # The search gets the same invalid lengths and reports them.
                 plan = self._changes.lending.pool.placement.plan
-                sizes = _sizes_in(asked).with_trained_ratio(self._triggers.history.trained_ratio)
+                sizes = sizes_in(asked).with_trained_ratio(self._triggers.history.trained_ratio)
                 earlier = self._corrections.faster_earlier_plan(plan, sizes)
         if earlier is None:
             return asked
