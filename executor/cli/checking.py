@@ -41,6 +41,7 @@ from executor.startup.plan import RunPlan, make_plan
 from executor.startup.planning import planning_note
 from executor.startup.shared_files import with_shared_model
 from executor.storage.roots import default_root
+from executor.storage.run_folder import stored_config
 from executor.system.launchers.allocation import Allocation
 from executor.system.launchers.containers import uses_container
 from executor.tasks.tools.private import RUN_FOLDER, hide
@@ -54,6 +55,7 @@ from libra.job.findings.statement import job_lines, stated
 from libra.job.policies.requirements import ahead_limits, evaluation_limit
 from libra.job.resolved import Resolved
 from libra.job.runnable.fast_rollouts import fp8_keys
+from libra.job.runnable.rules import require_data
 from libra.record.manifest import package_versions
 from libra.system import atomic
 from libra.system.slurm import commands, script
@@ -94,6 +96,8 @@ def check(args: argparse.Namespace) -> int:
         return 0
     importlib.import_module("executor.runtime.supervisor")  # Report any missing package early.
     root = run_root(args, resolved)
+    if stored_config(root) is None:
+        require_data(resolved)
     plan = make_plan(resolved, root)
     if plan.layout.on_gpus and (warning := _one_machine_warning(plan)):
         say(f"warning: {warning}")  # Printed first, because it explains why this machine may be rejected.

@@ -187,6 +187,22 @@ def test_a_check_accepts_a_job_without_data_and_says_so(tmp_path, capsys):
     assert "the job names no data" in capsys.readouterr().err
 
 
+def test_a_check_names_the_source_of_a_mix_that_has_no_data(tmp_path, capsys):
+    job = real({"kind": "gsm8k"}) | COLOCATED
+    mix = {"kind": "mix", "sources": {"math": {"workload": job["workload"]}}}
+    (tmp_path / "job.yaml").write_text(str(job | {"workload": mix}))
+    assert executor_main(["check", str(tmp_path / "job.yaml"), "--plan-only"]) == 0
+    assert "needs workload.sources.math.workload.environment.data_path" in capsys.readouterr().err
+
+
+def test_a_whole_check_refuses_a_job_without_data_as_its_run_would(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("executor.cli.checking._why_plan_only", lambda _: "")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "job.yaml").write_text(str(real({"kind": "gsm8k"}) | COLOCATED))
+    assert executor_main(["check", "job.yaml"]) == 2
+    assert "workload.environment.data_path: is required" in capsys.readouterr().err
+
+
 def test_a_new_run_needs_data_unless_it_asks_for_generated_tasks(tmp_path):
     with pytest.raises(UserError, match=r"workload\.environment\.data_path: is required; .*num_tasks"):
         check_folder(plan_with(tmp_path, {"kind": "gsm8k"}), tmp_path / "run", fresh=False)
