@@ -56,6 +56,9 @@ class VllmEngines:
         kv_folder: The directory for KV cache transfers, or None.
         gpus: The GPU indices that replicas may use on each node, empty on CPU.
         attention_dp: (GPU count, DP ranks) pairs for replicas with data-parallel attention.
+
+    Attributes:
+        states: The state of every replica, including its GPUs.
     """
 
     last_failure = ""
@@ -82,7 +85,7 @@ class VllmEngines:
         attention_dp: AttentionDp = (),
         model: Model | None = None,
     ) -> None:
-        self._states = ReplicaStates(
+        self.states = ReplicaStates(
             plans,
             gpus,
             engine.max_num_seqs,
@@ -125,7 +128,7 @@ class VllmEngines:
         Raises:
             EngineStartError: For the first replica that fails to start. The others are stopped.
         """
-        states = list(self._states.values())
+        states = list(self.states.values())
         self._all_started = asyncio.Barrier(len(states) or 1)
         tasks = [asyncio.create_task(self._bring_up(state)) for state in states]
         try:
@@ -142,18 +145,13 @@ class VllmEngines:
             self._serve(state, replica, model, NO_ACTION)
 
     @property
-    def states(self) -> ReplicaStates:
-        """The state of every replica, including its GPUs."""
-        return self._states
-
-    @property
     def last_turn_error(self) -> str:
         """The engine error from the most recent failed turn, or ""."""
         return self._server.runner.last_error
 
     def client(self, replica_id: ReplicaId) -> EngineClient | None:
         """Return a replica's HTTP client, or None if the replica is down."""
-        replica = self._states[replica_id].replica
+        replica = self.states[replica_id].replica
         return replica.client if replica is not None else None
 
     def hold(
@@ -167,7 +165,7 @@ class VllmEngines:
         Returns:
             The task, or None if the replica is down. Losing the replica cancels the task.
         """
-        state = self._states.get(replica_id)
+        state = self.states.get(replica_id)
         if state is None or (replica := state.replica) is None:
             return None
 
@@ -190,14 +188,14 @@ class VllmEngines:
 
     def is_held(self, replica_id: ReplicaId) -> bool:
         """Return whether a task has pinned the replica's weights, which delays weight loads and sleep."""
-        state = self._states.get(replica_id)
+        state = self.states.get(replica_id)
         return state is not None and state.hold is not None and not state.hold.done()
 
     # Actions: turns and weights
 
     def submit(self, action_id: ActionId, action: act.SubmitTurn) -> None:
         """Send a turn to its replica, then emit `TurnFinished` or `TurnFailed`."""
-        self._server.submit(self._states[action.replica_id], action_id, action)
+        self._server.submit(self.states[action.replica_id], action_id, action)
 
     def abort(self, action: act.AbortTurn) -> None:
         """Abort a turn, unless it has already ended."""
@@ -206,9 +204,7 @@ class VllmEngines:
     def migrate(self, action_id: ActionId, action: act.MigrateTrajectory) -> None:
         """Copy a trajectory's KV cache between replicas, using `executor.engines.kv_mover`."""
         context = self._turns.context_of(action.trajectory_id)
-        self._mover.start(
-            action_id, action, self._states[action.source], self._states[action.target], context
-        )
+        self._mover.start(action_id, action, self.states[action.source], self.states[action.target], context)
 
     def load_weights(self, action_id: ActionId, action: act.LoadWeights) -> None:
         """Load new weights into a replica, after any earlier load finishes."""
@@ -221,7 +217,7 @@ class VllmEngines:
         work: Callable[[ReplicaState, RealReplica, ActionId], Coroutine[Any, Any, None]],
     ) -> None:
         """Run `work` in the background for an action, which fails if the replica is down or goes down."""
-        state = self._states[replica_id]
+        state = self.states[replica_id]
         if state.replica is None:
             self._emit(_replica_down_event(action_id))
             return
@@ -320,7 +316,7 @@ class VllmEngines:
 
         A replica's failure is reported before its engine exits.
         """
-        for state in list(self._states.values()):
+        for state in list(self.states.values()):
             await state.wait_gone()
 
     # Actions: replica lifecycle
@@ -328,7 +324,7 @@ class VllmEngines:
     def start(self, action_id: ActionId, action: act.StartReplica) -> None:
         """Start a replica with the latest weights, then emit `ReplicaReady` or `ActionFailed`."""
         try:
-            state = self._states.begin_start(action)
+            state = self.states.begin_start(action)
         except UserError as error:
             self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, str(error)))
             return
@@ -336,7 +332,7 @@ class VllmEngines:
 
     async def _start(self, state: ReplicaState, action_id: ActionId) -> None:
         try:
-            await self._states.wait_room(state)
+            await self.states.wait_room(state)
             replica, model = await self._bring_up(state)
         except UserError as error:
             state.starting = False
@@ -392,7 +388,7 @@ class VllmEngines:
 
     async def _passes_elsewhere(self, failed: ReplicaState, request: GenerateRequest) -> bool:
         """Replay a failed request on the other awake engines, and return whether any completes it."""
-        for state in list(self._states.values()):
+        for state in list(self.states.values()):
             if state is failed or state.replica is None or state.sleeps:
                 continue
             trial = self._tasks.spawn(state.replica.attempts.completes(replace(request, dp_rank=None)))
@@ -413,7 +409,7 @@ class VllmEngines:
 
     def drain(self, action_id: ActionId, action: act.DrainReplica) -> None:
         """Emit `ReplicaDrained` once the replica has no turns left, or `ActionFailed` if it is down."""
-        state = self._states[action.replica_id]
+        state = self.states[action.replica_id]
         if state.replica is None:
             self._emit(_replica_down_event(action_id))
             return
@@ -429,7 +425,7 @@ class VllmEngines:
 
     def stop(self, action_id: ActionId, action: act.StopReplica) -> None:
         """Abort a replica's turns and stop its engine, then emit `ReplicaStopped`."""
-        state = self._states.get(action.replica_id)
+        state = self.states.get(action.replica_id)
         replica = None if state is None else state.replica
         if state is None or replica is None:  # The replica is already down, or its start was rejected.
             self._emit(_replica_down_event(action_id))
@@ -445,7 +441,7 @@ class VllmEngines:
 
     def lose(self, replica_id: ReplicaId) -> bool:
         """Kill a replica to simulate a failure. Return False if it was already down."""
-        state = self._states[replica_id]
+        state = self.states[replica_id]
         if state.replica is None:
             return False
         self._lose(state, state.replica, "it was killed")
@@ -474,7 +470,7 @@ class VllmEngines:
         """
         turns, pending = state.end()
         self._server.take_down(turns, FailureKind.ABORTED if spares_turns else kind)
-        for other in self._states.values():  # A migration is pending on both of its replicas.
+        for other in self.states.values():  # A migration is pending on both of its replicas.
             other.pending.difference_update(pending)
         for action_id in pending:
             self._emit(ev.ActionFailed(action_id, kind, message))
@@ -489,14 +485,14 @@ class VllmEngines:
         Args:
             on_metrics: Called with each responding replica, its TP size and its metrics.
         """
-        up = [(replica_id, state.replica) for replica_id, state in self._states.items() if state.replica]
+        up = [(replica_id, state.replica) for replica_id, state in self.states.items() if state.replica]
         answers = await asyncio.gather(
             *(replica.client.metrics() for _, replica in up), return_exceptions=True
         )
         polled = [
             (replica_id, answer)
             for (replica_id, replica), answer in zip(up, answers, strict=True)
-            if not isinstance(answer, BaseException) and self._states[replica_id].replica is replica
+            if not isinstance(answer, BaseException) and self.states[replica_id].replica is replica
         ]
         replicas = dict(up)
         for replica_id, metrics in polled:
@@ -514,9 +510,9 @@ class VllmEngines:
 
     async def close(self) -> None:
         """Cancel all turns and stop all engines without emitting events, and wait for them to exit."""
-        gone = [state.going for state in self._states.values() if state.going is not None]
-        replicas = [state.replica for state in self._states.values() if state.replica is not None]
-        for state in self._states.values():
+        gone = [state.going for state in self.states.values() if state.going is not None]
+        replicas = [state.replica for state in self.states.values() if state.replica is not None]
+        for state in self.states.values():
             state.replica = None
         self._tasks.cancel(but=gone)
         await asyncio.gather(*(replica.stop() for replica in replicas), *gone, return_exceptions=True)

@@ -55,7 +55,7 @@ class PooledEngines(VllmEngines):
         Turns get `drain_s`, and keep their generated tokens if aborted. Evaluation runs then get
         `evaluation_s`.
         """
-        state = self._states[replica_id]
+        state = self.states[replica_id]
         await _wait([turn.task for turn in state.turns.values() if turn.task], drain_s)
         for turn in state.turns.values():
             self._server.abort(AbortTurn(turn.action.trajectory_id, turn.action_id, "going to sleep"))
@@ -91,7 +91,7 @@ class PooledEngines(VllmEngines):
         self._emit(state.ready_event(NO_ACTION))
 
     def _running(self, replica_id: ReplicaId) -> tuple[ReplicaState, RealReplica]:
-        state = self._states[replica_id]
+        state = self.states[replica_id]
         if state.replica is None:
             raise EngineLost(f"replica {replica_id} is down")
         return state, state.replica

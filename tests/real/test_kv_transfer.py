@@ -162,7 +162,7 @@ def test_engines_of_different_weights_are_refused(two):
 
     async def story():
         store.contexts[8] = [3] * 150
-        replica = rollout.engines._states[ReplicaId(1)].replica
+        replica = rollout.engines.states[ReplicaId(1)].replica
         replica.version += 1
         action_id = rollout.number()
         rollout.engines.migrate(

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 
 from executor.engines.replica_state import ReplicaStates
 from libra.core.errors import UserError
-from libra.core.ids import NodeId, ReplicaId
+from libra.core.ids import NodeId
 
 
 class GpuLedger:
@@ -26,11 +26,6 @@ class GpuLedger:
         if not self._states.allowed:
             return ()
         return tuple(gpu for gpu in range(self._gpus_per_node) if gpu not in self._states.allowed[node_id])
-
-    def left_by(self, replica_id: ReplicaId) -> tuple[NodeId, tuple[int, ...]]:
-        """Return the node and GPUs that a rollout replica uses or last used, where it restarts if they are free."""
-        plan = self._states[replica_id].plan
-        return plan.node_id, plan.gpus
 
     def take(self, node_id: NodeId, count: int, prefer: Collection[int] = ()) -> tuple[int, ...]:
         """Assign `count` free GPUs to the trainer and return them, or raise UserError.

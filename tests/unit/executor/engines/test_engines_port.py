@@ -33,7 +33,7 @@ async def generating(
     """Turns of which the driver has seen so many tokens, and which then stand still."""
     backend.launcher.server(replica).engine.hold(tokens)
     ids = [backend.rollout.submit(i, replica) for i in trajectories]
-    life = backend.rollout.engines._states[replica]
+    life = backend.rollout.engines.states[replica]
     full = 1 + (tokens - 1 + 9) // 10
     await spin(lambda: all(life.turns[i].generation.num_messages >= full for i in ids))
     return ids
@@ -94,7 +94,7 @@ def test_turns_beyond_the_limit_start_when_one_before_them_ends(tmp_path):
 def test_priority_is_sent_only_where_the_engine_orders_by_it(tmp_path, policy, sent):
     async def test(backend: FakeRollout) -> None:
         (submit_id,) = [backend.rollout.submit(0, priority=5)]
-        turn = backend.rollout.engines._states[0].turns[submit_id]
+        turn = backend.rollout.engines.states[0].turns[submit_id]
         assert turn.generation.request.priority == sent
         await backend.rollout.end_of(submit_id)
 
