@@ -485,26 +485,22 @@ class VllmEngines:
         Args:
             on_metrics: Called with each responding replica, its TP size and its metrics.
         """
-        up = [(replica_id, state.replica) for replica_id, state in self.states.items() if state.replica]
+        up = {replica_id: state.replica for replica_id, state in self.states.items() if state.replica}
         answers = await asyncio.gather(
-            *(replica.client.metrics() for _, replica in up), return_exceptions=True
+            *(each.client.metrics() for each in up.values()), return_exceptions=True
         )
-        polled = [
-            (replica_id, answer)
-            for (replica_id, replica), answer in zip(up, answers, strict=True)
-            if not isinstance(answer, BaseException) and self.states[replica_id].replica is replica
-        ]
-        replicas = dict(up)
-        for replica_id, metrics in polled:
-            replica = replicas[replica_id]
-            on_metrics(replica_id, replica, replica.plan.tp, metrics)
+        polled: dict[ReplicaId, EngineMetrics] = {}
+        for (replica_id, replica), answer in zip(up.items(), answers, strict=True):
+            if not isinstance(answer, BaseException) and self.states[replica_id].replica is replica:
+                polled[replica_id] = answer
+                on_metrics(replica_id, replica, replica.plan.tp, answer)
         if polled:
             self._emit(
                 ev.MetricsSampled(
-                    tuple(replica_id for replica_id, _ in polled),
-                    tuple(metrics.num_running for _, metrics in polled),
-                    tuple(metrics.num_waiting for _, metrics in polled),
-                    tuple(metrics.kv_used_fraction for _, metrics in polled),
+                    tuple(polled),
+                    tuple(metrics.num_running for metrics in polled.values()),
+                    tuple(metrics.num_waiting for metrics in polled.values()),
+                    tuple(metrics.kv_used_fraction for metrics in polled.values()),
                 )
             )
 
