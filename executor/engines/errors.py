@@ -35,7 +35,7 @@ class FeatureMissing(EngineError):
 
 
 class LoadFailed(EngineError):
-    """An engine's weight update failed at `stage`.
+    """An engine's weight update failed.
 
     Attributes:
         torn: Whether the weights may be partly replaced, so the engine must not serve. Otherwise the old
@@ -43,9 +43,8 @@ class LoadFailed(EngineError):
         late: Whether the failure was a timeout.
     """
 
-    def __init__(self, message: str, stage: str, torn: bool, late: bool) -> None:
+    def __init__(self, message: str, torn: bool, late: bool) -> None:
         super().__init__(message)
-        self.stage = stage
         self.torn = torn
         self.late = late
 

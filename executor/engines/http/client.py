@@ -345,18 +345,11 @@ class EngineClient:
 
     # Weights
 
-    async def pause(
-        self, mode: Literal["keep", "wait", "abort"] = "keep", timeout_s: float | None = None
-    ) -> None:
-        """Pause generation on the engine.
-
-        Args:
-            mode: `keep` freezes running requests until `resume`, `wait` lets them finish, and `abort` ends
-                them.
-        """
+    async def pause(self) -> None:
+        """Pause generation on the engine, which freezes running requests until `resume`."""
         await self._need("pause")
-        params = {"mode": mode, "clear_cache": "false"}
-        await self._http.read("POST", "/pause", timeout_s=timeout_s, params=params)
+        params = {"mode": "keep", "clear_cache": "false"}
+        await self._http.read("POST", "/pause", timeout_s=None, params=params)
 
     async def resume(self) -> None:
         """Resume generation after `pause`."""

@@ -119,7 +119,6 @@ class RankPosition:
 
     rank: int
     tp_rank: int
-    tp_size: int
     dp_rank: int
     dp_size: int
     pp_rank: int

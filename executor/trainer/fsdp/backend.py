@@ -59,7 +59,7 @@ def init_ranks(config: TrainerConfig, timeout_s: float) -> RankPosition:
     The default process group must exist.
     """
     rank, control = dist.get_rank(), dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s))
-    return RankPosition(rank, 0, 1, rank, dist.get_world_size(), 0, 1, control)
+    return RankPosition(rank, 0, rank, dist.get_world_size(), 0, 1, control)
 
 
 class FsdpBackend(Backend):

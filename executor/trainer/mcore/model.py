@@ -55,7 +55,6 @@ def init_ranks(config: TrainerConfig, timeout_s: float) -> RankPosition:
     return RankPosition(
         rank=dist.get_rank(),
         tp_rank=parallel_state.get_tensor_model_parallel_rank(),
-        tp_size=config.train_tp_size,
         dp_rank=parallel_state.get_data_parallel_rank(),
         dp_size=parallel_state.get_data_parallel_world_size(),
         pp_rank=parallel_state.get_pipeline_model_parallel_rank(),
