@@ -12,7 +12,6 @@ deleted after each copy, and at most `AT_ONCE` contexts are on disk at a time.
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -35,14 +34,6 @@ _METADATA_TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.005
 _HIGHEST_PRIORITY: Final = -(10**9)
 """A priority ahead of all turns, for engines that use priority scheduling."""
-
-
-@dataclass(frozen=True, slots=True)
-class Copied:
-    """The result of a KV cache copy between replicas: the number of tokens and bytes that the target loaded."""
-
-    num_tokens: int
-    num_bytes: int
 
 
 class Refused(Exception):
@@ -111,7 +102,7 @@ class KvMover:
         try:
             async with first.loading, second.loading, self._room:
                 started_s = self._now()
-                copied = await self._copy(f"m{action_id}", source, target, token_ids)
+                num_tokens, num_bytes = await self._copy(f"m{action_id}", source, target, token_ids)
         except Refused as error:
             event = ActionFailed(action_id, FailureKind.REFUSED, str(error))
         except (EngineError, TimeoutError, OSError) as error:
@@ -125,8 +116,8 @@ class KvMover:
                 action.trajectory_id,
                 action.source,
                 action.target,
-                copied.num_tokens,
-                copied.num_bytes,
+                num_tokens,
+                num_bytes,
                 started_s,
                 self._now(),
             )
@@ -136,7 +127,8 @@ class KvMover:
 
     async def _copy(
         self, name: str, source: ReplicaState, target: ReplicaState, token_ids: Sequence[int]
-    ) -> Copied:
+    ) -> tuple[int, int]:
+        """Copy the KV cache, and return the number of tokens and bytes that the target loaded."""
         sender, receiver = source.replica, target.replica
         assert self._folder is not None
         assert sender is not None
@@ -151,12 +143,12 @@ class KvMover:
         try:
             parked = await self._request_transfer(sender, context, PARK, name)
             if parked.cached_tokens <= 0:
-                return Copied(0, 0)
+                return 0, 0
             notes = await self._wait_for_shard_metadata(name, source.plan.tp)
             await self._request_transfer(receiver, context, FETCH, name)
             taken = self._num_tokens_loaded(name)
             num_bytes = sum(note.num_bytes for note in notes)
-            return Copied(taken, num_bytes * taken // notes[0].num_tokens)
+            return taken, num_bytes * taken // notes[0].num_tokens
         finally:
             kv_files.remove(self._folder, name)
 

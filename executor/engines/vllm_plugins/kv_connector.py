@@ -64,7 +64,6 @@ class LibraKvConnector(KVConnectorBase_V1):
         self._stores: list[Job] = []
         # Worker state.
         self._caches: dict[str, Any] = {}
-        self._stored: set[str] = set()
         self._failed_blocks: set[int] = set()
 
     # Scheduler side
@@ -171,14 +170,13 @@ class LibraKvConnector(KVConnectorBase_V1):
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
         """Write the queued KV blocks to disk, and return the requests whose blocks may be freed."""
-        for job in self._jobs().stores:
+        jobs = self._jobs().stores
+        for job in jobs:
             try:
                 self._store(job)
             except Exception as error:  # The caller that waits for the file will time out.
                 log.warning("KV %s cannot be parked: %s", job.name, error)
-            self._stored.add(job.request_id)
-        stored, self._stored = self._stored, set()
-        return stored or None, None
+        return {job.request_id for job in jobs} or None, None
 
     def _store(self, job: Job) -> None:
         rank = get_tensor_model_parallel_rank()
