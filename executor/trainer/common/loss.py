@@ -23,7 +23,7 @@ class Tokens:
     """
 
     logprobs: Tensor
-    entropies: Tensor | None
+    entropies: Tensor
 
 
 _NO_LOGPROB = -9999.0
@@ -102,7 +102,6 @@ def grpo_loss(
 
 def _sequence_mean(batch: Packed, cp_group: Any, values: Tensor) -> Tensor:
     """Replace each token's value with the mean over its sequence, across `cp_group` if given."""
-    assert batch.sequences is not None
     sequences, counted = on_device(batch.sequences), torch.stack([values, torch.ones_like(values)], 1)
     sums = counted.new_zeros(batch.num_sequences, 2).index_add(0, sequences, counted)
     if cp_group is not None and cp_group.size() > 1:
@@ -140,7 +139,6 @@ def micro_batch_loss(
     rollout, advantages, weights = map(on_device, (batch.rollout_logprobs, batch.advantages, batch.weights))
     mean = partial(_sequence_mean, batch, cp_group)
     loss, sums = grpo_loss(tokens.logprobs, rollout, reference, advantages, weights, config, before, mean)
-    assert tokens.entropies is not None
     sums["entropy"] = (tokens.entropies * (weights > 0)).sum()
     sums["replayed"] = loss.new_zeros((), dtype=torch.int64)
     return loss, sums

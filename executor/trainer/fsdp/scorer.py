@@ -12,7 +12,7 @@ from torch.utils.checkpoint import checkpoint
 
 from executor.trainer.batch import RAW, Softmax
 from executor.trainer.common.kernels import VocabLogprobs
-from executor.trainer.common.loss import Tokens, on_device, restricted
+from executor.trainer.common.loss import on_device, restricted
 from executor.trainer.fsdp import attention
 from executor.trainer.models.any_family import random_sample
 from executor.trainer.packing import Packed, Packer
@@ -123,13 +123,11 @@ class Scorer(nn.Module):
             use_cache=False,
             **inputs,
         ).last_hidden_state
-        found = self._score(
+        return self._score(
             hidden.flatten(0, 1).index_select(0, on_device(scored)), on_device(batch.targets), softmax
         )
-        assert found.entropies is not None
-        return found.logprobs, found.entropies
 
-    def _score(self, rows: Tensor, targets: Tensor, softmax: Softmax) -> Tokens:
+    def _score(self, rows: Tensor, targets: Tensor, softmax: Softmax) -> tuple[Tensor, Tensor]:
         """Score hidden states in chunks, recomputing all but the last chunk's logits in the backward pass."""
 
         def score(rows: Tensor, targets: Tensor) -> Any:
@@ -146,10 +144,10 @@ class Scorer(nn.Module):
         # Every weight still needs a gradient, because all ranks take part in its reduction.
         if not len(rows):
             nothing = self.head(rows).sum(-1).float()
-            return Tokens(nothing, nothing.detach())
+            return nothing, nothing.detach()
         *earlier, last = zip(rows.split(self._chunk_tokens), targets.split(self._chunk_tokens), strict=True)
         scored: list[Any] = [
             checkpoint(score, *chunk, use_reentrant=False, preserve_rng_state=False) for chunk in earlier
         ]
         logprobs, entropies = (torch.cat(parts) for parts in zip(*scored, score(*last), strict=True))
-        return Tokens(logprobs, entropies.detach())
+        return logprobs, entropies.detach()
