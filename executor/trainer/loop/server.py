@@ -81,7 +81,6 @@ class Server:
             owner = server
 
         self._http = ThreadingHTTPServer((host, port), Handler)
-        self._http.daemon_threads = True
         threading.Thread(target=self._http.serve_forever, daemon=True, name="http").start()
 
     def next(self, timeout_s: float) -> tuple[Command, Future[Any]] | None:
@@ -156,14 +155,11 @@ class _Handler(BaseHTTPRequestHandler):
             )
 
     def _reply(self, status: int, result: Any) -> None:
-        with contextlib.suppress(ConnectionError):  # The client has disconnected.
-            self._write(status, result)
-
-    def _write(self, status: int, result: Any) -> None:
         data = result if isinstance(result, bytes) else json.dumps(result).encode()
-        self.send_response(status)
-        self.send_header("Content-Length", str(len(data)))
-        if self.close_connection:
-            self.send_header("Connection", "close")
-        self.end_headers()
-        self.wfile.write(data)
+        with contextlib.suppress(ConnectionError):  # The client has disconnected.
+            self.send_response(status)
+            self.send_header("Content-Length", str(len(data)))
+            if self.close_connection:
+                self.send_header("Connection", "close")
+            self.end_headers()
+            self.wfile.write(data)
