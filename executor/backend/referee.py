@@ -61,9 +61,8 @@ class Referee:
         reports = [
             await each.retry() if each.retry else each for episode in group if (each := episode.report)
         ]
-        if not (judged := [each for each in reports if each.group_input]):
-            return [replace(each, waited_s=0.0) for each in reports]
-        scored = iter(await score_group(judged, state, self._group_trials))
+        judged = [each for each in reports if each.group_input]
+        scored = iter(await score_group(judged, state, self._group_trials) if judged else ())
         return [next(scored) if each.group_input else replace(each, waited_s=0.0) for each in reports]
 
     def settle_group(
