@@ -122,7 +122,7 @@ class TrainerHooks:
     checkpoint: Callable[[], Awaitable[None]]
     logged: Callable[[StepLog], None]
     trained: Callable[[int, list[Episode]], None] = lambda version, episodes: None
-    may_begin: Callable[[int], Awaitable[None]] | None = None
+    may_begin: Callable[[int], Awaitable[None]] = lambda version: asyncio.sleep(0)
 
 
 class RealTrainer:
@@ -155,7 +155,7 @@ class RealTrainer:
         publish: Callable[[int], Awaitable[None]],
         *,
         max_empty_batches: int,
-        before_step: Callable[[], Awaitable[None]] | None = None,
+        before_step: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
         temperature: float = 1.0,
         turn: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
         overlong: OverlongConfig | None = None,
@@ -222,8 +222,7 @@ class RealTrainer:
         The episodes are kept, so the train step can recompute any gradients that the trainer loses.
         """
         async with self._stepping:
-            if self._before_step is not None:
-                await self._before_step()
+            await self._before_step()
             piece = self._batch(action.group_ids)[0]
             async with self._turn():
                 self._on_begun()
@@ -275,11 +274,9 @@ class RealTrainer:
             pass
 
     async def _step(self, action_id: ActionId, group_ids: tuple[GroupId, ...]) -> None:
-        if self._hooks.may_begin is not None:
-            await self._hooks.may_begin(self._progress.version + 1)
+        await self._hooks.may_begin(self._progress.version + 1)
         async with self._stepping:
-            if self._before_step is not None:
-                await self._before_step()
+            await self._before_step()
             await self._train(action_id, group_ids)
 
     async def _train(self, action_id: ActionId, group_ids: tuple[GroupId, ...]) -> None:
