@@ -193,9 +193,8 @@ class Turn:
         self, result: GenerateResult
     ) -> tuple[int, int, int, int, int, WeightVersion, WeightVersion, int]:
         """Return the token counts and weight versions that `TurnFinished` and `TurnFailed` share, in field order."""
-        recomputed = [
-            mark for mark in self.marks if mark.recomputed
-        ]  # These weight loads count as preemptions.
+        # These weight loads count as preemptions.
+        recomputed = [mark for mark in self.marks if mark.recomputed]
         tokens = sum(self.prompt_tokens + _tokens_at(result, mark.num_messages) for mark in recomputed)
         cached = max(0, result.cached_tokens)
         return self.prompt_tokens, len(result.token_ids), cached, tokens, len(recomputed), *_versions(result)

@@ -305,9 +305,8 @@ class TrainerClient:
         task, death = asyncio.ensure_future(work), asyncio.ensure_future(self._died())
         try:
             await asyncio.wait({task, death}, return_when=asyncio.FIRST_COMPLETED)
-            if _may_be_rank_failure(
-                task
-            ):  # The connection breaks shortly before the process exit is detected.
+            # The connection breaks shortly before the process exit is detected.
+            if _may_be_rank_failure(task):
                 await asyncio.wait({death}, timeout=_DEATH_WAIT_S)
             if death.done() and (_may_be_rank_failure(task) or not task.done()):
                 raise TrainerLost(death.result())

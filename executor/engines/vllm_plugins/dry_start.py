@@ -36,9 +36,8 @@ def _pretend(gpu: dict[str, Any]) -> None:
     for name in (*_KERNELS, *_ATTENTION_KERNELS):
         sys.modules[f"vllm.{name}"] = type(sys)(name)
     modules: Any = sys.modules
-    modules["flashinfer"] = (
-        None  # With FlashInfer, TP would use a fused all-reduce, which imports the stubbed kernels.
-    )
+    # With FlashInfer, TP would use a fused all-reduce, which imports the stubbed kernels.
+    modules["flashinfer"] = None
     kernels: Any = importlib.import_module("torch").ops._C
     for name in _KERNEL_QUERIES:
         setattr(kernels, name, lambda capability: capability >= 89)

@@ -255,10 +255,7 @@ class GroupDrafts:
             self._libra_proposer = self._libra_proposer or _install_proposer(self.model_runner)
             if chunks:
                 self._libra_proposer.pool.add(np.frombuffer(base64.b64decode(chunks), np.int32))
-        except (
-            AttributeError,
-            RuntimeError,
-            ValueError,
-        ) as error:  # `weight_sync` explains why this must not raise.
+        except (AttributeError, RuntimeError, ValueError) as error:
+            # `weight_sync` explains why this must not raise.
             return {"error": first_line(error)}
         return {}

@@ -220,9 +220,8 @@ class _Server:
                 turn.due.clear()
                 if generating.done() or disconnect.done():
                     break
-                if (
-                    turn.engine_id in self._states
-                ):  # If the request has ended, its last token is held back and sent with the finish reason.
+                # If the request has ended, its last token is held back and sent with the finish reason.
+                if turn.engine_id in self._states:
                     turn.due_at = self._interval
                     await response.write({"choices": [turn.take()]})
             if generating.done():

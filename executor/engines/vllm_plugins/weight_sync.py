@@ -105,9 +105,8 @@ class _AbortableGroup:
         return self._error
 
     def destroy(self, why: str = "the group was closed") -> None:
-        self._error = (
-            self._error or why
-        )  # Set the error first, because an aborted broadcast returns as if it had succeeded.
+        # Set the error first, because an aborted broadcast returns as if it had succeeded.
+        self._error = self._error or why
         self._communicator.destroy()
 
 

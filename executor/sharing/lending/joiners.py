@@ -209,12 +209,9 @@ class Joiners:
         Raises:
             ResizeFailed: If joining fails. All the new replicas are killed first.
         """
-        loop, state, joining, numbers = (
-            asyncio.get_running_loop(),
-            LoanState.REQUESTED,
-            list[_Joiner](),
-            list[int](),
-        )
+        loop, state = asyncio.get_running_loop(), LoanState.REQUESTED
+        joining: list[_Joiner] = []
+        numbers: list[int] = []
         try:
             deadline_s = loop.time() + self._timeout_s
             async with asyncio.timeout_at(deadline_s):
@@ -270,9 +267,8 @@ class Joiners:
 
     async def _fetch(self, joiner: _Joiner, invited: dict[str, Any]) -> None:
         address = invited["host"], invited["port"], joiner.number
-        if (version := await _call_worker(joiner.worker.fetch, *address, self._timeout_s)) != invited[
-            "version"
-        ]:
+        version = await _call_worker(joiner.worker.fetch, *address, self._timeout_s)
+        if version != invited["version"]:
             raise UserError(f"joiner {joiner.number} has fetched version {version}, not {invited['version']}")
 
     async def _cancel_invitations(self, numbers: list[int]) -> None:

@@ -44,11 +44,8 @@ def score_written(
     except Exception as error:  # Neither transformers nor custom model code has a common exception class.
         is_fault = bool(found) and not isinstance(error, torch.OutOfMemoryError | MemoryError)
         cause = str(error).strip().partition("\n")[0][:200]
-        return {
-            "error"
-            if is_fault
-            else "skipped": f"transformers cannot run it ({type(error).__name__}: {cause})"
-        }
+        key = "error" if is_fault else "skipped"
+        return {key: f"transformers cannot run it ({type(error).__name__}: {cause})"}
     return found
 
 

@@ -84,9 +84,8 @@ class FsdpBackend(Backend):
     def optimizer(self) -> ShardAdam:
         optimizer, config = ShardAdam(self.policy.trained, self._adam), self._spec.config
         if config.dtype == "bfloat16" and not config.lora:
-            optimizer.dither_weights(
-                skipped=self.stream.source_float32()[0]
-            )  # `final/` saves the skipped weights unrounded.
+            # `final/` saves the skipped weights unrounded.
+            optimizer.dither_weights(skipped=self.stream.source_float32()[0])
         return optimizer
 
     @cached_property

@@ -39,8 +39,7 @@ def missing_kernels(folder: str | Path) -> tuple[str, ...]:
 def _is_importable(package: str) -> bool:
     try:
         importlib.import_module(package)
-    except (
-        Exception
-    ):  # A build for another torch version can raise anything, and transformers always falls back.
+    except Exception:
+        # A build for another torch version can raise anything, and transformers always falls back.
         return False
     return True
