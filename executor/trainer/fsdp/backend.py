@@ -59,7 +59,7 @@ def init_ranks(config: TrainerConfig, timeout_s: float) -> RankPosition:
     The default process group must exist.
     """
     rank, control = dist.get_rank(), dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s))
-    return RankPosition(rank, 0, 1, rank, dist.get_world_size(), 0, 1, control)
+    return RankPosition(rank, 0, rank, dist.get_world_size(), 0, 1, control)
 
 
 class FsdpBackend(Backend):
@@ -84,9 +84,8 @@ class FsdpBackend(Backend):
     def optimizer(self) -> ShardAdam:
         optimizer, config = ShardAdam(self.policy.trained, self._adam), self._spec.config
         if config.dtype == "bfloat16" and not config.lora:
-            optimizer.dither_weights(
-                skipped=self.stream.source_float32()[0]
-            )  # `final/` saves the skipped weights unrounded.
+            # `final/` saves the skipped weights unrounded.
+            optimizer.dither_weights(skipped=self.stream.source_float32()[0])
         return optimizer
 
     @cached_property
