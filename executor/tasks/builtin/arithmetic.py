@@ -53,16 +53,12 @@ class Arithmetic:
 
     def __init__(self, config: ArithmeticConfig) -> None:
         self.config = config
+        self.turn_rules = TurnRules(config.max_turn_tokens, config.allowed_characters)
         # The model writes expressions and no code, so no host is refused.
         self.sandbox = Sandbox(replace(config.sandbox, allow_unconfined=True))
         rng = stream(config.task_seed, "environment.arithmetic")
         # The problems may include duplicates.
         self.tasks = tuple(_make_task(config, prompt_id, rng) for prompt_id in range(config.num_tasks))
-
-    @property
-    def turn_rules(self) -> TurnRules:
-        """The token limit and allowed characters for each turn."""
-        return TurnRules(self.config.max_turn_tokens, self.config.allowed_characters)
 
     def reset(self, task: Task, rng: np.random.Generator) -> "ArithmeticEpisode":
         """Start an episode for `task`."""

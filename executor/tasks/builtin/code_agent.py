@@ -78,6 +78,8 @@ class CodeAgent:
 
     def __init__(self, config: CodeAgentConfig) -> None:
         self.config = config
+        stop = () if config.chat else closing_tags(TOOLS)
+        self.turn_rules = TurnRules(config.max_turn_tokens, config.allowed_characters, stop=stop)
         self._sandbox = Sandbox(config.sandbox)
         if config.data_path:
             with long_integers():
@@ -96,12 +98,6 @@ class CodeAgent:
         program = read_task(Row(row.values | {column: "?"}) if row.has(column) else row)
         task = read_prompt(ColumnsConfig(), row, (column,), chat=self.config.chat)
         return replace(task, solution=program.solution or task.solution), replace(program, question=task.text)
-
-    @property
-    def turn_rules(self) -> TurnRules:
-        """The token limit, allowed characters and stop strings for each turn."""
-        stop = () if self.config.chat else closing_tags(TOOLS)
-        return TurnRules(self.config.max_turn_tokens, self.config.allowed_characters, stop=stop)
 
     async def preflight(self) -> Sequence[str]:
         """Return lines that describe the dataset's size and the sandbox's isolation."""

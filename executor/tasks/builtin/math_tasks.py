@@ -22,7 +22,7 @@ from executor.tasks.builtin.answers import BOX, choice_of, has_whole_math_answer
 from executor.tasks.builtin.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
-from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
     HasTaskData,
@@ -90,15 +90,11 @@ class DapoMath(_MathProblems):
 
     def __init__(self, config: DapoMathConfig) -> None:
         self.config = config
+        self.turn_rules = turn_rules_of(config.dialogue, (PYTHON,) if config.tool == "python" else ())
         self._grader = MathGrader(config.grader)
         self._sandbox = Sandbox(config.sandbox) if config.tool == "python" else None
         made_up = samples.dapo_math_rows(config.num_tasks, config.task_seed)
         self._data = load_tasks(config.data_path, made_up, self._task_of, skip_bad_rows=config.skip_bad_rows)
-
-    @property
-    def turn_rules(self) -> TurnRules:
-        """The generation limits for each turn."""
-        return turn_rules_of(self.config.dialogue, (PYTHON,) if self.config.tool == "python" else ())
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """Start an episode for `task`."""
@@ -162,16 +158,12 @@ class Gsm8k(_MathProblems):
 
     def __init__(self, config: Gsm8kConfig) -> None:
         self.config = config
+        self.turn_rules = turn_rules_of(config.dialogue)
         self._grader = MathGrader(config.grader)
         made_up = samples.gsm8k_rows(config.num_tasks, config.task_seed)
         self._data = load_tasks(
             config.data_path, made_up, partial(_task_of, config), skip_bad_rows=config.skip_bad_rows
         )
-
-    @property
-    def turn_rules(self) -> TurnRules:
-        """The generation limits for each turn."""
-        return turn_rules_of(self.config.dialogue)
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """Start an episode for `task`."""

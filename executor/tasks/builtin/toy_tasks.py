@@ -52,6 +52,7 @@ class Lookup:
     def __init__(self, config: LookupConfig) -> None:
         self.config = config
         self._dialogue = DialogueConfig(max_turn_tokens=config.max_turn_tokens)
+        self.turn_rules = turn_rules_of(self._dialogue)
         count = config.num_test_tasks if config.split == "test" else config.num_tasks
         tasks: list[Task] = []
         for facts in islice(_sets_of_facts(config), -(-count // config.num_facts)):
@@ -61,11 +62,6 @@ class Lookup:
                     Task(len(tasks), f"{stated} What color is the {thing}?", color, {"facts": stated})
                 )
         self.tasks = tuple(tasks)
-
-    @property
-    def turn_rules(self) -> TurnRules:
-        """The token limit for the response."""
-        return turn_rules_of(self._dialogue)
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """Start a single-turn episode for `task`."""
@@ -108,6 +104,7 @@ class Compare:
     def __init__(self, config: CompareConfig) -> None:
         self.config = config
         self._dialogue = DialogueConfig(max_turn_tokens=config.max_turn_tokens)
+        self.turn_rules = turn_rules_of(self._dialogue)
         pairs = list(combinations(range(config.min_number, config.max_number + 1), 2))
         order = stream(config.task_seed, "environment.compare").permutation(len(pairs))
         # The splits are taken from opposite ends, so resizing one does not change the other.
@@ -123,11 +120,6 @@ class Compare:
             )
             for i, (a, b) in enumerate(asked)
         )
-
-    @property
-    def turn_rules(self) -> TurnRules:
-        """The token limit for the response."""
-        return turn_rules_of(self._dialogue)
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """Start a single-turn episode for `task`."""
@@ -158,6 +150,7 @@ class Cipher:
     def __init__(self, config: CipherConfig) -> None:
         self.config = config
         length = config.answer_length
+        self.turn_rules = TurnRules(max_tokens=length)  # Tokens beyond the answer's length earn no reward.
         # Use only the first characters, so that small codes need only lowercase letters and digits.
         used = CODE_CHARACTERS[: max(36, config.num_keys * length)]
         order = stream(config.code_seed, "environment.cipher").permutation(len(used))
@@ -166,11 +159,6 @@ class Cipher:
             Task(i, KEY_LETTERS[i] * config.key_repeats, shuffled[i * length : (i + 1) * length])
             for i in range(config.num_keys)
         )
-
-    @property
-    def turn_rules(self) -> TurnRules:
-        """A token limit equal to the answer's length in characters, since later tokens cannot earn reward."""
-        return TurnRules(max_tokens=self.config.answer_length)
 
     def reset(self, task: Task, rng: np.random.Generator) -> "CipherEpisode":
         """Start an episode for `task`."""
