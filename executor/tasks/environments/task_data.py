@@ -7,10 +7,9 @@ data file's duplicates for evaluation.
 import dataclasses
 import re
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass
 from typing import Any, Final
 
-from executor.tasks.datasets.loading import collect, load
+from executor.tasks.datasets.loading import Loaded, collect, load
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments.base import Message, Task
 from libra.config.tasks.parts import ColumnsConfig
@@ -186,49 +185,36 @@ def _reject_unsupported_content(row: Row, text: str) -> None:
         raise BadRow(f"{_TEMPLATE_OPTIONS} cannot be set by a row; move it to executor.{_TEMPLATE_OPTIONS}")
 
 
-@dataclass(frozen=True, slots=True)
-class TaskData:
-    """The tasks loaded from a dataset.
-
-    Attributes:
-        tasks: The deduplicated tasks, numbered from 0.
-        summary: A description of what was read, for the `check` command to print.
-        with_repeats: All tasks before deduplication and numbering. Empty without duplicates, and for synthetic rows.
-    """
-
-    tasks: tuple[Task, ...]
-    summary: str
-    with_repeats: tuple[Task, ...] = ()
-
-
 class HasTaskData:
     """A base class for an environment that keeps its dataset in `_data`."""
 
-    _data: TaskData
+    _data: Loaded[Task]
 
     @property
     def tasks(self) -> Sequence[Task]:
         """The deduplicated tasks."""
-        return self._data.tasks
+        return self._data.items
 
     def tasks_with_repeats(self) -> Sequence[Task]:
         """Return a task for each usable dataset row, including a data file's duplicates, for evaluation.
 
         Identical rows get the same `Task` object, and rows with the same question get the same `prompt_id`.
         """
-        by_prompt = {_dedup_key(task): task for task in self._data.tasks}
+        by_prompt = {_dedup_key(task): task for task in self._data.items}
         found: list[Task] = []
         for row in self._data.with_repeats:
             first = by_prompt[_dedup_key(row)]
             task = dataclasses.replace(row, prompt_id=first.prompt_id)
             found.append(first if task == first else task)
-        return found or list(self._data.tasks)
+        return found or list(self._data.items)
 
 
 def load_tasks(
     path: str, made_up: Iterable[dict[str, Any]], task_of: Callable[[Row], Task], *, skip_bad_rows: bool
-) -> TaskData:
+) -> Loaded[Task]:
     """Load and number the tasks from the dataset at `path`, or from the `made_up` rows if `path` is empty.
+
+    The result's `with_repeats` is not numbered, and is empty for `made_up` rows.
 
     Args:
         task_of: Converts a row to a task. It raises `BadRow` for an unusable row, or `LeftOut` to skip a row.
@@ -242,7 +228,7 @@ def load_tasks(
         rows = ((f"row {i}", Row(row)) for i, row in enumerate(made_up, 1))
         data = collect("made-up tasks", rows, task_of, key=_dedup_key, skip_bad_rows=skip_bad_rows)
     tasks = tuple(dataclasses.replace(task, prompt_id=i) for i, task in enumerate(data.items))
-    return TaskData(tasks, data.summary, data.with_repeats if path else ())
+    return dataclasses.replace(data, items=tasks, with_repeats=data.with_repeats if path else ())
 
 
 def _dedup_key(task: Task) -> Hashable:
