@@ -40,10 +40,7 @@ def required_answer_column(columns: ColumnsConfig, row: Row, usual: Sequence[str
     Raises:
         BadRow: If none is configured or found. The error says which key to set.
     """
-    column = answer_column(columns, row, usual)
-    if not columns.answer:
-        _require(row, column, "answer")
-    return column
+    return columns.answer or _required_column(row, usual, "answer")
 
 
 def read_prompt(columns: ColumnsConfig, row: Row, usual: Sequence[str], *, chat: bool = True) -> Task:
@@ -59,9 +56,7 @@ def read_prompt(columns: ColumnsConfig, row: Row, usual: Sequence[str], *, chat:
     Raises:
         BadRow: If the prompt is missing or unusable.
     """
-    column = columns.prompt or _first_present(row, usual)
-    if not columns.prompt:
-        _require(row, column, "prompt")
+    column = columns.prompt or _required_column(row, usual, "prompt")
     system: tuple[Message, ...] = ()
     if columns.system and row.value(columns.system) not in (None, ""):
         system = (Message("system", row.text(columns.system)),)
@@ -85,12 +80,14 @@ def read_prompt(columns: ColumnsConfig, row: Row, usual: Sequence[str], *, chat:
     return Task(0, text, meta=meta, messages=messages, tools=tools, solution=solution, place=row.place)
 
 
-def _require(row: Row, column: str, key: str) -> None:
+def _required_column(row: Row, usual: Sequence[str], key: str) -> str:
+    column = _first_present(row, usual)
     try:
         row.value(column)
     except BadRow as error:
         fix = (Key(f"workload.environment.columns.{key}"), " names another")
         raise BadRow(UserError(str(error), fix=fix)) from None
+    return column
 
 
 def _first_present(row: Row, names: Sequence[str]) -> str:
