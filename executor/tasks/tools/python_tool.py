@@ -29,9 +29,7 @@ argument would limit its length. `setquit` defines `exit`, which `-S` omits.
 _CALCULATOR = str(Path(calculator.__file__).resolve())
 
 
-async def run_python(
-    sandbox: Sandbox, code: str, *, stdin: str = "", time_limit_s: float | None = None, packages: bool = False
-) -> ToolResult:
+async def run_python(sandbox: Sandbox, code: str, *, stdin: str = "", packages: bool = False) -> ToolResult:
     """Run Python code in the sandbox, in a temporary folder, and return a result with its output.
 
     An uncaught exception fails the call.
@@ -43,9 +41,7 @@ async def run_python(
     source = code.encode("utf-8", "replace")
     # Run unbuffered, so that output is not lost if the program is killed.
     argv = (sys.executable, *options, "-u", "-c", _LOADER, str(len(source)))
-    return await sandbox.run(
-        argv, stdin=source + stdin.encode("utf-8", "replace"), time_limit_s=time_limit_s, folder=True
-    )
+    return await sandbox.run(argv, stdin=source + stdin.encode("utf-8", "replace"), folder=True)
 
 
 async def calculate(sandbox: Sandbox, expression: str, *, sleep_s: float = 0.0) -> ToolResult:

@@ -40,17 +40,16 @@ class Workspace:
 
 
 class Workspaces:
-    """Creates episodes' working folders in a private subfolder of `parent` (by default `TMPDIR`)."""
+    """Creates episodes' working folders in a private subfolder of `TMPDIR`."""
 
-    def __init__(self, parent: Path | None = None) -> None:
-        self._parent = parent
+    def __init__(self) -> None:
         self._root: Path | None = None
         self._let_go: Callable[[], object] | None = None
 
     def new(self) -> Workspace:
         """Create an empty working folder."""
         if self._root is None:
-            self._root = self._make_root(self._parent or Path(tempfile.gettempdir()))
+            self._root = self._make_root()
         return Workspace(self, Path(tempfile.mkdtemp(dir=self._root)))
 
     def close(self) -> None:
@@ -59,25 +58,21 @@ class Workspaces:
             self._let_go()
         self._root = self._let_go = None
 
-    def _make_root(self, parent: Path) -> Path:
-        for left in parent.glob(f"{_PREFIX}*"):
+    def _make_root(self) -> Path:
+        for left in Path(tempfile.gettempdir()).glob(f"{_PREFIX}*"):
             with contextlib.suppress(OSError):  # Another process is deleting it too, or another user owns it.
                 if left.stat().st_mtime < time.time() - _ABANDONED_AFTER_S and not is_in_use(left):
                     remove_tree(left)
-        root = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
+        root = Path(tempfile.mkdtemp(prefix=_PREFIX))
         lock = contextlib.ExitStack()
         lock.enter_context(in_use(root))
         reaper = Reaper()
         reaper.add(str(root), removal((), str(root.absolute())))
         lock.callback(reaper.close)
         lock.callback(reaper.discard, str(root))
-        self._let_go = weakref.finalize(self, _let_go, root, lock)
+        lock.callback(remove_tree, root)
+        self._let_go = weakref.finalize(self, lock.close)
         return root
-
-
-def _let_go(root: Path, lock: contextlib.ExitStack) -> None:
-    remove_tree(root)
-    lock.close()
 
 
 def remove_tree(path: Path) -> None:

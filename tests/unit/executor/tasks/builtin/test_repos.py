@@ -142,8 +142,9 @@ def test_settings_that_make_no_sense_are_refused(settings, words):
         R2EGymConfig(**settings)
 
 
-def test_a_workspace_goes_with_its_last_holder(tmp_path):
-    workspaces = Workspaces(tmp_path)
+def test_a_workspace_goes_with_its_last_holder(tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    workspaces = Workspaces()
     one, two = workspaces.new(), workspaces.new()
     (two.path / "file").touch()
     locked = one.path / "a" / "b"
@@ -165,15 +166,17 @@ def test_a_workspace_goes_with_its_last_holder(tmp_path):
     workspaces.close()
 
 
-def test_what_a_killed_process_left_is_removed_by_the_next(tmp_path):
+def test_what_a_killed_process_left_is_removed_by_the_next(tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     code = (
-        "import sys, time; from pathlib import Path; from executor.tasks.tools.workspace import Workspaces; "
-        f"w = Workspaces(Path({str(tmp_path)!r})); one = w.new(); print(one.path, flush=True); time.sleep(99)"
+        "import time; from executor.tasks.tools.workspace import Workspaces; "
+        "w = Workspaces(); one = w.new(); print(one.path, flush=True); time.sleep(99)"
     )
     with subprocess.Popen([sys.executable, "-c", code], cwd=ROOT, stdout=subprocess.PIPE, text=True) as other:
         left = Path(other.stdout.readline().strip())
         os.utime(left.parent, (time.time() - 999,) * 2)
-        own = Workspaces(tmp_path)
+        own = Workspaces()
         own.new()
         assert left.exists()  # it is in use
         other.kill()

@@ -50,7 +50,7 @@ def test_numerical_libraries_start_with_256_cores_in_view(tmp_path, modules):
 
 
 def test_a_stopped_program_returns_what_it_has_printed():
-    result = asyncio.run(run_python(Sandbox(SandboxConfig()), SLEEPER, time_limit_s=3))
+    result = asyncio.run(run_python(Sandbox(SandboxConfig(time_limit_s=3)), SLEEPER))
     assert (result.status, result.payload) == (ToolStatus.TIMEOUT, "found 42\n[timed out after 3 s]")
 
 

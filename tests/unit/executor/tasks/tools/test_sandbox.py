@@ -106,7 +106,7 @@ def test_time_is_limited_and_nothing_is_left():
 
     async def both():
         sandbox = box()
-        late = await run_python(sandbox, textwrap.dedent(escape.format(wait=True)), time_limit_s=3)
+        late = await run_python(box(time_limit_s=3), textwrap.dedent(escape.format(wait=True)))
         early = await run_python(sandbox, textwrap.dedent(escape.format(wait=False)))
         return await sandbox.isolation(), late, early
 
