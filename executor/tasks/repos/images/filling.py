@@ -44,25 +44,6 @@ _LOCK_FILE: Final = ".lock"
 _GB: Final = 1e9
 
 
-async def build(runtime: ContainerRuntime, source: str, entry: Path) -> str:
-    """Build an Apptainer image from `source` and move it to `entry` atomically. Return an error message or ""."""
-    (entry.parent / _PARTIAL).mkdir(exist_ok=True)
-    work = Path(tempfile.mkdtemp(dir=entry.parent / _PARTIAL))
-    draft, is_sif = work / "image", entry.name.endswith(SIF)
-    # The cache would duplicate each image in the home folder. A login node's /tmp is often small.
-    options = ["--disable-cache", *(() if is_sif else ("--sandbox", "--fix-perms"))]
-    options += [] if os.environ.get("APPTAINER_TMPDIR") else ["--tmpdir", str(work)]
-    try:
-        built = await runtime.tell(["apptainer", "build", *options, str(draft), source], b"", _BUILD_S)
-        if built.status is not ToolStatus.SUCCESS:
-            return reason_of(built)
-        await asyncio.to_thread(_flush, draft)
-        draft.rename(entry)
-        return ""
-    finally:
-        await asyncio.shield(asyncio.to_thread(remove_tree, work))
-
-
 def _flush(image: Path) -> None:
     """Fsync the image's files, so that a machine crash cannot leave an image with empty files."""
     for path in _files(image):
@@ -339,10 +320,23 @@ class Filling:
         return f"docker-archive:{archive}"
 
     async def _build(self, image: str, source: str) -> str:
+        """Build an Apptainer image from `source`, move it into the folder atomically, and return its path."""
         entry = self.folder.entry(image, is_unpacked=self.options.is_unpacked)
-        if reason := await build(self.runtime, source, entry):
-            raise EnvironmentFailed(reason)
-        return str(entry)
+        (entry.parent / _PARTIAL).mkdir(exist_ok=True)
+        work = Path(tempfile.mkdtemp(dir=entry.parent / _PARTIAL))
+        draft, is_sif = work / "image", entry.name.endswith(SIF)
+        # The cache would duplicate each image in the home folder. A login node's /tmp is often small.
+        options = ["--disable-cache", *(() if is_sif else ("--sandbox", "--fix-perms"))]
+        options += [] if os.environ.get("APPTAINER_TMPDIR") else ["--tmpdir", str(work)]
+        try:
+            argv = ["apptainer", "build", *options, str(draft), source]
+            built = await self.runtime.tell(argv, b"", _BUILD_S)
+            if built.status is not ToolStatus.SUCCESS:
+                raise EnvironmentFailed(reason_of(built))
+            await asyncio.to_thread(_flush, draft)
+            return str(draft.rename(entry))
+        finally:
+            await asyncio.shield(asyncio.to_thread(remove_tree, work))
 
     async def _validate_fix(self, row: DataRow, path: str) -> None:
         """Test a row's reference fix in a container, and record the result.
