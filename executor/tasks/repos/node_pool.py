@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from executor.system.clock import cancel_all
 from executor.system.launchers.base import Launcher, Node, NodeLost, Program, import_path
 from executor.system.launchers.local import last_lines
 from executor.system.launchers.reverse_connection import Connection, address_seen_from, call_from
@@ -228,10 +229,7 @@ class Pool:
 
     async def close(self) -> None:
         """Cancel pending starts and retries, and shut down the servers on all nodes."""
-        if tasks := [*self._retries.values(), *filter(None, [self._starting])]:
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
+        await cancel_all([*self._retries.values(), *filter(None, [self._starting])])
         links, self._links = self._links, {}
         await asyncio.gather(*(link.close() for link in links.values()))
 

@@ -349,15 +349,12 @@ class Filling:
         known = self.folder.problem_of(row.task)
         if known == "" or (known and not self.options.again):
             return
-        place = ContainerWorkspace(self.runtime, path)
-        try:
+        with contextlib.closing(ContainerWorkspace(self.runtime, path)) as place:
             problem = await place.open()
             if not place.has_started:
                 raise EnvironmentFailed(problem)
             if row.fix and not problem:
                 problem = await _problem_of_fix(place, row.task, row.fix, self.options.tests_time_limit_s)
-        finally:
-            place.close()
         if row.fix or problem:
             self.folder.record(row.task, row.place, problem)
 
