@@ -99,9 +99,15 @@ class RepairTask:
     hidden_test_command: str = LOCAL_TESTS
 
 
+def data_folder(data_path: str | Path) -> Path:
+    """Return the folder against which a dataset's relative paths are resolved."""
+    path = Path(data_path)
+    return path if path.is_dir() else path.parent
+
+
 def load_tasks(path: str, *, in_container: bool, skip_bad_rows: bool) -> Loaded[RepairTask]:
     """Load the repair tasks from the dataset at `path`. Raises UserError if it is unusable."""
-    folder = Path(path) if Path(path).is_dir() else Path(path).parent
+    folder = data_folder(path)
     return load(path, lambda row: read_task(row, folder, in_container), skip_bad_rows=skip_bad_rows)
 
 

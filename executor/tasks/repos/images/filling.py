@@ -21,11 +21,11 @@ from executor.tasks.datasets.loading import collect, read_rows
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.repos.container_commands import needs_unpacking, reason_of
 from executor.tasks.repos.containers import ContainerRuntime, ContainerWorkspace
-from executor.tasks.repos.images.folder import ImageFolder, data_folder, located
+from executor.tasks.repos.images.folder import ImageFolder, located
 from executor.tasks.repos.images.names import SIF, source_of
 from executor.tasks.repos.outcomes import credit, read_outcomes
 from executor.tasks.repos.startup_check import have_started, last_words
-from executor.tasks.repos.tasks import RepairTask, read_task
+from executor.tasks.repos.tasks import RepairTask, data_folder, read_task
 from executor.tasks.repos.workspaces import RepoWorkspace
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.workspace import remove_tree

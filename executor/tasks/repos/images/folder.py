@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 from executor.tasks.datasets.loading import Loaded, load
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
 from executor.tasks.repos.images.names import SIF, beside, entry_name, is_path
-from executor.tasks.repos.tasks import RepairTask, read_task
+from executor.tasks.repos.tasks import RepairTask, data_folder, read_task
 from executor.tasks.tools.private import hide
 from libra.record.versions import VERSION_KEY, stored_version
 
@@ -94,12 +94,6 @@ def _key(task: RepairTask) -> str:
     """Hash the fields that determine a task's reward, so that a corrected dataset row is tested again."""
     deciding = [task.image, task.issue, task.expected, task.hidden_test_command]
     return hashlib.sha256(json.dumps(deciding, sort_keys=True).encode()).hexdigest()[:32]
-
-
-def data_folder(data_path: str | Path) -> Path:
-    """Return the folder against which a dataset's relative paths are resolved."""
-    path = Path(data_path)
-    return path if path.is_dir() else path.parent
 
 
 def located(image: str, data_path: str | Path, images: ImageFolder | None) -> str | None:
