@@ -9,7 +9,7 @@ import json
 import os
 import signal
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -82,11 +82,7 @@ class Proxy:
                 data = json.dumps(body | {"stream_options": {"include_usage": True}}).encode()
         elif http.method == "POST":
             self._on_skipped(f"{http.path[:80]} is not Chat Completions")
-        headers = {
-            name.lower(): value
-            for name, value in http.headers.items()
-            if name.lower() not in _UNFORWARDED_HEADERS
-        }
+        headers = {name.lower(): value for name, value in _forwarded(http.headers)}
         if self._api_key is not None:
             headers.pop("authorization", None)
             headers |= {"authorization": f"Bearer {self._api_key}"} if self._api_key else {}
@@ -102,11 +98,7 @@ class Proxy:
             async with self._session.request(
                 http.method, url, data=data or None, headers=headers, allow_redirects=False
             ) as answer:
-                kept = {
-                    name: value
-                    for name, value in answer.headers.items()
-                    if name.lower() not in _UNFORWARDED_HEADERS
-                }
+                kept = dict(_forwarded(answer.headers))
                 if answer.status == 200 and answer.content_type == "text/event-stream":
                     hides_usage = body is not None and not protocol.wants_usage(body)
                     return await _relay(http, answer, web.StreamResponse(headers=kept), hides_usage, note)
@@ -131,6 +123,10 @@ class Proxy:
             self._on_skipped(f"it cannot be read: {str(error)[:120]}")
         else:
             on_answer(Exchange(request, message, reply, usage, asked_s, asyncio.get_running_loop().time()))
+
+
+def _forwarded(headers: Mapping[str, str]) -> list[tuple[str, str]]:
+    return [(name, value) for name, value in headers.items() if name.lower() not in _UNFORWARDED_HEADERS]
 
 
 async def _relay(
