@@ -135,7 +135,7 @@ class CheckedDialogue(Dialogue):
         assert outcome.score is not None
         if self.turns_left == 0:
             return outcome
-        return ToolCall(CHECKER, _make_checker(outcome.score))
+        return ToolCall(CHECKER, partial(_check_answer, outcome.score))
 
     def observe(self, result: ToolResult) -> Observation | End:
         """End the episode if the answer was correct, and otherwise show the checker's feedback."""
@@ -144,13 +144,10 @@ class CheckedDialogue(Dialogue):
         )
 
 
-def _make_checker(score: Callable[[], Awaitable[float]]) -> Callable[[], Awaitable[ToolResult]]:
-    async def check() -> ToolResult:
-        if await score() == 1.0:
-            return ToolResult(ToolStatus.SUCCESS, "The answer is right.", 0.0)
-        return ToolResult(ToolStatus.FAILURE, "The answer is not right. Try again.", 0.0)
-
-    return check
+async def _check_answer(score: Callable[[], Awaitable[float]]) -> ToolResult:
+    if await score() == 1.0:
+        return ToolResult(ToolStatus.SUCCESS, "The answer is right.", 0.0)
+    return ToolResult(ToolStatus.FAILURE, "The answer is not right. Try again.", 0.0)
 
 
 class Gsm8k(_MathProblems):

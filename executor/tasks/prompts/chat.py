@@ -229,11 +229,6 @@ class ChatTokens:
         variant.template_options, variant._continues = self.template_options | options, continues
         return variant
 
-    @property
-    def has_chat_template(self) -> bool:
-        """Whether the tokenizer has a chat template, without which observations cannot be messages."""
-        return bool(self._tokenizer.chat_template)
-
     def encode(self, text: str, *, plain: bool = False) -> list[int]:
         """Tokenize `text` without adding special tokens such as BOS.
 
@@ -492,7 +487,7 @@ class ChatTokens:
             raise UserError(f"an observation's token_ids must be integers from 0 ({error})") from error
 
     def _render(self, messages: Sequence[Mapping[str, Any]], tools: Any, *, prompt: bool) -> str:
-        if not self.has_chat_template:
+        if not self._tokenizer.chat_template:
             raise UserError(
                 "the model's tokenizer has no chat template",
                 fix=("set chat: false in ", Key("workload.environment"), ", or use a model that has one"),

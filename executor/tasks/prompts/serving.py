@@ -1,7 +1,7 @@
 """Config updates that make an exported model stop and render prompts as it did in training."""
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -57,9 +57,7 @@ def write_template_defaults(folder: Path, options: Mapping[str, Any]) -> None:
         atomic.write_file(path, defaults + path.read_text(encoding="utf-8"))
     for path in (folder / "tokenizer_config.json", folder / "chat_template.json"):
         if templates := (settings := _read(path)).get("chat_template"):
-            _write(
-                path, settings | {"chat_template": _each_template(templates, lambda text: defaults + text)}
-            )
+            _write(path, settings | {"chat_template": _prefixed(templates, defaults)})
 
 
 def serving_notes(stop: Sequence[str]) -> list[str]:
@@ -73,10 +71,10 @@ def serving_notes(stop: Sequence[str]) -> list[str]:
     )
 
 
-def _each_template(templates: Any, change: Callable[[str], str]) -> Any:
+def _prefixed(templates: Any, prefix: str) -> Any:
     if isinstance(templates, str):
-        return change(templates)
-    return [each | {"template": change(each["template"])} for each in templates]
+        return prefix + templates
+    return [each | {"template": prefix + each["template"]} for each in templates]
 
 
 def _read(path: Path) -> dict[str, Any]:
