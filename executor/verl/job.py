@@ -280,8 +280,7 @@ def _with_engines(hosted: HostedJob, costs: Document) -> Document:
 def _with_policy(document: Document, settings: Settings) -> Document:
     apply_overrides(document, deepcopy(_ROUTING_ONLY), "verl's settings")
     # In a pair, the name selects only a router, not a whole method, which verl could not run.
-    router = None if settings.policy is None else (settings.policy, None)
-    put_policies(document, {"routing": router}, settings.config)
+    put_policies(document, {"routing": (settings.policy, None)}, settings.config)
     if entries := own_policies(document):
         captured = CapturedPolicies(entries)
         check_can_travel(captured.snapshot)

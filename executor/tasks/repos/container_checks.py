@@ -44,10 +44,9 @@ _IN_SLURMS_CGROUP: Final = (
 
 
 class Mount(NamedTuple):
-    """An entry of /proc/self/mountinfo. `source` is the mounted folder's path in its own file system."""
+    """An entry of /proc/self/mountinfo."""
 
     inside: str
-    source: str
     kind: str
     is_writable: bool
 
@@ -134,12 +133,13 @@ def _foreign_mounts(lines: list[str], container: str, named: Sequence[Folder]) -
         before, separator, after = line.partition(" - ")
         if not separator:
             continue
+        # `source` is the mounted folder's path in its own file system.
         source, inside, options = map(_unescaped, before.split()[3:6])
         is_writable = "rw" in options.split(",")
         allowed = (*_KERNEL_MOUNTS, *(each.inside for each in named if each.mode == "rw" or not is_writable))
         is_expected = any(PurePosixPath(inside).is_relative_to(folder) for folder in allowed)
         if not (inside == "/" or is_expected or container in source or _ANONYMOUS_VOLUME.search(source)):
-            yield Mount(inside, source, after.split()[0], is_writable)
+            yield Mount(inside, after.split()[0], is_writable)
 
 
 def _access_test(mount: Mount) -> str:
