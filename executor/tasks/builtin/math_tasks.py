@@ -11,7 +11,7 @@ and the number.
 """
 
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -22,7 +22,7 @@ from executor.tasks.builtin.answers import BOX, choice_of, has_whole_math_answer
 from executor.tasks.builtin.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
-from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall
+from executor.tasks.environments.base import End, Observation, ParsedCall, StepOutcome, Task, ToolCall
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
     HasTaskData,
@@ -128,9 +128,9 @@ class DapoMath(_MathProblems):
 class CheckedDialogue(Dialogue):
     """An episode in which every turn is graded, and the model may retry a wrong answer while turns remain."""
 
-    def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
+    def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
         """Return a call to the answer checker, or end the episode on the last turn."""
-        outcome = super().step(turn_text, turn_token_ids)
+        outcome = super().step_parsed(turn_text, parsed)
         assert isinstance(outcome, End)
         assert outcome.score is not None
         if self.turns_left == 0:

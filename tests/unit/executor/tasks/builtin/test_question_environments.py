@@ -7,10 +7,11 @@ import numpy as np
 import pytest
 
 from executor.tasks.builtin import math_tasks
-from executor.tasks.builtin.math_tasks import CHECKER, DapoMath, Gsm8k
+from executor.tasks.builtin.dialogue import Toolbox
+from executor.tasks.builtin.math_tasks import CHECKER, CheckedDialogue, DapoMath, Gsm8k
 from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.datasets.__main__ import FILES, main, write_samples
-from executor.tasks.environments.base import End, Message, Observation
+from executor.tasks.environments.base import End, Message, Observation, ParsedCall, ToolCall
 from executor.tasks.environments.registry import find_environment
 from executor.tasks.repos.tiny import main as write_tiny
 from libra.config.tasks.parts import DialogueConfig
@@ -246,3 +247,14 @@ def test_a_folder_that_is_a_file_is_refused_in_one_line(tmp_path, capsys, write)
     with pytest.raises(SystemExit):
         write(str(taken))
     assert len(capsys.readouterr().err.splitlines()) == 1
+
+
+def test_the_checker_also_gets_a_turn_whose_call_the_engine_parsed():
+    async def score(text):
+        return 0.0
+
+    row_tools = [{"type": "function", "function": {"name": "add"}}]
+    episode = CheckedDialogue(DialogueConfig(max_turns=2), "2+2?", "", Toolbox(), score, row_tools=row_tools)
+    outcome = episode.step_parsed("Answer: 5", ParsedCall("add", "{}"))
+    assert isinstance(outcome, ToolCall)
+    assert outcome.name == CHECKER
