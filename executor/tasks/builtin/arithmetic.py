@@ -10,7 +10,7 @@ import numpy as np
 
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.prompts.actions import ANSWER, ActionReader, action_end
-from executor.tasks.prompts.tool_calls import HALF_CALL, failed_call
+from executor.tasks.prompts.tool_calls import HALF_CALL, Parameter, Tool, failed_call
 from executor.tasks.prompts.written_calls import TAGGED, without_thoughts
 from executor.tasks.tools.calculator import CalculatorError, evaluate
 from executor.tasks.tools.python_tool import calculate
@@ -23,19 +23,8 @@ from libra.core.streams import stream
 TOOL_NAME: Final = "calculator"
 _MAX_SHOWN_CHARACTERS = 400
 _SYSTEM = "Compute what you are asked with the calculator. Then say the result in <answer></answer>, as digits only."
-_TOOLS: Final = (
-    {
-        "type": "function",
-        "function": {
-            "name": TOOL_NAME,
-            "description": "Value of an arithmetic expression.",
-            "parameters": {
-                "type": "object",
-                "properties": {"expression": {"type": "string", "description": "such as (3+4)*12"}},
-                "required": ["expression"],
-            },
-        },
-    },
+_CALCULATOR: Final = Tool(
+    TOOL_NAME, "Value of an arithmetic expression.", {"expression": Parameter("such as (3+4)*12")}
 )
 
 
@@ -85,7 +74,7 @@ class ArithmeticEpisode(ActionReader):
         if not self._config.chat:
             return Observation(text=f"{self._task.text}=?\n")
         messages = (Message("system", _SYSTEM), Message("user", f"What is {self._task.text}?"))
-        return Observation(messages=messages, tools=_TOOLS)
+        return Observation(messages=messages, tools=(_CALCULATOR.schema,))
 
     def action_end(self, turn_text: str) -> int:
         """Return the index just past the turn's tool calls or answer, or 0 if absent or unclosed."""
