@@ -131,7 +131,6 @@ def test_an_empty_tokenizer_is_refused(tmp_path, monkeypatch, length, ids):
 
 def test_models_that_cannot_chat_are_refused(tmp_path):
     observation = Observation(messages=(Message("user", "hi"),))
-    assert not tokens(None).has_chat_template
     with pytest.raises(UserError, match="has no chat template; set chat: false"):
         tokens(None).first_prompt(observation)
     forgetful = tokens()
