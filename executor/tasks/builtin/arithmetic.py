@@ -10,7 +10,7 @@ import numpy as np
 
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.prompts.actions import ANSWER, ActionReader, action_end
-from executor.tasks.prompts.tool_calls import HALF_CALL, failed_call
+from executor.tasks.prompts.tool_calls import HALF_CALL, Parameter, Tool, failed_call
 from executor.tasks.prompts.written_calls import TAGGED, without_thoughts
 from executor.tasks.tools.calculator import CalculatorError, evaluate
 from executor.tasks.tools.python_tool import calculate
@@ -23,19 +23,8 @@ from libra.core.streams import stream
 TOOL_NAME: Final = "calculator"
 _MAX_SHOWN_CHARACTERS = 400
 _SYSTEM = "Compute what you are asked with the calculator. Then say the result in <answer></answer>, as digits only."
-_TOOLS: Final = (
-    {
-        "type": "function",
-        "function": {
-            "name": TOOL_NAME,
-            "description": "Value of an arithmetic expression.",
-            "parameters": {
-                "type": "object",
-                "properties": {"expression": {"type": "string", "description": "such as (3+4)*12"}},
-                "required": ["expression"],
-            },
-        },
-    },
+_CALCULATOR: Final = Tool(
+    TOOL_NAME, "Value of an arithmetic expression.", {"expression": Parameter("such as (3+4)*12")}
 )
 
 
@@ -53,16 +42,12 @@ class Arithmetic:
 
     def __init__(self, config: ArithmeticConfig) -> None:
         self.config = config
+        self.turn_rules = TurnRules(config.max_turn_tokens, config.allowed_characters)
         # The model writes expressions and no code, so no host is refused.
         self.sandbox = Sandbox(replace(config.sandbox, allow_unconfined=True))
         rng = stream(config.task_seed, "environment.arithmetic")
         # The problems may include duplicates.
         self.tasks = tuple(_make_task(config, prompt_id, rng) for prompt_id in range(config.num_tasks))
-
-    @property
-    def turn_rules(self) -> TurnRules:
-        """The token limit and allowed characters for each turn."""
-        return TurnRules(self.config.max_turn_tokens, self.config.allowed_characters)
 
     def reset(self, task: Task, rng: np.random.Generator) -> "ArithmeticEpisode":
         """Start an episode for `task`."""
@@ -89,7 +74,7 @@ class ArithmeticEpisode(ActionReader):
         if not self._config.chat:
             return Observation(text=f"{self._task.text}=?\n")
         messages = (Message("system", _SYSTEM), Message("user", f"What is {self._task.text}?"))
-        return Observation(messages=messages, tools=_TOOLS)
+        return Observation(messages=messages, tools=(_CALCULATOR.schema,))
 
     def action_end(self, turn_text: str) -> int:
         """Return the index just past the turn's tool calls or answer, or 0 if absent or unclosed."""

@@ -11,7 +11,7 @@ and the number.
 """
 
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -22,7 +22,7 @@ from executor.tasks.builtin.answers import BOX, choice_of, has_whole_math_answer
 from executor.tasks.builtin.dialogue import Dialogue, Toolbox, turn_rules_of
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
-from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.environments.base import End, Observation, ParsedCall, StepOutcome, Task, ToolCall
 from executor.tasks.environments.task_data import (
     GROUND_TRUTH,
     HasTaskData,
@@ -90,15 +90,11 @@ class DapoMath(_MathProblems):
 
     def __init__(self, config: DapoMathConfig) -> None:
         self.config = config
+        self.turn_rules = turn_rules_of(config.dialogue, (PYTHON,) if config.tool == "python" else ())
         self._grader = MathGrader(config.grader)
         self._sandbox = Sandbox(config.sandbox) if config.tool == "python" else None
         made_up = samples.dapo_math_rows(config.num_tasks, config.task_seed)
         self._data = load_tasks(config.data_path, made_up, self._task_of, skip_bad_rows=config.skip_bad_rows)
-
-    @property
-    def turn_rules(self) -> TurnRules:
-        """The generation limits for each turn."""
-        return turn_rules_of(self.config.dialogue, (PYTHON,) if self.config.tool == "python" else ())
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """Start an episode for `task`."""
@@ -132,14 +128,14 @@ class DapoMath(_MathProblems):
 class CheckedDialogue(Dialogue):
     """An episode in which every turn is graded, and the model may retry a wrong answer while turns remain."""
 
-    def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
+    def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
         """Return a call to the answer checker, or end the episode on the last turn."""
-        outcome = super().step(turn_text, turn_token_ids)
+        outcome = super().step_parsed(turn_text, parsed)
         assert isinstance(outcome, End)
         assert outcome.score is not None
         if self.turns_left == 0:
             return outcome
-        return ToolCall(CHECKER, _make_checker(outcome.score))
+        return ToolCall(CHECKER, partial(_check_answer, outcome.score))
 
     def observe(self, result: ToolResult) -> Observation | End:
         """End the episode if the answer was correct, and otherwise show the checker's feedback."""
@@ -148,13 +144,10 @@ class CheckedDialogue(Dialogue):
         )
 
 
-def _make_checker(score: Callable[[], Awaitable[float]]) -> Callable[[], Awaitable[ToolResult]]:
-    async def check() -> ToolResult:
-        if await score() == 1.0:
-            return ToolResult(ToolStatus.SUCCESS, "The answer is right.", 0.0)
-        return ToolResult(ToolStatus.FAILURE, "The answer is not right. Try again.", 0.0)
-
-    return check
+async def _check_answer(score: Callable[[], Awaitable[float]]) -> ToolResult:
+    if await score() == 1.0:
+        return ToolResult(ToolStatus.SUCCESS, "The answer is right.", 0.0)
+    return ToolResult(ToolStatus.FAILURE, "The answer is not right. Try again.", 0.0)
 
 
 class Gsm8k(_MathProblems):
@@ -162,16 +155,12 @@ class Gsm8k(_MathProblems):
 
     def __init__(self, config: Gsm8kConfig) -> None:
         self.config = config
+        self.turn_rules = turn_rules_of(config.dialogue)
         self._grader = MathGrader(config.grader)
         made_up = samples.gsm8k_rows(config.num_tasks, config.task_seed)
         self._data = load_tasks(
             config.data_path, made_up, partial(_task_of, config), skip_bad_rows=config.skip_bad_rows
         )
-
-    @property
-    def turn_rules(self) -> TurnRules:
-        """The generation limits for each turn."""
-        return turn_rules_of(self.config.dialogue)
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """Start an episode for `task`."""

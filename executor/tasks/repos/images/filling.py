@@ -21,11 +21,11 @@ from executor.tasks.datasets.loading import collect, read_rows
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.repos.container_commands import needs_unpacking, reason_of
 from executor.tasks.repos.containers import ContainerRuntime, ContainerWorkspace
-from executor.tasks.repos.images.folder import ImageFolder, data_folder, located
+from executor.tasks.repos.images.folder import ImageFolder, located
 from executor.tasks.repos.images.names import SIF, source_of
 from executor.tasks.repos.outcomes import credit, read_outcomes
 from executor.tasks.repos.startup_check import have_started, last_words
-from executor.tasks.repos.tasks import RepairTask, read_task
+from executor.tasks.repos.tasks import RepairTask, data_folder, read_task
 from executor.tasks.repos.workspaces import RepoWorkspace
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.workspace import remove_tree
@@ -42,25 +42,6 @@ COLUMNS: Final = ("parsed_commit_content", "patch")
 
 _LOCK_FILE: Final = ".lock"
 _GB: Final = 1e9
-
-
-async def build(runtime: ContainerRuntime, source: str, entry: Path) -> str:
-    """Build an Apptainer image from `source` and move it to `entry` atomically. Return an error message or ""."""
-    (entry.parent / _PARTIAL).mkdir(exist_ok=True)
-    work = Path(tempfile.mkdtemp(dir=entry.parent / _PARTIAL))
-    draft, is_sif = work / "image", entry.name.endswith(SIF)
-    # The cache would duplicate each image in the home folder. A login node's /tmp is often small.
-    options = ["--disable-cache", *(() if is_sif else ("--sandbox", "--fix-perms"))]
-    options += [] if os.environ.get("APPTAINER_TMPDIR") else ["--tmpdir", str(work)]
-    try:
-        built = await runtime.tell(["apptainer", "build", *options, str(draft), source], b"", _BUILD_S)
-        if built.status is not ToolStatus.SUCCESS:
-            return reason_of(built)
-        await asyncio.to_thread(_flush, draft)
-        draft.rename(entry)
-        return ""
-    finally:
-        await asyncio.shield(asyncio.to_thread(remove_tree, work))
 
 
 def _flush(image: Path) -> None:
@@ -339,10 +320,23 @@ class Filling:
         return f"docker-archive:{archive}"
 
     async def _build(self, image: str, source: str) -> str:
+        """Build an Apptainer image from `source`, move it into the folder atomically, and return its path."""
         entry = self.folder.entry(image, is_unpacked=self.options.is_unpacked)
-        if reason := await build(self.runtime, source, entry):
-            raise EnvironmentFailed(reason)
-        return str(entry)
+        (entry.parent / _PARTIAL).mkdir(exist_ok=True)
+        work = Path(tempfile.mkdtemp(dir=entry.parent / _PARTIAL))
+        draft, is_sif = work / "image", entry.name.endswith(SIF)
+        # The cache would duplicate each image in the home folder. A login node's /tmp is often small.
+        options = ["--disable-cache", *(() if is_sif else ("--sandbox", "--fix-perms"))]
+        options += [] if os.environ.get("APPTAINER_TMPDIR") else ["--tmpdir", str(work)]
+        try:
+            argv = ["apptainer", "build", *options, str(draft), source]
+            built = await self.runtime.tell(argv, b"", _BUILD_S)
+            if built.status is not ToolStatus.SUCCESS:
+                raise EnvironmentFailed(reason_of(built))
+            await asyncio.to_thread(_flush, draft)
+            return str(draft.rename(entry))
+        finally:
+            await asyncio.shield(asyncio.to_thread(remove_tree, work))
 
     async def _validate_fix(self, row: DataRow, path: str) -> None:
         """Test a row's reference fix in a container, and record the result.
@@ -355,15 +349,12 @@ class Filling:
         known = self.folder.problem_of(row.task)
         if known == "" or (known and not self.options.again):
             return
-        place = ContainerWorkspace(self.runtime, path)
-        try:
+        with contextlib.closing(ContainerWorkspace(self.runtime, path)) as place:
             problem = await place.open()
             if not place.has_started:
                 raise EnvironmentFailed(problem)
             if row.fix and not problem:
                 problem = await _problem_of_fix(place, row.task, row.fix, self.options.tests_time_limit_s)
-        finally:
-            place.close()
         if row.fix or problem:
             self.folder.record(row.task, row.place, problem)
 
