@@ -402,6 +402,11 @@ class Spec:
         self.document.origins[tuple(key.split("."))] = origin
         self.chosen[key] = value, origin
 
+    def assign(self, key: str, value: Any, origin: Origin) -> None:
+        """Set a dotted key to a derived value and record its origin, without storing it in the config tree."""
+        setattr(*self._holder(key), value)
+        self.credit(key, value, origin)
+
     def error(self, key: str, problem: str) -> UserError:
         """Return an error about a key, which cites the file and line that set it."""
         return UserError(problem, place=origin_at(self.document, key), key=key)

@@ -153,8 +153,7 @@ def _derive_planner(spec: Spec) -> None:
             key="policies.planning",
         )
     if experiment.global_resource_planner.enabled is None:
-        experiment.global_resource_planner.enabled = True
-        spec.credit(f"{_PLANNER}.enabled", True, origin)
+        spec.assign(f"{_PLANNER}.enabled", True, origin)
 
 
 def _choose_policies(experiment: ExperimentConfig, spec: Spec) -> dict[Role, ChosenPolicy]:

@@ -37,11 +37,9 @@ def derive_limits(spec: Spec) -> None:
     """Set an unset staleness bound, and default `max_concurrent_rollouts` to what that bound allows."""
     experiment = spec.experiment
     if experiment.max_head_offpolicyness is None:
-        experiment.max_head_offpolicyness = _staleness_bound(spec)
-        spec.credit(AGE, experiment.max_head_offpolicyness, CHOSEN)
+        spec.assign(AGE, _staleness_bound(spec), CHOSEN)
     if experiment.max_concurrent_rollouts is None:
-        experiment.max_concurrent_rollouts = _window(spec) if spec.train_gpus != 0 else NO_LIMIT_IN_FLIGHT
-        spec.credit(IN_FLIGHT, experiment.max_concurrent_rollouts, CHOSEN)
+        spec.assign(IN_FLIGHT, _window(spec) if spec.train_gpus != 0 else NO_LIMIT_IN_FLIGHT, CHOSEN)
 
 
 def _window(spec: Spec) -> int:

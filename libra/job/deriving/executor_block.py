@@ -117,8 +117,7 @@ def derive_kv_cache(spec: Spec, executor: ExecutorConfig) -> None:
             _KV_BYTES,
             f"{given}, but in a real job it follows from {_REAL_KV_BYTES}, which makes it {size}; leave it out",
         )
-    rollout.kv_cache_bytes = size
-    spec.credit(_KV_BYTES, size, origin)
+    spec.assign(_KV_BYTES, size, origin)
 
 
 def derive_api_server(spec: Spec, executor: ExecutorConfig) -> None:

@@ -161,8 +161,7 @@ def derive_model(spec: Spec) -> None:
     """
     given = spec.experiment.model_arch_config
     if given is None:
-        spec.experiment.model_arch_config = model = _located_trained_model(spec)
-        spec.credit(SIMULATED_MODEL, model, origin_at(spec.document, _TRAINED))
+        spec.assign(SIMULATED_MODEL, _located_trained_model(spec), origin_at(spec.document, _TRAINED))
         return
     is_kept = origin_at(spec.document, SIMULATED_MODEL) == KEPT_DEFAULT
     if not (spec.is_on_cpu or is_kept) and (problem := other_model(spec)):

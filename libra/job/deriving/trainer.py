@@ -68,9 +68,8 @@ def derive_profile(spec: Spec) -> None:
     is_partial = 0 < (optimizer.optimizer_offload_fraction or 0) < 1
     # A null, as in a resolved config, leaves offloading to the memory plan.
     if is_partial and not (has_key(spec.document, _OFFLOAD) or spec.document.stored):
-        optimizer.optimizer_cpu_offload = True
         fraction = origin_at(spec.document, "trainer.optimizer.optimizer_offload_fraction")
-        spec.credit(_OFFLOAD, True, fraction)
+        spec.assign(_OFFLOAD, True, fraction)
     if not runs_as_libra(spec):
         return
     starts_engines = abilities_of(spec.executor.launcher).starts_engines
@@ -78,8 +77,7 @@ def derive_profile(spec: Spec) -> None:
     trainer.implementation = trainer.implementation or "libra"
     _derive_loss_defaults(spec)
     if trainer.implementation == "libra" and not trainer.fsdp and (cause := _needs_fsdp(spec)):
-        trainer.fsdp = True
-        spec.credit("trainer.fsdp", True, origin_at(spec.document, cause))
+        spec.assign("trainer.fsdp", True, origin_at(spec.document, cause))
 
 
 def _needs_fsdp(spec: Spec) -> str:
@@ -149,16 +147,12 @@ def _derive_from_loss(spec: Spec, executor: ExecutorConfig) -> None:
         ("cost.train.recompute_logprobs", train.recompute_logprobs, has_extra_pass, "trainer.mini_batches"),
     ):
         if given is None:
-            spec.credit(key, value, origin_at(spec.document, cause) if value else DEFAULT)
+            spec.assign(key, value, origin_at(spec.document, cause) if value else DEFAULT)
         elif given != value and (spec.runs or spec.executor.model_path or grpo.kl_coef):
             problem = (
                 f"{shown(given)}, but in a real job it follows from {cause}, which makes it {shown(value)}"
             )
             raise spec.error(key, f"{problem}; leave it out")
-    if trainer.reference_model is None:
-        trainer.reference_model = grpo.kl_coef > 0
-    if train.recompute_logprobs is None:
-        train.recompute_logprobs = has_extra_pass
 
 
 def _derive_micro_batch_tokens(spec: Spec) -> None:
@@ -176,8 +170,7 @@ def _derive_micro_batch_tokens(spec: Spec) -> None:
         return
     origin, other = origin_at(spec.document, _SIZE), origin_at(spec.document, _TOKENS)
     if not tokens or origin.rank > other.rank:
-        trainer.micro_batch_tokens = size * longest
-        spec.credit(_TOKENS, size * longest, origin)
+        spec.assign(_TOKENS, size * longest, origin)
     elif other.rank > origin.rank:
         spec.unset(_SIZE)
     else:
