@@ -12,7 +12,6 @@ from libra.job.deriving.context import (
     derive_lengths,
     derive_preset,
     short_context_warnings,
-    turns_of,
 )
 from libra.job.deriving.hardware import derive_hardware, derive_model, expand_max_counts, require_inputs
 from libra.job.deriving.mix import derive_mix
@@ -40,7 +39,7 @@ def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
         derive_profile(spec)
         derive_limits(spec)
         if "sim" in spec.document.tree:  # Config version 2 did not always store the preset that it simulated.
-            derive_preset(spec, turns_of(spec).most)
+            derive_preset(spec)
     else:
         before, after = _derive_sizes(spec, has_lengths)
     expand_max_counts(spec)
@@ -69,7 +68,7 @@ def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
     derive_limits(spec)
     derive_lengths(spec, table, partial(has_room_for, spec))
     cut_at_model_limit(spec)
-    assumed = derive_preset(spec, turns_of(spec).most)
+    assumed = derive_preset(spec)
     notes = [*(assumed if plays_lengths else []), *short_context_warnings(spec)]
     if spec.needs_data and spec.executor.model_path:
         notes.append(

@@ -201,9 +201,7 @@ def _simulated_turn_tokens(spec: Spec, table: RecordedSizes | None) -> int:
     """Return the tokens of the longest turn in a user-chosen `workload.simulated`, rounded up, or 0."""
     simulated = spec.environment and spec.environment.simulated
     longest = table.longest_turn_tokens if table else 0
-    if isinstance(simulated, PresetWorkload) and simulated.preset not in _task_presets(
-        spec, turns_of(spec).most
-    ):
+    if isinstance(simulated, PresetWorkload) and simulated.preset not in _task_presets(spec):
         longest = int(SyntheticSource(simulated, seed=0, n_samples=16).chunk(0).output_tokens.max())
     return ceil(longest / _UNIT) * _UNIT
 
@@ -283,17 +281,17 @@ def _names(spec: Spec) -> list[str]:
     return names
 
 
-def _task_presets(spec: Spec, num_turns: int) -> list[str]:
+def _task_presets(spec: Spec) -> list[str]:
     """Return the synthetic workload presets that can simulate the job's task, best first."""
     kind = spec.environment and spec.environment.environment.get("kind")
     names = [own] if (own := own_preset(kind)) else []
-    if num_turns > 1 and kind != _ONE_TURN_PRESET:
+    if turns_of(spec).most > 1 and kind != _ONE_TURN_PRESET:
         # The calculator tool of `arithmetic` returns immediately and needs no container.
         names += [_SHORT_AGENT_PRESET] if kind == "arithmetic" else [_AGENT_PRESET, _SHORT_AGENT_PRESET]
     return [*names, _ONE_TURN_PRESET] if spec.executor.model_path else names
 
 
-def derive_preset(spec: Spec, num_turns: int) -> list[str]:
+def derive_preset(spec: Spec) -> list[str]:
     """Default `workload.simulated` to the first synthetic preset that suits the task and whose prompts fit.
 
     Returns notes on what the preset assumes. The key stays unset if no preset fits.
@@ -302,9 +300,7 @@ def derive_preset(spec: Spec, num_turns: int) -> list[str]:
     if workload is None or workload.simulated is not None:
         return []
     fitting = (
-        each
-        for each in _task_presets(spec, num_turns)
-        if context > load_preset(each).first_prompt_tokens.maximum
+        each for each in _task_presets(spec) if context > load_preset(each).first_prompt_tokens.maximum
     )
     if (name := next(fitting, None)) is None:
         return []

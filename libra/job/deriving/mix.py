@@ -16,7 +16,6 @@ from libra.job.deriving.context import (
     derive_lengths,
     derive_preset,
     short_context_warnings,
-    turns_of,
 )
 from libra.job.deriving.episodes import derive_episodes
 from libra.job.deriving.table import RecordedSizes, derive_sizes, derive_tokenizer, played_table, table_of
@@ -65,7 +64,7 @@ def derive_mix(spec: Spec, mix: MixWorkload, fits: Callable[[int], bool]) -> tup
     for name in mix.sources:
         with _as_job(spec, name) as own:
             cut_at_model_limit(own)
-            assumed += (about_source(each, name) for each in derive_preset(own, turns_of(own).most))
+            assumed += (about_source(each, name) for each in derive_preset(own))
             notes += (about_source(each, name) for each in short_context_warnings(own))
     return notes, assumed
 
