@@ -43,8 +43,7 @@ def _expand_table(document: Document) -> None:
     The workload may be a bare path, or a mapping with `path` and no `kind`.
     """
     for key in (key + inner for key in workload_keys(document) for inner in ("", ".simulated")):
-        section, _, name = key.rpartition(".")
-        value = (_section(document, section) if section else document.tree).get(name)
+        value = value_of(document.tree, key)
         folder = document.folder_of((*key.split("."), "path"))  # This also works for a bare path.
         if isinstance(value, str) and ("." in value or "/" in value or _is_folder(folder, value)):
             document.replace(key, {"path": value}, document.origin(tuple(key.split("."))))
@@ -125,7 +124,7 @@ def short_key_errors(document: Document) -> list[UserError]:
         UserError(f"is required, for example {short}: {example}", place=document.source, key=short)
         for short, (key, example) in _KEYS.items()
         if tasks.get("kind") == "dataset"
-        and not _section(document, key.rpartition(".")[0]).get(key.rpartition(".")[2])
+        and not value_of(document.tree, key)
         and not (short == "reward" and tasks.get("rewards"))
     ]
 
