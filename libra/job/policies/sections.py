@@ -1,8 +1,7 @@
 """Reads and checks the config section of each scheduling policy role, such as routing or admission."""
 
 from collections.abc import Iterator
-from dataclasses import Field
-from typing import Any, Final
+from typing import Final
 
 from libra.config.document import apply_overrides
 from libra.config.reading.tree import Document, KeyPath, Tree
@@ -149,7 +148,7 @@ def inherit_settings(arm: Document, base: Document) -> list[str]:
         missing = {name: value for name, value in offered.items() if name not in named}
         if not missing:
             continue
-        ours, theirs = _fields_of(arm, role), _fields_of(base, role)
+        ours, theirs = (policy_fields(each, role, f"{section}.{kind_key(role)}") for each in (arm, base))
         for name, value in missing.items():
             if name in ours and ours[name] is theirs.get(name):
                 key = f"{section}.{name}"
@@ -170,8 +169,3 @@ def _settings_of(document: Document, role: Role, *, with_alias: bool = True) -> 
     if with_alias and role == "routing" and kind in ROUTER_ALIASES:
         settings.setdefault("load_balance_strategy", ROUTER_ALIASES[kind])
     return settings
-
-
-def _fields_of(document: Document, role: Role) -> dict[str, Field[Any]]:
-    key = f"{section_key(role)}.{kind_key(role)}"
-    return policy_fields(role, value_at(document, key), document.folder_of(tuple(key.split("."))))
