@@ -40,7 +40,8 @@ def problem_of(resolved: Resolved, abilities: TrainerAbilities | None = None, nu
     experiment, router = resolved.experiment, resolved.policies["routing"].config
     problem = planning_problem(experiment, router, abilities, num_gpus)
     problem = replace(problem, least_trajectory_s=least_trajectory_s(resolved, problem))
-    return replace(problem, trainer=_user_trainer_config(resolved), kept_share=kept_share(resolved))
+    trainer = TrainerLayoutConfig(**_user_trainer_settings(resolved))
+    return replace(problem, trainer=trainer, kept_share=kept_share(resolved))
 
 
 def solver_of(
@@ -95,27 +96,19 @@ def _without_user_trainer_keys(settings: dict[str, Any], resolved: Resolved) -> 
 
     The plan has the same values for these keys, and overwriting them would lose their recorded file and line.
     """
-    own = {
-        f"trainer.{field.name}" for field in fields(TrainerLayoutConfig) if _is_user_set(field.name, resolved)
-    }
+    own = {f"trainer.{name}" for name in _user_trainer_settings(resolved)}
     return {key: value for key, value in settings.items() if key not in own}
 
 
-def _user_trainer_config(resolved: Resolved) -> TrainerLayoutConfig:
-    """Return the `trainer` section with planner-chosen values reset, so that the next plan may change them."""
+def _user_trainer_settings(resolved: Resolved) -> dict[str, Any]:
+    """Return the `trainer` settings that differ from their defaults, except those that a plan chose."""
     trainer, unset = resolved.experiment.trainer, TrainerLayoutConfig()
-    planned = [field.name for field in fields(trainer) if not _is_user_set(field.name, resolved)]
-    return replace(trainer, **{name: getattr(unset, name) for name in planned})
-
-
-def _is_user_set(name: str, resolved: Resolved) -> bool:
-    trainer = resolved.experiment.trainer
-    is_given = getattr(trainer, name) != getattr(TrainerLayoutConfig(), name)
-    return is_given and resolved.document.origin(("trainer", name)) not in (
-        PLANNED,
-        PLANNED_BEFORE,
-        RESUMED_PLAN,
-    )
+    return {
+        field.name: getattr(trainer, field.name)
+        for field in fields(trainer)
+        if getattr(trainer, field.name) != getattr(unset, field.name)
+        and resolved.document.origin(("trainer", field.name)) not in (PLANNED, PLANNED_BEFORE, RESUMED_PLAN)
+    }
 
 
 def _evaluation(experiment: ExperimentConfig, evaluate: Evaluator | None) -> Evaluation | None:
