@@ -62,39 +62,26 @@ def require_model_and_engines(resolved: Resolved, model: Model, installed: Insta
         rule()
 
 
-def obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError]:
-    """Return the config errors that would stop the real executor from running this job.
+def setup_obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError]:
+    """Return the config errors that would stop a real run, ignoring a missing model, tasks or trainer.
 
     The checks use the simulated model and assume no particular vLLM version.
 
     Args:
         given: Simulator-only policy inputs to allow anyway, such as knowledge of the future.
     """
-    return _collect_errors([*_input_rules(resolved), *_offline_rules(resolved, given)])
-
-
-def setup_obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError]:
-    """Return the config errors that would stop a real run, ignoring a missing model, tasks or trainer."""
     return _collect_errors(_offline_rules(resolved, given))
 
 
-def _engine_obstacles(resolved: Resolved) -> list[UserError]:
-    """Return the config errors that would stop vLLM from starting under any RL framework."""
-    model = find_model(resolved.experiment.model_arch_config)
-    rollout = resolved.experiment.heterogeneous_rollout
-    rules: list[Rule] = [
-        partial(
-            engines.check_engine_tp, rollout.tp_list(), fast_rollouts.as_served(model, resolved.experiment)
-        )
-    ]
-    if rollout.engine.speculation.draft_model:
-        draft = rollout.engine.speculation
-        rules.append(
-            partial(fast_rollouts.check_draft_model, draft, model, rollout.max_model_len, on_paper=True)
-        )
+def _vllm_rules(resolved: Resolved) -> Iterator[Rule]:
+    """Yield the config checks that vLLM needs to start under any RL framework."""
+    experiment = resolved.experiment
+    model, rollout = find_model(experiment.model_arch_config), experiment.heterogeneous_rollout
+    yield partial(engines.check_engine_tp, rollout.tp_list(), fast_rollouts.as_served(model, experiment))
+    if (draft := rollout.engine.speculation).draft_model:
+        yield partial(fast_rollouts.check_draft_model, draft, model, rollout.max_model_len, on_paper=True)
     if vllm_on_paper(resolved).device is Device.CUDA:
-        rules.append(partial(engines.check_cache_room, resolved, model))
-    return _collect_errors(rules)
+        yield partial(engines.check_cache_room, resolved, model)
 
 
 def _collect_errors(rules: Iterable[Rule]) -> list[UserError]:
@@ -194,15 +181,15 @@ def _check_sync_waiver(resolved: Resolved) -> None:
 def faults(resolved: Resolved) -> list[UserError]:
     """Return the config errors that make a simulation misleading, because the job could not really run.
 
-    A job with a model path is meant for the executor, so it gets all checks of `obstacles`. A job that
+    A job with a model path is meant for the executor, so it gets all of its config checks. A job that
     only simulates Libra's trainer gets the same checks, except those for tasks and training GPUs. Any other
     job may describe another RL framework, so only its vLLM settings are checked.
     """
     if resolved.executor.model_path:
-        return obstacles(resolved, [_FORESIGHT])
+        return _collect_errors([*_input_rules(resolved), *_offline_rules(resolved, [_FORESIGHT])])
     if resolved.experiment.trainer.implementation == "libra":
         return setup_obstacles(resolved, [_FORESIGHT])
-    return _engine_obstacles(resolved)
+    return _collect_errors(_vllm_rules(resolved))
 
 
 def refusal_warnings(errors: list[UserError]) -> list[str]:
