@@ -491,7 +491,10 @@ def with_dual(
         for key, gpu_ids, variable in (("train", share.train, pair[0]), ("rollout", share.rollout, pair[1])):
             own.tree.pop(f"{key}_gpus", None)
             own.replace(key, list(gpu_ids), variable if named else document.origin(place))
-        _put(written, ("fleet", "pipelines", f"mp{index}"), own)
+        name = f"mp{index}"
+        written.tree["fleet"]["pipelines"][name] = own.tree
+        written.origins[_place(name)] = own.source
+        written.origins.update({(*_place(name), *path): origin for path, origin in own.origins.items()})
     return written
 
 
@@ -505,16 +508,6 @@ def _halves(document: Document, fleet: FleetSection, dual: DualSection) -> tuple
     except RegistrationRefused as refused:
         at = document.origin(("fleet", "dual", refused.field))
         raise UserError(f"{at}: fleet.dual.{refused}") from None
-
-
-def _put(document: Document, place: tuple[str, ...], section: Document) -> None:
-    """Insert `section` and its source locations into the config at `place`, whose parent must exist."""
-    node: Tree = document.tree
-    for key in place[:-1]:
-        node = node[key]
-    node[place[-1]] = section.tree
-    document.origins[place] = section.source
-    document.origins.update({(*place, *path): origin for path, origin in section.origins.items()})
 
 
 @dataclass(frozen=True, slots=True)

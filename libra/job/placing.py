@@ -198,16 +198,6 @@ def has_room_for(spec: Spec, context_tokens: int) -> bool:
     return False
 
 
-def on_cluster(spec: Spec, cluster: ClusterConfig) -> Spec:
-    """Return a copy of the job's settings with the size of `cluster`."""
-    spec = spec.copy()
-    spec.experiment.cluster.num_nodes, spec.experiment.cluster.gpus_per_node = (
-        cluster.num_nodes,
-        cluster.gpus_per_node,
-    )
-    return spec
-
-
 def derive_placement(spec: Spec) -> None:
     """Choose `colocate`, `train_gpus` and the rollout replicas where unset. Raises UserError if nothing fits."""
     instances, train_gpus = spec.instances, spec.train_gpus
@@ -392,8 +382,10 @@ def _fit_suggestions(spec: Spec, cluster: ClusterConfig) -> Iterator[str]:
     if spec.is_on_cpu:
         return
     for count in (each for each in _SUGGESTED_GPU_COUNTS if each > cluster.num_gpus):
-        larger = ClusterConfig(-(-count // 8), min(count, 8))
-        if _fits_with_room(on_cluster(spec, larger)):
+        larger = spec.copy()
+        larger.experiment.cluster.num_nodes = -(-count // 8)
+        larger.experiment.cluster.gpus_per_node = min(count, 8)
+        if _fits_with_room(larger):
             yield f"on {count} such GPUs"
             break
     with_lora = spec.copy()

@@ -140,17 +140,14 @@ def relocate(tree: dict[str, Any], text: str, file: Path) -> None:
     if not text.startswith("# Written by"):
         return
     here = file.resolve().parent
-    texts = [(path, value) for path, value in leaves(tree, _is_container) if isinstance(value, str)]
+    values = leaves(tree, lambda _, each: isinstance(each, dict | list))
+    texts = [(path, value) for path, value in values if isinstance(value, str)]
     before, copies = _origin(text)
     for path, value in texts:
         holder: Any = tree
         for key in path[:-1]:
             holder = holder[key]
         holder[path[-1]] = _relocated(value, before, here, copies)
-
-
-def _is_container(path: tuple[Any, ...], value: object) -> bool:
-    return isinstance(value, dict | list)
 
 
 def _origin(text: str) -> tuple[Path | None, Mapping[str, str]]:
