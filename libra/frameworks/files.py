@@ -7,8 +7,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from libra.config.document import parse_file
-from libra.config.reading.tree import Document
 from libra.core.errors import UserError
 from libra.system.text import decoded_text
 
@@ -51,17 +49,6 @@ def read_text(path: Path) -> str:
     except UnicodeError as error:
         raise UserError(f"{path}: cannot be decoded ({error}); save the file as UTF-8") from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
-
-
-def parse_yaml(path: Path) -> Document:
-    """Parse a YAML file as written, without expanding the special keys of Libra experiments.
-
-    Raises:
-        UserError: If the file is unreadable or invalid.
-    """
-    document = parse_file(path)
-    document.source = str(path)
-    return document
 
 
 def roots_of(folders: Iterable[Path]) -> Iterator[Path]:

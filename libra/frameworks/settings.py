@@ -8,10 +8,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config.document import parse_file
 from libra.config.reading import tree as config_tree
 from libra.config.reading.tree import Document
 from libra.core.errors import Text, UserError
-from libra.frameworks.files import is_file, parse_yaml, read_text
+from libra.frameworks.files import is_file, read_text
 from libra.frameworks.options import setting
 from libra.frameworks.shell_expansion import Word
 
@@ -330,7 +331,7 @@ def read_yaml(path: Path, absent: Callable[[str, str], None], files: list[Path],
     """
     if depth > _MAX_DEPTH or len(files) > 10 * _MAX_DEPTH:
         raise UserError(f"{path}: defaults: is circular, or names too many files; remove one")
-    document, settings = parse_yaml(path), Settings(str(path))
+    document, settings = parse_file(path), Settings(str(path))
     files.append(path)
     defaults = document.tree.pop("defaults", None) or []
     for each in defaults if isinstance(defaults, list) else [defaults]:

@@ -13,6 +13,7 @@ from typing import Final
 
 import yaml
 
+from libra.config.document import parse_file
 from libra.config.reading.tree import Document
 from libra.core.errors import Option, UserError
 from libra.frameworks.dialect import Dialect
@@ -21,7 +22,6 @@ from libra.frameworks.files import (
     default_config_file,
     hydra_call,
     is_file,
-    parse_yaml,
     program_file,
     read_text,
 )
@@ -221,7 +221,7 @@ def _open_program(path: Path) -> Source:
 
 
 def _open_yaml(path: Path, sets: Mapping[str, str]) -> Source | None:
-    tree = parse_yaml(path).tree if is_file(path) else {}  # Otherwise the path names a bundled experiment.
+    tree = parse_file(path).tree if is_file(path) else {}  # Otherwise the path names a bundled experiment.
     sections = [key for name in tree for key in (name, f"{name}.")]
     has_section = tree.keys() & {"defaults", "policy", "hydra"} or isinstance(tree.get("data"), dict)
     if not (has_section or framework_of_keys(sections)):
@@ -573,9 +573,9 @@ def _rewritten_yaml(source: Source, changes: Changes, folder: Path) -> str | Non
         if any(holds_secret(path.read_bytes()) for path in files if path != source.path):
             return None
         for path in reversed(files):
-            document.merge(parse_yaml(path))
+            document.merge(parse_file(path))
         local = {name for path in files for name in (path.name, path.stem)}
-        named = [each for path in files for each in parse_yaml(path).tree.get("defaults") or []]
+        named = [each for path in files for each in parse_file(path).tree.get("defaults") or []]
         kept = [each for each in named if Path(str(each)).name not in local and each != "_self_"]
         document.tree.pop("defaults", None)
         if ENTRY in changes:  # Switching from an experimental trainer to the standard one.
