@@ -346,7 +346,7 @@ def read_yaml(path: Path, absent: Callable[[str, str], None], files: list[Path],
     for name, section in document.tree.items():
         if isinstance(section, dict) and section.get("_override_"):
             settings.remove(name)
-    for key, word in _flattened(document, document.tree):
+    for key, word in _flattened(document):
         settings.put(key, word)
     return settings
 
@@ -394,17 +394,17 @@ def chosen_groups(config: Path, arguments: Settings, files: list[Path]) -> dict[
 
 def flat_entries(tree: dict[str, Any], place: str) -> dict[str, Entry]:
     """Flatten a nested config into dotted keys, all with the source location `place`."""
-    return {key: Entry(word) for key, word in _flattened(Document(source=place), tree)}
+    return {key: Entry(word) for key, word in _flattened(Document(tree, source=place))}
 
 
-def leaves(tree: Mapping[Any, Any], path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+def leaves(tree: Mapping[Any, Any]) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Yield the key path and value of each leaf of a nested dict."""
-    for keys, value in config_tree.leaves(tree, place=path):
+    for keys, value in config_tree.leaves(tree):
         yield tuple(map(str, keys)), value
 
 
-def _flattened(document: Document, tree: dict[str, Any]) -> Iterator[tuple[str, Word]]:
-    for path, value in leaves(tree):
+def _flattened(document: Document) -> Iterator[tuple[str, Word]]:
+    for path, value in leaves(document.tree):
         yield ".".join(path), Word("null" if value is None else str(value), document.origin(path))
 
 

@@ -409,7 +409,7 @@ def _check_role(role: Role, kind: Any, argument: str) -> None:
 
 def _section(role: Role, policy: Any, config: Any, argument: str) -> dict[str, Any]:
     if isinstance(policy, tuple) and len(policy) == 2:
-        return _section(role, policy[0], policy[1], argument) | _settings(config, "config=")
+        return _section(role, policy[0], policy[1], argument) | _settings(config)
     if isinstance(policy, (type, str)):
         policy = {kind_key(role): located(policy, Path()) if isinstance(policy, str) else policy}
     if not isinstance(policy, Mapping):
@@ -418,15 +418,15 @@ def _section(role: Role, policy: Any, config: Any, argument: str) -> dict[str, A
             f"{argument}: got a {type(policy).__name__} object; give a class, a name, a mapping, or "
             f"(class, settings){several}"
         )
-    return plain(policy, argument) | _settings(config, "config=")
+    return plain(policy, argument) | _settings(config)
 
 
-def _settings(config: Any, argument: str) -> dict[str, Any]:
+def _settings(config: Any) -> dict[str, Any]:
     """Convert a mapping or a policy config instance to a dict of settings."""
-    settings = {} if config is None else plain(config, argument)
+    settings = {} if config is None else plain(config, "config=")
     if not isinstance(settings, dict):
         raise UserError(
-            f"{argument}: give a mapping or an instance of the policy's config class, not {config!r:.80}"
+            f"config=: give a mapping or an instance of the policy's config class, not {config!r:.80}"
         )
     if dataclasses.is_dataclass(
         config
