@@ -37,7 +37,7 @@ from libra.fleet.events import (
 )
 from libra.fleet.fair_shares import Deficits
 from libra.fleet.names import Priority, Role, cluster_id
-from libra.fleet.pipeline import NO_GPUS, GpuSet, PipelineSpec, gpu_ids, gpu_set
+from libra.fleet.pipeline import NO_GPUS, GpuSet, PipelineSpec, gpu_ids
 from libra.fleet.view import FleetPlan, FleetView, GangState, Move, PlanRefused, RankState, RankView
 
 _ACTIVE: Final = RankState.ACTIVE  # Cached, because enum member lookup is slow (see `Word`).
@@ -169,9 +169,7 @@ class Pipeline:
         for state in RankState:
             ranks = sum(1 << rank.index for rank in self.ranks if rank.state is state)
             assert ranks == getattr(self, state), f"{self.spec.pipeline_id}: ranks that are {state}"
-        serving_gpus = gpu_set(
-            gpu for rank in self.ranks if rank.state is RankState.ACTIVE for gpu in gpu_ids(rank.gpus)
-        )
+        serving_gpus = sum(rank.gpus for rank in self.ranks if rank.state is RankState.ACTIVE)
         assert serving_gpus == self.serving_gpus, f"{self.spec.pipeline_id}: GPUs of active ranks"
         revocable_gpus = sum(rank.gpus for rank in self.ranks if rank.state in _REVOCABLE)
         assert revocable_gpus == self.revocable_gpus, f"{self.spec.pipeline_id}: GPUs that a plan may take"
@@ -179,11 +177,7 @@ class Pipeline:
     @property
     def gpus_with_memory(self) -> GpuSet:
         """The GPUs of the replicas that are loading, serving or draining."""
-        gpus = NO_GPUS
-        for rank in self.ranks:
-            if rank.state in _WITH_MEMORY:
-                gpus |= rank.gpus
-        return gpus
+        return sum(rank.gpus for rank in self.ranks if rank.state in _WITH_MEMORY)
 
 
 def _check_plan(ledger: FleetView, plan: FleetPlan) -> None:

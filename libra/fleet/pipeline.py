@@ -99,7 +99,4 @@ class PipelineSpec:
     @property
     def all_gpus(self) -> GpuSet:
         """The union of the GPUs of all the pipeline's roles."""
-        gpus = NO_GPUS
-        for cluster in self.clusters.values():
-            gpus |= cluster.gpus
-        return gpus
+        return gpu_set(gpu_id for cluster in self.clusters.values() for gpu_id in cluster.gpu_ids)
