@@ -315,11 +315,9 @@ class Translation:
     def add_loss(self) -> None:
         """Translate TRL's advantage and loss settings into `keys`."""
         values = self._values
-        kind, level, scaling = (
-            values["loss_type"],
-            values["importance_sampling_level"],
-            values["scale_rewards"],
-        )
+        kind = values["loss_type"]
+        level = values["importance_sampling_level"]
+        scaling = values["scale_rewards"]
         self._copy(GRPO, "executor.overlong")
         if kind not in ("grpo", "dr_grpo", *_AGGREGATIONS):
             self._reject(

@@ -224,10 +224,8 @@ class Stages:
             ("reward model", job.reward_model, self.reward_model),
         ):
             if scorer is not None and shape is not None:
-                own, head = (
-                    self._scorer_layout(scorer, shape, update),
-                    replace(shape, vocabulary=_VALUE_HEAD_VOCAB_SIZE),
-                )
+                own = self._scorer_layout(scorer, shape, update)
+                head = replace(shape, vocabulary=_VALUE_HEAD_VOCAB_SIZE)
                 stages[name] = self._forward_s(
                     head, own, scorer.forward, scorer.padded, from_host=not scorer.update
                 )

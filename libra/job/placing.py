@@ -142,10 +142,8 @@ def fitting(spec: Spec, settings: Mapping[str, Any]) -> Resolved:
     job.experiment.require_trainer_fits()
     if spec.instances is None:
         _check_engines(job.experiment)
-        blocks, wanted = (
-            cache_blocks(job.experiment),
-            spec.experiment.heterogeneous_rollout.engine.max_num_seqs,
-        )
+        blocks = cache_blocks(job.experiment)
+        wanted = spec.experiment.heterogeneous_rollout.engine.max_num_seqs
         if blocks is not None and wanted is not None and blocks < wanted:
             problem = (
                 f"{wanted}, but vLLM needs a cache block for each sequence of this model, and no engine has more "
@@ -257,11 +255,8 @@ def _best_plans(spec: Spec, first: Settings) -> list[Plan]:
         problem = replace(problem, routing="evenly")
     # A trainer whose layout is left open does not use context parallelism.
     limits = replace(problem.constraints, train_cp=(resolved.experiment.trainer.train_cp_size,))
-    problem, colocate, train_gpus = (
-        replace(problem, constraints=limits),
-        spec.experiment.colocate,
-        spec.train_gpus,
-    )
+    problem = replace(problem, constraints=limits)
+    colocate, train_gpus = spec.experiment.colocate, spec.train_gpus
     found: list[tuple[float, Plan]] = []
     if colocate is not True:
         with suppress(UserError):  # No disaggregated plan fits.

@@ -167,10 +167,8 @@ def _table_context(spec: Spec, table: RecordedSizes) -> int:
 
 
 def _derive_for_task(spec: Spec, table: RecordedSizes | None, fits: Callable[[int], bool]) -> None:
-    given_tokens, context = (
-        spec.executor.sampling.max_new_tokens,
-        spec.experiment.heterogeneous_rollout.max_model_len,
-    )
+    given_tokens = spec.executor.sampling.max_new_tokens
+    context = spec.experiment.heterogeneous_rollout.max_model_len
     if given_tokens and context:
         return
     wanted_tokens = given_tokens or _wanted_new_tokens(spec, table)

@@ -109,10 +109,8 @@ def margin_percent(manifests: Sequence[Mapping[str, Any]], error: Mapping[str, A
     first, second = configs = [each["config"] for each in manifests]
     step_percent, engine_percent = error["percent"], error["engine_percent"]
     if all(value_of(config, "cost.fitted_sizes") for config in configs):
-        step_percent, engine_percent = (
-            min(step_percent, _FITTED_PERCENT),
-            min(engine_percent, _FITTED_PERCENT),
-        )
+        step_percent = min(step_percent, _FITTED_PERCENT)
+        engine_percent = min(engine_percent, _FITTED_PERCENT)
     if any(value_of(first, key) != value_of(second, key) for key in _HARDWARE_AND_MODEL_KEYS):
         return step_percent
     trainers = [value_of(dict(each), "job.trainer") or each["config"].get("trainer") for each in manifests]

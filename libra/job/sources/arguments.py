@@ -428,9 +428,8 @@ def _settings(config: Any) -> dict[str, Any]:
         raise UserError(
             f"config=: give a mapping or an instance of the policy's config class, not {config!r:.80}"
         )
-    if dataclasses.is_dataclass(
-        config
-    ):  # Shared fields come from the experiment, unless the user has set them.
+    # Shared fields come from the experiment, unless the user has set them.
+    if dataclasses.is_dataclass(config):
         for field in dataclasses.fields(config):
             factory = field.default_factory
             default = field.default if factory is dataclasses.MISSING else factory()
