@@ -542,11 +542,7 @@ class ResolvedFleet:
         return tree | without_secrets({name: to_plain(block) for name, block in self.private.items()})
 
     def build_controller(self, *, debug: bool = False) -> FleetController:
-        """Build a new fleet controller and GPU allocator, for a run or a replay.
-
-        Raises:
-            UserError: If the allocator config is invalid.
-        """
+        """Build a new fleet controller and GPU allocator, for a run or a replay."""
         options = dict(self.config.fleet.allocator)
         allocator = make_allocator(str(options.pop("kind", DEFAULT_ALLOCATOR)), **options)
         config = self.config.fleet.controller(debug=debug)

@@ -2,9 +2,11 @@
 
 import pytest
 
+from libra.config.reading.tree import Document
 from libra.core.errors import UserError
 from libra.fleet.allocators.fair_share import FairShare
 from libra.fleet.allocators.registry import make_allocator
+from libra.job.fleet import resolve_fleet
 
 
 def test_ours_is_the_default() -> None:
@@ -19,11 +21,15 @@ def test_ours_is_the_default() -> None:
         (
             "fairest",
             {},
-            "allocator 'fairest': must be one of fair_share, gap_ratio, round_robin, static_split",
+            "fleet.allocator: no kind 'fairest'; known: fair_share, gap_ratio, round_robin, static_split",
         ),
-        ("fair_share", {"hold": 3}, "has no option 'hold'; it has min_hold_s, turn_s, priority_level_s"),
-        ("static_split", {"turn_s": 3}, "has no option 'turn_s'; it has none"),
-        ("fair_share", {"min_hold_s": 0.0}, "fair_share: min_hold_s: 0.0 must be above 0"),
+        (
+            "fair_share",
+            {"hold": 3},
+            "fleet.allocator.hold: unknown key; known keys: min_hold_s, turn_s, priority_level_s",
+        ),
+        ("static_split", {"turn_s": 3}, "fleet.allocator.turn_s: unknown key"),
+        ("fair_share", {"min_hold_s": 0.0}, "fleet.allocator.min_hold_s: 0.0 must be above 0"),
         ("fair_share", {"turn_s": 10.0}, "turn_s: 10.0 must be at least min_hold_s, 20.0"),
         ("fair_share", {"priority_level_s": -1.0}, "priority_level_s: -1.0 must be at least 0"),
         ("gap_ratio", {"min_gap": 1.0}, "min_gap must lie in [0, 1), got 1.0"),
@@ -32,6 +38,8 @@ def test_ours_is_the_default() -> None:
 )
 def test_what_is_wrong_is_named(kind: str, options: dict[str, object], message: str) -> None:
     """Kind, option or value."""
+    pipelines = {"a": {"experiment": {}, "rollout": 0}}
+    fleet = {"gpus_per_node": 1, "allocator": {"kind": kind, **options}, "pipelines": pipelines}
     with pytest.raises(UserError) as refused:
-        make_allocator(kind, **options)
+        resolve_fleet(Document({"name": "one", "fleet": fleet}))
     assert message in str(refused.value)
