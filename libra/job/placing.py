@@ -142,10 +142,8 @@ def fitting(spec: Spec, settings: Mapping[str, Any]) -> Resolved:
     job.experiment.require_trainer_fits()
     if spec.instances is None:
         _check_engines(job.experiment)
-        blocks, wanted = (
-            cache_blocks(job.experiment),
-            spec.experiment.heterogeneous_rollout.engine.max_num_seqs,
-        )
+        blocks = cache_blocks(job.experiment)
+        wanted = spec.experiment.heterogeneous_rollout.engine.max_num_seqs
         if blocks is not None and wanted is not None and blocks < wanted:
             problem = (
                 f"{wanted}, but vLLM needs a cache block for each sequence of this model, and no engine has more "
@@ -196,16 +194,6 @@ def has_room_for(spec: Spec, context_tokens: int) -> bool:
             if experiment.keeps_memory_margin():
                 return True
     return False
-
-
-def on_cluster(spec: Spec, cluster: ClusterConfig) -> Spec:
-    """Return a copy of the job's settings with the size of `cluster`."""
-    spec = spec.copy()
-    spec.experiment.cluster.num_nodes, spec.experiment.cluster.gpus_per_node = (
-        cluster.num_nodes,
-        cluster.gpus_per_node,
-    )
-    return spec
 
 
 def derive_placement(spec: Spec) -> None:
@@ -267,11 +255,8 @@ def _best_plans(spec: Spec, first: Settings) -> list[Plan]:
         problem = replace(problem, routing="evenly")
     # A trainer whose layout is left open does not use context parallelism.
     limits = replace(problem.constraints, train_cp=(resolved.experiment.trainer.train_cp_size,))
-    problem, colocate, train_gpus = (
-        replace(problem, constraints=limits),
-        spec.experiment.colocate,
-        spec.train_gpus,
-    )
+    problem = replace(problem, constraints=limits)
+    colocate, train_gpus = spec.experiment.colocate, spec.train_gpus
     found: list[tuple[float, Plan]] = []
     if colocate is not True:
         with suppress(UserError):  # No disaggregated plan fits.
@@ -392,8 +377,10 @@ def _fit_suggestions(spec: Spec, cluster: ClusterConfig) -> Iterator[str]:
     if spec.is_on_cpu:
         return
     for count in (each for each in _SUGGESTED_GPU_COUNTS if each > cluster.num_gpus):
-        larger = ClusterConfig(-(-count // 8), min(count, 8))
-        if _fits_with_room(on_cluster(spec, larger)):
+        larger = spec.copy()
+        larger.experiment.cluster.num_nodes = -(-count // 8)
+        larger.experiment.cluster.gpus_per_node = min(count, 8)
+        if _fits_with_room(larger):
             yield f"on {count} such GPUs"
             break
     with_lora = spec.copy()
