@@ -81,8 +81,6 @@ def draw_turns(
     first_prompt: Ints,
     output: Ints,
     payload_latent: Floats,
-    failure_lengthens: float,
-    max_context_tokens: int,
     payload_factor: Floats | None = None,
     latency_factor: Floats | None = None,
 ) -> Turns:
@@ -104,7 +102,7 @@ def draw_turns(
     tool = np.minimum(np.searchsorted(mix, rng.random(len(owner)), side="right"), end_tool - 1)
     tool[last] = end_tool
     output_tokens, remaining = _split_output(preset, rng, tool, output, first, owner)
-    status = _statuses(preset, rng, tool, remaining, failure_lengthens)
+    status = _statuses(preset, rng, tool, remaining)
     r = preset.payload_correlation
     payload_z = math.sqrt(r) * payload_latent[owner] + math.sqrt(1 - r) * rng.standard_normal(len(owner))
     latency_z = rng.standard_normal(len(owner))
@@ -123,7 +121,7 @@ def draw_turns(
     grown = np.cumsum(output_tokens + payload) - (output_tokens + payload)
     prompt = first_prompt[owner] + grown - grown[first[:-1]][owner]
     turns = Turns(first, prompt, output_tokens, tool, latency, status, payload)
-    return _truncate_to_context(turns, max_context_tokens)
+    return _truncate_to_context(turns, preset.max_context_tokens)
 
 
 def _split_output(
@@ -145,9 +143,7 @@ def _split_output(
     return np.maximum(tokens, 1), np.maximum(output[owner] - done, 0)
 
 
-def _statuses(
-    preset: Preset, rng: np.random.Generator, tool: Ints, remaining: Ints, failure_lengthens: float
-) -> Ints:
+def _statuses(preset: Preset, rng: np.random.Generator, tool: Ints, remaining: Ints) -> Ints:
     """Sample each tool call's outcome, correlating failures with longer remaining output.
 
     The log odds of failure rise with x = log(remaining tokens), with slope log(1 + failure_lengthens) /
@@ -162,8 +158,8 @@ def _statuses(
     open_ended = np.flatnonzero(remaining > 0)
     x = np.log(remaining[open_ended])
     variance = float(x.var()) if len(x) else 0.0
-    if failure_lengthens and variance > 0:
-        slope = math.log1p(failure_lengthens) / variance
+    if preset.failure_lengthens and variance > 0:
+        slope = math.log1p(preset.failure_lengthens) / variance
         p = np.clip(chance[open_ended], 1e-12, 1 - 1e-12)
         intercept = np.log(p / (1 - p)) * math.sqrt(1 + 0.346 * slope * slope * variance)
         log_odds = np.clip(intercept + slope * (x - x.mean()), -700, 700)  # Keeps `exp` finite.
@@ -350,6 +346,13 @@ class PresetWorkload:
         check_limits(self)
 
 
+def preset_of(config: PresetWorkload) -> Preset:
+    """Return the workload's preset, with the values that `config` overrides."""
+    names = ("max_context_tokens", "group_correlation", "failure_lengthens", "reward_probability")
+    overrides = {name: value for name in names if (value := getattr(config, name)) is not None}
+    return replace(load_preset(config.preset), **overrides)
+
+
 class SyntheticSource:
     """A workload source that generates seeded trajectories from a preset, in groups of `n_samples`.
 
@@ -377,7 +380,7 @@ class SyntheticSource:
             raise UserError(f"must be at least 1, got {n_samples}", key="n_samples")
         self._config = config
         self.episode = episode
-        self._preset: Preset = load_preset(config.preset)
+        self._preset = preset_of(config)
         self._seed = seed
         self._n_samples = n_samples
         self._num_prompts, self._num_epochs = _size(config, trained_groups)
@@ -508,8 +511,7 @@ class SyntheticSource:
 
         Each mixes its prompt's row of `shared` with independent noise, which correlates a group's samples.
         """
-        rho = self._config.group_correlation
-        rho = self._preset.group_correlation if rho is None else rho
+        rho = self._preset.group_correlation
         own = stream(self._seed, "workload.sample", index, *self._redraw).standard_normal(
             (len(shared) * self._n_samples, _NUM_LATENTS)
         )
@@ -517,8 +519,7 @@ class SyntheticSource:
 
     def _reward_threshold(self) -> float:
         """Return the z-score of the reward probability. A standard normal draw below it earns a reward."""
-        chance = self._config.reward_probability
-        chance = self._preset.reward_probability if chance is None else chance
+        chance = self._preset.reward_probability
         if chance in (0.0, 1.0):
             return -math.inf if chance == 0.0 else math.inf
         return NormalDist().inv_cdf(chance)
@@ -529,7 +530,6 @@ class SyntheticSource:
         c = preset.turns_output_correlation
         output_latent = c * latent[:, 1] + math.sqrt(1 - c * c) * latent[:, 2]
         output = preset.trajectory_output_tokens.tailed(output_latent, config.tail_weight)
-        lengthens = config.failure_lengthens
         drift, progress = config.drift, self._progress(group_id)
         return draw_turns(
             preset,
@@ -538,8 +538,6 @@ class SyntheticSource:
             first_prompt=first_prompt,
             output=_tokens(output * self._scale(group_id)),
             payload_latent=latent[:, 3],
-            failure_lengthens=preset.failure_lengthens if lengthens is None else lengthens,
-            max_context_tokens=config.max_context_tokens or preset.max_context_tokens,
             payload_factor=None if drift is None else 1 + (drift.payload_factor - 1) * progress,
             latency_factor=None if drift is None else 1 + (drift.tool_latency_factor - 1) * progress,
         )
@@ -591,7 +589,7 @@ def _drift_scales(config: PresetWorkload, preset: Preset) -> Floats | None:
         return None
     payload = sum(tool.mix * tool.payload_tokens.mean() for tool in preset.tools)
     payload *= (1 + drift.payload_factor) / 2
-    cap = config.max_context_tokens or preset.max_context_tokens
+    cap = preset.max_context_tokens
     room = cap - preset.first_prompt_tokens.median - (preset.turns.mean() - 1) * payload
     means = np.linspace(drift.from_mean_tokens, drift.to_mean_tokens, _DRIFT_KNOTS)
     if means.max() > _MAX_MEAN_FRACTION * room:

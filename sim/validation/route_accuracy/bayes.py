@@ -22,8 +22,8 @@ from scipy.special import ndtr, ndtri
 
 from libra.core.ids import ToolStatus
 from libra.core.streams import stream
-from libra.workloads.preset import Distribution, Preset, load_preset
-from libra.workloads.synthetic import PresetWorkload
+from libra.workloads.preset import Distribution, Preset
+from libra.workloads.synthetic import PresetWorkload, preset_of
 from libra.workloads.table import Floats, Ints
 from sim.validation.route_accuracy.cases import Asked, bucket_of
 
@@ -50,8 +50,6 @@ class Generator:
     """
 
     preset: Preset
-    group_correlation: float
-    failure_lengthens: float
     mean_log_remaining: float
     var_log_remaining: float
 
@@ -129,7 +127,7 @@ def particles(
     Returns:
         Two arrays of shape [trajectories, particles].
     """
-    preset, rho = generator.preset, generator.group_correlation
+    preset, rho = generator.preset, generator.preset.group_correlation
     c = preset.turns_output_correlation
     num = len(others)
     z, w = _shared_latents(generator, others, rng)
@@ -155,7 +153,7 @@ def _shared_latents(
     # The other samples' turn counts N and output tokens T are sufficient statistics for the shared latents,
     # because tool outcomes and turn lengths depend only on N, T and independent draws. Given the shared
     # latents, a sample's own latents are normal, truncated to the interval that rounds to its N and T.
-    preset, rho = generator.preset, generator.group_correlation
+    preset, rho = generator.preset, generator.preset.group_correlation
     c = preset.turns_output_correlation
     independent = math.sqrt(1 - c * c)
     n_low, n_high = _interval(preset.turns, np.array([turns for turns, _ in others]))
@@ -253,9 +251,9 @@ class Posterior:
         The formula follows `libra.workloads.synthetic._statuses`.
         """
         generator = self._generator
-        if not generator.failure_lengthens or not generator.var_log_remaining or bad in (0.0, 1.0):
+        if not generator.preset.failure_lengthens or not generator.var_log_remaining or bad in (0.0, 1.0):
             return 0.0
-        slope = math.log1p(generator.failure_lengthens) / generator.var_log_remaining
+        slope = math.log1p(generator.preset.failure_lengthens) / generator.var_log_remaining
         intercept = math.log(bad / (1 - bad)) * math.sqrt(
             1 + 0.346 * slope * slope * generator.var_log_remaining
         )
@@ -304,9 +302,9 @@ def optimal(
         workload: Must have one epoch, a group correlation below 1, and no custom drift, scale, tail or cap.
         seed: The Monte Carlo seed.
     """
-    preset = load_preset(workload.preset)
+    preset = preset_of(workload)
     sums = Sums(preset, int(preset.turns.maximum), stream(seed, "route_accuracy.sums"))
-    generators = _generators(asked, workload)
+    generators = _generators(asked, preset)
     size = len(edges) + 1
     guess: list[int] = []
     certainty: list[float] = []
@@ -336,21 +334,17 @@ def optimal(
     return BayesAnswers(np.array(guess), np.array(certainty), np.array(split))
 
 
-def _generators(asked: Asked, workload: PresetWorkload) -> list[Generator]:
+def _generators(asked: Asked, preset: Preset) -> list[Generator]:
     """Return the synthetic workload's parameters for each block of trajectories generated together.
 
     The parameters differ because tool failure odds depend on the remaining lengths within a block.
     """
-    preset = load_preset(workload.preset)
-    rho, lengthens = workload.group_correlation, workload.failure_lengthens
     logs: list[list[float]] = [[] for _ in range(max(asked.chunk) + 1)]
     for chunk, each in zip(asked.chunk, asked.trajectories, strict=True):
         logs[chunk].extend(math.log(each.output_tokens - returned.output_tokens) for returned in each.returns)
     return [
         Generator(
             preset,
-            preset.group_correlation if rho is None else rho,
-            preset.failure_lengthens if lengthens is None else lengthens,
             float(np.mean(of_chunk)) if of_chunk else 0.0,
             float(np.var(of_chunk)) if of_chunk else 0.0,
         )

@@ -13,8 +13,7 @@ from libra.core.errors import UserError
 from libra.core.ids import PromptId, ToolStatus
 from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
 from libra.workloads.check import drain, open_trace
-from libra.workloads.preset import load_preset
-from libra.workloads.synthetic import PresetWorkload, SyntheticSource
+from libra.workloads.synthetic import PresetWorkload, SyntheticSource, preset_of
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, Floats, Ints
 
 _STATUSES = tuple(ToolStatus(code) for code in TOOL_STATUS_CODES)
@@ -92,7 +91,7 @@ def read_trace(path: Path, prompt_from: str | None) -> Asked:
 def make_preset(workload: PresetWorkload, *, seed: int, n_samples: int) -> Asked:
     """Generate the trajectories of a synthetic workload preset."""
     chunks = drain(SyntheticSource(workload, seed=seed, n_samples=n_samples))
-    cap = workload.max_context_tokens or load_preset(workload.preset).max_context_tokens
+    cap = preset_of(workload).max_context_tokens
     ends = [chunk.first_turn[1:] - 1 for chunk in chunks]
     num_cut = sum(
         int((chunk.prompt_tokens[end] + chunk.output_tokens[end] >= cap).sum())

@@ -16,8 +16,7 @@ import numpy as np
 from libra.policies.prediction.history import SignalConfig
 from libra.policies.prediction.predictor import PredictorConfig, RemainingLengthPredictor
 from libra.record.manifest import finite_or_none
-from libra.workloads.preset import load_preset
-from libra.workloads.synthetic import PresetWorkload
+from libra.workloads.synthetic import PresetWorkload, preset_of
 from libra.workloads.table import Floats, Ints
 from sim.validation.route_accuracy.bayes import optimal
 from sim.validation.route_accuracy.cases import (
@@ -182,17 +181,16 @@ def curve_point(
 
     `edges` and `bar` are as in `table_of`.
     """
-    preset = load_preset(workload.preset)
+    preset = preset_of(workload)
     rows = rows_of(asked, payload_limits)
     edges = edges or terciles(rows.remaining)
     truth = bucket_of(rows.remaining, edges)
     ours = learned(asked, edges, PredictorConfig(), SignalConfig(*payload_limits), bar.update)
     best = optimal(asked, workload, edges, seed=seed, on_prompt=bar.update)
     gain = (ours.guess == truth).astype(np.float64) - (best.guess == truth)
-    rho, lengthens = workload.group_correlation, workload.failure_lengthens
     return Curve(
-        coupling=preset.group_correlation if rho is None else rho,
-        failure_lengthens=preset.failure_lengthens if lengthens is None else lengthens,
+        coupling=preset.group_correlation,
+        failure_lengthens=preset.failure_lengthens,
         edges=edges,
         num_asked=len(truth),
         majority=float((majority(rows, edges).guess == truth).mean()),

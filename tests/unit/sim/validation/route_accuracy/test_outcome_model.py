@@ -12,7 +12,7 @@ from sim.validation.route_accuracy.bayes import Generator, Posterior
 def test_a_failure_lengthens_the_rest_by_the_stated_factor():
     mean, variance, lengthens = 6.0, 2.5, 1.0
     log_remaining = np.random.default_rng(0).normal(mean, variance**0.5, 200_000)
-    generator = Generator(SimpleNamespace(tools=()), 0.0, lengthens, mean, variance)
+    generator = Generator(SimpleNamespace(tools=(), failure_lengthens=lengthens), mean, variance)
     posterior = Posterior(generator, None, np.zeros(0), np.zeros(0))
     failed, fine = (
         np.exp(posterior._outcome(0.2, each, log_remaining))
