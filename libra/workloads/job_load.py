@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from libra.core.ranges import at_least
+
 
 @dataclass(frozen=True, slots=True)
 class EpisodeSlots:
@@ -69,12 +71,5 @@ class EvaluationLoad:
     """Maximum output tokens per turn; null uses the training limit."""
 
     def __post_init__(self) -> None:
-        for name, least in (
-            ("num_tasks", 1),
-            ("n_samples", 1),
-            ("interval_steps", 0),
-            ("max_turn_tokens", 1),
-        ):
-            value = getattr(self, name)
-            if value is not None and value < least:
-                raise ValueError(f"{name} must be at least {least}, got {value}")
+        at_least(self, 1, "num_tasks", "n_samples", "max_turn_tokens")
+        at_least(self, 0, "interval_steps")

@@ -52,15 +52,11 @@ class RequestTraceWorkload:
 
     def __post_init__(self) -> None:
         """Raise `UserError` if a setting is invalid."""
-        check_limits(self)
+        check_limits(self, "limit", "block_tokens")
         if not self.path:
             raise UserError("missing; name the file of the request trace", key="workload.path")
         if not 0 < self.rate_scale < np.inf:
             raise UserError(f"must be above 0, got {self.rate_scale}", key="workload.rate_scale")
-        for name in ("limit", "block_tokens"):
-            value = getattr(self, name)
-            if value is not None and value < 1:
-                raise UserError(f"must be at least 1, got {value}", key=f"workload.{name}")
 
 
 class RequestTraceSource:

@@ -312,8 +312,6 @@ class PresetWorkload:
     def __post_init__(self) -> None:
         """Raise `UserError` if a setting is out of range or conflicts with another."""
         preset = load_preset(self.preset)
-        if self.num_prompts is not None and self.num_prompts < 1:
-            raise UserError(f"must be at least 1, got {self.num_prompts}", key="workload.num_prompts")
         if not 0 < self.length_scale < math.inf:
             raise UserError(f"must be above 0, got {self.length_scale}", key="workload.length_scale")
         if not 0 <= self.tail_weight < math.inf:
@@ -343,7 +341,7 @@ class PresetWorkload:
                 f"{self.max_context_tokens}",
                 key="workload.max_context_tokens",
             )
-        check_limits(self)
+        check_limits(self, "num_prompts")
 
 
 def preset_of(config: PresetWorkload) -> Preset:

@@ -76,12 +76,12 @@ class Limits(Protocol):
     def num_epochs(self) -> int | None: ...
 
 
-def check_limits(limits: Limits) -> None:
-    """Raise `UserError` if a token limit or the epoch count is below its minimum.
+def check_limits(limits: Limits, *counts: str) -> None:
+    """Raise `UserError` if a token limit is below its minimum, or `num_epochs` or a field in `counts` is below 1.
 
     A smaller value would leave nothing to simulate.
     """
-    for name, least in (*_TOKEN_LIMITS.items(), ("num_epochs", 1)):
+    for name, least in (_TOKEN_LIMITS | dict.fromkeys(("num_epochs", *counts), 1)).items():
         if (value := getattr(limits, name)) is not None and value < least:
             raise UserError(f"must be at least {least}, got {value}", key=f"workload.{name}")
 
