@@ -186,6 +186,7 @@ class OpenedTrace(NamedTuple):
     kind: Literal["turns", "requests", "run"]
     source: WorkloadSource
     notes: list[str]
+    format: str
 
 
 def check_trace(
@@ -214,7 +215,7 @@ def check_trace(
         dict(columns or {}), limit, tokenizer_source(tokenizer, Path()), time_unit, block_tokens
     )
     path = stored_frame(path) if is_frame(path) else path
-    opened, form = _open(Path(path), options)
+    opened = open_trace(Path(path), options)
     source = opened.source
     is_table = isinstance(source, TurnTableSource | RequestTraceSource)
     parts = [source.turn_data()] if is_table else drain(source)
@@ -226,28 +227,24 @@ def check_trace(
         num_turns=figures["num_turns"],
         figures=figures,
         problems=tuple(opened.notes),
-        format=form,
+        format=opened.format,
         overview=tuple(overview(parts)),
         warnings=tuple(source.warnings) if isinstance(source, TurnTableSource) else (),
     )
 
 
-def open_trace(path: Path) -> OpenedTrace:
-    """Open a trace with default options, to yield each trajectory once, in its recorded group.
+def open_trace(path: Path, options: ReadOptions | None = None) -> OpenedTrace:
+    """Open a trace, to yield each trajectory once, in its recorded group.
 
     Raises:
         UserError: If the trace is unusable.
     """
-    return _open(Path(path), ReadOptions())[0]
-
-
-def _open(path: Path, options: ReadOptions) -> tuple[OpenedTrace, str]:
-    """Open a trace, and return it with the name of its format."""
+    options = options or ReadOptions()
     if path.is_dir():
         if attempts_of(path) or any(path.glob("**/turns.parquet")):
             if options != ReadOptions():
                 raise UserError(f"{path}: is a run, which is read whole and as it is; leave out the options")
-            return _open_run(path), "Libra"
+            return _open_run(path)
         if not log_files(path):
             raise UserError(
                 f"{path}: a directory without turns.parquet; name a CSV file or another trace, a folder of logs "
@@ -257,16 +254,16 @@ def _open(path: Path, options: ReadOptions) -> tuple[OpenedTrace, str]:
     if trace.kind == "turns":
         table = TurnTableWorkload(path=str(path), repeat=1, columns=dict(options.columns))
         turns = TurnTableSource(table, seed=0, n_samples=1, base_dir=Path(), trace=trace)
-        return OpenedTrace(trace.kind, turns, [*turns.warnings, *turns.notes]), trace.format
+        return OpenedTrace(trace.kind, turns, [*turns.warnings, *turns.notes], trace.format)
     source = RequestTraceSource(RequestTraceWorkload(path=str(path)), base_dir=Path(), trace=trace)
-    return OpenedTrace(trace.kind, source, [*trace.warnings, *source.notes]), trace.format
+    return OpenedTrace(trace.kind, source, [*trace.warnings, *source.notes], trace.format)
 
 
 def _open_run(path: Path) -> OpenedTrace:
     if is_recorded_run(path):
         recorded = RecordedSource(path)
-        return OpenedTrace("run", recorded, recorded.notes)
-    return OpenedTrace("run", RunSource(RunWorkload(path=str(path)), base_dir=Path()), [])
+        return OpenedTrace("run", recorded, recorded.notes, "Libra")
+    return OpenedTrace("run", RunSource(RunWorkload(path=str(path)), base_dir=Path()), [], "Libra")
 
 
 def drain(source: WorkloadSource) -> list[Chunk]:
