@@ -41,6 +41,7 @@ _TRAJECTORIES = [
     "place",
     "num_turns",
 ]
+_OPTIONAL = ["source_id", "forked_tokens", "data_source"]
 _TURNS = [
     "trajectory_id",
     "turn",
@@ -103,6 +104,23 @@ def read_columns(record: Path, name: str, columns: list[str]) -> Any:
         raise UserError(f"{path}: cannot be read as a run's table ({reason}); run it again") from None
 
 
+def _read_trajectories(record: Path) -> Any:
+    """Read a run record's trajectories, filling in the columns that it lacks.
+
+    `source_id` falls back to the trajectory id. Not every record has dataset ids, and that of a real run never does.
+    """
+    rows = read_columns(record, "trajectories", _TRAJECTORIES)
+    stored = pq.read_schema(record / "trajectories.parquet").names
+    optional = read_columns(record, "trajectories", [name for name in _OPTIONAL if name in stored])
+    optional = optional.reindex(index=rows.index, columns=_OPTIONAL)
+    names = optional["source_id"].astype(object).fillna("")
+    return rows.assign(
+        source_id=[name or str(each) for name, each in zip(names, rows["trajectory_id"], strict=True)],
+        forked_tokens=optional["forked_tokens"].fillna(0),
+        data_source=optional["data_source"].astype(object).fillna(""),
+    )
+
+
 def num_finished(record: Path) -> int:
     """Return the number of completed trajectories in a run record."""
     places = pq.read_table(record / "trajectories.parquet", columns=["place"]).to_pandas()["place"]
@@ -147,14 +165,8 @@ class RecordedSource:
 
     def __init__(self, directory: Path) -> None:
         self._directory = record_folder(directory)
-        trajectories = read_columns(self._directory, "trajectories", _TRAJECTORIES)
-        trajectories["source_id"] = self._source_ids(trajectories["trajectory_id"])
-        self._has_forks = False
-        if "forked_tokens" in pq.read_schema(self._directory / "trajectories.parquet").names:
-            forks = read_columns(self._directory, "trajectories", ["forked_tokens"])
-            trajectories["forked_tokens"] = forks["forked_tokens"].fillna(0)
-            self._has_forks = bool(trajectories["forked_tokens"].any())
-        trajectories["data_source"] = self._data_sources()
+        trajectories = _read_trajectories(self._directory)
+        self._has_forks = bool(trajectories["forked_tokens"].any())
         self._has_sources = bool((trajectories["data_source"] != "").any())
         ended = trajectories["place"].isin(_ENDED)
         self.notes = self._omission_notes(trajectories, ended)
@@ -286,23 +298,6 @@ class RecordedSource:
                 "real one; record a run that drops none"
             )
         return [*notes, note]
-
-    def _data_sources(self) -> Any:
-        if "data_source" not in pq.read_schema(self._directory / "trajectories.parquet").names:
-            return ""
-        rows = read_columns(self._directory, "trajectories", ["data_source"])
-        return rows["data_source"].astype(object).fillna("")
-
-    def _source_ids(self, trajectory_ids: Any) -> list[str]:
-        """Return each trajectory's id in the dataset, falling back to its trajectory id.
-
-        Not every record has dataset ids, and that of a real run never does.
-        """
-        names: list[str | None] = [None] * len(trajectory_ids)
-        path = self._directory / "trajectories.parquet"
-        if "source_id" in pq.read_schema(path).names:
-            names = pq.read_table(path, columns=["source_id"]).column(0).to_pylist()
-        return [name or str(each) for name, each in zip(names, trajectory_ids, strict=True)]
 
     def _merged_turns(self, turns: Any) -> Any:
         turns = turns.astype({"tool_name": object, "tool_status": object})
