@@ -155,16 +155,7 @@ class RecordedRun:
         if not isinstance(colour, str) or colour not in get_args(Colour):
             refuse("colour", colour, f"give {' or '.join(map(repr, get_args(Colour)))}")
         check_window(window_s)
-        return plot_gantt(
-            self.turns,
-            self.trajectories,
-            self.replicas,
-            self.train_steps,
-            self.loads,
-            colour=colour,
-            window_s=window_s,
-            ax=ax,
-        )
+        return plot_gantt(self.record, colour=colour, window_s=window_s, ax=ax)
 
     def plot_steps(self, *, window_s: tuple[float, float] | None = None, ax: Axes | None = None) -> Figure:
         """Plot a timeline of replica load, trainer activity and each step's last trajectory to finish.

@@ -24,6 +24,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Rectangle
 
 from libra.record.frames import Frame
+from libra.record.reader import Run
 from libra.results.arguments import Colour
 from libra.results.plots.label_layout import labels_of
 from libra.results.plots.style import (
@@ -38,7 +39,7 @@ from libra.results.plots.style import (
     place,
     styled,
 )
-from libra.results.steps import stragglers
+from libra.results.steps import stragglers, weight_loads
 
 MAX_BARS: Final = 300
 """The maximum number of bars to draw for one replica."""
@@ -79,8 +80,7 @@ def sample_turns(
     needed: Frame = turns[turns["trajectory_id"].isin(always)].sort_values("finished_s")
     shown = _sample_replicas(replicas, needed.drop_duplicates("trajectory_id", keep="last")["replica_id"])
     end_s = float(replicas["end_s"].max()) if len(replicas) else 0.0
-    begin = turns["started_s"].fillna(turns["submitted_s"])
-    known = turns.assign(begin_s=begin, queued_s=begin - turns["submitted_s"])
+    known = turns.assign(begin_s=turns["started_s"].fillna(turns["submitted_s"]))
     known = known[known["replica_id"].isin(shown["replica_id"])]
     first, last = window_s or _window(known, end_s)
     known = known[(known["finished_s"] >= first) & (known["submitted_s"] <= last)]
@@ -159,25 +159,17 @@ def _ordinal(number: int) -> str:
 
 @styled
 def plot_gantt(
-    turns: Frame,
-    trajectories: Frame,
-    replicas: Frame,
-    train_steps: Frame,
-    loads: Frame,
-    *,
-    colour: Colour = "age",
-    window_s: tuple[float, float] | None = None,
-    ax: Axes | None = None,
+    run: Run, *, colour: Colour = "age", window_s: tuple[float, float] | None = None, ax: Axes | None = None
 ) -> Figure:
     """Plot a Gantt chart of turns by replica, largest TP size first, with any train steps on top.
 
     Args:
-        loads: The weight loads, from `libra.results.steps.weight_loads`.
         colour: `age` colours by seconds since the trajectory started, and `group` by prompt group.
         window_s: The start and end time. The default is the longest window in which single turns are visible.
     """
+    turns, trajectories, train_steps = run.turns, run.trajectories, run.train_steps
     last = stragglers(trajectories, train_steps)["trajectory_id"].tolist()
-    sample = sample_turns(turns, replicas, window_s, last)
+    sample = sample_turns(turns, run.replicas, window_s, last)
     bases, height = _lane_offsets(sample)
     trains = len(train_steps) > 0
     trained_s = float(train_steps["finished_s"].max()) if trains else 0.0
@@ -186,7 +178,7 @@ def plot_gantt(
         empty(ax, "no turn in this window")
         return figure
     handles, labels = _draw_turns(figure, ax, sample, trajectories, bases, colour)
-    if len(loads):
+    if len(loads := weight_loads(run.event_times)):
         _draw_loads(ax, sample, loads, bases)
         handles.append(Patch(color=PAUSED))
         labels.append("weight load")

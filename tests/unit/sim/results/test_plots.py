@@ -1,5 +1,7 @@
 """Figures: what they draw, not how they look."""
 
+from types import SimpleNamespace
+
 import matplotlib as mpl
 import numpy as np
 import pandas as pd
@@ -165,7 +167,8 @@ def test_gantt_shows_a_train_step_that_ends_after_the_replicas(run_dir):
     late_s = run.replicas["end_s"].max() + 100.0
     steps = run.train_steps.assign(finished_s=late_s)
     turns = run.turns.assign(finished_s=run.replicas["end_s"].max())  # Long turns make it draw the whole run.
-    figure = plot_gantt(turns, run.trajectories, run.replicas, steps, run.loads)
+    tables = {name: getattr(run.record, name) for name in ("trajectories", "replicas", "event_times")}
+    figure = plot_gantt(SimpleNamespace(turns=turns, train_steps=steps, **tables))
     assert figure.axes[0].get_xlim() == (0.0, late_s)
 
 
