@@ -30,17 +30,13 @@ def layers(config: ModelConfig, model_type: str) -> list[Layer]:
     sliding = replace(full, window=config.size("sliding_window"))
     period = _blocks.optional(config, "sliding_window_pattern", 2 if model_type == "gemma2" else 6)
     kinds = _blocks.is_full_attention(config, "sliding_attention", period)
-    mixers = [full if is_full else sliding for is_full in kinds]
-    if model_type == "gemma4":
-        mixers = [_global_attention(config, i) if is_full else sliding for i, is_full in enumerate(kinds)]
-        if config.flag("enable_moe_block"):
-            ffn, norms = _blocks.experts(config, "moe_intermediate_size", shared_width=ffn.width), 8
+    if model_type != "gemma4":
+        return _blocks.stack(config, [full if is_full else sliding for is_full in kinds], ffn, norms)
+    mixers = [_global_attention(config, i) if is_full else sliding for i, is_full in enumerate(kinds)]
+    if config.flag("enable_moe_block"):
+        ffn, norms = _blocks.experts(config, "moe_intermediate_size", shared_width=ffn.width), 8
     stacked = _blocks.stack(config, mixers, ffn, norms)
-    return (
-        _with_embeddings(config, _with_shared_kv_layers(config, stacked))
-        if model_type == "gemma4"
-        else stacked
-    )
+    return _with_embeddings(config, _with_shared_kv_layers(config, stacked))
 
 
 def _with_shared_kv_layers(config: ModelConfig, layers: list[Layer]) -> list[Layer]:

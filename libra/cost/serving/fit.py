@@ -366,10 +366,13 @@ def _fit_prefill(rows: Sequence[tuple[int, float]], start: ReplicaCost, chunk_to
         )
     _require_times(np.array([seconds for _, seconds in rows], dtype=np.float64))
 
+    def error(cost: ReplicaCost, tokens: int, seconds: float) -> float:
+        return cost.prompt_s(tokens, chunk_tokens) / seconds - 1.0
+
     def solve(kept: Sequence[tuple[int, float]]) -> ReplicaCost:
         def residuals(factors: Floats) -> Floats:
             cost = scaled(start, _PREFILL, factors)
-            seen = [cost.prompt_s(tokens, chunk_tokens) / seconds - 1.0 for tokens, seconds in kept]
+            seen = [error(cost, *row) for row in kept]
             return np.array([*seen, *(PRIOR_WEIGHT * (factors - 1.0))])
 
         def descend(factors: Floats) -> Any:
@@ -385,15 +388,10 @@ def _fit_prefill(rows: Sequence[tuple[int, float]], start: ReplicaCost, chunk_to
         return scaled(start, _PREFILL, factors)
 
     cost = solve(rows)
-    errors = [cost.prompt_s(tokens, chunk_tokens) / seconds - 1.0 for tokens, seconds in rows]
+    errors = [error(cost, *row) for row in rows]
 
     def without(index: int) -> float:
-        tokens, seconds = rows[index]
-        return (
-            solve([row for at, row in enumerate(rows) if at != index]).prompt_s(tokens, chunk_tokens)
-            / seconds
-            - 1.0
-        )
+        return error(solve([row for at, row in enumerate(rows) if at != index]), *rows[index])
 
     return PointFit(
         cost,
