@@ -22,6 +22,7 @@ trajectory share a cached prefix, since each prompt is assumed to extend the pre
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import count
 from typing import Any, Final
 
 import numpy as np
@@ -123,60 +124,47 @@ class Played:
 
 def play(trace: Trace, spec: EngineSpec, cost: CostTable, concurrency: int) -> Played:
     """Replay a trace on a simulated engine. `concurrency` is ignored for an open-loop trace."""
-    return _Client(trace, spec, cost, concurrency).run()
+    prompt: list[int] = trace.prompt_tokens.tolist()
+    output: list[int] = trace.output_tokens.tolist()
+    wait_t = [to_ticks(wait_s) for wait_s in trace.wait_s.tolist()]
+    first: list[int] = trace.first_turn.tolist()
+    trajectory_of = np.repeat(np.arange(trace.num_trajectories), np.diff(trace.first_turn)).tolist()
+    requests: list[Request | None] = [None] * len(prompt)
+    at_once = trace.num_trajectories if trace.open_loop else min(concurrency, trace.num_trajectories)
+    queue = deque(range(at_once, trace.num_trajectories))
 
+    def submit(turn: int) -> None:
+        request = requests[turn] = Request(turn, prompt[turn], output[turn], ((trajectory_of[turn], 0),))
+        engine.submit(request)
 
-class _Client:
-    def __init__(self, trace: Trace, spec: EngineSpec, cost: CostTable, concurrency: int) -> None:
-        self._clock = Clock()
-        self._engine = make_engine("skip", self._clock, 0, spec, cost, self._on_end)
-        count = len(trace.submit_s)
-        self._prompt: list[int] = trace.prompt_tokens.tolist()
-        self._output: list[int] = trace.output_tokens.tolist()
-        self._wait_t = [to_ticks(seconds) for seconds in trace.wait_s.tolist()]
-        self._submit_t = [to_ticks(seconds) for seconds in trace.submit_s.tolist()]
-        self._first: list[int] = trace.first_turn.tolist()
-        self._trajectory = np.repeat(np.arange(trace.num_trajectories), np.diff(trace.first_turn)).tolist()
-        self._done: list[Request | None] = [None] * count
-        at_once = trace.num_trajectories if trace.open_loop else min(concurrency, trace.num_trajectories)
-        self._queue = deque(range(at_once, trace.num_trajectories))
-        for trajectory in range(at_once):
-            turn = self._first[trajectory]
-            self._clock.call_later(self._submit_t[turn], lambda turn=turn: self._submit(turn))
-
-    def run(self) -> Played:
-        self._clock.run()
-        self._engine.settle()
-        known = [request if request is not None and request.end_t >= 0 else None for request in self._done]
-
-        def seconds(ticks: list[int]) -> Floats:
-            return np.array([to_seconds(t) if t >= 0 else np.nan for t in ticks])
-
-        submit = seconds([-1 if r is None else r.submitted_t for r in known])
-        whole = [None if r is None or r.num_emitted < r.output_tokens else r for r in known]
-        return Played(
-            submit_s=submit,
-            ttft_s=seconds([-1 if r is None else r.first_token_t for r in whole]) - submit,
-            latency_s=seconds([-1 if r is None else r.end_t for r in whole]) - submit,
-            cached_tokens=np.array([-1 if r is None else r.cached_tokens for r in whole]),
-            counters=self._engine.counters,
-        )
-
-    def _submit(self, turn: int) -> None:
-        chain = self._trajectory[turn]
-        request = Request(turn, self._prompt[turn], self._output[turn], ((chain, 0),))
-        self._done[turn] = request
-        self._engine.submit(request)
-
-    def _on_end(self, request: Request, kind: FailureKind | None) -> None:
+    def on_end(request: Request, kind: FailureKind | None) -> None:
         turn = request.request_id
-        trajectory = self._trajectory[turn]
         following = turn + 1
-        if following == self._first[trajectory + 1] or kind is not None:
-            if not self._queue:
+        if following == first[trajectory_of[turn] + 1] or kind is not None:
+            if not queue:
                 return
-            following = self._first[self._queue.popleft()]
-        self._clock.call_later(self._wait_t[turn], lambda: self._submit(following))
+            following = first[queue.popleft()]
+        clock.call_later(wait_t[turn], lambda: submit(following))
+
+    def seconds(ticks: list[int]) -> Floats:
+        return np.array([to_seconds(t) if t >= 0 else np.nan for t in ticks])
+
+    clock = Clock()
+    engine = make_engine("skip", clock, 0, spec, cost, on_end)
+    for turn in first[:at_once]:
+        clock.call_later(to_ticks(float(trace.submit_s[turn])), lambda turn=turn: submit(turn))
+    clock.run()
+    engine.settle()
+    known = [request if request is not None and request.end_t >= 0 else None for request in requests]
+    submit_s = seconds([-1 if r is None else r.submitted_t for r in known])
+    whole = [None if r is None or r.num_emitted < r.output_tokens else r for r in known]
+    return Played(
+        submit_s=submit_s,
+        ttft_s=seconds([-1 if r is None else r.first_token_t for r in whole]) - submit_s,
+        latency_s=seconds([-1 if r is None else r.end_t for r in whole]) - submit_s,
+        cached_tokens=np.array([-1 if r is None else r.cached_tokens for r in whole]),
+        counters=engine.counters,
+    )
 
 
 def mixed_step_s(
@@ -186,50 +174,36 @@ def mixed_step_s(
 
     The result is in seconds. No prefills run if `prefill_tokens` is 0.
     """
-    return _Bench(spec, cost, batch, context_tokens, prefill_tokens).run()
+    new_chains = count(batch + 1)
 
+    def prefill() -> None:
+        engine.submit(Request(-2, prefill_tokens, 1, ((next(new_chains), 0),)))
 
-class _Bench:
-    def __init__(
-        self, spec: EngineSpec, cost: CostTable, batch: int, context_tokens: int, prefill_tokens: int
-    ) -> None:
-        self._clock = Clock()
-        self._engine = make_engine("skip", self._clock, 0, spec, cost, self._on_end)
-        self._prefill_tokens = prefill_tokens
-        self._num_chains = batch
-        for chain in range(batch):
-            self._warm(chain, context_tokens)
-        self._clock.env.run()
-        # Make the outputs long enough that no request finishes within the window, however fast the steps are.
-        for chain in range(batch):
-            output = min(10_000, spec.max_model_len - context_tokens)
-            self._engine.submit(Request(chain, context_tokens, output, ((chain, 0),)))
-
-    def run(self) -> float:
-        env = self._clock.env
-        env.run(until=self._clock.now + to_ticks(0.2))
-        if self._prefill_tokens:
-            self._prefill()
-            env.run(until=self._clock.now + to_ticks(0.1))
-        counters = self._engine.counters
-        self._engine.settle()
-        steps, busy_t = counters.num_steps, counters.busy_t
-        env.run(until=self._clock.now + to_ticks(_WINDOW_S))
-        self._engine.settle()
-        # Use the time of whole steps. Dividing the window by its step count would be off by up to 5 %.
-        return to_seconds(counters.busy_t - busy_t) / (counters.num_steps - steps)
-
-    def _warm(self, chain: int, context_tokens: int) -> None:
-        """Load the context into the prefix cache, as the real benchmark did."""
-        self._engine.submit(Request(-1, context_tokens, 1, ((chain, 0),)))
-
-    def _prefill(self) -> None:
-        self._num_chains += 1
-        self._engine.submit(Request(-2, self._prefill_tokens, 1, ((self._num_chains, 0),)))
-
-    def _on_end(self, request: Request, kind: FailureKind | None) -> None:
+    def on_end(request: Request, kind: FailureKind | None) -> None:
         if request.request_id == -2:
-            self._prefill()
+            prefill()
+
+    clock = Clock()
+    engine = make_engine("skip", clock, 0, spec, cost, on_end)
+    # Load the contexts into the prefix cache, as the real benchmark did.
+    for chain in range(batch):
+        engine.submit(Request(-1, context_tokens, 1, ((chain, 0),)))
+    clock.env.run()
+    # Make the outputs long enough that no request finishes within the window, however fast the steps are.
+    output = min(10_000, spec.max_model_len - context_tokens)
+    for chain in range(batch):
+        engine.submit(Request(chain, context_tokens, output, ((chain, 0),)))
+    clock.env.run(until=clock.now + to_ticks(0.2))
+    if prefill_tokens:
+        prefill()
+        clock.env.run(until=clock.now + to_ticks(0.1))
+    counters = engine.counters
+    engine.settle()
+    steps, busy_t = counters.num_steps, counters.busy_t
+    clock.env.run(until=clock.now + to_ticks(_WINDOW_S))
+    engine.settle()
+    # Use the time of whole steps. Dividing the window by its step count would be off by up to 5 %.
+    return to_seconds(counters.busy_t - busy_t) / (counters.num_steps - steps)
 
 
 def engine_spec(settings: EngineSettings) -> EngineSpec:
