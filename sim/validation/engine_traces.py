@@ -50,11 +50,6 @@ class Trace:
         """The number of trajectories."""
         return len(self.first_turn) - 1
 
-    @property
-    def end_s(self) -> Floats:
-        """The time at which each turn finished."""
-        return self.submit_s + self.latency_s
-
 
 def read_turn_trace(path: Path) -> Trace:
     """Read a table of multi-turn trajectories with the columns `TRACE_COLUMNS`.

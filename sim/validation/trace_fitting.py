@@ -116,11 +116,6 @@ class Played:
     cached_tokens: Ints
     counters: EngineCounters
 
-    @property
-    def end_s(self) -> Floats:
-        """The time at which each turn finished."""
-        return self.submit_s + self.latency_s
-
 
 def play(trace: Trace, spec: EngineSpec, cost: CostTable, concurrency: int) -> Played:
     """Replay a trace on a simulated engine. `concurrency` is ignored for an open-loop trace."""

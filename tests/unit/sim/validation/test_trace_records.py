@@ -52,7 +52,7 @@ class TestTurns:
         assert trace.output_tokens.tolist() == [6, 8, 9, 5, 7]
         assert trace.cached_tokens.tolist() == [0, 16, 32, 0, 8]
         assert trace.ttft_s.tolist() == [0.2, 0.1, 0.1, 0.1, 0.1]
-        assert trace.end_s.tolist() == pytest.approx([1.0, 2.0, 2.6, 1.5, 2.5])
+        assert (trace.submit_s + trace.latency_s).tolist() == pytest.approx([1.0, 2.0, 2.6, 1.5, 2.5])
         assert not trace.open_loop
 
     def test_waits_are_what_passed_and_after_the_last_turn_tool_and_usual_client(self, turns):
