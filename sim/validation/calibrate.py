@@ -109,11 +109,7 @@ def calibrate(
     found = _classify_files(files, target)
     model = find_model(target.model)
     require_tp(model, target.tp)
-    settings = _settings(target, gpu, found.kv_capacity_tokens)
-    # Above TP 1, worker processes launch the steps. A log of requests does not measure how long a launch takes.
-    settings = replace(
-        settings, blocking_launch=target.async_scheduling and target.tp == 1 and not found.requests
-    )
+    settings = _settings(target, gpu, model, found)
     start = replace(
         analytic_cost(gpu, model, target.tp, settings.kv_capacity_tokens, UNFITTED_SHARES),
         capture_tokens=settings.capture_tokens,
@@ -242,10 +238,10 @@ def _kv_capacity(path: Path, target: Target) -> int:
     return 0
 
 
-def _settings(target: Target, gpu: Gpu, measured_tokens: int) -> EngineSettings:
-    capacity = target.kv_capacity_tokens or measured_tokens
+def _settings(target: Target, gpu: Gpu, model: Model, found: _Files) -> EngineSettings:
+    capacity = target.kv_capacity_tokens or found.kv_capacity_tokens
     if not capacity:
-        capacity = kv_capacity_tokens(gpu, find_model(target.model), target.tp)
+        capacity = kv_capacity_tokens(gpu, model, target.tp)
     if capacity < target.block_size or target.max_num_batched_tokens < target.max_num_seqs:
         raise UserError(
             f"{capacity} KV tokens in blocks of {target.block_size}, {target.max_num_batched_tokens} batched "
@@ -260,6 +256,8 @@ def _settings(target: Target, gpu: Gpu, measured_tokens: int) -> EngineSettings:
         max_model_len=target.max_model_len,
         capture_tokens=target.capture_tokens or captured_tokens(target.max_num_seqs),
         async_scheduling=target.async_scheduling,
+        # Above TP 1, worker processes launch the steps. A log of requests does not measure how long a launch takes.
+        blocking_launch=target.async_scheduling and target.tp == 1 and not found.requests,
     )
 
 

@@ -65,9 +65,8 @@ def read_turn_trace(path: Path) -> Trace:
     names, turn = table.text("trajectory_id"), table.ints("turn")
     submit = table.floats("submit_s", required=True)
     order, first_turn = _order(table, names, turn, submit)
-    latency = _read_times_not_before(table, "latency_s", table.floats("ttft_s", required=True), "ttft_s")[
-        order
-    ]
+    ttft = table.floats("ttft_s", required=True)
+    latency = _read_times_not_before(table, "latency_s", ttft, "ttft_s")[order]
     tool = table.floats("tool_latency_s", required=True)[order]
     submit = submit[order]
     wait = np.full(len(order), np.nan)
@@ -89,7 +88,7 @@ def read_turn_trace(path: Path) -> Trace:
         prompt_tokens=table.ints("prompt_tokens", minimum=1)[order],
         output_tokens=table.ints("output_tokens", minimum=1)[order],
         cached_tokens=table.ints("cached_tokens")[order],
-        ttft_s=table.floats("ttft_s", required=True)[order],
+        ttft_s=ttft[order],
         latency_s=latency,
         wait_s=np.maximum(wait, 0.0),
         open_loop=False,
