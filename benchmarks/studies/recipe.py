@@ -52,7 +52,7 @@ def recipe(folder: Path, jobs: int) -> Result:
     confirmation, files = found.confirmation, (ROOT / JOB, found.job)
     given, winner = (_summary(each, {}) for each in files)
     ends = [1 + confirmation["cost_range"][each] / 100 for each in ("low_percent", "high_percent")]
-    (host_memory,) = re.findall(r"needs about ([\d,]+ GiB) of host memory", " ".join(confirmation["job"]))
+    (host_memory,) = re.findall(r"takes about ([\d,]+ GiB) of host memory", " ".join(confirmation["job"]))
     whole = [
         [name, f"{step_s(each):.0f}", f"{each['trained_tokens_per_s']:,.0f}", f"{each['staleness_mean']:.1f}"]
         for name, each in (("The recipe, simulated", given), ("The winner, simulated", winner))

@@ -32,6 +32,7 @@ from executor.tasks.prompts.written_calls import masked, without_thoughts
 from libra.core.errors import Key, UserError
 
 NO_CHAT: Final = "set chat: false"
+_OR_DIALOGUE: Final = "(for some tasks, under dialogue)"
 _REPLACEMENT_CHARACTER: Final = "\ufffd"
 _PROBE: Final = "a 1"
 _OWN_OPTIONS: Final = ("messages", "tools", "tokenize", "add_generation_prompt")
@@ -401,7 +402,7 @@ class ChatTokens:
         if self.ignores_tools(observation):
             return (
                 "the model's chat template ignores tools, so the prompt describes none; use a model that knows tool "
-                "calls, or set chat: false in workload.environment"
+                f"calls, or set chat: false in workload.environment {_OR_DIALOGUE}"
             )
         if self._ignores_calls(observation):
             return (
@@ -416,7 +417,7 @@ class ChatTokens:
             return []
         return [
             "a message holds the text of a special token, which is spelt out; if the prompts are already in the "
-            "model's format, set chat: false in workload.environment"
+            f"model's format, set chat: false in workload.environment {_OR_DIALOGUE}"
         ]
 
     @lru_cache(maxsize=16)  # noqa: B019 - as below
@@ -490,7 +491,11 @@ class ChatTokens:
         if not self._tokenizer.chat_template:
             raise UserError(
                 "the model's tokenizer has no chat template",
-                fix=("set chat: false in ", Key("workload.environment"), ", or use a model that has one"),
+                fix=(
+                    "set chat: false in ",
+                    Key("workload.environment"),
+                    f" {_OR_DIALOGUE}, or use a model that has one",
+                ),
             )
         if prompt and self._continues:
             *before, last = messages
