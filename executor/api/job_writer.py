@@ -183,10 +183,8 @@ class JobWriter:
         elif given["eval_data"] is not None:
             self.notes.append("note: eval_dataset is not used, as in TRL, because eval_strategy is 'no'")
         num_prompts = self._num_prompts()  # This rejects invalid settings before the data is read.
-        weights, is_named = (
-            self._trl.values.get("reward_weights"),
-            self._trl.tasks["reward_funcs"] is not None,
-        )
+        weights = self._trl.values.get("reward_weights")
+        is_named = self._trl.tasks["reward_funcs"] is not None
         self._files_keys["reward"] = reward_key(
             given["reward"], weights, self._files, self.notes, self._is_trls, as_in_trl=is_named
         )
@@ -457,9 +455,8 @@ def algorithm_key(role: str, function: Callable[..., Any], files: dict[str, byte
     key = _store(function, role, "job_algorithm.py", "", f"own_{role}", files, notes)
     files["job_algorithm.py"] += f"# {identity(function)[0]}\n".encode()  # Compared when the run resumes.
     for trait in (each.name for each in fields(Traits) if getattr(function, each.name, False)):
-        files["job_algorithm.py"] += (
-            f"{key.rpartition(':')[2]}.{trait} = True\n".encode()
-        )  # The simulator reads these traits.
+        # The simulator reads these traits.
+        files["job_algorithm.py"] += f"{key.rpartition(':')[2]}.{trait} = True\n".encode()
     return key
 
 

@@ -314,12 +314,10 @@ class RealEnvironment:
     def _store_turn(self, episode: Episode, result: GenerateResult) -> None:
         """Store a finished turn in the episode. Tokens after its tool calls or answer are removed or masked."""
         episode.extend_generated(_tokens_of(result))
-        sequence, start, tokens, output = (
-            episode.sequence,
-            episode.turn_start,
-            self._tokens,
-            episode.turn_tokens,
-        )
+        sequence = episode.sequence
+        start = episode.turn_start
+        tokens = self._tokens
+        output = episode.turn_tokens
         engine_reason = "stop" if episode.settings.forced_tokens else result.finish_reason
         count, reason, text = self._trim_to_action(episode, output, engine_reason)
         after_action = removed = len(output) - count

@@ -71,10 +71,8 @@ def keep_samples(root: Path, episodes: Sequence[Episode]) -> None:
         if (sample := _excerpt(episode.tokens, episode.sequence.generated)) is None:
             continue
         more = [*samples, sample]
-        padded, scored = (
-            len(more) * max(len(each.tokens) for each in more),
-            sum(each.num_loss_tokens for each in more),
-        )
+        padded = len(more) * max(len(each.tokens) for each in more)
+        scored = sum(each.num_loss_tokens for each in more)
         if padded > _PADDED_TOKENS or scored > _SCORED_TOKENS:
             break
         samples = more
@@ -208,10 +206,8 @@ async def write_final_model(
             f"warning: merged into {dtype}, the model kept {check.gain_kept:.0%} of the gain, so it is float32; load "
             f"it in float32, or serve {final / 'adapter'}"
         )
-        check, weights = (
-            await _write_and_check(trainer, version, root, staging, "final_float32", dtype),
-            "merged",
-        )
+        check = await _write_and_check(trainer, version, root, staging, "final_float32", dtype)
+        weights = "merged"
     # In bfloat16 without an adapter, `gain_kept` relies on noisy log-probs, so a low value only warns.
     error = check.error or (check.described() if (lora or dtype == "float32") and check.loses_gain(3) else "")
     target = root / REJECTED if error else final

@@ -347,9 +347,8 @@ def _scores(episodes: Sequence[Episode], unsolved_reward: float) -> dict[str, An
         ]
 
     tasks = means_by(lambda episode: episode.group_id)
-    questions = means_by(
-        lambda episode: id(episode.task)
-    )  # Repeated rows share a task object, and count as one question.
+    # Repeated rows share a task object, and count as one question.
+    questions = means_by(lambda episode: id(episode.task))
     return {
         "reward_mean": fmean(tasks),
         "reward_stderr": stdev(questions) / len(questions) ** 0.5 if len(questions) > 1 else 0.0,

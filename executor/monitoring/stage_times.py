@@ -245,9 +245,8 @@ class StageTimer:
         self._times = times
         self._stages: dict[str, Stage] = {}
         self._replicas: defaultdict[int, _Replica] = defaultdict(_Replica)
-        self._submitted: dict[
-            int, tuple[float, float, float]
-        ] = {}  # By action ID: the submit time, and the replica's `turn_s` and `paused_s` at that time.
+        # By action ID: the submit time, and the replica's `turn_s` and `paused_s` at that time.
+        self._submitted: dict[int, tuple[float, float, float]] = {}
         self._woken_s: dict[int, float] = {}  # By replica: when it was told to wake.
         self._active_s: dict[int, float] = {}  # By trajectory: when its last turn or tool call ended.
         self._parts: list[AccumulateGradients] = []

@@ -394,10 +394,8 @@ def _schedule_changes(plan: RunPlan, before: _Values, step: int) -> list[str]:
     `total_steps` is reported only if reward functions can read it, as `trainer_state.max_steps`.
     """
     trainer, total_steps, found = plan.trainer, plan.resolved.experiment.total_steps, list[str]()
-    was, now = (
-        trainer.decay_steps(before[_DECAY] or 0, before["total_steps"]),
-        trainer.optimizer.lr_decay_steps,
-    )
+    was = trainer.decay_steps(before[_DECAY] or 0, before["total_steps"])
+    now = trainer.optimizer.lr_decay_steps
     if was != now:
         earlier = replace(trainer, optimizer=replace(trainer.optimizer, lr_decay_steps=was))
         found.append(

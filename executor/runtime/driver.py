@@ -72,9 +72,8 @@ class ExecutorDriver:
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._task_done)
-        if (
-            self._over
-        ):  # An engine that is still stopping has finished a turn, but nothing needs the follow-up work.
+        # An engine that is still stopping has finished a turn, but nothing needs the follow-up work.
+        if self._over:
             task.cancel()
         return task
 

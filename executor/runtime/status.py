@@ -138,9 +138,8 @@ class Status:
         self._window = [(t, n) for t, n in self._window if t > now_s - self._window_s]
         span = min(max(now_s, 1e-9), self._window_s)
         rate = sum(n for _, n in self._window) / span
-        version = max(
-            view.trainer.version, last.version if last else 0
-        )  # The view is updated slightly later.
+        # The view is updated slightly later.
+        version = max(view.trainer.version, last.version if last else 0)
         step = f"step {version}/{self._total_steps}"
         metrics_text = f" | reward {last.reward_mean:.3f}" if last else ""
         metrics_text += f" | {left}" if (left := self._time_left(now_s)) else ""
@@ -178,9 +177,8 @@ class Status:
         self._clear()
 
     def _rewrite(self, text: str) -> None:
-        text = text[
-            : shutil.get_terminal_size((200, 0)).columns - 1
-        ]  # A line that wraps cannot be rewritten.
+        # A line that wraps cannot be rewritten.
+        text = text[: shutil.get_terminal_size((200, 0)).columns - 1]
         self._out.write("\r" + text.ljust(self._width))
         self._width = len(text)
         self._out.flush()

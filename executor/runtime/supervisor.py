@@ -95,9 +95,8 @@ def ending_of(outcome: Outcome) -> Ending:
         return Ending(Exit.FAILED, str(breach(error)), outcome)
     if error is not None and not isinstance(error, UserError | PolicyError):
         raise error
-    if (
-        outcome.reason is EndReason.INTERRUPTED
-    ):  # Slurm signals all job steps at once, so an error may just be a result of the interrupt.
+    # Slurm signals all job steps at once, so an error may just be a result of the interrupt.
+    if outcome.reason is EndReason.INTERRUPTED:
         return Ending(Exit.STOPPED, f"interrupted; {GOES_ON}", outcome)
     if isinstance(error, UserError):
         return Ending(Exit.FAILED, str(error), outcome, error=error)
@@ -405,9 +404,8 @@ class Supervisor:
         now = self.state.heartbeat_at = time.time()
         self.state.gpu_hours += self._num_gpus * (now - self._charged_until) / 3600
         self._charged_until = now
-        with suppress(
-            OSError
-        ):  # A failed status write is not fatal. Essential writes raise their own errors.
+        # A failed status write is not fatal. Essential writes raise their own errors.
+        with suppress(OSError):
             self.state.write(self._root)
 
 

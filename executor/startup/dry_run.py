@@ -24,10 +24,8 @@ def local_source(resolved: Resolved) -> ModelSource | None:
 
     This makes no network requests.
     """
-    name, base = (
-        resolved.private["executor"].model_path,
-        resolved.document.folder_of(("executor", "model_path")),
-    )
+    name = resolved.private["executor"].model_path
+    base = resolved.document.folder_of(("executor", "model_path"))
     if not is_hub_id(name, base):
         return ModelSource((base / name).resolve()) if (base / name / "config.json").is_file() else None
     if importlib.util.find_spec("huggingface_hub") is None:

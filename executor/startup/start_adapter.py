@@ -80,10 +80,8 @@ def _check_shapes(shapes: dict[str, tuple[int, ...]], folder: Path, model: Path,
         if name.endswith(".lora_A.weight"):
             layer = matrix_key(name).removesuffix(".lora_A.weight")
             outputs = shapes[name.replace(".lora_A.", ".lora_B.")][0]
-            found, number = (
-                weights.get(f"{layer}.weight"),
-                next(int(n) for n in layer.split(".") if n.isdecimal()),
-            )
+            found = weights.get(f"{layer}.weight")
+            number = next(int(n) for n in layer.split(".") if n.isdecimal())
             # Some model families store matrices transposed, and transformers renames the matrices of others.
             if found not in ((outputs, inputs), (inputs, outputs)) and (found or number >= num_layers):
                 raise UserError(

@@ -33,9 +33,8 @@ def freeze(plans: Sequence[RunPlan], root: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     files = {*settings_read, *user_code_files(plans)}
-    for file in filter(
-        Path.is_file, {*files, *map(Path.resolve, files)}
-    ):  # A symlink may be read by its own path or by its target's.
+    # A symlink may be read by its own path or by its target's.
+    for file in filter(Path.is_file, {*files, *map(Path.resolve, files)}):
         copy = copy_of(file, folder)
         copy.parent.mkdir(parents=True, exist_ok=True)
         atomic.write_file(copy, file.read_bytes(), private=not file.stat().st_mode & stat.S_IROTH)

@@ -221,9 +221,8 @@ class RunFolder:
                 roles = edited(before) if edited else [r for r in policies if before.get(r) != policies[r]]
                 folder.warnings = [*known.get("warnings", ()), *folder._code_changes(known, roles, code)]
                 folder.sampling = sampling_of(known)
-                if placement_change(
-                    known["config"], config
-                ):  # The planner's last plan was for the previous GPUs.
+                # The planner's last plan was for the previous GPUs.
+                if placement_change(known["config"], config):
                     (root / PLANS_FILE).unlink(missing_ok=True)
             write_json(
                 root / RUN_FILE,

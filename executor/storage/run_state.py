@@ -100,10 +100,8 @@ class RunState:
     def write(self, root: Path) -> None:
         """Write `status.json` atomically, keeping only recent incidents. Raises OSError."""
         del self.incidents[:-_INCIDENTS_KEPT]
-        self.first_error, self.incidents = (
-            without_secrets(self.first_error),
-            [*map(without_secrets, self.incidents)],
-        )
+        self.first_error = without_secrets(self.first_error)
+        self.incidents = [*map(without_secrets, self.incidents)]
         write_json(root / STATE_FILE, {VERSION_KEY: STATE_VERSION, **dataclasses.asdict(self)})
 
     def begin(self, root: Path, phase: Phase, job_id: str, total_steps: int, log: str = "") -> None:

@@ -257,9 +257,8 @@ def plan_job(given: Mapping[str, Any], config: Mapping[str, Any], version: str =
     except Exception as error:
         if routes:
             raise
-        document = _with_policy(
-            Document(deepcopy(_CONFIG_WITHOUT_COST_MODEL)), settings
-        )  # This still rejects an invalid `config`.
+        # This still rejects an invalid `config`.
+        document = _with_policy(Document(deepcopy(_CONFIG_WITHOUT_COST_MODEL)), settings)
         hosted, unpriced = replace(hosted, is_priced=False), str(error) or repr(error)
     out = Path(settings.out).absolute()
     return Job(out, document, hosted.stored(), settings.timeout_s, hosted.has_counters, routes, unpriced)

@@ -428,9 +428,8 @@ def _colocated(
         settings = [offloaded if asked else resident]
 
     plans = _fitting_plans(settings, parallel_sizes, job, engines, leanest)
-    if (
-        not plans and asked is False
-    ):  # `plan_memory` refuses this if the user asked, and not a reference plan.
+    # `plan_memory` refuses this if the user asked, and not a reference plan.
+    if not plans and asked is False:
         plans = _fitting_plans([offloaded], parallel_sizes, job, engines, leanest)
     if not plans and engines.memory.mode == "pause":
         raise _pause_does_not_fit_error(leanest, job, engines)

@@ -59,9 +59,8 @@ class ResidualCost:
         self.placement = api.Placement(self.choose)
         self.everybody: _Tree = {}
         self.of_prompt: dict[int, _Tree] = {}  # Ordered from least to most recently updated.
-        self.paths: dict[
-            int, list[tuple[_State, int]]
-        ] = {}  # By trajectory: each tool result, with the number of tokens generated before it.
+        # By trajectory: each tool result, with the number of tokens generated before it.
+        self.paths: dict[int, list[tuple[_State, int]]] = {}
         for done in evidence:
             path = [(_state(r.tool, r.status, r.payload_tokens), r.output_tokens) for r in done.returns]
             self.learn(done.prompt_id, path, done.output_tokens)

@@ -424,10 +424,8 @@ class SharedModel:
         trainers = _shared_layouts(problem)
         for tp in (int(sets.tp[mix[0]]) for mix in sets.mixes if len(mix) == 1):
             layouts = [each for each, idle_gib in trainers.items() if _kv_cache_fits(problem, tp, idle_gib)]
-            replicas, fitting = (
-                (tp,) * (problem.num_gpus // tp),
-                {each.num_gpus for each in layouts if each.num_gpus % tp == 0},
-            )
+            replicas = (tp,) * (problem.num_gpus // tp)
+            fitting = {each.num_gpus for each in layouts if each.num_gpus % tp == 0}
             sizes = {
                 max((n for n in fitting if n <= share * problem.num_gpus), default=0)
                 for share in _TRAINER_FRACTIONS

@@ -100,9 +100,8 @@ def described(error: BaseException, module: str, otherwise: str = "") -> str:
     ]
     others = [otherwise] if otherwise else [place for _, place in places]
     own = [place for is_own, place in places if is_own] or others
-    own = [
-        place for place in own if not place.startswith("<string>")
-    ] or own  # Skip the generated methods of dataclasses.
+    # Skip the generated methods of dataclasses.
+    own = [place for place in own if not place.startswith("<string>")] or own
     # A SyntaxError's message already includes its location.
     return f"{text} ({own[-1]})" if own and not isinstance(error, SyntaxError) else text
 

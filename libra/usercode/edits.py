@@ -111,9 +111,8 @@ def unload_edited(keep: Iterable[str] = ()) -> list[Path]:
         if getattr(sys.modules.get(package), child, None) is module:
             # Otherwise `from package import child` would return the old module.
             delattr(sys.modules[package], child)
-        with suppress(
-            OSError
-        ):  # Delete the cached bytecode, which looks current after a same-size edit within the same second.
+        # Delete the cached bytecode, which looks current after a same-size edit within the same second.
+        with suppress(OSError):
             Path(cache_from_source(str(_loaded[name].file))).unlink()
     return sorted({file for files in stale.values() for file in files})
 

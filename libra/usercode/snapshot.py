@@ -136,10 +136,8 @@ def capture(objects: Mapping[str, Any]) -> Snapshot:
         if modules:
             pickled, _ = dumps((content, {}), codes, [])
             by_import, expected = pickled, tuple(code_of(each).digest for each in loads(pickled)[0])
-    names, sources = (
-        tuple(module.__name__ for module in modules),
-        tuple(source_of(vars(each)) for each in modules),
-    )
+    names = tuple(module.__name__ for module in modules)
+    sources = tuple(source_of(vars(each)) for each in modules)
     return Snapshot(
         tuple(objects), digests, names, sources, by_import, expected, by_value, problem, model, PYTHON
     )

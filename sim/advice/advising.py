@@ -430,9 +430,8 @@ class _Adviser:
             adds_asynchrony = was_on_policy and experiment.batches_ahead > 0
             found, (low, high) = _judged(given, times, evidence, adds_asynchrony=adds_asynchrony)
             evidence = replace(evidence, margin=found.margin_percent)
-            share = given.step_s / (
-                given.step_s + fixed_s
-            )  # The fraction of the step that a setup can affect.
+            # The fraction of the step that a setup can affect.
+            share = given.step_s / (given.step_s + fixed_s)
             ratios, verdict = (1 + share * (low - 1), 1 + share * (high - 1)), found.speed
         low_s, high_s = self._range_s(evidence, times.step_s, step_s)
         gpu_hours = hours * experiment.cluster.num_gpus

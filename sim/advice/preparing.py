@@ -172,10 +172,8 @@ def _prepare_framework(
         usual = math.ceil(2 * job.batch_size / (job.generated or job.batch_size))
         job = replace(job, rounds=(log and log.rounds) or usual)
     if job.turns.mini_batch:
-        job, inputs = (
-            _with_turns_as_samples(job, request),
-            replace(inputs, request=replace(request, mean_turns=1)),
-        )
+        job = _with_turns_as_samples(job, request)
+        inputs = replace(inputs, request=replace(request, mean_turns=1))
     lengths = _lengths(inputs, job.n_samples, (job.max_new_tokens, job.max_model_len), scratch, job)
     assert lengths is not None
     timer, trace_notes = _timer(lengths.workload, job.n_samples, on_work, is_drawn=bool(lengths.table))
@@ -241,10 +239,8 @@ def _gpus(inputs: Inputs) -> Sequence[str | dict[str, Any]]:
 
 def _evidence(prepared: Prepared, source: Source, cost_model: CostModel, log: Log | None) -> ErrorEstimates:
     """Return the job's prediction error estimates, and warn if unmodelled features increase the error."""
-    job, evidence = (
-        cost_model.job,
-        error_estimates_for(source.framework.NAME, cost_model.gpu, cost_model.model),
-    )
+    job = cost_model.job
+    evidence = error_estimates_for(source.framework.NAME, cost_model.gpu, cost_model.model)
     has_waits = (log and log.steps_s) or prepared.timer.sizes.waits_s.any()
     unpriced = {
         "dynamic sampling, taken to keep half (--log)": job.filters and not (log and log.rounds),

@@ -262,11 +262,9 @@ class FrameworkSpace:
 
     def ceiling(self, setup: Deployment) -> float:
         """Return the largest GPU memory fraction that rollout engines may use in this setup."""
-        job, given, cost_model = (
-            self._job,
-            self._job.deployment,
-            self._trainers.cost_model(setup.trainer.switches),
-        )
+        job = self._job
+        given = self._job.deployment
+        cost_model = self._trainers.cost_model(setup.trainer.switches)
         is_shared = job.shares_gpus(setup.mode)
         share = _ENGINE_SHARES[is_shared] if self._may_change("memory_share") else given.engines.memory_share
         if not is_shared:

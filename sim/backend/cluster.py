@@ -271,10 +271,8 @@ class _Trainers:
         experiment.require_trainer_fits()
         self.layout = experiment.train_layout()
         self._experiment = experiment
-        self._gpu, self._model = (
-            find_gpu(experiment.hardware_config),
-            find_model(experiment.model_arch_config).with_lora(experiment.trainer.lora),
-        )
+        self._gpu = find_gpu(experiment.hardware_config)
+        self._model = find_model(experiment.model_arch_config).with_lora(experiment.trainer.lora)
         self._sync = experiment.sync_cost()
         self._transition = experiment.transition_cost()
 

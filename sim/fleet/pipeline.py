@@ -130,10 +130,8 @@ class PooledPipeline:
         self.sizes = SizeWatch(experiment) if experiment.cost.fitted_sizes else None
         self._times = work_times(experiment, plan.spec.rollout.tp)
         transitions, layout = experiment.transition_cost(), experiment.train_layout()
-        self._park_s, self._unpark_s = (
-            transitions.park_trainer_s(layout),
-            transitions.unpark_trainer_s(layout),
-        )
+        self._park_s = transitions.park_trainer_s(layout)
+        self._unpark_s = transitions.unpark_trainer_s(layout)
         self._requests = GpuRequests(self.name, self._now_s)
         self._grants: dict[Role, Then] = {}
         self._after_load: dict[int, Then] = {}  # Sleeps deferred until a weight load ends, by rank.
@@ -192,10 +190,8 @@ class PooledPipeline:
             backend.kv_copy_cost,
             first_index=clock.take_indices(len(backend.replicas)),
         )
-        block_size, tool_faults = (
-            backend.replicas[0].spec.block_size,
-            ToolFaults(config.faults.slow_tool, backend.seed),
-        )
+        block_size = backend.replicas[0].spec.block_size
+        tool_faults = ToolFaults(config.faults.slow_tool, backend.seed)
         prompts = backend.group_prompts(self.view)
         columns_of = self._plan.resolved.prompt_columns(self._controller)
         self._source = SimSource(

@@ -114,10 +114,8 @@ class Stages:
         A setup is trainable if the real executor supports it.
         """
         space, given, (setup, best) = self.space, found.given, (found.winner.setup, found.winner.confirmed)
-        rough, ranking = (
-            found.raced.checked.trials,
-            list(dict.fromkeys([setup, *found.raced.standings.ranking()])),
-        )
+        rough = found.raced.checked.trials
+        ranking = list(dict.fromkeys([setup, *found.raced.standings.ranking()]))
         has_gain = not given.error and best.rates != given.rates
         fresh = self._seeds_of(found)
         few = (fresh if self.fresh.may_stop else self.fresh).first(NUM_SEEDS)

@@ -111,10 +111,8 @@ def read_cache(text: str) -> CacheReport | None:
             pool = int(labels["num_gpu_blocks"]), int(labels["block_size"])
             # vLLM sums the blocks over the ranks, but not these two.
             with suppress(KeyError, ValueError):
-                size_tokens, num_seqs = (
-                    int(labels["kv_cache_size_tokens"]),
-                    float(labels["kv_cache_max_concurrency"]),
-                )
+                size_tokens = int(labels["kv_cache_size_tokens"])
+                num_seqs = float(labels["kv_cache_max_concurrency"])
                 return CacheReport(*pool, num_ranks * size_tokens, num_ranks * num_seqs)
             return CacheReport(*pool)
     return None

@@ -128,10 +128,8 @@ class Previewer:
                     return found
                 if self._tokens is not None:
                     token_ids = self._tokens.first_prompt(prompt)
-                    found.prompt, found.num_tokens = (
-                        self._tokens.decode(token_ids, special=True),
-                        len(token_ids),
-                    )
+                    found.prompt = self._tokens.decode(token_ids, special=True)
+                    found.num_tokens = len(token_ids)
                     problem = self._tokens.prompt_problem(prompt)
                     found.warnings = [*filter(None, [problem]), *self._tokens.prompt_warnings(prompt)]
         except BaseException as error:
@@ -322,10 +320,8 @@ def _skip_or_refuse(plan: RunPlan, problem: str) -> None:
 def _report_lengths(survey: "_PromptScan", plan: RunPlan) -> None:
     kind, tasks = plan.environment_kind, plan.environment.tasks
     if huge := survey.oversized:
-        place, found = (
-            _place(tasks[huge[0]], huge[0]),
-            f"its prompt exceeds {most_characters(survey.limit):,} characters",
-        )
+        place = _place(tasks[huge[0]], huge[0])
+        found = f"its prompt exceeds {most_characters(survey.limit):,} characters"
         if len(huge) == len(tasks):
             raise UserError(f"{found}; shorten it", place=place)
         _skip_or_refuse(plan, f"{place}: {found} ({len(huge):,} of {len(tasks):,} tasks)")

@@ -126,9 +126,8 @@ def _r2e_command(call: Call, repair: RepairTask) -> Command:
         script = given.get("cmd", given.get("command", "echo 'execute_bash needs cmd'; exit 2"))
         return Command(f"exec bash -c {shlex.quote(script)}")
     given |= {name: given[name].strip() for name in ("command", "path") if name in given}
-    if not repair.image and Path(given.get("path", "")).is_relative_to(
-        WORKDIR
-    ):  # Without a container image, the repository is at a different path in the sandbox.
+    # Without a container image, the repository is at a different path in the sandbox.
+    if not repair.image and Path(given.get("path", "")).is_relative_to(WORKDIR):
         given["path"] = str(Path(given["path"]).relative_to(WORKDIR))
     return Command(_PROGRAMS[call.name], json.dumps(given).encode())
 

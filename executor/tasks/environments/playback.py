@@ -185,10 +185,8 @@ class PlayedEpisode:
         chunk, row = self.chunk, self._row
         back = 1 if chunk.turns_back is None else int(chunk.turns_back[row])
         before = row - max(1, back)
-        context, prefix = (
-            int(chunk.prompt_tokens[before] + chunk.output_tokens[before]),
-            int(chunk.prefix_tokens[row]),
-        )
+        context = int(chunk.prompt_tokens[before] + chunk.output_tokens[before])
+        prefix = int(chunk.prefix_tokens[row])
         is_whole = back > 0 and context - prefix <= ROUNDING_TOKENS
         return self.turn - max(1, back), context if is_whole else prefix, is_whole
 

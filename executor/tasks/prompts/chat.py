@@ -433,9 +433,8 @@ class ChatTokens:
             and stop_token in self._message_end()
             and ending.strip() == self._leading_token(ending) != text
         ):
-            return len(
-                self.encode(ending)
-            )  # The template emits this stop token only in a chat's last message.
+            # The template emits this stop token only in a chat's last message.
+            return len(self.encode(ending))
         is_of_template = bool(text) and text in str(self._tokenizer.chat_template)
         for count, token in enumerate(self.encode(ending), 1):
             if token == stop_token or (is_of_template and token in self.stop_token_ids):
@@ -531,10 +530,8 @@ class ChatTokens:
         """
         messages = [Message(role, "") for role in roles]
         before = self._render(_DUMMY_CHAT, None, prompt=False)
-        ending, frame = (
-            before.partition(_RESPONSE_MARK)[2],
-            self._after_turn(_with_placeholders(messages), names),
-        )
+        ending = before.partition(_RESPONSE_MARK)[2]
+        frame = self._after_turn(_with_placeholders(messages), names)
         if not frame.startswith(ending) and (token := self._leading_token(frame)):
             # Tool calls and a chat's last message have a different ending.
             ending = frame[: frame.index(token)] + token

@@ -34,9 +34,8 @@ def write_stop_tokens(folder: Path, stop_token_ids: Sequence[int]) -> None:
     }
     known = declared_end_tokens(folder)
     missing = [token for token in stop_token_ids if token not in known]
-    if missing or (
-        config.get("text_config") and not path.is_file()
-    ):  # A wrapper model has two configs, and loaders read only one of them.
+    # A wrapper model has two configs, and loaders read only one of them.
+    if missing or (config.get("text_config") and not path.is_file()):
         # With this flag set, transformers may revert to the value in config.json.
         settings.pop("_from_model_config", None)
         _write(path, settings | {"eos_token_id": [*known, *missing]})

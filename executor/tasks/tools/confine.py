@@ -189,9 +189,8 @@ def _watch(child: int, max_processes: int) -> int:
         os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(1))
     while True:
         signal.sigtimedwait({signal.SIGCHLD}, _POLL_INTERVAL_S)
-        for _ in range(
-            max_processes
-        ):  # Bound the loop, because children may exit as fast as they are reaped.
+        # Bound the loop, because children may exit as fast as they are reaped.
+        for _ in range(max_processes):
             with contextlib.suppress(ChildProcessError):
                 ended, status = os.waitpid(-1, os.WNOHANG)
                 if ended == child:

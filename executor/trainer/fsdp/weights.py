@@ -85,11 +85,9 @@ class ShardStream:
         if like.nbytes <= most_bytes or like[0].nbytes % ALIGNMENT:
             yield self._gather_full(name, None, meta=False)
             return
-        own, ranks, device = (
-            self._all[name].weight.detach().flatten(),
-            dist.get_world_size(),
-            self._sharded.device,
-        )
+        own = self._all[name].weight.detach().flatten()
+        ranks = dist.get_world_size()
+        device = self._sharded.device
         step = max(1, most_bytes // ALIGNMENT) * ALIGNMENT // like.itemsize
         for rank, part in enumerate(like.chunk(ranks)):
             for start in range(0, part.numel(), step):

@@ -167,11 +167,9 @@ class ModelShape:
 
         `executor.testing.tiny_model` initializes weights in this order.
         """
-        hidden, q_rows, kv_rows = (
-            self.hidden_size,
-            self.num_heads * self.head_dim,
-            self.num_kv_heads * self.head_dim,
-        )
+        hidden = self.hidden_size
+        q_rows = self.num_heads * self.head_dim
+        kv_rows = self.num_kv_heads * self.head_dim
         yield _EMBEDDING, (self.vocab_size, hidden)
         for i in range(self.num_layers):
             layer = f"model.layers.{i}"

@@ -156,12 +156,10 @@ def _read_mixed_points(table: Table) -> Points:
     value = table.floats("value_s", required=True, minimum=UNMEASURED_S)
     points = Points()
     for row, kind in enumerate(kinds):
-        count, tokens, each, seconds = (
-            int(batch[row]),
-            int(param[row]),
-            float(context[row]),
-            float(value[row]),
-        )
+        count = int(batch[row])
+        tokens = int(param[row])
+        each = float(context[row])
+        seconds = float(value[row])
         if not _is_measured(table, row, seconds):
             continue
         if kind == "decode":

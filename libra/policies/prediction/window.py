@@ -433,9 +433,8 @@ class Fit:
         totals = statistics.totals[self._slots]
         own = (np.arange(len(totals)), np.array([sample.place for sample in self._window]))
         mine = np.array([sample.share for sample in self._window])
-        totals[own] = np.where(
-            totals[own] == mine, 0.0, totals[own]
-        )  # Exclude each sample's own total, unless a later sample has overwritten it.
+        # Exclude each sample's own total, unless a later sample has overwritten it.
+        totals[own] = np.where(totals[own] == mine, 0.0, totals[own])
         remaining = totals[sample_of_row] * math.exp(means[0]) - so_far[:, np.newaxis]
         longer = remaining > ft.LEAST_REMAINING
         num_longer = longer.sum(axis=1)

@@ -151,9 +151,8 @@ class LengthHistory:
         self._ahead_steps = ahead_steps
         # The first prompt's tokens, the total wait so far, the start wait and the reward wait.
         self._live: dict[TrajectoryId, list[float]] = {}
-        self._views: dict[
-            TrajectoryId, TrajectoryView
-        ] = {}  # Kept because dynamic sampling may drop a group.
+        # Kept because dynamic sampling may drop a group.
+        self._views: dict[TrajectoryId, TrajectoryView] = {}
         self._turn_ends_s: dict[TrajectoryId, float] = {}  # Trajectories waiting for their environment.
         self._groups: dict[GroupId, _Group] = {}  # Groups not yet counted, in start order.
         # Each entry is paired with its group's position.

@@ -275,11 +275,9 @@ class Measurements:
         asked_s = self._asked_s.pop((type(action), action.replica_id), None)
         if asked_s is None or not isinstance(event, _CLOSING):
             return
-        took, plans, loans = (
-            {view.replicas[action.replica_id].tp: now - asked_s},
-            self.of_plans,
-            self.of_loans,
-        )
+        took = {view.replicas[action.replica_id].tp: now - asked_s}
+        plans = self.of_plans
+        loans = self.of_loans
         if isinstance(action, StopReplica):
             if in_transition:
                 self.of_plans = replace(plans, stops_s={**plans.stops_s, **took})

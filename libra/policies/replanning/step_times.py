@@ -203,9 +203,8 @@ class StepTimes:
         mean_tokens = event.num_tokens / max(1, event.num_trajectories)
         predicted_s = modelled_train_s(problem, plan.train, event.num_tokens, mean_tokens) - blocked_s
         ratio = (compute_s + self._publish_s / problem.sync_interval) / predicted_s
-        if (
-            before is None
-        ):  # The first step also compiles kernels, so it can only show that training is faster.
+        # The first step also compiles kernels, so it can only show that training is faster.
+        if before is None:
             self._ratios.append(min(1.0, ratio))
         elif plan.train == before.train:
             if not self._is_warm:
@@ -269,10 +268,8 @@ class StepTimes:
         # If training hides rollout completely, the waits cannot contradict the latest factor.
         is_hidden = expected_with(self.problem.rollout_scale) <= 0
         expected_s = expected_with(self.problem.rollout_scale if is_hidden else self._scale_before)
-        surprise_s, scatter_s = (
-            measured.value_s - max(0.0, expected_s),
-            _MIN_STANDARD_ERRORS * measured.error_s,
-        )
+        surprise_s = measured.value_s - max(0.0, expected_s)
+        scatter_s = _MIN_STANDARD_ERRORS * measured.error_s
         if abs(surprise_s) <= scatter_s:
             return expected_s
         wait_s = measured.value_s - scatter_s**2 / surprise_s

@@ -151,12 +151,10 @@ class ReplicaLoads:
     def _add(self, load: Load, sign: float) -> None:
         index, weight = load.index, sign * load.weight
         # `array[index] += x` would allocate two numpy scalars.
-        num, context_tokens, weights, weight_less = (
-            self.num,
-            self.context_tokens,
-            self.weight,
-            self.weight_less,
-        )
+        num = self.num
+        context_tokens = self.context_tokens
+        weights = self.weight
+        weight_less = self.weight_less
         num[index] = num.item(index) + sign
         context_tokens[index] = context_tokens.item(index) + sign * load.context_tokens
         weights[index] = weights.item(index) + weight

@@ -201,9 +201,8 @@ class Deriver:
         stats.in_tools_s += own_s
         stats.slot_wait_s += waited_s
         if turn is not None:
-            if (
-                stats.is_agent
-            ):  # An external agent's next LLM call may be the first sign of which tool it ran.
+            # An external agent's next LLM call may be the first sign of which tool it ran.
+            if stats.is_agent:
                 turn = (*turn[:5], event.tool_name, turn[6])
             self.turns.add(turn, event.status._value_, event.payload_tokens, own_s, waited_s)
             stats.open_turn = None
@@ -271,10 +270,8 @@ class Deriver:
             stats.slot_wait_s += event.waited_s
             stats.starting_s = self.now_s - stats.asked_s - event.waited_s
             if event.prompt_tokens:
-                stats.arrived, stats.is_agent = (
-                    replace(stats.arrived, prompt_tokens=event.prompt_tokens),
-                    True,
-                )
+                stats.arrived = replace(stats.arrived, prompt_tokens=event.prompt_tokens)
+                stats.is_agent = True
             if not self._push:
                 stats.ready_s = self.now_s
             stats.place = _READY

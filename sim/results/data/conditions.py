@@ -115,9 +115,8 @@ def setup_parts(run: Run) -> tuple[str, ...]:
     given = setting(run, "model_arch_config.name") or run.config.get("model_arch_config", "")
     model = PurePath(given.removesuffix("config.json")).name if isinstance(given, str) else "custom model"
     keys = ["preset", "path", "environment.kind", "kind"]
-    if (
-        run.manifest.get("world") != "executor"
-    ):  # A simulation plays a table or a preset in place of the task.
+    # A simulation plays a table or a preset in place of the task.
+    if run.manifest.get("world") != "executor":
         keys = ["simulated.preset", "simulated.path", *keys]
     names = (setting(run, f"workload.{key}") for key in keys)
     workload = PurePath(str(next(filter(None, names), ""))).name

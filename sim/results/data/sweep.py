@@ -233,9 +233,8 @@ class SweepData(ABC, Generic[RunT]):  # noqa: UP046 - its variance would be infe
         if self.file.metric not in metrics:
             metrics.append(self.file.metric)
         frame = pd.DataFrame(rows, columns=[*head, *metrics])
-        return frame.astype(
-            dict.fromkeys(metrics, "float64")
-        ).copy()  # Consolidate, because pandas warns about more than 100 separate columns.
+        # Consolidate, because pandas warns about more than 100 separate columns.
+        return frame.astype(dict.fromkeys(metrics, "float64")).copy()
 
     @property
     def metrics(self) -> list[str]:

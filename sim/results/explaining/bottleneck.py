@@ -263,9 +263,8 @@ def _engine_bottleneck(metrics: Mapping[str, float], run: Run, lead: str) -> Bot
         cause = f"the engines are saturated ({batch:.0f} sequences a step, {percent(prefill)} prefill)"
         return Bottleneck("engines", f"{lead} because {cause}", advice=f"more GPUs in {_ROLLOUT}.instances")
     if at_cap and (not setting(run, "train_gpus") or cap < window):
-        room = " while the engines have room" * (
-            batch == batch and not is_full
-        )  # Real runs do not record the decode batch size.
+        # Real runs do not record the decode batch size.
+        room = " while the engines have room" * (batch == batch and not is_full)
         cause = f"{lead} {'because' if room else 'while'} admission holds it at {cap:,} trajectories{room}"
         return Bottleneck("concurrency", cause, {_CAP: 2 * cap})
     if found := _imbalance(metrics, run, lead):

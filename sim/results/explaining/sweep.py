@@ -257,11 +257,9 @@ def _much_better_plan(resolved: Resolved) -> dict[str, Any]:
 
     Returns {} unless the planner predicts a large gain over the current layout.
     """
-    current, sizes, problem = (
-        configured_plan(resolved.experiment),
-        workload_sizes(resolved),
-        problem_of(resolved),
-    )
+    current = configured_plan(resolved.experiment)
+    sizes = workload_sizes(resolved)
+    problem = problem_of(resolved)
     assert current is not None
     if resolved.experiment.colocate:
         current_s = SharedModel(problem, sizes).predict(current).step_s

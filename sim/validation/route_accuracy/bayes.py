@@ -158,10 +158,8 @@ def _shared_latents(
     independent = math.sqrt(1 - c * c)
     n_low, n_high = _interval(preset.turns, np.array([turns for turns, _ in others]))
     t_low, t_high = _interval(preset.trajectory_output_tokens, np.array([tokens for _, tokens in others]))
-    z, w = (
-        (np.maximum(n_low, -3) + np.minimum(n_high, 3)) / 2,
-        (np.maximum(t_low, -3) + np.minimum(t_high, 3)) / 2,
-    )
+    z = (np.maximum(n_low, -3) + np.minimum(n_high, 3)) / 2
+    w = (np.maximum(t_low, -3) + np.minimum(t_high, 3)) / 2
     shape = (len(others), 1)
     u_z, u_w = np.zeros(shape), np.zeros(shape)
     kept_z, kept_w = [], []

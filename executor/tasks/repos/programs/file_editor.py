@@ -54,11 +54,9 @@ def str_replace(path: Path, given: dict[str, Any]) -> str:
 
 def insert(path: Path, given: dict[str, Any]) -> str:
     """Insert `new_str` after line `insert_line`, or at the top of the file if that is 0."""
-    text, after, new = (
-        _read(path),
-        _required_argument(given, "insert_line"),
-        _required_argument(given, "new_str"),
-    )
+    text = _read(path)
+    after = _required_argument(given, "insert_line")
+    new = _required_argument(given, "new_str")
     lines = _lines(text)
     if not 0 <= after <= len(lines):
         raise Refused(f"insert_line must be from 0 to {len(lines)}, got {after}")

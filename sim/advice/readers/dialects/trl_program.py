@@ -124,9 +124,8 @@ class Program:
         config = arguments.get("args") or arguments.get(REST)
         found, made = (self._values.fields(config), self._values.origin(config)) if config else ({}, None)
         is_parsed = not self.has_config and bool(self._values.calls("TrlParser|HfArgumentParser"))
-        for each in self._values.changes(
-            trainer
-        ):  # Other code receives the trainer, or sets one of its sizes.
+        # Other code receives the trainer, or sets one of its sizes.
+        for each in self._values.changes(trainer):
             if isinstance(each, ast.Call) or getattr(each, "attr", "") in SIZES:
                 found = dict.fromkeys([*found, REST], left_open(each))
         if rest := found.pop(REST, None):
