@@ -73,7 +73,7 @@ def ttft_error_at(low: int, high: int) -> float:
     means: list[float] = []
     for turns in _held_out():
         at = turns.submit_s[:, None]
-        in_flight = ((turns.submit_s < at) & (at < turns.end_s)).sum(axis=1)
+        in_flight = ((turns.submit_s < at) & (at < turns.submit_s + turns.latency_s)).sum(axis=1)
         chosen = turns.ttft_s[(low <= in_flight) & (in_flight <= high) & (turns.cached_tokens > 0)]
         means.append(float(chosen.mean()))
     return means[1] / means[0] - 1

@@ -224,9 +224,9 @@ class Stepper:
             state.is_cut_off = bool(turn.cut_off_by)
         try:
             if turn.parsed is None:
-                outcome = self._call(episode, "step", state.step, turn.text, turn.token_ids)
+                outcome = self._call(episode, "step", episode.state.step, turn.text, turn.token_ids)
             else:
-                outcome = self._call(episode, "step", state.step_parsed, turn.text, turn.parsed)
+                outcome = self._call(episode, "step", episode.state.step_parsed, turn.text, turn.parsed)
             return _checked_outcome(outcome)
         except BaseException as error:
             return self.failure(episode, error, TURN)

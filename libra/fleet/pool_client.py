@@ -356,7 +356,10 @@ class PoolProtocol:
         if self._hold is _Hold.HELD:
             self._hold = _Hold.RELEASING
             self.num_discards += 1
-            self._port.discard(lambda: self._port.release(self._released))
+            self._port.discard(self._release_discarded)
+
+    def _release_discarded(self) -> None:
+        self._port.release(self._released)
 
     def _watch_starvation(self) -> None:
         """Start a timer to release an idle trainer's GPUs if its job has no rollout replica awake.

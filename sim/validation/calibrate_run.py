@@ -184,7 +184,7 @@ def calibrate_run(directory: Path) -> RunCalibration:
         "weight publication",
         "cost.sync.publish_fixed_s",
         steps.published_s,
-        lambda resolved: [build_backend(resolved).publish_s] * len(steps.published_s),
+        lambda resolved: [build_backend(resolved).trainer.publish_s] * len(steps.published_s),
     )
     colocation = calibration.resolved({}).experiment.colocation_cost()
     of_engines = _engine_transitions(calibration.run, pauses=colocation is not None and colocation.pauses)

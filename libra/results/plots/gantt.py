@@ -167,7 +167,8 @@ def plot_gantt(
         colour: `age` colours by seconds since the trajectory started, and `group` by prompt group.
         window_s: The start and end time. The default is the longest window in which single turns are visible.
     """
-    turns, trajectories, train_steps = run.turns, run.trajectories, run.train_steps
+    turns, trajectories = run.turns, run.trajectories
+    train_steps: Frame = run.train_steps
     last = stragglers(trajectories, train_steps)["trajectory_id"].tolist()
     sample = sample_turns(turns, run.replicas, window_s, last)
     bases, height = _lane_offsets(sample)
