@@ -76,8 +76,6 @@ ALLOWED_PRIVATE_NAMES = {
     # Users subclass the environments, so a plain name could collide with an attribute of theirs.
     "executor/runtime/changes.py": {"_programs", "_repairs"},
     "executor/tasks/rewards/weighted_rewards.py": {"_reward"},
-    # The check of the engine's own books reads the settings that its base class keeps.
-    "sim/engine/skip.py": {"_spec"},
 }
 """The private names of other modules that the files below a path may use."""
 

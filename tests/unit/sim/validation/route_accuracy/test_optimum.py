@@ -8,7 +8,7 @@ import pytest
 from libra.core.ids import ToolStatus
 from libra.core.streams import stream
 from libra.workloads.preset import load_preset
-from libra.workloads.synthetic import PresetWorkload
+from libra.workloads.synthetic import PresetWorkload, preset_of
 from sim.cli.main import main
 from sim.validation.route_accuracy.bayes import Posterior, Sums, _generators, optimal, particles
 from sim.validation.route_accuracy.cases import bucket_of, make_preset
@@ -71,7 +71,7 @@ def test_the_optimum_is_what_counting_says(lengthens: float):
         preset=PRESET, num_prompts=40_000, group_correlation=0.0, failure_lengthens=lengthens
     )
     asked = make_preset(workload, seed=1, n_samples=1)
-    generator = _generators(asked, workload)[0]
+    generator = _generators(asked, preset_of(workload))[0]
     sums = Sums(load_preset(PRESET), int(load_preset(PRESET).turns.maximum), stream(1, "sums"))
     rng = np.random.default_rng(0)
     nobody = [(np.zeros(0, dtype=np.int64), np.zeros(0, dtype=np.int64))]
