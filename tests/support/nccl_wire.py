@@ -130,7 +130,7 @@ def sync(pool, workers, sender, packing, sent_as, *, abort=False):
     ]
     sender.init(0, HOST, port, size, "nccl", 120.0, sent_as.bucket_bytes, sent_as.splits)
     assert [each.result() for each in joins] == [{}] * len(workers)
-    names, dtypes, shapes = map(list, zip(*transfer.Snapshot(1, weights).info(), strict=True))
+    names, dtypes, shapes = map(list, zip(*transfer.describe(weights), strict=True))
     update = {"names": names, "dtype_names": dtypes, "shapes": shapes, **packing.fields(init=False)}
     loads = [pool.submit(worker.receive, update) for worker in workers]
     if abort:
