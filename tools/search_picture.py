@@ -52,7 +52,7 @@ def draw(search: Result) -> Figure:
     panels[0].invert_yaxis()
     handles = [Patch(color=colour, label=kind) for kind, colour in colours.items()]
     figure.legend(handles=handles, loc="outside lower center", ncols=len(handles), frameon=False)
-    figure.suptitle("A coding agent with Qwen3-8B on up to 8 H100, simulated; means over three seeds")
+    figure.suptitle("A coding agent with Qwen3-8B on up to 8 H100, simulated; three to five seeds")
     return figure
 
 
