@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from sim.advice.result import Advice, Option
 
 Range = tuple[float, float]
-STEP: Final = (0.75, 1.5)
-RATIO: Final = (0.83, 1.17)
+STEP: Final = (0.74, 1.49)
+RATIO: Final = (0.82, 1.17)
 """The P10 and P90 of measured / predicted for the step-time ratio of a faster setup to a slower one.
 
 `STEP` is the same for a single step time.
