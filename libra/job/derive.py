@@ -11,7 +11,7 @@ from libra.job.deriving.context import (
     cut_at_model_limit,
     derive_lengths,
     derive_preset,
-    short_context_warnings,
+    task_notes,
 )
 from libra.job.deriving.hardware import derive_hardware, derive_model, expand_max_counts, require_inputs
 from libra.job.deriving.mix import derive_mix
@@ -21,7 +21,6 @@ from libra.job.loading.steps import name_of
 from libra.job.placing import PLACEMENT_KEYS, derive_placement, has_room_for, placement_note
 from libra.job.resolved import Resolved
 from libra.job.spec import Spec
-from libra.workloads.mix import about_source
 
 
 def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
@@ -62,7 +61,7 @@ def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
     plays_lengths = spec.executor.playback or not (spec.runs or has_lengths)
     if spec.mix:
         notes, assumed = derive_mix(spec, spec.mix, partial(has_room_for, spec))
-        return notes, (assumed if plays_lengths else []) + _data_notes(spec)
+        return notes, assumed if plays_lengths else []
     derive_tokenizer(spec)
     table = read_table(spec)
     derive_sizes(spec, table)
@@ -70,15 +69,5 @@ def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
     derive_lengths(spec, table, partial(has_room_for, spec))
     cut_at_model_limit(spec)
     assumed = derive_preset(spec)
-    notes = [*(assumed if plays_lengths else []), *short_context_warnings(spec)]
-    return table_notes(spec, table), notes + _data_notes(spec)
-
-
-def _data_notes(spec: Spec) -> list[str]:
-    sources = {name: spec.source(name) for name in spec.mix.sources} if spec.mix else {"": spec}
-    note = (
-        "note: the job names no data; a new real run needs workload.environment.data_path, or "
-        "workload.environment.num_tasks to train on generated tasks"
-    )
-    lacking = [name for name, each in sources.items() if each.needs_data and spec.executor.model_path]
-    return [about_source(note, name) for name in lacking]
+    notes = [*(assumed if plays_lengths else []), *task_notes(spec)]
+    return table_notes(spec, table), notes

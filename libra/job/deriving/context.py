@@ -218,6 +218,17 @@ def _task_contexts(spec: Spec, table: RecordedSizes | None, new_tokens: int) -> 
     return [longest, *(each for each in powers if each > least), *([least] if least < longest else [])]
 
 
+def task_notes(spec: Spec) -> list[str]:
+    """Return the warnings of a context that is too short for the job's task, and a note if it names no data."""
+    notes = list(short_context_warnings(spec))
+    if spec.needs_data and spec.executor.model_path:
+        notes.append(
+            "note: the job names no data; a new real run needs workload.environment.data_path, or "
+            "workload.environment.num_tasks to train on generated tasks"
+        )
+    return notes
+
+
 def short_context_warnings(spec: Spec) -> list[str]:
     """Return a warning if even short turns would fill the context before a built-in task's last turn."""
     turns, context = turns_of(spec), spec.experiment.heterogeneous_rollout.max_model_len or 0

@@ -15,7 +15,7 @@ from libra.job.deriving.context import (
     cut_at_model_limit,
     derive_lengths,
     derive_preset,
-    short_context_warnings,
+    task_notes,
 )
 from libra.job.deriving.episodes import derive_episodes
 from libra.job.deriving.table import RecordedSizes, derive_sizes, derive_tokenizer, played_table, table_of
@@ -65,7 +65,7 @@ def derive_mix(spec: Spec, mix: MixWorkload, fits: Callable[[int], bool]) -> tup
         with _as_job(spec, name) as own:
             cut_at_model_limit(own)
             assumed += (about_source(each, name) for each in derive_preset(own))
-            notes += (about_source(each, name) for each in short_context_warnings(own))
+            notes += (about_source(each, name) for each in task_notes(own))
     return notes, assumed
 
 
