@@ -12,7 +12,7 @@ from libra.config.launchers import abilities_of
 from libra.core import events as ev
 from libra.core.actions import AccumulateGradients, DropTrajectory, Step, SubmitTurn, WakeReplica
 from libra.core.errors import UserError
-from libra.cost.hardware import find_gpu, find_model
+from libra.cost.hardware import find_gpu
 from libra.cost.training.groups import groups_s
 from libra.cost.training.shared_prompts import Group
 from libra.cost.training.step_time import TrainCost
@@ -147,7 +147,7 @@ class PredictedTimes:
             last: Whether they complete the step.
         """
         experiment = self._experiment
-        model = find_model(experiment.model_arch_config).with_lora(experiment.trainer.lora)
+        model = experiment.trainer_model
         gpu, per_node = find_gpu(experiment.hardware_config), experiment.cluster.gpus_per_node
         cost = TrainCost(gpu, model, self._layout.with_numbers(layout), experiment.cost.train, per_node)
         # Each member of a group computes the prompt's last token itself.

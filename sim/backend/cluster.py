@@ -11,7 +11,7 @@ from functools import partial
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
-from libra.cost.hardware import find_gpu, find_model
+from libra.cost.hardware import find_gpu
 from libra.cost.kv_transfer import MigrationCost
 from libra.cost.memory_plan import Sizing, plan_memory, sizes_of
 from libra.cost.serving.kv_cache import CacheGroups
@@ -272,7 +272,7 @@ class _Trainers:
         self.layout = experiment.train_layout()
         self._experiment = experiment
         self._gpu = find_gpu(experiment.hardware_config)
-        self._model = find_model(experiment.model_arch_config).with_lora(experiment.trainer.lora)
+        self._model = experiment.trainer_model
         self._sync = experiment.sync_cost()
         self._transition = experiment.transition_cost()
 

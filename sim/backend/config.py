@@ -5,7 +5,7 @@ from math import inf
 from typing import Any, Literal
 
 from libra.config.schema import ExperimentConfig
-from libra.core.ranges import at_least, not_negative, positive
+from libra.core.ranges import at_least, not_negative, positive, within
 from libra.job.resolved import Resolved
 from libra.workloads.mix import has_tasks
 
@@ -37,7 +37,7 @@ class StragglerConfig:
     """The simulated time at which the slowdown ends. With 0, it never ends."""
 
     def __post_init__(self) -> None:
-        _fraction(self, "fraction")
+        within(self, "[0, 1]", "fraction")
         not_negative(self, "start_s", "end_s")
         if 0 < self.end_s <= self.start_s:
             raise ValueError(
@@ -62,7 +62,7 @@ class SlowToolConfig:
     """The fraction of all tool calls that hang until the timeout."""
 
     def __post_init__(self) -> None:
-        _fraction(self, "fraction", "hang_fraction")
+        within(self, "[0, 1]", "fraction", "hang_fraction")
         at_least(self, 1, "slowdown")
 
 
@@ -151,12 +151,6 @@ class SimConfig:
     def wait_limit_s(self) -> float:
         """The limit on the wait after a simulated turn. Merged turns have none, as each call had its own."""
         return inf if self.merged_turns else self.call_limit_s
-
-
-def _fraction(config: object, *names: str) -> None:
-    for name in names:
-        if not 0 <= getattr(config, name) <= 1:
-            raise ValueError(f"{name} must lie between 0 and 1, got {getattr(config, name)}")
 
 
 def simulated_workload(experiment: ExperimentConfig) -> tuple[Any, str]:

@@ -11,7 +11,7 @@ from typing import Protocol
 from libra.config.schema import ExperimentConfig
 from libra.core.ids import Word
 from libra.core.streams import stream
-from libra.cost.hardware import find_gpu, find_model
+from libra.cost.hardware import find_gpu
 from libra.cost.training.groups import effective_length
 from libra.cost.training.step_time import TrainCost
 from libra.cost.transitions import TransitionCost
@@ -82,8 +82,7 @@ def work_times(experiment: ExperimentConfig, tp: int, train_scale: float = 1.0) 
     sync = experiment.sync_cost()
     transitions = TransitionCost(sync, experiment.cost.transition)
     layout = experiment.train_layout()
-    gpu = find_gpu(experiment.hardware_config)
-    model = find_model(experiment.model_arch_config).with_lora(experiment.trainer.lora)
+    gpu, model = find_gpu(experiment.hardware_config), experiment.trainer_model
     train = TrainCost(gpu, model, layout, experiment.cost.train, experiment.cluster.gpus_per_node)
     unpark_s, park_s = transitions.unpark_trainer_s(layout), transitions.park_trainer_s(layout)
 
