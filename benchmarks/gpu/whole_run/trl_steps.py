@@ -21,6 +21,7 @@ class Steps:
 
     def __init__(self, job: Job, folder: Path, lora: LoraConfig | None, sleeps: bool, liger: bool) -> None:
         os.environ |= {"VLLM_USE_FLASHINFER_SAMPLER": "0", "VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1"}
+        os.environ["USE_HUB_KERNELS"] = "0"  # By default, transformers 5.27 fetches kernels from the hub.
         os.environ.setdefault("VLLM_HOST_IP", "127.0.0.1")
         self._job, self._clock = job, Progress()
         self._generated_at, self._updated_at = list[float](), list[float]()
