@@ -352,10 +352,9 @@ def _has_tail(metrics: Mapping[str, float], run: Run) -> bool:
         return False
     if not run.is_full:
         return True
-    finished = run.trajectories.dropna(subset="finished_s")
-    return any(
-        finished[name].max() >= _LONG * finished[name].median() for name in ("output_tokens", "num_turns")
-    )
+    rows = _rows(run, "trajectories", "finished_s", "output_tokens", "num_turns")
+    finished = [sizes for end_s, *sizes in rows if end_s is not None and end_s == end_s]
+    return any(max(sizes) >= _LONG * np.median(sizes) for sizes in zip(*finished, strict=True))
 
 
 def slot_cause(metrics: Mapping[str, float], run: Run) -> Bottleneck | None:
