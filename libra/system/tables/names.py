@@ -37,10 +37,18 @@ def value_at(record: Any, path: str) -> Any:
     if not isinstance(record, dict):
         return None
     values = cast(dict[str, Any], record)
-    if (name := find_name(path, values)) is not None:
-        return values[name]
+    name, rest = (path, None) if path in values else _first_key(path, tuple(values))
+    if name is None:
+        return None
+    return values[name] if rest is None else value_at(values[name], rest)
+
+
+@lru_cache(maxsize=1024)
+def _first_key(path: str, names: tuple[str, ...]) -> tuple[str | None, str | None]:
+    """Return the name that a path starts with and the rest of the path, each None if there is none."""
     first, dot, rest = path.partition(".")
-    return value_at(value_at(values, first), rest) if dot else None
+    name = find_name(path, names)
+    return (find_name(first, names), rest) if name is None and dot else (name, None)
 
 
 def items_of(value: Any) -> list[Any]:
