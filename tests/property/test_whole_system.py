@@ -24,13 +24,14 @@ def assert_seeds_pass(seeds, folder, draw=draw):
 
 
 @pytest.mark.essential
-@pytest.mark.parametrize("first", range(0, 100, 10))
+@pytest.mark.parametrize("first", range(0, 48, 16))
 def test_drawn_jobs_keep_every_property(tmp_path, first):
-    assert_seeds_pass(range(first, first + 10), tmp_path)
+    """Each block of 16 seeds has every placement and every fault."""
+    assert_seeds_pass(range(first, first + 16), tmp_path)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("first", range(1000, 6000, 50))
+@pytest.mark.parametrize("first", range(48, 5048, 50))
 def test_many_more_drawn_jobs_keep_every_property(tmp_path, first):
     assert_seeds_pass(range(first, first + 50), tmp_path)
 

@@ -51,6 +51,7 @@ def assert_one_adam_step_apart(before, after, step):
         torch.testing.assert_close(after[weight], before[weight] - LR * update, rtol=0, atol=1e-6)
 
 
+@pytest.mark.soak  # test_layouts.py resumes under other layouts, and test_resume_choices.py on another cluster
 def test_a_run_resumes_on_fewer_gpus_and_then_on_more(tmp_path):
     model, out = make_tiny_model(tmp_path / "tiny", initializer_range=0.1), tmp_path / "run"
     placements = [

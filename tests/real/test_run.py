@@ -300,6 +300,7 @@ def test_a_task_with_tools_trains_resumes_and_says_why_its_episodes_ended(tmp_pa
     assert {ending for row in rows for ending in row["endings"]} == {"answer", "context"}
 
 
+@pytest.mark.soak  # tests/property/test_whole_system.py kills and resumes mixes on mocks
 def test_a_mix_of_two_tasks_trains_evaluates_by_source_and_resumes(tmp_path, model):
     sums = {"kind": "arithmetic", "num_tasks": 16, "max_operand": 9, "max_turns": 2, "max_turn_tokens": 4}
     sources = {

@@ -1,9 +1,15 @@
-"""What several system tests need: the command line, and its complaint as one line."""
+"""Fixtures that several system tests need."""
 
 import pytest
 
 from sim.cli.main import main
 from tests.system.tiny import files_below
+
+
+@pytest.fixture
+def unexplained(monkeypatch):
+    """Searches skip the causes and the range of their gain, which take most of a small search's time."""
+    monkeypatch.setattr("sim.searches.stages.Stages.explain", lambda *_: None)
 
 
 @pytest.fixture

@@ -60,6 +60,7 @@ def trained(run):
 @pytest.mark.parametrize(
     "workload", soak_except(["rollouts.csv", {"kind": "turns", "path": "rollouts.csv"}], 0)
 )
+@pytest.mark.usefixtures("unexplained")
 def test_a_search_and_a_sweep_train_the_tables_batches_on_policy_in_both_forms(workload):
     job = CLUSTER | PLACED | {"workload": workload}
     found = sim.search(job, out="search", candidates=1, seeds=1, choices=False, static=True)
@@ -182,6 +183,7 @@ def test_a_job_with_cmlfq_and_no_replicas_is_planned_with_a_replica_for_each_buc
     assert len(sim.check("planned.yaml").values.loc["heterogeneous_rollout.instances", "value"]) > 1
 
 
+@pytest.mark.usefixtures("unexplained")
 def test_a_search_offers_only_tp_sizes_that_vllm_can_start_and_a_given_one_is_marked():
     job = CLUSTER | {
         "cluster": {"gpus_per_node": 8},

@@ -207,6 +207,7 @@ def test_the_plan_predicts_the_gain_of_a_free_age(placement):
     assert free_s == pytest.approx(plans.simulated_s(JOB, found[1]), rel=0.15)
 
 
+@pytest.mark.usefixtures("unexplained")
 def test_a_search_keeps_both_limits(tmp_path):
     limits = {AHEAD: 0.5, AGE: None, "total_steps": 4}
     found = sim.search(JOB, set=limits, out=tmp_path, candidates=2, seeds=1, choices=False, static=True)

@@ -154,6 +154,7 @@ def four_keys(model, num_nodes, prompts=4):
 
 
 @pytest.mark.parametrize(("model", "num_nodes"), soak_except([("GLM-4.5", 8), ("DeepSeek-V3", 16)], 0))
+@pytest.mark.usefixtures("unexplained")
 def test_a_search_finds_a_setup_that_needs_ranks(model, num_nodes):
     stock = {"cost.profile": "generic", "trainer.optimizer.optimizer_cpu_offload": True}
     job = four_keys(model, num_nodes, prompts=32) | stock

@@ -178,6 +178,7 @@ def test_a_sweep_keeps_estimates_apart_from_whole_runs(tmp_path):
     assert sim.sweep(JOB, **options).frame["num_train_steps"].tolist() == [120]
 
 
+@pytest.mark.usefixtures("unexplained")
 def test_a_search_gives_a_dropping_job_the_hours_of_a_whole_run(tmp_path):
     options = {"candidates": 1, "steps": 4, "choices": False, "static": True, "jobs": 1, "out": tmp_path}
     found = sim.search(JOB | DROPS, keep=["colocate", "concurrency"], **options)
@@ -187,6 +188,7 @@ def test_a_search_gives_a_dropping_job_the_hours_of_a_whole_run(tmp_path):
     assert "estimated from" in words(found)
 
 
+@pytest.mark.usefixtures("unexplained")
 def test_a_pair_of_setups_has_one_gain_and_one_margin_in_every_command(tmp_path):
     job = JOB | {"train_gpus": 3, "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 1}]}}
     job["workload"] = JOB["workload"] | {"length_scale": 0.2}

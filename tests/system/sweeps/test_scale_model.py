@@ -72,6 +72,7 @@ def test_a_scale_model_says_what_it_is_and_keeps_no_events():
         sim.run(JOB, set={"sim.scale": 4})
 
 
+@pytest.mark.usefixtures("unexplained")
 def test_a_large_search_confirms_a_clear_gain_on_one_seed_and_all_replicas(tmp_path):
     job = JOB | {"total_steps": 40, "max_concurrent_rollouts": 16, "seed": 0}
     found = sim.search(job, candidates=2, steps=4, choices=False, jobs=1, out=tmp_path / "search")
@@ -100,6 +101,7 @@ def test_a_finalist_on_another_model_overtakes_if_the_leaders_error_exceeds_its_
     assert racing.overtaking_finalist(standings, inflation) == finalist
 
 
+@pytest.mark.usefixtures("unexplained")
 def test_a_finalist_that_is_faster_on_all_replicas_wins(tmp_path, monkeypatch):
     job, best = JOB | {"total_steps": 2, "max_concurrent_rollouts": 16}, []
     ranked = racing.Race.ranked
@@ -113,7 +115,6 @@ def test_a_finalist_that_is_faster_on_all_replicas_wins(tmp_path, monkeypatch):
 
     monkeypatch.setattr(racing.Race, "ranked", with_the_slowest_first)
     monkeypatch.setattr(racing, "overtaking_finalist", lambda *_: best[0])
-    monkeypatch.setattr("sim.searches.stages.Stages.explain", lambda *_: None)
     found = sim.search(
         job, candidates=3, seeds=2, static=True, choices=False, jobs=1, out=tmp_path / "search"
     )

@@ -137,6 +137,7 @@ def test_a_colocated_winner_is_not_confirmed_again_under_another_name_for_its_sy
     assert direct == pytest.approx(fmean(found.confirmation["winner_tokens_per_s"]), rel=1e-12)
 
 
+@pytest.mark.usefixtures("unexplained")
 def test_merged_turns_that_overstate_the_leader_are_replaced_by_whole_ones(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(racing, "_MAX_MERGED_INFLATION", -0.5)
     found = sim.search("coding_agent", set=AGENT, out=tmp_path, **QUICKEST)
@@ -196,6 +197,7 @@ def test_a_search_that_is_interrupted_in_its_choices_keeps_its_winner_and_contin
     assert [each.read_text() for each in out.glob("best*")] == [best]
 
 
+@pytest.mark.usefixtures("unexplained")
 def test_fresh_removes_the_earlier_jobs_choices_and_sets_an_edited_one_aside(agent, tmp_path):
     out = shutil.copytree(agent[0].directory, tmp_path / "out")
     edited = (out / "choice_ahead_1.yaml").read_text() + "description: mine\n"
