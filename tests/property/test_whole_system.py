@@ -5,6 +5,7 @@ import shutil
 import pytest
 
 from executor.backend import trainer
+from tests.support.examples import soak_except
 from tests.support.whole_system.draw import draw, draw_mix, draw_scripts
 from tests.support.whole_system.job import plain_job
 from tests.support.whole_system.keys import NOT_DRAWN, scheduling_keys
@@ -24,14 +25,13 @@ def assert_seeds_pass(seeds, folder, draw=draw):
 
 
 @pytest.mark.essential
-@pytest.mark.parametrize("first", range(0, 48, 16))
+@pytest.mark.parametrize("first", soak_except(range(0, 100, 10), *range(5)))
 def test_drawn_jobs_keep_every_property(tmp_path, first):
-    """Each block of 16 seeds has every placement and every fault."""
-    assert_seeds_pass(range(first, first + 16), tmp_path)
+    assert_seeds_pass(range(first, first + 10), tmp_path)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("first", range(48, 5048, 50))
+@pytest.mark.parametrize("first", range(1000, 6000, 50))
 def test_many_more_drawn_jobs_keep_every_property(tmp_path, first):
     assert_seeds_pass(range(first, first + 50), tmp_path)
 

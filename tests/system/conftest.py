@@ -8,7 +8,7 @@ from tests.system.tiny import files_below
 
 @pytest.fixture
 def unexplained(monkeypatch):
-    """Searches skip the causes and the range of their gain, which take most of a small search's time."""
+    """Searches skip their gain's causes, range and verdict, and `trainable.yaml`: most of a small search's time."""
     monkeypatch.setattr("sim.searches.stages.Stages.explain", lambda *_: None)
 
 

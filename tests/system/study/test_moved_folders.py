@@ -96,7 +96,6 @@ def test_a_moved_sweep_grows_and_still_notices_an_edit(laptop, tmp_path):
     assert made_at(sweep_in(project, 2)).items().isdisjoint(grown.items())
 
 
-@pytest.mark.usefixtures("unexplained")
 def test_a_moved_search_opens_runs_its_winner_and_resumes(laptop, tmp_path):
     def search_in(project):
         job = JOB | {"workload": project / "rollouts.csv", "n_samples": 4}

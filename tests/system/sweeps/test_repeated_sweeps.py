@@ -307,7 +307,6 @@ def test_a_folder_of_a_newer_libra_is_refused_untouched(command, pattern, refuse
     assert files_below(Path("out")) == before
 
 
-@pytest.mark.usefixtures("unexplained")
 def test_a_search_repairs_a_trial_and_follows_its_data(simulated, monkeypatch):
     monkeypatch.setattr("sim.searches.result.SearchResult.report", lambda self: "")
 
