@@ -23,6 +23,7 @@ from functools import cached_property, lru_cache
 from itertools import compress, groupby
 from pathlib import Path
 from typing import Any, Final
+from unittest import mock
 
 from executor.system.importing import lasting_imports, without_module
 from executor.tasks.environments.base import Message, Observation
@@ -45,6 +46,13 @@ _CALLED_NAME: Final = re.compile(r'<tool_call>\{"name": "([\w.-]{1,64})"')
 _DUMMY_CHAT: Final = ({"role": "user", "content": "?"}, {"role": "assistant", "content": _RESPONSE_MARK})
 
 
+class _SameNames(dict[str, list[str]]):
+    """A quick `packages_distributions()`, which visits every installed file when transformers 5.19 is imported."""
+
+    def __missing__(self, package: str) -> list[str]:
+        return [package]
+
+
 def import_tokenizers_only() -> None:
     """Import `transformers` without torch, which would take half of the driver's startup time.
 
@@ -53,8 +61,9 @@ def import_tokenizers_only() -> None:
     if "torch" in sys.modules or "transformers" in sys.modules:
         return
     logging.disable(logging.WARNING)  # Silence the advice to install torch.
+    no_scan = mock.patch("importlib.metadata.packages_distributions", _SameNames)
     try:
-        with without_module("torch"), lasting_imports(), contextlib.suppress(ModuleNotFoundError):
+        with without_module("torch"), no_scan, lasting_imports(), contextlib.suppress(ModuleNotFoundError):
             importlib.import_module("transformers.models.auto.tokenization_auto")
     finally:
         logging.disable(logging.NOTSET)

@@ -33,22 +33,15 @@ def install() -> bool:
     cuda.nvtx.range_push = lambda *_: None
     cuda.nvtx.range_pop = lambda *_: None
     _CudaToCpuMode().__enter__()
-    _import_uncompiled()
+    # Megatron decorates functions with `torch.compile`, also in modules that it imports later. That and wandb are
+    # unused here, and would double its import time.
+    torch.compile = _uncompiled
+    with without_module("wandb"):
+        importlib.import_module("megatron.core")
     _install_rng_tracker()
     _adapt_moe_dispatcher()
     _share_equal_groups()
     return True
-
-
-def _import_uncompiled() -> None:
-    """Import Megatron without `torch.compile` and wandb, which are unused and double its import time."""
-    namespace: Any = torch
-    original, namespace.compile = torch.compile, _uncompiled
-    try:
-        with without_module("wandb"):
-            importlib.import_module("megatron.core")
-    finally:
-        namespace.compile = original
 
 
 def _uncompiled(function: Any = None, **options: Any) -> Any:

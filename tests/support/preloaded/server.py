@@ -51,9 +51,11 @@ _LATER_IMPORTS = {
         *("vllm.model_executor.models.qwen3", "vllm.model_executor.models.llama"),
         *("vllm.entrypoints.openai.responses.api_router", "vllm.entrypoints.anthropic.api_router"),
         *("vllm.entrypoints.openai.chat_completion.api_router", "vllm.entrypoints.generate.api_router"),
+        *("compressed_tensors", "model_hosting_container_standards.sagemaker", "ray.dag"),
     ),
     "megatron": (
         *("executor.trainer.mcore.backend", "executor.trainer.loop.training", "torch._dynamo"),
+        "megatron.core.models.gpt.experimental_attention_variant_module_specs",
         "transformers.models.qwen3.modeling_qwen3",  # The check of the final model needs it.
     ),
     "fsdp": ("executor.trainer.fsdp.backend", "executor.trainer.loop.training", "peft", "torch._dynamo"),

@@ -12,9 +12,11 @@ PROGRAMS = {
     "executor.engines.cpu_server": "engine",
     "vllm.entrypoints.openai.api_server": "gpu_engine",
     "executor.trainer.worker": "rank",
+    "tests.support.first_steps": "fsdp",
     "tests.support.fsdp_ranks": "fsdp",
     "tests.support.joiners": "megatron",
     "tests.support.layouts": "megatron",
+    "tests.support.model_families": "megatron",
     "tests.support.streamed_ranks": "megatron",
 }
 """The preloading that suits each module. A rank's depends on its backend."""
