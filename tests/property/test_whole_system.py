@@ -36,9 +36,7 @@ def test_many_more_drawn_jobs_keep_every_property(tmp_path, first):
     assert_seeds_pass(range(first, first + 50), tmp_path)
 
 
-@pytest.mark.parametrize(
-    "first", [0, 8, *(pytest.param(each, marks=pytest.mark.soak) for each in range(16, 400, 8))]
-)
+@pytest.mark.parametrize("first", soak_except(range(0, 400, 8), 0))
 def test_drawn_mixes_keep_every_property(tmp_path, first):
     assert_seeds_pass(range(first, first + 8), tmp_path, draw_mix)
 

@@ -57,6 +57,7 @@ def test_both_ranks_serve_what_was_trained(tmp_path, sets):
     assert (ready.tp, ready.max_num_seqs, ready.kv_capacity_tokens) == (2, 64, 2 * 2**25 // 1024)
 
 
+@pytest.mark.soak  # the test above starts both ranks, and test_run_whole.py restarts a mock engine
 def test_a_killed_engine_comes_back_with_both_ranks(tmp_path):
     sets = (
         "train_gpus=1",

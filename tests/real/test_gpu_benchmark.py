@@ -73,14 +73,19 @@ def test_what_the_engine_computed_is_what_was_asked_for(tmp_path, monkeypatch):
     assert checked.stdout.count(": equal\n") == 3
 
 
-def test_train_steps_stay_within_the_estimated_memory(tmp_path, monkeypatch):
+def run_phase(phase, folder, monkeypatch):
+    """Run a phase on one small cell, and return its rows."""
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     cell = ("--sequence-tokens", "384", "--micro-batches", "1", "--recompute", "full")
     cell += ("--lengths", "ragged")
-    done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "train,verify", *cell)
+    done = run("benchmarks.gpu", "--out", str(folder), "--phases", phase, *cell)
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
+    return json.loads((folder / f"{phase}.json").read_text())["rows"]
 
-    checks = json.loads((tmp_path / "verify.json").read_text())["rows"]
+
+@pytest.mark.soak  # test_models.py, test_layouts.py and test_fsdp.py hold the trainer to the same oracles
+def test_the_trainer_passes_the_benchmarks_checks(tmp_path, monkeypatch):
+    checks = run_phase("verify", tmp_path, monkeypatch)
     assert [each["check"] for each in checks if each["passed"]] == [
         "transformers",
         "empty_experts",
@@ -90,7 +95,10 @@ def test_train_steps_stay_within_the_estimated_memory(tmp_path, monkeypatch):
         "fsdp",
         "fsdp_lora",
     ]
-    row, peer = json.loads((tmp_path / "train.json").read_text())["rows"]
+
+
+def test_train_steps_stay_within_the_estimated_memory(tmp_path, monkeypatch):
+    row, peer = run_phase("train", tmp_path, monkeypatch)
     assert peer["libra_speedup"] == pytest.approx(peer["step_s"] / row["step_s"], rel=0.01)
     assert row["step_s"] > 0
     # Without recomputation it takes 1.6 times this estimate, with all scores at once more still.

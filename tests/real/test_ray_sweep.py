@@ -27,6 +27,7 @@ def env(tmp_path):
     }
 
 
+@pytest.mark.soak  # the last test sweeps on Ray, and slurm/test_sweep.py compares bytes across backends
 def test_ray_makes_the_bytes_of_a_local_sweep_and_leaves_no_process(tmp_path, env):
     experiment = write_sweep(tmp_path)
     run_to_end(experiment, tmp_path / "local", "--jobs", "1")

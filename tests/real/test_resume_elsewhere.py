@@ -91,6 +91,7 @@ if "RANK" in os.environ:
 """
 
 
+@pytest.mark.soak  # test_resume_choices.py does the same on mocks
 def test_a_run_that_runs_out_of_memory_finishes_with_the_leanest_plan(tmp_path):
     model, out = make_tiny_model(tmp_path / "tiny", initializer_range=0.1), tmp_path / "run"
     (tmp_path / "sitecustomize.py").write_text(FULL_GPU)

@@ -90,6 +90,7 @@ def test_a_killed_controller_and_scancel_end_the_job_and_the_same_command_goes_o
     assert run.state.gpu_hours > status["gpu_hours"] > 0
 
 
+@pytest.mark.soak  # test_executor_hangs.py has a hung driver, and the test above a killed one
 def test_a_hung_driver_gives_up_its_allocation(run):
     run.begin("executor.hang_timeout_s=20")
     run.signal_driver(signal.SIGSTOP)
@@ -118,6 +119,7 @@ def test_before_the_time_limit_it_saves_and_requeues_and_progress_uses_up_no_req
     assert run.job.num_requeues == 2
 
 
+@pytest.mark.soak  # test_sites.py has Slurm requeue a job, and test_outages.py cuts its batch node off
 def test_a_job_that_is_requeued_or_loses_its_batch_node_goes_on_in_the_same_folder(run):
     run.begin()
     ask(["scontrol", "requeue", run.job_id])

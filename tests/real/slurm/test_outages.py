@@ -59,6 +59,7 @@ def test_the_turns_of_a_silent_engine_move_and_its_programs_end_when_its_link_re
     assert len(run.events(ev.ReplicaLost)) == 1
 
 
+@pytest.mark.soak  # other tests here lose a rank's node, and test_faults.py gives a spare its place
 def test_a_silent_rank_ends_the_attempt_and_the_run_resumes_on_the_spare(run):
     run.begin(SPARE, QUICK)
     run.cluster.cut("node4")
@@ -111,6 +112,7 @@ def test_without_a_spare_or_a_requeue_the_last_line_names_the_host_and_the_cause
     )
 
 
+@pytest.mark.soak  # test_executor_hangs.py fills the disk of a local run, and resumes it
 def test_a_full_shared_folder_ends_the_job_and_the_same_command_resumes(small_disk, run):
     run.out = small_disk / "run"
     run.begin()

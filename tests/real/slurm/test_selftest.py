@@ -99,6 +99,7 @@ def test_the_archive_has_logs_and_versions_and_no_secret(hosts):
     assert not list((hosts.shared / "home").iterdir())
 
 
+@pytest.mark.soak  # test_ordinary_cluster.py checks two nodes that cannot reach each other
 def test_after_a_dead_link_the_runs_use_one_host(hosts):
     assert hosts.run("node2", "ip", "route", "add", "unreachable", ADDRESSES["node1"]).returncode == 0
     status, rows, _ = selftest(hosts, "--set=executor.heartbeat_timeout_s=20", only="network,colocation")
@@ -107,6 +108,7 @@ def test_after_a_dead_link_the_runs_use_one_host(hosts):
     assert re.search("on one node; .*since network failed", rows["colocation"][1])
 
 
+@pytest.mark.soak  # test_ordinary_cluster.py times a slow link, and the unit tests judge one
 def test_a_slow_link_is_named_with_its_speed(hosts):
     rule = "qdisc replace dev eth0 root tbf rate 20mbit burst 64kb latency 50ms"
     assert hosts.run("node2", "tc", *rule.split()).returncode == 0
@@ -159,6 +161,7 @@ def test_a_job_that_dies_still_leaves_a_table_and_an_archive(hosts):
     assert not [name for name, text in files.items() if re.search("module( load|: command)", text)]
 
 
+@pytest.mark.soak  # the test of a wrong interface has the same fault under `selftest`
 def test_check_keeps_the_logs_of_a_failed_collective(hosts, model):
     sets = (f"executor.model_path={model}", "cluster={num_nodes: 2, gpus_per_node: 2}")
     words = ("check", "executor_cipher_cpu", "--submit", "--out", hosts.shared / "run")

@@ -53,6 +53,7 @@ def test_a_plain_mis_split_is_mended_in_one_change_while_the_first_stragglers_ru
     assert step > 6
 
 
+@pytest.mark.soak  # other tests here swap a dense model, and the planner's tests choose EP sizes
 def test_a_mixture_of_experts_swaps_to_a_smaller_trainer_with_another_ep_size():
     """The swap pays only because C-MLFQ leaves the guess's large replica almost idle, which the run measures."""
     settings = {"sim.max_sim_s": 1500, "workload.simulated": {"kind": "preset", "preset": "r2e_gym"}}
