@@ -47,7 +47,7 @@ _DUMMY_CHAT: Final = ({"role": "user", "content": "?"}, {"role": "assistant", "c
 
 
 class _SameNames(dict[str, list[str]]):
-    """A quick `packages_distributions()`, which visits every installed file when transformers 5.19 is imported."""
+    """Replaces `packages_distributions()`, with which importing transformers 5.19 visits every installed file."""
 
     def __missing__(self, package: str) -> list[str]:
         return [package]
