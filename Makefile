@@ -100,7 +100,7 @@ test:  ## lint, every cheap test, the oracles, and one real run that learns; nee
 	+@status=0; TIER=quick tools/stages.sh "make test:17" install install-engines test-fast+test-essential,lint || status=$$?; \
 	  $(HAS_ENGINES) || echo "$(LEFT_OUT)"; exit $$status
 
-test-all:  ## `make test`, and then all other tests outside soak, the types and two notebooks
+test-all:  ## `make test`, and then all other tests outside soak, the types and a notebook
 	+@$(MAKE) --no-print-directory test
 	+@$(MAKE) --no-print-directory test-rest
 
@@ -169,8 +169,8 @@ unit: $(STAMPS)/dev
 	$(PYTEST) --tier quick -m "not real" tests
 
 # A notebook that trains on real engines gets the time limit of the real tests, which only a hang reaches.
-notebooks: $(STAMPS)/dev  ## the first two notebooks; in soak, all
-	$(PY) -m pytest --nbmake --timeout 1800 --nbmake-timeout 1800 -q $(if $(LIBRA_SOAK),notebooks,$(wildcard notebooks/0[12]_*.ipynb))
+notebooks: $(STAMPS)/dev  ## the first notebook; in soak, all
+	$(PY) -m pytest --nbmake --timeout 1800 --nbmake-timeout 1800 -q $(if $(LIBRA_SOAK),notebooks,$(wildcard notebooks/01_*.ipynb))
 
 docs: $(STAMPS)/dev  ## the manual as a site in build/site; fails on a broken link
 	NO_MKDOCS_2_WARNING=1 $(PY) -m mkdocs build

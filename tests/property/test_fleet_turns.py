@@ -54,7 +54,7 @@ def play(folder, small: Small, moves: list[tuple[int, int]]) -> Host:
     return host
 
 
-@settings(max_examples=examples(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(60, in_ci=5), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(small=experiments(faulty=False, training=True), moves=MOVES)
 def test_every_trajectory_comes_through_and_both_engines_agree(tmp_path_factory, small, moves):
     # In a pool, ranks wake with the newest weights, so trajectories must be allowed to mix them.

@@ -35,6 +35,7 @@ def test_a_lost_rollout_node_costs_its_turns_in_flight_and_a_spare_takes_its_pla
     assert any(f"node {victim['node']} is lost" in line for line in run.state.incidents)
 
 
+@pytest.mark.soak  # the test above loses a rollout node, and test_outages.py a node without a spare
 def test_without_a_spare_it_goes_on_with_the_other_engines_and_without_any_it_is_requeued(run):
     run.begin()
     first, second = (engine["node"] for engine in run.programs("engine"))

@@ -119,6 +119,7 @@ def test_a_slow_link_is_named_with_its_speed(hosts):
     assert "network_efficiency" in files["costs.yaml"]
 
 
+@pytest.mark.soak  # the test of a missing Python hides a folder from one node too
 def test_a_folder_that_one_node_lacks(hosts):
     (hosts.shared / "scratch").mkdir()
     cover(hosts, "node2", hosts.shared / "scratch")

@@ -137,6 +137,7 @@ def test_c_mlfq_is_marked_where_it_never_acted_and_routes_by_tool_results_in_one
     assert (routing.status, routing.changes_setup, list(routing.never_acted)) == ("finished", False, [])
 
 
+@pytest.mark.soak  # test_mechanisms.py swaps in a simulation, and other tests here mark a policy that never acted
 def test_a_planner_is_marked_where_it_changed_no_plan_and_swaps_in_one_scenario():
     frame = BenchmarkResult(shipped_outcomes(), "", Path()).frame.set_index(["method", "scenario"])
     assert "no run changed its first plan" in frame.loc[("swap", "drift"), "never_acted"]
@@ -180,7 +181,9 @@ def test_one_scenario_is_short_of_kv_cache_and_slower_on_half_of_its_gpus():
     assert half["trained_tokens_per_s"] < 0.9 * whole["trained_tokens_per_s"]
 
 
-@pytest.mark.parametrize("number", range(len(REFERENCES)), ids=REFERENCES)
+@pytest.mark.parametrize(
+    "number", soak_except(range(len(REFERENCES)), *range(0, len(REFERENCES), 2)), ids=REFERENCES
+)
 def test_a_shipped_run_of_each_reference_repeats(number, tmp_path):
     method = REFERENCES[number]
     own = [each for each in shipped_outcomes() if each.method == method and each.status == "finished"]

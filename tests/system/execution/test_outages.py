@@ -28,7 +28,7 @@ def job_of(seed):
     return job, rng
 
 
-@pytest.mark.parametrize("seed", soak_except(range(60), 0, 1, 2, 3))
+@pytest.mark.parametrize("seed", soak_except(range(60), 0, 1))
 def test_the_run_finishes_with_all_prompts_and_the_same_evaluations(tmp_path, seed):
     def result(name, faults):
         job = job_of(seed)[0]

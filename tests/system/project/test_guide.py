@@ -78,7 +78,7 @@ def test_the_guide_shows_the_tutorials_own_files():
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
     "page",
-    # The second notebook, which CI runs, benchmarks the same router in the same scenario.
+    # The tests in tests/system/benchmark enter routers on a smaller suite.
     [pytest.param(page, marks=[pytest.mark.soak] * (page == "how-to/benchmark")) for page in OTHER_PAGES],
 )
 def test_the_opening_example(page, tmp_path):

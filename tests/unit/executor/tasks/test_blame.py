@@ -18,6 +18,7 @@ from tests.support import apptainer, failures, fake_run, scripted
 from tests.support.agents import call, play
 from tests.support.apptainer import REPAIR
 from tests.support.confinement import require_containment
+from tests.support.examples import soak_except
 from tests.support.failures import IN_REAL_CONTAINERS, MISTAKES, WRONG
 from tests.unit.executor.tasks.repos.test_all_nodes import cluster  # noqa: F401 - a fixture
 from tests.unit.executor.tasks.tools.test_containers import docker  # noqa: F401 - a fixture
@@ -40,7 +41,10 @@ def task_on(backend, request, folder):
 
 
 @pytest.mark.parametrize(
-    "backend", ["local", "all_nodes", "docker", "apptainer", "agent", "agent with its own limit"]
+    "backend",
+    soak_except(
+        ["local", "all_nodes", "docker", "apptainer", "agent", "agent with its own limit"], 0, 2, 3, 4
+    ),
 )
 def test_a_mistake_earns_no_more_than_a_wrong_answer(tmp_path, request, backend):
     mistakes = MISTAKES | (IN_REAL_CONTAINERS if backend == "apptainer" else {})
