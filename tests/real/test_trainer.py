@@ -237,7 +237,6 @@ def test_two_ways_of_tensor_parallelism_train_as_one_model_does(tp2_checkpoint):
 
 
 @pytest.mark.fresh_starts
-@pytest.mark.soak  # test_layouts.py resumes under other layouts, and test_swap.py kills a rank
 def test_a_checkpoint_goes_on_under_another_layout_and_a_lost_rank_ends_all(
     models, plain_steps, tp2_checkpoint, tmp_path
 ):

@@ -188,7 +188,6 @@ def test_a_search_gives_a_dropping_job_the_hours_of_a_whole_run(tmp_path):
     assert "estimated from" in words(found)
 
 
-@pytest.mark.soak  # each of these commands has tests of its own gain and margin
 def test_a_pair_of_setups_has_one_gain_and_one_margin_in_every_command(tmp_path):
     job = JOB | {"train_gpus": 3, "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 1}]}}
     job["workload"] = JOB["workload"] | {"length_scale": 0.2}

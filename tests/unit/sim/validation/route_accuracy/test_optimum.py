@@ -56,7 +56,6 @@ def test_ours_is_within_five_points_of_the_optimum_at_each_coupling(tmp_path, ca
         pytest.param("terminal_agent", ["0.3", "0.9"], marks=pytest.mark.soak),
     ],
 )
-@pytest.mark.soak  # the test above has the same bound without failures
 def test_so_it_is_where_failures_tell_of_the_rest(tmp_path, capsys, preset, couplings):
     argv = [preset, "--prompts", "20", "--coupling", ",".join(couplings), "--failure-lengthens", "0,3"]
     points = points_of(argv, tmp_path, capsys)
