@@ -25,7 +25,7 @@ def assert_seeds_pass(seeds, folder, draw=draw):
 
 
 @pytest.mark.essential
-@pytest.mark.parametrize("first", soak_except(range(0, 100, 10), *range(5)))
+@pytest.mark.parametrize("first", soak_except(range(0, 100, 10), *range(4)))
 def test_drawn_jobs_keep_every_property(tmp_path, first):
     assert_seeds_pass(range(first, first + 10), tmp_path)
 

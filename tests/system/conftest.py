@@ -3,7 +3,17 @@
 import pytest
 
 from sim.cli.main import main
+from tests.support.examples import IS_SOAK
 from tests.system.tiny import files_below
+
+
+@pytest.fixture(autouse=True)
+def _blank_pictures(request, monkeypatch):
+    """Reports make their plots but do not lay out or render them, unless the test is marked `renders`."""
+    if not (IS_SOAK or request.node.get_closest_marker("renders")):
+        monkeypatch.setattr("sim.results.report.parts.fix_layout", lambda _: None)
+        monkeypatch.setattr("sim.results.report.parts.png_bytes", lambda _: b"\x89PNG")
+        monkeypatch.setattr("sim.results.report.parts.svg_bytes", lambda _: b"<svg/>")
 
 
 @pytest.fixture

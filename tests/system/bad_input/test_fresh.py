@@ -11,6 +11,8 @@ from sim.cli.main import main
 from tests.support.examples import soak_except
 from tests.system.tiny import files_below, write_experiment
 
+pytestmark = pytest.mark.renders
+
 VERBS = {"run": ["run", "tiny.yaml"], "sweep": ["sweep", "tiny.yaml", "--no-report", "--jobs", "1"]}
 ROUTER = "heterogeneous_rollout.scheduling"
 

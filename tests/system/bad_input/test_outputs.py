@@ -28,6 +28,8 @@ from tests.support.advice import shrink_search
 from tests.system.tiny import files_below, write_experiment
 from tests.unit.sim.advice.jobs import script
 
+pytestmark = pytest.mark.renders
+
 ROOT = Path(__file__).parents[3]
 ENGINE = "--gpu H200 --model Qwen3-4B --engine-version 0.26.0"
 TRACE = "--calibration cal.yaml --trace trace.csv --concurrency 4"

@@ -24,6 +24,8 @@ from tests.support import fake_run, scripted
 from tests.support.fake_fleet import for_both, run_fake_fleet
 from tests.system.tiny import write_experiment
 
+pytestmark = pytest.mark.renders
+
 MARK = "Marked77"
 CODE = """
 import dataclasses, os

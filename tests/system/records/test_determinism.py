@@ -12,6 +12,8 @@ from sim.cli.main import main
 from tests.support.examples import soak_except
 from tests.system.sweeping import NUM_CELLS, contents, run_to_end, summary, write_sweep
 
+pytestmark = pytest.mark.renders
+
 TABLES = {f"{name}.parquet" for name in ("events", "actions", *DERIVED)}
 
 

@@ -22,6 +22,8 @@ from tests.support import fake_run
 from tests.support.advice import shrink_search
 from tests.system.tiny import write_experiment
 
+pytestmark = pytest.mark.renders
+
 LABELS = ["spot_$2_vs_$3", "$2/h or $3/h", "len<4k & <b>x</b>", "长尾", "_old", "=1+1"]
 DESCRIPTION = "<b>bold</b> & more"
 MEASURE = """<script>addEventListener("load", () => {

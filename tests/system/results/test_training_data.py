@@ -93,6 +93,7 @@ def test_equal_batches_get_a_verdict_on_time_that_names_the_other_data(race, shu
     )
 
 
+@pytest.mark.renders
 def test_the_report_shows_both_arms_with_their_data_stragglers_and_decisions(shuffled_race):
     race = shuffled_race
     page = race.report(race.directory).read_text()

@@ -6,6 +6,8 @@ from sim.cli.main import main
 from sim.results.report import build
 from tests.system.tiny import write_experiment
 
+pytestmark = pytest.mark.renders
+
 SWEEP = "sweep tiny.yaml --policy least_connections --policy round_robin --out out --jobs 1 --record summary"
 
 

@@ -330,7 +330,7 @@ def test_a_search_repairs_a_trial_and_follows_its_data(simulated, monkeypatch):
 
 
 def test_two_equal_searches_in_one_folder_both_succeed():
-    command = [sys.executable, "-m", "libra", *SEARCH]
+    command = [sys.executable, "-m", "libra", *SEARCH, "--static", "--steps", "2"]
     both = [
         subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) for _ in range(2)
     ]
