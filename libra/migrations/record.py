@@ -46,6 +46,7 @@ _CODE_HASHES: Final = {
     "88f2e5fac405": ("774fcf5610b38336", "7d36fd67f0620c2c"),
     "88d391a77b93": ("0dee4af09874bfad", "01cfdb2b2794cdf1"),
     "79c1cf1a72c7": ("8397580246fd3801", "1445daef75bb83ba"),
+    "d542fa87e380": ("153cc200217b4953", "53878669ba001e06"),
 }
 """Each release's commit, with the start of its `code_hash` for the simulator and for the executor."""
 
