@@ -29,7 +29,7 @@ DEVICE ?= $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),gpu,cpu)
 
 .PHONY: quickstart install install-real install-engines install-gpu install-system lock compiled uncompiled train train-cpu train-gpu
 .PHONY: test test-all test-rest test-fast test-essential test-real test-engines test-slurm test-newest test-emulated test-compiled
-.PHONY: test-emulated-oldest test-costs test-faults check lint types unit notebooks bench bench-timed docs soak soak-tests soak-newest soak-verl soak-verl-oldest soak-codex clean
+.PHONY: test-emulated-oldest test-costs test-faults check lint types unit notebooks bench bench-timed docs soak soak-tests soak-newest soak-verl soak-verl-oldest clean
 
 quickstart: $(STAMPS)/base  ## install, and search for the fastest setup of SkyRL's R2E-Gym recipe
 	$(PY) -m sim search skyrl_r2e_gym --keep concurrency --no-choices --candidates 8 --seeds 1 --fresh
@@ -188,7 +188,7 @@ bench-timed: $(STAMPS)/dev uncompiled  ## the speed gates that compare CPU times
 
 # Agent and RL frameworks conflict with vLLM's packages, so their tests get environments of their own.
 .venv-agents/.installed .venv-frameworks/.installed .venv-trl/.installed: .venv-%/.installed: requirements/%.txt | .venv-%/bin/python
-	$(@D)/bin/python -m pip install --quiet --requirement $<
+	tools/install_locked.sh $(PY) --into $(@D)/bin/python $<
 	@touch $@
 
 .venv-trl/bin/python:
@@ -225,20 +225,14 @@ soak-verl: $(STAMPS)/real $(VERL_VENV)/.installed  ## verl's own trainer through
 soak-verl-oldest:  ## the same on the oldest supported verl, in .venv-verl-oldest
 	$(MAKE) soak-verl VERL_VENV=.venv-verl-oldest
 
-CODEX_VERSION = 0.182.0
-.venv-codex/.installed:
-	npm install --no-audit --no-fund --prefix $(@D) @openai/codex@$(CODEX_VERSION)
+.venv-codex/.installed: requirements/codex.txt
+	npm install --no-audit --no-fund --prefix $(@D) $$(cat $<)
 	@touch $@
 
-# Codex may call its makers, so it gets a network namespace with only loopback.
-soak-codex: .venv-codex/.installed  ## the Codex CLI as an agent, from npm into .venv-codex; needs unshare and ip
-	LIBRA_SOAK=1 unshare --map-root-user --net sh -ec 'ip link set lo up; exec "$$@"' sh \
-	  $(PY) -m pytest -p no:nbmake -rsfE $(ARGS) tests/real/test_codex.py
-
-soak-tests: .venv-agents/.installed .venv-frameworks/.installed .venv-trl/.installed  ## all tests with their repeats, and property tests with their full number of random examples
+soak-tests:  ## all tests with their repeats, and property tests with their full number of random examples
 	+@LIBRA_SOAK=1 tools/stages.sh "make soak-tests:600" uncompiled test-fast test-real notebooks test-compiled uncompiled
 
-soak: $(STAMPS)/dev soak-tests soak-newest soak-verl soak-verl-oldest soak-codex test-emulated test-emulated-oldest bench-timed  ## the long runs: seeds, scale, every experiment with its replay
+soak: $(STAMPS)/dev soak-tests soak-newest soak-verl soak-verl-oldest test-emulated test-emulated-oldest bench-timed  ## the long runs: seeds, scale, every experiment with its replay
 	$(PY) -m benchmarks.speed.engine_script 0 20000
 	$(PY) -m benchmarks.speed.scale --case steps100,gpus1008 --reps 1
 	$(PY) -m benchmarks.speed.sweep --cells 40

@@ -12,7 +12,7 @@ from libra.job.sources.env import is_looked_at
 from sim.sweeps.workers import processes
 from tests.support.examples import IS_SOAK, load_profile
 
-pytest_plugins = ["tests.support.tiers"]
+pytest_plugins = ["tests.support.tiers.plugin"]
 
 
 def pytest_configure(config):

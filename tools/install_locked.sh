@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # install_locked.sh PYTHON LOCK [PIN...] -- install exactly these packages, and Libra, into PYTHON's environment.
+# install_locked.sh PYTHON --into OTHER FILE -- install a file's requirements into the environment of the Python OTHER.
 # install_locked.sh PYTHON --write [--upgrade] -- write the lock files anew. Without --upgrade, allowed versions stay.
 #
 # uv installs several times as fast as pip. It does not read pip's settings, so a site's mirror is passed on here.
@@ -14,7 +15,7 @@ setting() {  # pip's setting of this name; a variable wins over its files
 }
 
 pip_settings=$("$python" -m pip config list)
-options=(--quiet --python "$python")
+options=(--quiet --python "$([ "$2" = --into ] && echo "$3" || echo "$python")")
 for link in $(setting find-links); do options+=(--find-links "$link"); done
 [ -z "$(setting index-url)" ] || options+=(--default-index "$(setting index-url)")
 [ -z "$(setting cert)" ] || export SSL_CERT_FILE=${SSL_CERT_FILE:-$(setting cert)}
@@ -33,6 +34,9 @@ write_locks() {
 
 if [ "$2" = --write ]; then
   write_locks "${@:3}"
+  exit
+elif [ "$2" = --into ]; then
+  uv_pip install --requirement "$4"
   exit
 fi
 uv_pip install --no-deps --requirement "$2" "${@:3}"

@@ -20,7 +20,6 @@ from libra.record.fleet_runs.record import fields_text
 from sim.backend.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
-from tests.support.examples import soak_except
 from tests.support.fake_fleet import LAYOUTS, fleet_document, for_both, run_fake_fleet
 from tests.support.virtual_time import use_virtual_time
 
@@ -137,7 +136,7 @@ def test_both_drivers_tell_a_contended_pool_the_same(play):
     assert [kind for kind, _ in real.own_events("a")].count("ProgressReported") == 3 * 8
 
 
-@pytest.mark.parametrize("streams", soak_except([False, True], 1))
+@pytest.mark.parametrize("streams", [False, True])
 def test_replicas_sleep_and_wake_alike_and_a_streaming_trainer_asks_before_the_batch_is_complete(
     play, streams
 ):
@@ -169,7 +168,7 @@ SETTINGS = {
 }
 
 
-@pytest.mark.parametrize("setting", soak_except(SETTINGS, 1, 2, 3))
+@pytest.mark.parametrize("setting", SETTINGS)
 def test_a_training_setting_changes_both_fleets_alike(play, setting):
     sets, changes = SETTINGS[setting]
     simulated, real, _ = play("one GPU", *for_both(*sets))
@@ -205,16 +204,7 @@ def test_a_streaming_trainer_whose_rollout_has_no_replica_discards_and_lets_go(p
     assert len(fake.trainers["a"].batches[1].samples) == 8
 
 
-@pytest.mark.parametrize(
-    "allocator",
-    [
-        "fair_share",
-        *(
-            pytest.param(kind, marks=pytest.mark.soak)
-            for kind in ("static_split", "gap_ratio", "round_robin")
-        ),
-    ],
-)
+@pytest.mark.parametrize("allocator", ["fair_share", "static_split", "gap_ratio", "round_robin"])
 def test_streaming_trainers_that_need_each_others_gpus_finish(play, allocator):
     simulated, real, _ = play(
         "full", f"fleet.allocator={{kind: {allocator}}}", *for_both("stream_training=true")

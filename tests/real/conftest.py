@@ -5,13 +5,12 @@ import contextlib
 import math
 import os
 import signal
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from tests.support.preloaded import server, sitecustomize
-from tests.support.tiers import read_costs
+from tests.support.tiers.table import file_of, read_costs, seconds_by_file
 
 BROKER = "LIBRA_TEST_BROKER"
 """The folder of the session's broker, which the workers inherit."""
@@ -65,11 +64,9 @@ def refuse_to_freeze_a_stand_in(monkeypatch):
 
 def pytest_collection_modifyitems(items):
     """Start the longest files first, so that the workers finish together. A real file without a cost may be long."""
-    file_s = Counter()
-    for test, (_, total_s) in read_costs().items():
-        file_s[test.partition("::")[0]] += total_s
+    file_s = seconds_by_file(read_costs())
 
     def cost_s(item):
-        return file_s.get(item.nodeid.partition("::")[0], math.inf if item.get_closest_marker("real") else 0)
+        return file_s.get(file_of(item.nodeid), math.inf if item.get_closest_marker("real") else 0)
 
     items.sort(key=cost_s, reverse=True)

@@ -36,9 +36,7 @@ def train(folder, rows, **settings):
     return run, tokenizer, [[each for each in samples if each.reward == row["number"]] for row in rows]
 
 
-@pytest.mark.parametrize(
-    "chosen", [(0, 3, 8), pytest.param(range(9), marks=pytest.mark.soak)], ids=["some", "all"]
-)
+@pytest.mark.parametrize("chosen", [(0, 3, 8), range(9)], ids=["some", "all"])
 def test_one_conversation_gives_the_same_tokens_through_all_three_apis(tmp_path, chosen):
     ways = [{"do": "chat"}, {"do": "responses"}, {"do": "messages", "api": "anthropic"}]
     rows = [way | {"stream": stream} for way in ways for stream in (False, True)]
@@ -57,7 +55,7 @@ def test_one_conversation_gives_the_same_tokens_through_all_three_apis(tmp_path,
     )
 
 
-@pytest.mark.parametrize("stream", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("stream", [False, True])
 def test_the_runners_of_both_sdks_keep_their_history_and_counting_takes_no_turn(tmp_path, stream):
     rows = [
         {"do": "anthropics_runner", "api": "anthropic", "stream": stream},
@@ -93,7 +91,7 @@ SYSTEM_ROWS = [
     ("guard", "firsts"),
     [
         (ONE_SYSTEM, ["Be brief.\n\nUse no tools.", "Be brief.\n\nUse no tools.", "Be brief.Use no tools."]),
-        pytest.param("", ["Be brief.\n\nUse no tools.", "Be brief.", "Be brief."], marks=pytest.mark.soak),
+        ("", ["Be brief.\n\nUse no tools.", "Be brief.", "Be brief."]),
     ],
     ids=["refused", "taken"],
 )

@@ -1,13 +1,10 @@
 """Agents on real client packages, trained by real vLLM and Megatron.
 
-The soak tests of other frameworks need requirements/agents.txt in `.venv-agents`, or in the environment whose Python
-`AGENTS_PYTHON` names.
+Other frameworks run in an environment of their own, `.venv-agents`.
 """
 
 import json
-import os
 import subprocess
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,8 +13,14 @@ from safetensors.numpy import load_file
 from executor.testing.tiny_model import make_tiny_model
 from libra.core import events as ev
 from tests.real.test_run import ROOT, Command, assert_replays, attempts_of, events_of, steps_of
+from tests.support.installs import python_of
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(3600), pytest.mark.filterwarnings("default")]
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.installs,
+    pytest.mark.timeout(3600),
+    pytest.mark.filterwarnings("default"),
+]
 
 EXAMPLE = ROOT / "examples/agent"
 FRAMEWORKS = ROOT / "tests/support/frameworks"
@@ -59,12 +62,9 @@ def test_an_agent_that_rewrites_its_history_trains_and_log_probs_agree_on_its_fo
 
 @pytest.fixture
 def python():
-    found = Path(os.environ.get("AGENTS_PYTHON", ROOT / ".venv-agents/bin/python"))
-    assert found.exists(), "install requirements/agents.txt as that file says"
-    return found
+    return python_of("agents")
 
 
-@pytest.mark.soak
 def test_a_verifiers_environment_trains_unmodified(tmp_path, model, python):
     example, tasks = ROOT / "examples/verifiers_env", tmp_path / "tasks.jsonl"
     subprocess.run([python, example / "agent.py", tasks], check=True)
@@ -74,7 +74,6 @@ def test_a_verifiers_environment_trains_unmodified(tmp_path, model, python):
     assert sum(row["agent_calls"]["merged"] for row in steps) > 0
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("name", ["openai_agents", "mini_swe_agent"])
 def test_a_framework_trains_unmodified(tmp_path, name, python):
     commands = ("echo red", "false", "echo COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT")
@@ -91,7 +90,6 @@ def test_a_framework_trains_unmodified(tmp_path, name, python):
     assert "bash" in {each.tool_name for each in events_of(attempts_of(tmp_path / "run")[0], ev.ToolReturned)}
 
 
-@pytest.mark.soak
 def test_an_agent_and_its_native_twin_give_the_same_tokens_and_weights(tmp_path, model):
     agent = train(
         model, tmp_path / "agent", *SHORT, f"{AGENT}.function={FRAMEWORKS}/with_openai.py:two_turns"
@@ -117,7 +115,6 @@ def turns_in(path):
     return [turn for line in path.read_text().splitlines() for turn in json.loads(line)["turns"]]
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("lr", [3e-3, 0])
 def test_the_example_learns_to_use_its_tool_unless_the_learning_rate_is_0(tmp_path, model, lr):
     sets = (f"executor.trainer.optimizer.lr={lr}", "executor.trainer.grpo.max_empty_batches=40")
@@ -131,7 +128,6 @@ THINGS = """apple river piano tiger candle bridge cloud hammer garden bicycle oc
 forest rabbit window carrot train island spoon castle eagle blanket volcano mirror onion ladder whale clock"""
 
 
-@pytest.mark.soak
 def test_smollm2_learns_to_stay_within_a_limit_that_it_often_hits(tmp_path):
     questions = [
         json.dumps({"question": f"What color is a typical {each}?"}) + "\n" for each in THINGS.split()

@@ -14,7 +14,6 @@ def brief(response, answer):
     return (answer in response) - len(response) / 100
 
 
-@pytest.mark.soak  # test_guide.py calibrates the tutorial's real run
 def test_a_run_with_the_default_settings_calibrates(tmp_path):
     make_tiny_model(tmp_path / "tiny")
     rows = [{"prompt": f"What is {n} + 1?", "answer": str(n + 1)} for n in range(16)]

@@ -57,7 +57,6 @@ def test_it_learns_moves_and_replays(first):
     assert not (attempt / GIVEN_FILE).exists()
 
 
-@pytest.mark.soak  # tests/unit/executor/runtime/test_run_evidence.py does the same on stand-ins
 def test_the_next_run_starts_warm(tmp_path, model, first):
     tree = first.out / "evidence" / "cmlfq_tree"
     evidence = read_history(tree)

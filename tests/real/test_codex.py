@@ -1,8 +1,9 @@
-"""The real Codex CLI trains one step as an agent. `make soak-codex` installs it, and runs this without a network."""
+"""The real Codex CLI trains one step as an agent."""
 
 import json
-import os
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,21 +11,28 @@ import pytest
 from tests.support import fake_run, scripted
 from tests.support.agents import call
 from tests.support.fake_server import FakeConfig
+from tests.support.installs import installed
 
 ROOT = Path(__file__).resolve().parents[2]
 CONTEXT = 65_536
 PATCH = "*** Begin Patch\n*** Add File: answer.txt\n+{}\n*** End Patch\n"
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
+ON_LOOPBACK = ("unshare", "--map-root-user", "--net", "sh", "-ec", 'ip link set lo up; exec "$@"', "sh")
+
+pytestmark = [pytest.mark.real, pytest.mark.installs, pytest.mark.timeout(900)]
 
 
 @pytest.mark.parametrize("model", ["policy", "gpt-5.5"])
-def test_codex_trains_one_step(tmp_path, model):
+def test_codex_trains_one_step(tmp_path, request, model):
     """Codex offers an unknown model tools in namespaces, and one of OpenAI's a custom tool."""
+    codex = installed("codex") / "node_modules/.bin/codex"
     if [name for _, name in socket.if_nameindex()] != ["lo"]:
-        pytest.skip("Codex may call its makers, so it runs only where there is nothing but loopback")
-    codex = Path(os.environ.get("CODEX", ROOT / ".venv-codex/node_modules/.bin/codex"))
-    assert codex.exists(), "run `make soak-codex`"
+        # Codex may call its makers, so this test starts itself again where there is nothing but loopback.
+        command = [*ON_LOOPBACK, sys.executable, "-m", "pytest", "-p", "no:nbmake", request.node.nodeid]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert "1 passed" in done.stdout
+        return
     scripted.write_rows(tmp_path / "rows.jsonl", [{"task": "Write 7 into answer.txt.", "answer": "7"}])
     task = {
         "kind": "agent",

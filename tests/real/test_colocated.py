@@ -42,7 +42,7 @@ def test_two_steps_of_make_train_leave_a_model_that_transformers_loads(tmp_path)
 
 @pytest.mark.parametrize(
     ("tp", "pp", "instances"),
-    [(1, 2, "[{tp: 2}]"), pytest.param(2, 2, "[{tp: 2}, {tp: 1, count: 2}]", marks=pytest.mark.soak)],
+    [(1, 2, "[{tp: 2}]"), (2, 2, "[{tp: 2}, {tp: 1, count: 2}]")],
 )
 def test_engines_get_the_weights_of_a_trainer_that_is_sharded_otherwise(tmp_path, tp, pp, instances):
     model = make_tiny_model(tmp_path / "tiny", tied=True, initializer_range=0.1)

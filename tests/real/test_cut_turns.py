@@ -187,7 +187,7 @@ def engines(tmp_path_factory):
             runner.run(engines.stop())
 
 
-@pytest.mark.parametrize(("least", "size"), [(2, 3), pytest.param(125, 32, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("least", "size"), [(2, 3), (125, 32)])
 def test_cut_turns_equal_whole_ones(engines, least, size):
     rng, counts = random.Random(least), Counter()
     for how in ("chunk", "abort", "lost", "sleep"):

@@ -41,9 +41,7 @@ def assert_follows_the_trainer(command):
     [
         pytest.param(("colocate=true", "train_gpus=2"), id="colocated"),
         pytest.param(
-            ("train_gpus=1", "executor.weight_sync.mode=disk", "executor.engines.transport=stock"),
-            id="disk",
-            marks=pytest.mark.soak,
+            ("train_gpus=1", "executor.weight_sync.mode=disk", "executor.engines.transport=stock"), id="disk"
         ),
     ],
 )
@@ -57,7 +55,6 @@ def test_both_ranks_serve_what_was_trained(tmp_path, sets):
     assert (ready.tp, ready.max_num_seqs, ready.kv_capacity_tokens) == (2, 64, 2 * 2**25 // 1024)
 
 
-@pytest.mark.soak  # the test above starts both ranks, and test_run_whole.py restarts a mock engine
 def test_a_killed_engine_comes_back_with_both_ranks(tmp_path):
     sets = (
         "train_gpus=1",

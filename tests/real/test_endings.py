@@ -6,12 +6,7 @@ import executor
 from executor.storage.checkpoints import version_reached
 from tests.real.test_run import Command, assert_replays, attempts_of, model, steps_of
 
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.soak,
-    pytest.mark.timeout(1200),
-    pytest.mark.filterwarnings("default"),
-]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200), pytest.mark.filterwarnings("default")]
 
 __all__ = ["model"]
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.family_trial import MANUAL, table
 
-pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.timeout(7200)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(7200)]
 
 
 def test_every_family_is_exact_or_refused_and_the_manual_says_which(tmp_path):

@@ -28,7 +28,6 @@ from sim.cli.main import main
 from tests.real.test_colocated import check_run
 from tests.real.test_run import Command, steps_of
 from tests.support.drafts import with_eagle3, with_mtp
-from tests.support.examples import soak_except
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
 
@@ -64,7 +63,7 @@ def assert_draft_stayed(log, num_sleeps):
     assert (len(digests) >= num_sleeps, len(set(digests))) == (True, 1), digests
 
 
-@pytest.mark.parametrize("method", soak_except(["eagle3", "mtp"], 0))
+@pytest.mark.parametrize("method", ["eagle3", "mtp"])
 def test_a_draft_survives_three_colocated_steps_and_the_run_reports_its_acceptance(tmp_path, method):
     model, speculation = drafted(method, tmp_path)
     sets = (f"{KEY}={json.dumps(speculation | {'enabled': True})}", "executor.trainer.optimizer.lr=3.0e-4")
@@ -121,7 +120,6 @@ async def greedy_before_and_after_a_sleep(model, speculation, logs):
                 await replica.stop()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("method", ["eagle3", "mtp"])
 def test_greedy_output_equals_that_without_a_draft_also_after_a_disk_sync(tmp_path, monkeypatch, method):
     monkeypatch.setattr(command, "_EXTENSION", EXTENSION)
@@ -141,7 +139,6 @@ def test_greedy_output_equals_that_without_a_draft_also_after_a_disk_sync(tmp_pa
 SPLIT = ("colocate=false", "cluster.gpus_per_node=2")
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     "sets", [(), SPLIT, (*SPLIT, "executor.weight_sync.mode=disk")], ids=["handover", "broadcast", "disk"]
 )

@@ -9,18 +9,17 @@ from pathlib import Path
 import pytest
 
 from executor.trainer.models.fast_kernels import missing_kernels
-from tests.support.examples import IS_SOAK, soak_except
 from tests.support.first_steps import CASES
 from tests.support.layouts import NUM_RANKS
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
 
-each_case = pytest.mark.parametrize("name", soak_except(CASES, 0, 1))
+each_case = pytest.mark.parametrize("name", CASES)
 
 
 @pytest.fixture(scope="module")
 def found(tmp_path_factory):
-    root, names = tmp_path_factory.mktemp("first"), list(CASES)[: None if IS_SOAK else 2]
+    root, names = tmp_path_factory.mktemp("first"), list(CASES)
     env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     command = [sys.executable, "-m", "tests.support.first_steps", root, *names]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], env=env, capture_output=True, text=True)

@@ -10,7 +10,7 @@ from executor.trainer.models.any_family import PROBE_TOKENS, random_sample
 from libra.job.runnable.fast_rollouts import MAX_FP8_PROBE_ERROR
 from tests.real.test_colocated import MODEL
 
-pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.filterwarnings("default")]
+pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("default")]
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")

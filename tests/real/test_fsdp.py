@@ -30,15 +30,12 @@ from tests.support.tiny_families import FAMILIES, loader, make_family
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
 
-QUICK = ["qwen3-full", "qwen3_5-full", "gemma4-lora"]
-
 
 def cases(*names):
-    """All but the quick ones run only in soak."""
-    marked = [pytest.param(name, marks=[pytest.mark.soak] * (name not in QUICK)) for name in names]
-    return pytest.mark.parametrize("case", marked)
+    return pytest.mark.parametrize("case", names)
 
 
+SAMPLE = ["qwen3-full", "qwen3_5-full", "gemma4-lora"]
 ROUNDED = ["qwen3-bfloat16", "qwen3-bfloat16_lora"]
 EXACT = [f"{name}-{variant}" for name in FAMILIES for variant in ("full", "lora")]
 EXACT += ["qwen3-mini_batches", "qwen3-streamed", "qwen3-gspo", "gpt_oss-colocated"]
@@ -51,7 +48,6 @@ def root(tmp_path_factory, request):
         getattr(item, "callspec", None) for item in request.session.items if item.module is request.module
     ]
     chosen = {each.params["case"] for each in given if each and "case" in each.params}
-    chosen = chosen if os.environ.get("LIBRA_SOAK") else chosen & set(QUICK)
     env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     command = [sys.executable, "-m", "tests.support.fsdp_ranks", root, *sorted(chosen)]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], env=env, capture_output=True, text=True)
@@ -88,7 +84,7 @@ def relative_error(found, wanted):
     return float(error / sum(each.square().sum() for each in wanted.values())) ** 0.5
 
 
-@cases(*QUICK, "qwen3-full", "gpt_oss-colocated", "glm4_moe-full")
+@cases(*SAMPLE, "gpt_oss-colocated", "glm4_moe-full")
 def test_a_handover_gathers_the_exact_weights_within_half_a_bucket_unless_they_are_converted(root, case):
     found = found_in(root, case)["gathering"]
     assert found["is_exact"]
@@ -173,7 +169,7 @@ def test_the_simulator_counts_the_bytes_that_the_ranks_hold(root, case):
     assert modelled == pytest.approx(measured, rel=0.02)
 
 
-@cases(*QUICK)
+@cases(*SAMPLE)
 def test_export_writes_a_checkpoint_as_the_run_would(root, case, tmp_path):
     import torch.distributed as dist
     from safetensors.torch import load_file

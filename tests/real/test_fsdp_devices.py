@@ -19,23 +19,19 @@ KERNELS = {
     "fsdp-float32": "_scaled_dot_product_efficient_attention_backward",
     "fsdp-alone": "_flash_attention_backward",
 }
-QUICK = "fsdp-colocated"
 
 
 @pytest.fixture(scope="module")
 def found(tmp_path_factory):
     folder, models = tmp_path_factory.mktemp("meta"), tmp_path_factory.mktemp("models")
     env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
-    chosen = () if os.environ.get("LIBRA_SOAK") else (QUICK, "fsdp-planted")
-    command = [sys.executable, "-m", "tests.support.meta_fsdp", folder, models, *chosen]
+    command = [sys.executable, "-m", "tests.support.meta_fsdp", folder, models]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr[-6000:]
     return {path.stem: json.loads(path.read_text()) for path in folder.iterdir()}
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(each, marks=[pytest.mark.soak] * (each != QUICK)) for each in KERNELS]
-)
+@pytest.mark.parametrize("name", KERNELS)
 def test_a_whole_step_stays_on_the_device(found, name):
     own = found[name]
     assert "error" not in own, own["error"]

@@ -10,7 +10,6 @@ from executor.cli.main import main
 from tests.real.test_final_model import write_sft
 from tests.real.test_run import Command, steps_of
 from tests.real.test_swap import Swap, forced, num_ranks
-from tests.support.examples import soak_except
 from tests.support.tiny_families import loader, make_family
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
@@ -68,7 +67,7 @@ WAYS = {
 """Each family runs in another way. The first runs in CI."""
 
 
-@pytest.mark.parametrize("family", soak_except(WAYS, 0))
+@pytest.mark.parametrize("family", WAYS)
 def test_a_family_trains_and_its_engines_follow(tmp_path, family):
     run = start(tmp_path, family, *WAYS[family])
     assert_engines_followed(run, family)
@@ -83,7 +82,6 @@ def test_a_family_trains_and_its_engines_follow(tmp_path, family):
         assert synced == {"adapter_config.json", "adapter_model.safetensors"}
 
 
-@pytest.mark.soak
 def test_a_cluster_swap_gives_the_adapter_a_second_rank(tmp_path):
     engines = ("heterogeneous_rollout.instances=[{tp: 1, count: 2}]", "executor.engines.ports=19500-19599")
     engines += ("heterogeneous_rollout.max_model_len=256",)
@@ -97,7 +95,6 @@ def test_a_cluster_swap_gives_the_adapter_a_second_rank(tmp_path):
     assert any(step["figures"]["updated"] for step in steps_of(run.out)[:-3])
 
 
-@pytest.mark.soak
 def test_a_killed_lora_run_resumes_on_one_rank_but_not_with_another_adapter(tmp_path):
     sets = (*LORA, "total_steps=4", "executor.checkpoint.interval_steps=1")
     first = start(tmp_path, "qwen3", *sets[:1], "total_steps=1000", sets[2])
@@ -113,7 +110,6 @@ def test_a_killed_lora_run_resumes_on_one_rank_but_not_with_another_adapter(tmp_
     assert_engines_followed(resumed, "qwen3", int(steps.partition("=")[2]))
 
 
-@pytest.mark.soak
 def test_an_engine_that_computes_another_model_stops_the_run(tmp_path):
     """vLLM always interleaves DeepSeek's rotary dimensions, while transformers follows this key."""
     file = make_family("deepseek_v3", tmp_path / "deepseek_v3") / "config.json"
@@ -124,7 +120,6 @@ def test_an_engine_that_computes_another_model_stops_the_run(tmp_path):
     assert not steps_of(run.out)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     ("beside", "sets"), [(False, ()), (True, COLOCATED)], ids=["own_folder", "beside_weights"]
 )

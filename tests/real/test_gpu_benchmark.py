@@ -37,7 +37,6 @@ def run(*arguments):
     )
 
 
-@pytest.mark.soak
 def test_what_the_engine_computed_is_what_was_asked_for(tmp_path, monkeypatch):
     monkeypatch.setenv("VLLM_ENABLE_V1_MULTIPROCESSING", "0")  # the worker is in the engine core, as on a GPU
     trace = tmp_path / "tiny.csv"
@@ -83,7 +82,6 @@ def run_phase(phase, folder, monkeypatch):
     return json.loads((folder / f"{phase}.json").read_text())["rows"]
 
 
-@pytest.mark.soak  # test_models.py, test_layouts.py and test_fsdp.py hold the trainer to the same oracles
 def test_the_trainer_passes_the_benchmarks_checks(tmp_path, monkeypatch):
     checks = run_phase("verify", tmp_path, monkeypatch)
     assert [each["check"] for each in checks if each["passed"]] == [
@@ -116,7 +114,6 @@ def test_only_lack_of_memory_is_a_result(monkeypatch):
         train_step.measure(cell)
 
 
-@pytest.mark.soak
 def test_whole_steps_are_measured_beside_their_prediction(tmp_path):
     done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "e2e")
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
@@ -133,7 +130,6 @@ def test_whole_steps_are_measured_beside_their_prediction(tmp_path):
     assert result["predicted"]["publish_s"] == 0 < result["measured"]["publish_s"]
 
 
-@pytest.mark.soak
 def test_an_emulated_gpu_sets_the_pace_of_rollout_and_is_labelled(tmp_path):
     emulated = ("--model-shape", "qwen3-8b", "--plan", "small", "--emulate", "A800")
     done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "e2e", *emulated)
@@ -162,7 +158,6 @@ def test_what_cannot_be_emulated_is_refused(tmp_path, arguments, said):
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.soak
 def test_host_time_is_compared_between_routes_and_with_bare_vllm(tmp_path):
     done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "bare,host", "--emulate", "H200")
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
@@ -174,7 +169,6 @@ def test_host_time_is_compared_between_routes_and_with_bare_vllm(tmp_path):
     assert case["ratios"]["api_server_over_stock"] == pytest.approx(ours / stock)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("options", [(), ("--eagle3",)], ids=["ngram", "eagle3"])
 def test_speculative_steps_are_timed_beside_plain_ones_and_their_costs(tmp_path, options):
     done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "speculation", *options)
@@ -189,7 +183,6 @@ def test_speculative_steps_are_timed_beside_plain_ones_and_their_costs(tmp_path,
     assert all(cell["step_ratio"] > 0 and cell["predicted_step_ratio"] > 1 for cell in cells)
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_the_pretrained_model_learns_through_a_kill(tmp_path):
     done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "learn")
@@ -206,7 +199,6 @@ def test_the_pretrained_model_learns_through_a_kill(tmp_path):
     )
 
 
-@pytest.mark.soak
 def test_kv_aware_raises_a_real_engines_prefix_hits_as_predicted(tmp_path):
     done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "admission")
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
@@ -220,7 +212,6 @@ def test_kv_aware_raises_a_real_engines_prefix_hits_as_predicted(tmp_path):
     assert hits["measured"] == pytest.approx(hits["predicted"], abs=0.15)
 
 
-@pytest.mark.soak
 def test_rollout_is_compared_with_bare_vllm(tmp_path):
     done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "e2e,bare")
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
@@ -229,7 +220,6 @@ def test_rollout_is_compared_with_bare_vllm(tmp_path):
     assert bare["libra_over_bare"] == pytest.approx(bare["rollout_s"] / ours["measured"]["rollout_s"])
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_what_needs_several_gpus_is_rehearsed_with_a_verdict_each(tmp_path):
     done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "multi")
@@ -241,7 +231,6 @@ def test_what_needs_several_gpus_is_rehearsed_with_a_verdict_each(tmp_path):
     )
 
 
-@pytest.mark.soak  # an option of the benchmark; `executor check` refuses misspelt keys by the same code
 def test_a_misspelt_setting_is_refused_before_any_check_of_several_gpus(tmp_path):
     done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "multi", "--set", "batch_sise=8")
     assert done.returncode == 2
@@ -251,7 +240,6 @@ def test_a_misspelt_setting_is_refused_before_any_check_of_several_gpus(tmp_path
     assert not (tmp_path / "multi.json").exists()
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_a_host_is_qualified_and_its_costs_price_a_simulation(tmp_path):
     out = tmp_path / "host"
@@ -267,7 +255,6 @@ def test_a_host_is_qualified_and_its_costs_price_a_simulation(tmp_path):
     assert "engine steps are measured" in " ".join((simulated.stdout + simulated.stderr).split())
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("backend", ["fsdp", "lora"])
 def test_the_phase_train_measures_the_fsdp_backend(tmp_path, monkeypatch, backend):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")

@@ -37,12 +37,7 @@ from tests.support import fake_rollout
 from tests.support.fake_parts import FakeStore, FakeWeights
 from tests.support.fake_run import this_machine
 
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.soak,
-    pytest.mark.timeout(1800),
-    pytest.mark.filterwarnings("default"),
-]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
 
 CONFIG = EnginesConfig(dtype="float32", startup_timeout_s=900.0)
 GROUPS = replace(SPECULATION, group_drafts=True)
@@ -241,7 +236,6 @@ def test_a_colocated_run_on_two_replicas_has_the_trainers_logprobs(tmp_path):
     check_drafting_run("train/compare_cpu.yaml", MODEL, tmp_path / "run", *sets)
 
 
-@pytest.mark.soak
 def test_an_engine_of_two_ranks_has_the_trainers_logprobs(tmp_path):
     """Deliveries reach both ranks while they generate. A random model accepts few of the drafts."""
     model = make_tiny_model(tmp_path / "tiny", initializer_range=0.1)

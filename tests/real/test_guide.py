@@ -26,7 +26,6 @@ def test_the_tutorials_agent_trains_under_its_policies_and_calibrates(tmp_path):
     assert set(actions.query("type == 'StartTrajectory'").policy) == {"FillSlots"}
 
 
-@pytest.mark.soak  # test_calibrate_real_run.py makes the same call on a tiny model
 def test_the_training_chapters_reward_rises(tmp_path):
     printed = follow(section("docs/how-to/training.md"), tmp_path)
     (line,) = (each for each in printed.splitlines() if each.startswith("[") and each.endswith("final"))

@@ -147,7 +147,6 @@ def test_a_loader_may_keep_a_weight_unless_it_has_loaded_it():
         kept[-1][1].sum()
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_vllm_models_load_exactly_within_half_a_bucket(tmp_path):
     families = ("glm4_moe", "deepseek_v3", "qwen3", "gemma3", "phi3")

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.kernels.running import last_line
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.real, pytest.mark.installs, pytest.mark.timeout(900)]
 TRITON = "triton==3.8.0"
 """The version that the Makefile's GPU packages bring."""
 

@@ -15,34 +15,26 @@ import pytest
 from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import StepResult
 from tests.real.test_layouts import found_in, reference
-from tests.support.joiners import ALL, SCENARIOS, SOAK, TWO_LOANS
+from tests.support.joiners import SCENARIOS, TWO_LOANS
 from tests.support.plain_grpo import assert_close_weights, assert_same_figures, make_routed_models
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
 
 
-def cases(names):
-    return [pytest.param(name, marks=[pytest.mark.soak] * (name in SOAK)) for name in names]
-
-
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    """The folder of a scenario. The quick ones run together, and so do the others."""
+    """Gives the folder of a scenario."""
     root = tmp_path_factory.mktemp("joiners")
     make_tiny_model(root / "untied", seed=1)
     make_tiny_model(root / "tied", seed=2, tied=True)
     make_tiny_model(root / "moe", seed=3, num_experts=4)
     make_routed_models(root)
     env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    done = {}
+    command = [sys.executable, "-m", "tests.support.joiners", root]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], env=env, capture_output=True, text=True)
 
     def folder_of(name):
-        names = tuple(SOAK if name in SOAK else SCENARIOS)
-        if names not in done:
-            command = [sys.executable, "-m", "tests.support.joiners", root, *names]
-            cwd = Path(__file__).parents[2]
-            done[names] = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True)
-        assert (root / name / "found.pt").exists(), done[names].stdout + done[names].stderr[-6000:]
+        assert (root / name / "found.pt").exists(), done.stdout + done.stderr[-6000:]
         return root / name
 
     return folder_of
@@ -52,9 +44,9 @@ def column(found, name):
     return [result[name] for result in found["results"]]
 
 
-@pytest.mark.parametrize("name", cases(ALL))
+@pytest.mark.parametrize("name", SCENARIOS)
 def test_metrics_and_weights_equal_those_of_a_fixed_trainer(run, name):
-    root, (model, config, *_) = run(name).parent, ALL[name]
+    root, (model, config, *_) = run(name).parent, SCENARIOS[name]
     found, (plain, _) = found_in(root, name), reference(root / model, config.grpo)
     for result, wanted in zip(found["results"], plain.figures, strict=True):
         assert_same_figures(StepResult(**result), wanted)
@@ -62,7 +54,7 @@ def test_metrics_and_weights_equal_those_of_a_fixed_trainer(run, name):
     assert found["status"]["active"] == []
 
 
-@pytest.mark.parametrize("name", cases(name for name in ALL if ALL[name].script == TWO_LOANS))
+@pytest.mark.parametrize("name", [name for name, each in SCENARIOS.items() if each.script == TWO_LOANS])
 def test_a_joiner_trains_twice_and_holds_no_tensor_in_between(run, name):
     found = found_in(run(name).parent, name)
     assert column(found, "num_joiners") == [0, 1, 0, 1]
@@ -87,7 +79,7 @@ LOSSES = {
 }
 
 
-@pytest.mark.parametrize("name", cases(LOSSES))
+@pytest.mark.parametrize("name", LOSSES)
 def test_a_lost_joiner_is_dropped_whole_and_the_other_trains_on(run, name):
     found, (number, repeated, why) = found_in(run(name).parent, name), LOSSES[name]
     assert column(found, "num_joiners") == [2, 1, 1, 1]
@@ -106,7 +98,7 @@ REFUSALS = {
 }
 
 
-@pytest.mark.parametrize("name", cases(REFUSALS))
+@pytest.mark.parametrize("name", REFUSALS)
 def test_a_join_that_fails_leaves_no_member(run, name):
     found, (core_says, joiner_says) = found_in(run(name).parent, name), REFUSALS[name]
     assert column(found, "num_joiners") == [0] * 4
@@ -121,7 +113,6 @@ def test_a_late_invitation_is_rejected(run):
     assert refusals[1] == "trainer: joiner 10 belongs to an earlier membership"
 
 
-@pytest.mark.soak
 def test_accumulated_gradients_are_computed_again_after_a_joiner_is_lost(run):
     found = found_in(run("streamed").parent, "streamed")
     assert column(found, "num_streamed") == [4, 0, 0, 4]

@@ -13,7 +13,6 @@ from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import StepResult
 from executor.trainer.checkpoint_metadata import read_facts
 from executor.trainer.models.shape import read_shape
-from tests.support.examples import IS_SOAK
 from tests.support.layouts import BFLOAT16, CASES, FLOAT32, GATHERED, NUM_RANKS, OWN_FILE
 from tests.support.plain_grpo import (
     Plain,
@@ -27,13 +26,6 @@ from tests.support.stored import unpack, versions_with
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
 
-IN_SOAK = ("cp4", "pp2-cp2-tied", "tp2-sp-pp2-moe", "replay-tp2-sp-cp2-ep2", "prompts-tp2-sp-cp2-ep2")
-"""Further combinations of what the other cases have."""
-
-
-def cases(names):
-    return [pytest.param(name, marks=[pytest.mark.soak] * (name in IN_SOAK)) for name in names]
-
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory):
@@ -46,8 +38,7 @@ def root(tmp_path_factory):
         (root / "stored" / version).mkdir(parents=True)
         unpack(version, "trainer", root / "stored" / version)
     env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    command = [sys.executable, "-m", "tests.support.layouts", root]
-    command += [name for name in CASES if IS_SOAK or name not in IN_SOAK]
+    command = [sys.executable, "-m", "tests.support.layouts", root, *CASES]
     # Linux shares the cores among sessions. In that of the tests, the ranks would starve beside other tests' engines.
     done = subprocess.run(
         command,
@@ -82,7 +73,7 @@ def reference(folder, grpo, prompts=False):
     return plain, first
 
 
-@pytest.mark.parametrize("name", cases(FLOAT32))
+@pytest.mark.parametrize("name", FLOAT32)
 def test_gradients_figures_and_weights_equal_those_of_one_unpacked_process(root, name):
     model, config, _ = CASES[name]
     found, (plain, gradients) = (
@@ -130,7 +121,7 @@ def test_missing_routes_and_those_of_another_model_are_refused(root):
     assert "numbered up to 8, but the model takes 3 of 8 in each of 4" in expert
 
 
-@pytest.mark.parametrize("name", cases(CASES))
+@pytest.mark.parametrize("name", CASES)
 def test_export_is_exact_from_the_ranks_and_from_their_checkpoint(root, name):
     from executor.trainer.checkpoint_reader import read_weights
 
@@ -148,7 +139,7 @@ def test_a_handover_gathers_the_exact_weights_within_half_a_bucket(root, name):
         assert rank["pieces"] <= 0.5 < 2 < rank["whole"]
 
 
-@pytest.mark.parametrize("name", cases(CASES))
+@pytest.mark.parametrize("name", CASES)
 def test_two_steps_after_a_resume_the_weights_are_those_of_an_undisturbed_run(root, name):
     resumed, undisturbed = found_in(root, name)["resumed"], read(root / name / "trained")
     if name in FLOAT32 and CASES[name].resumes:  # another layout adds up in another order

@@ -83,7 +83,6 @@ def assert_equal_to_the_oracle(out, model, ledger):
     assert apart < 1e-4 * moved
 
 
-@pytest.mark.soak
 def test_a_streamed_run_with_loans_and_a_kill_equals_transformers_with_adam(tmp_path, model):
     """A second loan starts no process. Each engine that wakes is verified against the trainer's newest weights."""
     ledger, out, logs = tmp_path / "ledger.jsonl", tmp_path / "run", tmp_path / "run" / "logs"
@@ -118,7 +117,6 @@ def test_a_streamed_run_with_loans_and_a_kill_equals_transformers_with_adam(tmp_
     assert_equal_to_the_oracle(out, model, ledger)
 
 
-@pytest.mark.soak
 @pytest.mark.fresh_starts
 def test_a_joiner_is_killed_and_frozen_then_the_core_is_killed_and_a_join_is_cancelled(tmp_path, model):
     sets = (*KEEPING, "executor.heartbeat_timeout_s=20", "executor.weight_sync.mode=disk")
@@ -139,7 +137,6 @@ def test_a_joiner_is_killed_and_frozen_then_the_core_is_killed_and_a_join_is_can
     assert events_of(second, ev.TrainerResized) == []
 
 
-@pytest.mark.soak
 def test_without_decoupled_domains_the_trainer_restarts_with_the_lent_device_in_its_group(
     tmp_path, model, monkeypatch
 ):

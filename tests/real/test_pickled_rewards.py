@@ -68,7 +68,6 @@ def score(response):
 """
 
 
-@pytest.mark.soak  # the test above sends a reward with a model to another process
 def test_a_modules_model_and_clients_are_imported_beside_a_copy_of_its_changed_values(tmp_path, monkeypatch):
     (tmp_path / "grader_with_model.py").write_text(GRADER)
     monkeypatch.syspath_prepend(tmp_path)

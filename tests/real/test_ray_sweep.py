@@ -27,7 +27,6 @@ def env(tmp_path):
     }
 
 
-@pytest.mark.soak  # the last test sweeps on Ray, and slurm/test_sweep.py compares bytes across backends
 def test_ray_makes_the_bytes_of_a_local_sweep_and_leaves_no_process(tmp_path, env):
     experiment = write_sweep(tmp_path)
     run_to_end(experiment, tmp_path / "local", "--jobs", "1")
@@ -39,7 +38,6 @@ def test_ray_makes_the_bytes_of_a_local_sweep_and_leaves_no_process(tmp_path, en
     assert wait_for(lambda: not members(process.pid), 60.0)
 
 
-@pytest.mark.soak
 def test_ray_runs_a_class_that_has_no_file(tmp_path, env):
     write_experiment(tmp_path)
     code = f"""{CELL}

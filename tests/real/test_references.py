@@ -7,12 +7,7 @@ from libra.record.reader import Run
 from tests.real.test_run import ROOT, Command, assert_replays, attempts_of, model, steps_of
 from tests.support.references import REFERENCES
 
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.soak,
-    pytest.mark.timeout(1800),
-    pytest.mark.filterwarnings("default"),
-]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
 
 __all__ = ["model"]
 

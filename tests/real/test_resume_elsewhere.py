@@ -51,7 +51,6 @@ def assert_one_adam_step_apart(before, after, step):
         torch.testing.assert_close(after[weight], before[weight] - LR * update, rtol=0, atol=1e-6)
 
 
-@pytest.mark.soak  # test_layouts.py resumes under other layouts, and test_resume_choices.py on another cluster
 def test_a_run_resumes_on_fewer_gpus_and_then_on_more(tmp_path):
     model, out = make_tiny_model(tmp_path / "tiny", initializer_range=0.1), tmp_path / "run"
     placements = [
@@ -91,7 +90,6 @@ if "RANK" in os.environ:
 """
 
 
-@pytest.mark.soak  # test_resume_choices.py does the same on mocks
 def test_a_run_that_runs_out_of_memory_finishes_with_the_leanest_plan(tmp_path):
     model, out = make_tiny_model(tmp_path / "tiny", initializer_range=0.1), tmp_path / "run"
     (tmp_path / "sitecustomize.py").write_text(FULL_GPU)

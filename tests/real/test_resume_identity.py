@@ -22,7 +22,6 @@ SETS = (
 )
 
 
-@pytest.mark.soak  # test_resume_changes.py refuses another start model on mocks
 def test_a_group_has_one_problem_and_other_start_weights_are_refused(tmp_path):
     model, out = make_tiny_model(tmp_path / "tiny", seed=0), tmp_path / "run"
     first = Command("executor_cipher_cpu.yaml", model, out, *SETS, "total_steps=1")

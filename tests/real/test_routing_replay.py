@@ -11,12 +11,7 @@ import pytest
 from executor.trainer.batch import TrainBatch
 from tests.support.plain_grpo import Plain, config_of, make_routed_models
 
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.soak,
-    pytest.mark.timeout(1800),
-    pytest.mark.filterwarnings("default"),
-]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
 
 
 def test_the_trainer_uses_the_engines_experts_and_has_the_gradients_of_transformers_forced_to_them(tmp_path):

@@ -139,8 +139,7 @@ def events_of(attempt: Path, *kinds: type) -> list:
     return [step.event for step in Run.open(attempt).steps() if type(step.event) in kinds]
 
 
-@pytest.mark.essential
-@pytest.mark.parametrize("num_steps", [20, pytest.param(30, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("num_steps", [pytest.param(20, marks=pytest.mark.essential), 30])
 def test_a_tiny_model_learns_the_cipher(tmp_path, model, num_steps):
     """Two engines, two data-parallel ranks, weights over disk, verified after every load."""
     began_s = time.monotonic()
@@ -204,7 +203,6 @@ def test_a_run_that_is_interrupted_or_killed_leaves_no_process(tmp_path, model):
     kill_after_step(Command("executor_cipher_cpu.yaml", model, tmp_path / "run", *SMALL), 1)
 
 
-@pytest.mark.soak  # test_loans.py interrupts a real run, and slurm/test_real_faults.py resumes one
 @pytest.mark.fresh_starts
 def test_a_run_that_is_interrupted_and_killed_leaves_nothing_and_goes_on(tmp_path, model):
     """SIGINT twice, then SIGKILL, then the same command again: every prompt is trained on once."""
@@ -244,7 +242,6 @@ def test_a_run_that_is_interrupted_and_killed_leaves_nothing_and_goes_on(tmp_pat
     assert "this run is finished" in refused.text()
 
 
-@pytest.mark.soak  # test_cmlfq.py calls the calculator from real engines, and test_weight_sync.py broadcasts
 def test_tool_calls_reach_the_record_and_no_trajectory_mixes_versions(tmp_path, model):
     """Weights are broadcast to two engines; calculator calls succeed, fail, and some run out of time."""
     command = Command("executor_arithmetic_cpu.yaml", model, tmp_path / "run")
@@ -271,7 +268,6 @@ def test_tool_calls_reach_the_record_and_no_trajectory_mixes_versions(tmp_path, 
     assert turns.turn.max() == 2
 
 
-@pytest.mark.soak  # tests/property/test_episode_actions.py checks the reasons on scripted turns
 @pytest.mark.parametrize(("task", "context"), [("search_r1", 288), ("code_agent", 96)])
 def test_a_task_with_tools_trains_resumes_and_says_why_its_episodes_ended(tmp_path, model, task, context):
     """The context has no room for some episodes' third turn. A right program or an empty turn ends code_agent."""
@@ -300,7 +296,6 @@ def test_a_task_with_tools_trains_resumes_and_says_why_its_episodes_ended(tmp_pa
     assert {ending for row in rows for ending in row["endings"]} == {"answer", "context"}
 
 
-@pytest.mark.soak  # tests/property/test_whole_system.py kills and resumes mixes on mocks
 def test_a_mix_of_two_tasks_trains_evaluates_by_source_and_resumes(tmp_path, model):
     sums = {"kind": "arithmetic", "num_tasks": 16, "max_operand": 9, "max_turns": 2, "max_turn_tokens": 4}
     sources = {

@@ -13,12 +13,7 @@ from tests.real.test_colocated import MODEL
 from tests.real.test_cut_turns import QUESTIONS
 from tests.real.test_run import Command, attempts_of
 
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.soak,
-    pytest.mark.timeout(3600),
-    pytest.mark.filterwarnings("default"),
-]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(3600), pytest.mark.filterwarnings("default")]
 
 STOPS = [" of the", " in the", ",\n", " is a"]
 REWARD = """

@@ -26,7 +26,7 @@ from executor.tasks.tools.search.searxng import SearxngSearch
 from libra.config.tasks.questions import SearchR1Config, SearxngConfig
 from libra.core.ids import ToolStatus
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.installs]
 PYTHON = "/usr/bin/python3"
 COUNT = 8
 

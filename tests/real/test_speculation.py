@@ -204,7 +204,6 @@ for temperature in (1.0, 0.5):
 """
 
 
-@pytest.mark.soak
 def test_a_verified_draft_is_sampled_as_often_as_the_policy_says():
     logits = [1.0, 0.5, 0.0, -1.0]
     done = subprocess.run(
@@ -216,7 +215,6 @@ def test_a_verified_draft_is_sampled_as_often_as_the_policy_says():
         assert shares == pytest.approx((torch.tensor(logits) / temperature).softmax(0).tolist(), abs=0.012)
 
 
-@pytest.mark.soak
 def test_greedy_output_equals_that_without_speculation_on_both_routes(served, plain, monkeypatch):
     def outputs(engine):
         results, counted = engine.generate([engine.request(i, 48, temperature=0.0) for i in range(4)])
@@ -230,7 +228,6 @@ def test_greedy_output_equals_that_without_speculation_on_both_routes(served, pl
     assert outputs(served)[0] == wanted
 
 
-@pytest.mark.soak
 def test_logprobs_follow_a_weight_update_in_mid_generation(served, model):
     """The final norm enters no KV cache, so transformers can score the tokens after the update exactly."""
     shutil.copytree(served.folders[0], served.folders[1])
@@ -262,7 +259,6 @@ def test_logprobs_follow_a_weight_update_in_mid_generation(served, model):
     assert replayed(requests, results).steps[-1] < 4 * 55
 
 
-@pytest.mark.soak
 def test_a_run_that_speculates_has_the_trainers_logprobs_and_measures_its_acceptance(tmp_path, capsys):
     """At a temperature other than 1, engines report log-probs by another path."""
     sets = ("total_steps=3", "batch_size=16", "executor.sampling={max_new_tokens: 16, temperature: 0.8}")

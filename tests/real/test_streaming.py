@@ -60,7 +60,7 @@ def test_a_streamed_update_equals_that_of_the_whole_batch(root, name):
         assert_close_weights(streamed["weights"], whole["weights"])
 
 
-@pytest.mark.parametrize("train_gpus", [2, pytest.param(1, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("train_gpus", [2, 1])
 def test_the_trainer_accumulates_on_one_engines_gpu_while_the_other_generates(tmp_path, train_gpus):
     """With one GPU the second engine is dedicated; with two the trainer's ranks come back one by one."""
     model = make_tiny_model(tmp_path / "tiny", initializer_range=0.1)

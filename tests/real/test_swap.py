@@ -137,7 +137,6 @@ def test_the_planner_moves_a_gpu_to_the_trainer_by_its_own_decision(start):
     assert run.changes()[0].pause_s == resized.finished_s - resized.started_s
 
 
-@pytest.mark.soak
 @pytest.mark.fresh_starts
 def test_a_rank_killed_in_mid_swap_and_a_new_trainer_that_fails_to_start_both_leave_the_old_plan(start):
     run = start(*forced(2, [1]), "executor.weight_sync.mode=disk", "executor.checkpoint.interval_steps=1")
@@ -159,7 +158,6 @@ def test_a_rank_killed_in_mid_swap_and_a_new_trainer_that_fails_to_start_both_le
     assert (len(attempts_of(run.out)), num_ranks(run.out)) == (2, 2)
 
 
-@pytest.mark.soak
 def test_an_engine_killed_in_mid_swap_restores_the_plan_and_a_killed_run_resumes_under_the_new_one(start):
     """With a sync after every second step, a restart may have to rescue the published version."""
     sets = (*forced(1, [1, 1]), "train_gpus=2", "sync_interval=2", "max_head_offpolicyness=2")
@@ -181,7 +179,6 @@ def test_an_engine_killed_in_mid_swap_restores_the_plan_and_a_killed_run_resumes
     assert not actions_of(attempt)
 
 
-@pytest.mark.soak
 def test_each_strategy_replaces_a_real_engine(start):
     strategies = ["diff", "prewarm", "blue_green", "cluster_swap", "restart_all"]
     run = start(
@@ -200,7 +197,6 @@ def test_each_strategy_replaces_a_real_engine(start):
     assert list(Run.open(attempt).replicas.tp) == [1, 2, 1, 2, 1, 2]
 
 
-@pytest.mark.soak
 def test_the_swap_job_of_the_manual_runs_on_this_machine(tmp_path):
     model, out = model_with_uneven_answers(tmp_path / "model", 0), tmp_path / "run"
     argv = [

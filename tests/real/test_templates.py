@@ -6,7 +6,6 @@ special tokens.
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 
@@ -16,10 +15,10 @@ from executor.tasks.prompts.tool_calls import Call, Parameter, Tool, read_calls
 from executor.tasks.prompts.written_calls import without_thoughts
 from executor.testing.tiny_model import make_tiny_model
 from libra.core.errors import UserError
+from tests.support.installs import installed
 
-pytestmark = [pytest.mark.real, pytest.mark.soak]
+pytestmark = [pytest.mark.real, pytest.mark.installs]
 
-TRL_VENV = Path(__file__).parents[2] / ".venv-trl"
 TOOL = Tool("calc", "Compute.", {"text": Parameter("A term."), "digits": Parameter("How many.", "integer")})
 ARGUMENTS = {"digits": 2, "text": "1 < 2, é"}
 QUESTION, RESULT, AGAIN = Message("user", "Is it?"), Message("tool", "yes"), Message("user", "Sure?")
@@ -47,8 +46,7 @@ FAMILIES = {
 def load(name, folder):
     from transformers import AutoTokenizer
 
-    assert TRL_VENV.exists(), "run: make .venv-trl/.installed"
-    (file,) = TRL_VENV.glob(f"lib/python*/site-packages/trl/chat_templates/{name}.jinja")
+    (file,) = installed("trl").glob(f"lib/python*/site-packages/trl/chat_templates/{name}.jinja")
     template = file.read_text()
     tokenizer = AutoTokenizer.from_pretrained(make_tiny_model(folder))
     tokenizer.add_tokens(sorted(set(re.findall(SPECIAL, template))), special_tokens=True)

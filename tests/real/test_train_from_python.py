@@ -13,7 +13,7 @@ import executor
 from executor.testing.tiny_model import make_tiny_model
 from sim.results.sweep import open_result
 
-pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
 
 SCRIPT = """
 import json, signal, sys, executor

@@ -256,7 +256,6 @@ def test_a_checkpoint_goes_on_under_another_layout_and_a_lost_rank_ends_all(
     asyncio.run(running(config, models / "untied", tmp_path, use, **more))
 
 
-@pytest.mark.soak  # test_layouts.py has both models and layouts
 @pytest.mark.parametrize(
     ("name", "layout", "grpo"),
     [

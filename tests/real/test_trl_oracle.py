@@ -1,6 +1,6 @@
 """On the same completions, Libra's rewards, advantages, gradients and weights equal TRL's, on both backends.
 
-TRL runs in `.venv-trl` (`make .venv-trl/.installed`), or in the Python that `TRL_PYTHON` names.
+TRL runs in an environment of its own, `.venv-trl`.
 """
 
 import json
@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 
 from executor.testing.tiny_model import make_tiny_model
+from tests.support.installs import python_of
 
-pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.real, pytest.mark.installs, pytest.mark.timeout(1800)]
 
 ROOT = Path(__file__).parents[2]
-PYTHON = Path(os.environ.get("TRL_PYTHON", ROOT / ".venv-trl/bin/python"))
 LONGEST = 8
 COMMON = {
     "per_device_train_batch_size": 4, "gradient_accumulation_steps": 4, "num_generations": 4, "max_steps": 2,
@@ -66,7 +66,6 @@ def rows_of(name):
 def root(tmp_path_factory):
     from transformers import AutoTokenizer
 
-    assert PYTHON.exists(), "run: make .venv-trl/.installed"
     root, rng = tmp_path_factory.mktemp("trl"), np.random.default_rng(0)
     end = AutoTokenizer.from_pretrained(make_tiny_model(root / "model", initializer_range=0.1)).eos_token_id
 
@@ -80,7 +79,7 @@ def root(tmp_path_factory):
     env = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
     libra = [sys.executable, "-m", "tests.support.trl_oracle.in_libra", root]
     for command in (
-        [PYTHON, ROOT / "tests/support/trl_oracle/in_trl.py", root],
+        [python_of("trl"), ROOT / "tests/support/trl_oracle/in_trl.py", root],
         [*libra, "megatron"],
         [*libra, "fsdp"],
     ):

@@ -125,7 +125,7 @@ async def scenario(cluster):
     assert not (cluster.folder / "weights").exists()
 
 
-@pytest.mark.parametrize("last_tp", [1, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("last_tp", [1, 2])
 def test_one_transfer_serves_all_engines_and_one_that_dies_costs_only_itself(tmp_path, monkeypatch, last_tp):
     monkeypatch.setattr("executor.backend.weights.BUCKET_BYTES", BUCKET_BYTES)
     model = make_tiny_model(tmp_path / "tiny", num_experts=4, initializer_range=0.1)

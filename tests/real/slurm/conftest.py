@@ -96,3 +96,7 @@ def small_disk(tmp_path):
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", disk], check=True)
     yield disk
     subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+def pytest_itemcollected(item):
+    item.add_marker(pytest.mark.installs)

@@ -9,12 +9,7 @@ from libra.core import events as ev
 from tests.real.slurm.hosts import ADDRESSES
 from tests.support.stand_in_run import BATCH, StandInRun
 
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.soak,
-    pytest.mark.timeout(900),
-    pytest.mark.filterwarnings("default"),
-]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
 
 
 def test_agents_run_on_every_node_and_the_run_outlives_one_of_them(hosts, tmp_path, model):

@@ -15,7 +15,6 @@ from tests.support.stand_in_run import StandInRun
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.soak,
     pytest.mark.timeout(1200),
     pytest.mark.filterwarnings("default"),
     pytest.mark.skipif(bool(why_unavailable()), reason="the test cluster needs root and Slurm"),

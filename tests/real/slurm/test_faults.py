@@ -19,6 +19,7 @@ def run(hosts, tmp_path, model) -> StandInRun:
     return StandInRun(hosts, tmp_path, model)
 
 
+@pytest.mark.always
 def test_a_lost_rollout_node_costs_its_turns_in_flight_and_a_spare_takes_its_place(run):
     run.begin("slurm.nodes=4")
     victim = run.busy_engine()
@@ -35,7 +36,6 @@ def test_a_lost_rollout_node_costs_its_turns_in_flight_and_a_spare_takes_its_pla
     assert any(f"node {victim['node']} is lost" in line for line in run.state.incidents)
 
 
-@pytest.mark.soak  # the test above loses a rollout node, and test_outages.py a node without a spare
 def test_without_a_spare_it_goes_on_with_the_other_engines_and_without_any_it_is_requeued(run):
     run.begin()
     first, second = (engine["node"] for engine in run.programs("engine"))
@@ -91,7 +91,6 @@ def test_a_killed_controller_and_scancel_end_the_job_and_the_same_command_goes_o
     assert run.state.gpu_hours > status["gpu_hours"] > 0
 
 
-@pytest.mark.soak  # test_executor_hangs.py has a hung driver, and the test above a killed one
 def test_a_hung_driver_gives_up_its_allocation(run):
     run.begin("executor.hang_timeout_s=20")
     run.signal_driver(signal.SIGSTOP)
@@ -120,7 +119,6 @@ def test_before_the_time_limit_it_saves_and_requeues_and_progress_uses_up_no_req
     assert run.job.num_requeues == 2
 
 
-@pytest.mark.soak  # test_sites.py has Slurm requeue a job, and test_outages.py cuts its batch node off
 def test_a_job_that_is_requeued_or_loses_its_batch_node_goes_on_in_the_same_folder(run):
     run.begin()
     ask(["scontrol", "requeue", run.job_id])

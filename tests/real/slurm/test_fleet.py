@@ -12,12 +12,7 @@ from tests.support.fake_run import EXPERIMENT
 from tests.support.slurm_runs import SlurmRun
 from tests.support.stand_in import write_programs
 
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.soak,
-    pytest.mark.timeout(900),
-    pytest.mark.filterwarnings("default"),
-]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
 
 
 def test_a_fleet_runs_on_its_gpus_of_two_nodes_and_resumes_after_the_time_limit(hosts, tmp_path, model):

@@ -16,12 +16,7 @@ from tests.support.slurm import ROOT, until
 from tests.support.slurm_runs import SlurmRun
 from tests.system.tiny import write_experiment
 
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.soak,
-    pytest.mark.timeout(3000),
-    pytest.mark.filterwarnings("default"),
-]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(3000), pytest.mark.filterwarnings("default")]
 
 POLICY = """
 from dataclasses import dataclass

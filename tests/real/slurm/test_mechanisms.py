@@ -23,12 +23,7 @@ from tests.support.real_job import BATCH, ENDLESS, RealJob
 from tests.support.slurm import ROOT
 from tests.support.slurm_runs import SlurmRun
 
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.soak,
-    pytest.mark.timeout(3000),
-    pytest.mark.filterwarnings("default"),
-]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(3000), pytest.mark.filterwarnings("default")]
 
 TWO_HOSTS = "cluster={num_nodes: 2, gpus_per_node: 1}"
 TWO_ENGINES = "heterogeneous_rollout.instances=[{tp: 1, count: 2}]"

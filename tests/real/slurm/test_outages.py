@@ -22,9 +22,7 @@ def run(hosts, tmp_path, model):
     return StandInRun(hosts, tmp_path, model)
 
 
-@pytest.mark.parametrize(
-    "silent", [True, pytest.param(False, marks=pytest.mark.soak)], ids=["silent", "no route"]
-)
+@pytest.mark.parametrize("silent", [True, False], ids=["silent", "no route"])
 def test_a_short_outage_under_an_engine_a_rank_or_the_driver_costs_no_restart(
     start_hosts, tmp_path, model, silent
 ):
@@ -59,7 +57,6 @@ def test_the_turns_of_a_silent_engine_move_and_its_programs_end_when_its_link_re
     assert len(run.events(ev.ReplicaLost)) == 1
 
 
-@pytest.mark.soak  # other tests here lose a rank's node, and test_faults.py gives a spare its place
 def test_a_silent_rank_ends_the_attempt_and_the_run_resumes_on_the_spare(run):
     run.begin(SPARE, QUICK)
     run.cluster.cut("node4")
@@ -71,9 +68,7 @@ def test_a_silent_rank_ends_the_attempt_and_the_run_resumes_on_the_spare(run):
     assert run.job.num_requeues == 0
 
 
-@pytest.mark.parametrize(
-    "link_returns", [True, pytest.param(False, marks=pytest.mark.soak)], ids=["link returns", "for good"]
-)
+@pytest.mark.parametrize("link_returns", [True, False], ids=["link returns", "for good"])
 def test_a_job_whose_driver_is_cut_off_is_requeued_once(run, link_returns):
     """The driver's node has an engine and the trainer, so it could train on beside the job's next driver."""
     run.begin(
@@ -112,7 +107,6 @@ def test_without_a_spare_or_a_requeue_the_last_line_names_the_host_and_the_cause
     )
 
 
-@pytest.mark.soak  # test_executor_hangs.py fills the disk of a local run, and resumes it
 def test_a_full_shared_folder_ends_the_job_and_the_same_command_resumes(small_disk, run):
     run.out = small_disk / "run"
     run.begin()

@@ -20,7 +20,6 @@ SPARE = "slurm.nodes=4"
 TWO_ENGINES = ("train_gpus=1", "heterogeneous_rollout.instances=[{tp: 1, count: 2}]")
 
 
-@pytest.mark.soak  # test_faults.py has both faults on stand-ins, and test_manual.py real engines on Slurm
 def test_an_engine_is_killed_and_then_a_ranks_host_is_lost(hosts, model):
     """The two ranks are on two hosts, and broadcast weights to the engine on a third."""
     sets = (ENDLESS, SPARE, "executor.checkpoint.interval_steps=3", "executor.heartbeat_timeout_s=30")
@@ -40,7 +39,6 @@ def test_an_engine_is_killed_and_then_a_ranks_host_is_lost(hosts, model):
     assert run.job.num_requeues == 0
 
 
-@pytest.mark.soak
 def test_an_outage_of_20_s_under_any_host_costs_no_restart(hosts, model):
     run = RealJob(hosts, model, ENDLESS, SPARE).queue()
     for node in ("node2", "node3", "node4", "node1"):  # engine, rank 0, rank 1, driver
@@ -54,7 +52,6 @@ def test_an_outage_of_20_s_under_any_host_costs_no_restart(hosts, model):
     assert all("s to load weights" in line for line in run.state.incidents)  # A slow sync is reported.
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("sync", ["direct", "disk"])
 def test_a_silent_engines_work_moves_within_90_s(hosts, model, sync):
     run = RealJob(hosts, model, ENDLESS, *TWO_ENGINES, f"executor.weight_sync.mode={sync}").queue()
@@ -72,7 +69,6 @@ def test_a_silent_engines_work_moves_within_90_s(hosts, model, sync):
     assert {event.kind for event in run.events(ev.TurnFailed)} <= {FailureKind.REPLICA_LOST}
 
 
-@pytest.mark.soak
 def test_a_silent_rank_ends_the_attempt_within_180_s_and_a_silent_driver_is_requeued(hosts, model):
     run = RealJob(hosts, model, ENDLESS, SPARE, "executor.checkpoint.interval_steps=2").queue()
     run.until_more_steps(3)
@@ -92,7 +88,6 @@ def test_a_silent_rank_ends_the_attempt_within_180_s_and_a_silent_driver_is_requ
     assert took_s < 180
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(("victim", "num_attempts"), [("node2", 1), ("node4", 2)], ids=["engine", "trainer"])
 def test_a_host_is_lost_during_a_direct_sync(hosts, model, victim, num_attempts):
     run = RealJob(hosts, model, ENDLESS, SPARE, *TWO_ENGINES, "executor.checkpoint.interval_steps=2").queue()
@@ -126,7 +121,6 @@ def stop_in_a_checkpoint(run, node):
     raise AssertionError(run.log())
 
 
-@pytest.mark.soak
 def test_weights_equal_an_undisturbed_runs_after_a_host_lost_in_a_checkpoint_a_requeue_and_scancel(
     hosts, model
 ):
@@ -160,7 +154,6 @@ def test_weights_equal_an_undisturbed_runs_after_a_host_lost_in_a_checkpoint_a_r
     assert apart == 0
 
 
-@pytest.mark.soak
 def test_a_host_is_lost_during_a_cluster_swap(hosts, model):
     """The host that is lost is the one that moves from rollout to training, while its rank starts."""
     sets = (ENDLESS, SPARE, *TWO_ENGINES, *forced(2, [1]), f"batch_size={BATCH}", f"{PLANNER}.warmup_steps=2")
@@ -179,7 +172,6 @@ def test_a_host_is_lost_during_a_cluster_swap(hosts, model):
     assert run.plan_changes()[0] in ("rolled back", "interrupted")
 
 
-@pytest.mark.soak
 def test_a_full_shared_folder_leaves_a_whole_checkpoint(small_disk, hosts, model):
     sets = (ENDLESS, "executor.weight_sync.mode=disk", "executor.checkpoint.interval_steps=2")
     run = RealJob(hosts, model, *sets, name="disk/run").queue()

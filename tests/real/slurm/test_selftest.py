@@ -62,7 +62,6 @@ def cover(hosts, node, folder):
     assert hosts.run(node, "mount", "-t", "tmpfs", "tmpfs", folder).returncode == 0
 
 
-@pytest.mark.soak
 def test_every_check_passes(hosts):
     status, rows, files = selftest(hosts, only=",".join(CHECKS))
     assert (status, not_ok(rows)) == (0, {"gpus": "skipped"})
@@ -70,7 +69,6 @@ def test_every_check_passes(hosts):
     assert "checks/loan/run/logs/replica_1.log" in files
 
 
-@pytest.mark.soak
 def test_one_run_takes_whole_nodes(hosts):
     status, rows, _ = selftest(hosts, only="whole_nodes")
     assert (status, not_ok(rows)) == (0, {})
@@ -99,7 +97,6 @@ def test_the_archive_has_logs_and_versions_and_no_secret(hosts):
     assert not list((hosts.shared / "home").iterdir())
 
 
-@pytest.mark.soak  # test_ordinary_cluster.py checks two nodes that cannot reach each other
 def test_after_a_dead_link_the_runs_use_one_host(hosts):
     assert hosts.run("node2", "ip", "route", "add", "unreachable", ADDRESSES["node1"]).returncode == 0
     status, rows, _ = selftest(hosts, "--set=executor.heartbeat_timeout_s=20", only="network,colocation")
@@ -108,7 +105,6 @@ def test_after_a_dead_link_the_runs_use_one_host(hosts):
     assert re.search("on one node; .*since network failed", rows["colocation"][1])
 
 
-@pytest.mark.soak  # test_ordinary_cluster.py times a slow link, and the unit tests judge one
 def test_a_slow_link_is_named_with_its_speed(hosts):
     rule = "qdisc replace dev eth0 root tbf rate 20mbit burst 64kb latency 50ms"
     assert hosts.run("node2", "tc", *rule.split()).returncode == 0
@@ -119,7 +115,6 @@ def test_a_slow_link_is_named_with_its_speed(hosts):
     assert "network_efficiency" in files["costs.yaml"]
 
 
-@pytest.mark.soak  # the test of a missing Python hides a folder from one node too
 def test_a_folder_that_one_node_lacks(hosts):
     (hosts.shared / "scratch").mkdir()
     cover(hosts, "node2", hosts.shared / "scratch")
@@ -162,7 +157,6 @@ def test_a_job_that_dies_still_leaves_a_table_and_an_archive(hosts):
     assert not [name for name, text in files.items() if re.search("module( load|: command)", text)]
 
 
-@pytest.mark.soak  # the test of a wrong interface has the same fault under `selftest`
 def test_check_keeps_the_logs_of_a_failed_collective(hosts, model):
     sets = (f"executor.model_path={model}", "cluster={num_nodes: 2, gpus_per_node: 2}")
     words = ("check", "executor_cipher_cpu", "--submit", "--out", hosts.shared / "run")

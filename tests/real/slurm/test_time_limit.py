@@ -11,12 +11,7 @@ from libra.system.slurm.commands import ask
 from tests.support.containers import write_runtimes
 from tests.support.slurm_runs import SlurmRun
 
-pytestmark = [
-    pytest.mark.real,
-    pytest.mark.soak,
-    pytest.mark.timeout(3600),
-    pytest.mark.filterwarnings("default"),
-]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(3600), pytest.mark.filterwarnings("default")]
 
 STEPS, BATCH = 12, 16
 REWARD = """

@@ -8,7 +8,6 @@ import yaml
 import sim
 from sim.cli.main import main
 from sim.validation import calibrate_run as module
-from tests.support.examples import soak_except
 
 JOB = {
     "name": "job",
@@ -70,7 +69,7 @@ def defaults_recorded(monkeypatch):
     monkeypatch.setattr(module, "experiment_of", without_costs)
 
 
-@pytest.mark.parametrize("case", soak_except(CASES, 0))
+@pytest.mark.parametrize("case", CASES)
 def test_the_true_costs_are_found_and_predict_another_seed(tmp_path, defaults_recorded, capsys, case):
     settings, costs = CASES[case]
     truth = SLOWER | costs

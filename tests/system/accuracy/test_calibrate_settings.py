@@ -17,7 +17,6 @@ from sim.searches.setups import MECHANISMS
 from sim.validation import calibrate_run as module
 from sim.validation.validate import validate
 from tests.support.advice import shrink_search
-from tests.support.examples import soak_except
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
@@ -183,7 +182,7 @@ def test_every_switch_has_a_case():
     assert wanted - {key for case in CASES.values() for key in case} == set()
 
 
-@pytest.mark.parametrize("case", soak_except(CASES, 0, 1))
+@pytest.mark.parametrize("case", CASES)
 def test_the_costs_of_a_run_are_found(truth_unknown, case):
     recorded = sim.run(JOB, set=CASES[case] | TRUTH)
     found = module.calibrate_run(recorded.directory).settings
@@ -196,7 +195,6 @@ def test_the_costs_of_a_run_are_found(truth_unknown, case):
     assert predicted.summary["makespan_s"] == pytest.approx(real.summary["makespan_s"], rel=0.04)
 
 
-@pytest.mark.soak  # test_the_costs_of_a_run_are_found fits the same terms.
 def test_each_term_is_found_and_predicts_a_method_that_has_not_run(truth_unknown):
     job = JOB | {"hardware_config": "CPU", "model_arch_config": "Qwen3-tiny", "total_steps": 12}
     job["workload"] = JOB["workload"] | {"length_scale": 0.015}
@@ -281,9 +279,7 @@ def arguments_for(verb, folder, job):
     return [verb, file, *more[verb]]
 
 
-@pytest.mark.parametrize(
-    "verb", soak_except(["run", "sweep", "search", "plan", "evaluate", "fluid", "turns"], 0, 2, 3, 4, 5, 6)
-)
+@pytest.mark.parametrize("verb", ["run", "sweep", "search", "plan", "evaluate", "fluid", "turns"])
 def test_every_prediction_warns_outside_the_fitted_sizes(fitted, tmp_path, capsys, caplog, verb):
     def said(batch_size, **more):
         job = alike(tmp_path, batch_size, 64, total_steps=2, base_config=str(fitted / "costs.yaml"), **more)

@@ -19,7 +19,6 @@ from sim.validation.calibrate import Target, calibrate, transfer
 from sim.validation.engine_traces import read_request_log, read_turn_trace
 from sim.validation.trace_fitting import replay, score
 from tests.support.costs import DATA, H200
-from tests.support.examples import soak_except
 
 LOG = DATA / "vllm_measured_requests.csv"
 needs_log = pytest.mark.skipif(not LOG.exists(), reason=f"needs the public request log {LOG}")
@@ -72,7 +71,6 @@ def assert_same(fresh, known):
 
 
 class TestCommittedCalibrations:
-    @pytest.mark.soak  # The two tests below fit a grid and requests anew.
     def test_qwen3_4b_comes_from_grid_mixed_table_and_development_trace(self):
         names = ("grid_q4b_tp1.csv", "mixed_q4b_tp1.csv", "engine_facts.csv", TERMINAL)
         fresh = calibrate([H200 / name for name in names], h200_target("Qwen3-4B", 1), concurrency=64)
@@ -85,7 +83,7 @@ class TestCommittedCalibrations:
         fresh = calibrate(files, h200_target("Qwen3-14B", tp), engine_from=wide)
         assert_same(fresh, committed("H200", "Qwen3-14B", tp))
 
-    @pytest.mark.parametrize("gpu", soak_except(LLAMA_TARGETS, 0))
+    @pytest.mark.parametrize("gpu", LLAMA_TARGETS)
     @needs_log
     def test_llama_comes_from_the_log_of_requests(self, gpu):
         assert_same(calibrate([LOG], llama_target(gpu)), committed(gpu, "Llama-3.1-8B"))
@@ -141,7 +139,7 @@ def test_time_to_first_token_with_8_to_16_in_flight_meets_its_target():
     assert abs(ttft_error_at(8, 16)) <= 0.15
 
 
-@pytest.mark.parametrize("gpu", soak_except(LLAMA_TARGETS, 0))
+@pytest.mark.parametrize("gpu", LLAMA_TARGETS)
 @needs_log
 def test_the_other_half_of_a_log_of_requests(gpu):
     """Fitted to requests 0, 2, 4, ...; compared on 1, 3, 5, ..."""

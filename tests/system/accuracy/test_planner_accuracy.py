@@ -13,9 +13,9 @@ HALF_BATCH = ("batch_size=128", "n_samples=8", "max_concurrent_rollouts=256")
     ("preset", "router", "splits", "seeds", "sets"),
     [
         pytest.param("r2e_gym", "load_balance", SPLITS[::2], 1, HALF_BATCH, id="three splits"),
-        pytest.param("r2e_gym", "load_balance", SPLITS, 1, (), id="r2e_gym", marks=pytest.mark.soak),
+        pytest.param("r2e_gym", "load_balance", SPLITS, 1, (), id="r2e_gym"),
         # Its two best splits are tied, and one seed moves their simulated steps by 6 %.
-        pytest.param("search_r1", "cmlfq_cost", SPLITS, 3, (), id="search_r1", marks=pytest.mark.soak),
+        pytest.param("search_r1", "cmlfq_cost", SPLITS, 3, (), id="search_r1"),
     ],
 )
 def test_predicted_steps_rank_plans_as_simulated_ones_do(preset, router, splits, seeds, sets):

@@ -14,7 +14,7 @@ RECIPE_STEP_S = 8.84 * 3600 / 40
 RUNS = yaml.safe_load((ROOT / published.DATA).read_text())
 
 
-@pytest.mark.parametrize("num_steps", [8, pytest.param(40, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("num_steps", [8, 40])
 def test_the_readmes_job_takes_as_long_as_its_published_run(num_steps):
     summary = sim.run("skyrl_r2e_gym", set={"total_steps": num_steps}, record="summary").summary
     assert step_s(summary) == pytest.approx(RECIPE_STEP_S, rel=0.2)
@@ -30,7 +30,6 @@ def test_a_frameworks_main_gain_from_asynchrony_is_predicted(tmp_path, baseline,
     assert simulated_s / simulated_arm_s == pytest.approx(measured_s / measured_arm_s, rel=0.15)
 
 
-@pytest.mark.soak
 def test_the_profiles_have_the_values_of_their_fit():
     fitted = published.fitted_host_s(RUNS)
     shipped = {name: catalogue("profiles")[name]["cost.rollout.host_per_step_s"] for name in fitted}

@@ -11,7 +11,6 @@ from libra.cost.serving.calibration import load_calibration
 from sim.engine.base import Request
 from sim.validation import engine_traces, trace_fitting
 from sim.validation.calibrate_run import calibrate_run
-from tests.support.examples import soak_except
 from tests.system.accuracy.test_calibrate_run import defaults_recorded as defaults_recorded
 
 ROOT = Path(__file__).parents[3]
@@ -38,7 +37,7 @@ def test_whole_turns_do_not_pay():
     assert (dear[:, 1] > 1.3 * cheap[:, 1]).all()
 
 
-@pytest.mark.parametrize("factor", soak_except([0.5, 10.0], 1))
+@pytest.mark.parametrize("factor", [0.5, 10.0])
 def test_a_fit_to_one_chunk_size_predicts_the_others(defaults_recorded, factor):
     truth = {FACTORS: {1: [3.0, 2.0, 3.0, factor]}}
     run = simulated((0, 16), truth)

@@ -1,13 +1,10 @@
 """`benchmarks.studies.results` on a small experiment, and the bounds by which its page explains the results."""
 
-import pytest
-
 from benchmarks.studies import results, results_page
 from tests.system.sweeps.test_search import SMALL
 from tests.system.tiny import files_below, write_experiment
 
 
-@pytest.mark.soak
 def test_the_page_has_every_row_and_no_setup_beats_the_bounds(tmp_path, monkeypatch, capsys):
     cases, render = [], results_page.render
     monkeypatch.setattr(

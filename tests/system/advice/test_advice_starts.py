@@ -1,7 +1,7 @@
 """Advised scripts pass the frameworks' own validation of their settings.
 
-This needs requirements/frameworks.txt in `.venv-frameworks`, or in the environment whose Python `FRAMEWORKS_PYTHON`
-names. Bash runs each script, with a `python3` that validates its arguments instead of training.
+The frameworks have an environment of their own, `.venv-frameworks`.
+Bash runs each script, with a `python3` that validates its arguments instead of training.
 """
 
 import os
@@ -12,10 +12,10 @@ import pytest
 
 import sim
 from tests.support.advice import shrink_search
+from tests.support.installs import python_of
 
 ROOT = Path(__file__).parents[3]
-PYTHON = Path(os.environ.get("FRAMEWORKS_PYTHON", ROOT / ".venv-frameworks/bin/python"))
-pytestmark = [pytest.mark.soak, pytest.mark.skipif(not PYTHON.exists(), reason=f"needs {PYTHON}")]
+pytestmark = [pytest.mark.installs, pytest.mark.timeout(900)]
 
 VERL = """
 import hydra
@@ -56,7 +56,7 @@ def verdicts(validator, scripts, wrong):
     text = "\n".join([*lines, f"{lines[0]} {wrong}"])
     env = os.environ | {"HF_HUB_OFFLINE": "1"}
     done = subprocess.run(
-        [PYTHON, "-c", validator + MAIN], input=text, env=env, capture_output=True, text=True
+        [python_of("frameworks"), "-c", validator + MAIN], input=text, env=env, capture_output=True, text=True
     )
     assert done.returncode == 0, done.stderr
     return [line[9:] for line in done.stdout.splitlines() if line.startswith("verdict: ")]

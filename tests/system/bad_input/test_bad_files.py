@@ -12,7 +12,6 @@ from libra.job.resolve import resolve
 from libra.record.schema import SCHEMA_VERSION
 from sim.backend.config import SimConfig
 from sim.cli.main import main
-from tests.support.examples import soak_except
 from tests.system.tiny import files_below, write_experiment
 
 YAML = {
@@ -203,7 +202,7 @@ def test_a_summary_holds_no_events_to_replay(refused, copied, capsys):
     )
 
 
-@pytest.mark.parametrize("out", soak_except(["turns.csv/x", "/proc/x"], 0))
+@pytest.mark.parametrize("out", ["turns.csv/x", "/proc/x"])
 def test_a_report_that_cannot_be_written(refused, copied, out):
     assert refused("report", "run", "--out", out).startswith(f"{out}: cannot be written (")
 

@@ -8,7 +8,6 @@ import pytest
 import sim
 from libra.record.reader import Run
 from sim.cli.main import main
-from tests.support.examples import soak_except
 from tests.system.tiny import files_below, write_experiment
 
 pytestmark = pytest.mark.renders
@@ -66,7 +65,7 @@ def test_a_cell_that_is_gone_keeps_only_the_users_file():
     assert list(files_below(Path("out/cells/seed=1"))) == ["notes.txt"]
 
 
-@pytest.mark.parametrize("verb", soak_except(VERBS.values(), 0), ids=VERBS)
+@pytest.mark.parametrize("verb", VERBS.values(), ids=VERBS)
 def test_nothing_of_the_earlier_result_is_left(verb):
     learning = f"{ROUTER}={{scheduler_type: cmlfq_cost, cmlfq_tree_path: tree.json}}"
     assert main([*verb, "--out", "out", "--set", learning, "--set", "seed=5"]) == 0

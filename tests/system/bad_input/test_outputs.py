@@ -63,7 +63,6 @@ CALLS = {
     "sweep": lambda **out: sim.sweep("tiny.yaml", seeds=1, jobs=1, **out).report(),
     "sweep_staleness": lambda **out: sim.sweep_staleness("tiny.yaml", ahead=[0], steps=2, seeds=1, **out),
 }
-SLOW = ("benchmark", "search", "sweep")
 
 
 def path_flags(parser):
@@ -78,11 +77,11 @@ def outputs():
     for name in sorted(COMMANDS.keys() - ONLY_IN_LIBRA):
         for flag in path_flags(commands_of(_parser(name, "libra"))[name]):
             if f"{name} {flag}" not in INPUTS:
-                yield pytest.param(name, flag, marks=[pytest.mark.soak] * (name in SLOW))
+                yield (name, flag)
     for name in sim.__all__:
         call = getattr(sim, name)
         if "out" in inspect.signature(call).parameters:
-            yield pytest.param(name, "out=", marks=[pytest.mark.soak] * name.startswith(SLOW))
+            yield (name, "out=")
 
 
 @pytest.fixture(scope="module")
@@ -114,7 +113,7 @@ def test_no_output_loses_a_file(name, flag, inputs, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     shrink_search(monkeypatch, 200, is_rough=True, with_executor=False)
     words = [] if flag == "out=" else LINES.get(f"{name} {flag}", LINES[name]).split()
-    can_be_fresh = name in ("run", "fleet", *SLOW, "sweep_staleness")
+    can_be_fresh = name in ("run", "fleet", "benchmark", "search", "sweep", "sweep_staleness")
 
     def write(target, fresh=False):
         if flag != "out=":

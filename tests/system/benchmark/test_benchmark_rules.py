@@ -17,7 +17,6 @@ from libra.cost.serving.step_time import ReplicaCost
 from libra.record.reader import Run
 from sim.benchmarking import runner, suite
 from sim.benchmarking.result import BenchmarkResult, Outcome
-from tests.support.examples import soak_except
 from tests.system.benchmark.test_benchmark_suite import SCENARIO
 from tests.system.tiny import write_experiment
 from tests.unit.sim.results.test_verdicts import metrics
@@ -159,25 +158,19 @@ class Warns(api.Admission):
 
 @pytest.mark.parametrize(
     ("trick", "reason"),
-    soak_except(
-        [
-            (changing(batch_size=16), "it made 2 of the 4 updates; its updates had 16 samples"),
-            (changing(batch_size=32), "it made 1 of the 4 updates"),
-            (changing(batch_size=10), "its updates had 2 to 10 samples"),
-            (changing(batch_size=4), "its updates had 4 samples"),
-            (changing(n_samples=1), "it made 2 of the 4 updates"),
-            ({"training": ShrinksView}, "wrote to its view"),
-            ({"training": InflatesEvents}, "wrote to its view or to an event"),
-            ({"training": Uneven}, "its updates had 6 to 10 samples"),
-            ({"admission": SkipsHard}, "its updates had|it made"),
-            ({"training": (DropsStragglers, {"min_group_size": 1})}, "its updates had 4"),
-            ({"set": {"policies.training.dynamic_sampling": True}}, "its updates had|it made"),
-        ],
-        0,
-        5,
-        6,
-        8,
-    ),
+    [
+        (changing(batch_size=16), "it made 2 of the 4 updates; its updates had 16 samples"),
+        (changing(batch_size=32), "it made 1 of the 4 updates"),
+        (changing(batch_size=10), "its updates had 2 to 10 samples"),
+        (changing(batch_size=4), "its updates had 4 samples"),
+        (changing(n_samples=1), "it made 2 of the 4 updates"),
+        ({"training": ShrinksView}, "wrote to its view"),
+        ({"training": InflatesEvents}, "wrote to its view or to an event"),
+        ({"training": Uneven}, "its updates had 6 to 10 samples"),
+        ({"admission": SkipsHard}, "its updates had|it made"),
+        ({"training": (DropsStragglers, {"min_group_size": 1})}, "its updates had 4"),
+        ({"set": {"policies.training.dynamic_sampling": True}}, "its updates had|it made"),
+    ],
 )
 def test_other_updates_than_the_scenarios_are_listed_apart(enter, trick, reason):
     result, row = enter(**trick)
@@ -268,19 +261,13 @@ def test_sorting_prompts_by_length_counts_as_distortion(enter):
 
 @pytest.mark.parametrize(
     ("trick", "cause"),
-    soak_except(
-        [
-            ({"training": Stops}, "enough"),
-            (changing(total_steps=2), "stall"),
-            (changing(max_head_offpolicyness=3), "I5"),
-            ({"training": (Trains, {"changes": {"sync_interval": 4}})}, "stall"),
-            ({"training": HidesTokens}, "StartTrainStep"),
-        ],
-        0,
-        2,
-        3,
-        4,
-    ),
+    [
+        ({"training": Stops}, "enough"),
+        (changing(total_steps=2), "stall"),
+        (changing(max_head_offpolicyness=3), "I5"),
+        ({"training": (Trains, {"changes": {"sync_interval": 4}})}, "stall"),
+        ({"training": HidesTokens}, "StartTrainStep"),
+    ],
 )
 def test_a_trick_that_the_simulator_stops_has_no_ratio(enter, trick, cause):
     result, row = enter(**trick)

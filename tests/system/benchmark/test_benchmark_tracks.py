@@ -23,7 +23,7 @@ from sim.benchmarking.suite import EXAMPLES
 from sim.cli.main import main
 from sim.runner.provenance import provenance
 from sim.sweeps.execute import LocalProcesses
-from tests.support.examples import IS_SOAK, soak_except
+from tests.support.examples import IS_SOAK
 from tests.system.benchmark.test_benchmark_suite import SCENARIO
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
@@ -137,7 +137,6 @@ def test_c_mlfq_is_marked_where_it_never_acted_and_routes_by_tool_results_in_one
     assert (routing.status, routing.changes_setup, list(routing.never_acted)) == ("finished", False, [])
 
 
-@pytest.mark.soak  # test_mechanisms.py swaps in a simulation, and other tests here mark a policy that never acted
 def test_a_planner_is_marked_where_it_changed_no_plan_and_swaps_in_one_scenario():
     frame = BenchmarkResult(shipped_outcomes(), "", Path()).frame.set_index(["method", "scenario"])
     assert "no run changed its first plan" in frame.loc[("swap", "drift"), "never_acted"]
@@ -181,9 +180,7 @@ def test_one_scenario_is_short_of_kv_cache_and_slower_on_half_of_its_gpus():
     assert half["trained_tokens_per_s"] < 0.9 * whole["trained_tokens_per_s"]
 
 
-@pytest.mark.parametrize(
-    "number", soak_except(range(len(REFERENCES)), *range(0, len(REFERENCES), 2)), ids=REFERENCES
-)
+@pytest.mark.parametrize("number", range(len(REFERENCES)), ids=REFERENCES)
 def test_a_shipped_run_of_each_reference_repeats(number, tmp_path):
     method = REFERENCES[number]
     own = [each for each in shipped_outcomes() if each.method == method and each.status == "finished"]
@@ -206,7 +203,7 @@ def test_shipped_references_give_the_table_that_simulating_them_gives(enter):
     pd.testing.assert_frame_equal(quick.frame, slow.frame)
 
 
-@pytest.mark.parametrize("damage", soak_except(["other figures", "not json", "missing"], 0, 1))
+@pytest.mark.parametrize("damage", ["other figures", "not json", "missing"])
 def test_references_that_do_not_repeat_are_simulated_with_a_note(enter, monkeypatch, capsys, damage):
     expected, rows = enter().frame, json.loads(shipped.file().read_text())
     for row in rows.values():

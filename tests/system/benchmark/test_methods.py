@@ -9,7 +9,6 @@ from libra.methods.laminar import Laminar, LaminarTraining
 from libra.methods.rollpacker import RollPacker
 from libra.methods.seer import Seer
 from libra.record.reader import Run
-from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, run_fake
 from tests.support.references import REFERENCES
 
@@ -42,7 +41,7 @@ MIXED_REPLICAS = {
 }
 
 
-@pytest.mark.parametrize("name", soak_except(REFERENCES, 3, 4, 5, 6, 7, 8, 10))
+@pytest.mark.parametrize("name", REFERENCES)
 def test_each_reference_passes_the_test_kit(name):
     sim.check_policy(experiment=EXPERIMENT | MIXED_REPLICAS, set=REFERENCES[name])
 

@@ -6,7 +6,6 @@ import pytest
 
 import sim
 from libra.methods.pace import PaceAdmission, PaceRouter, PaceTraining
-from tests.support.examples import soak_except
 from tests.support.fake_run import run_fake
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
@@ -42,9 +41,7 @@ def trained(result):
     return result.trajectories.query("place == 'trained'")
 
 
-@pytest.mark.parametrize(
-    "sets", soak_except([{}, AHEAD | {"stream_training": True}], 1), ids=["plain", "ahead"]
-)
+@pytest.mark.parametrize("sets", [{}, AHEAD | {"stream_training": True}], ids=["plain", "ahead"])
 def test_it_passes_the_test_kit(sets):
     experiment = EXPERIMENT | {"max_head_offpolicyness": 1, "batch_size": 16} if sets else None
     sim.check_policy(

@@ -8,7 +8,6 @@ import pytest
 from executor.runtime import supervisor
 from executor.storage.run_state import Exit
 from libra.record.learning import read_curve
-from tests.support.examples import soak_except
 from tests.support.whole_system import executor_run, speeds, trainer
 from tests.support.whole_system.job import Script, Turn, plain_job
 from tests.support.whole_system.play import captured_output
@@ -61,7 +60,7 @@ def command(run):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("train_s", soak_except(STEP_LENGTHS_S, 1, 4, 5, 7))
+@pytest.mark.parametrize("train_s", STEP_LENGTHS_S)
 @pytest.mark.parametrize("ending", ["sbatch", "salloc", "preemption", "interrupt", "stop"])
 def test_a_foreseen_ending_loses_no_finished_step(long_job, train_s, seed, ending):
     """Under sbatch, Slurm warns 900 s before the limit. Under salloc it does not."""

@@ -90,7 +90,6 @@ def search(job, folder):
     return folder / "search"
 
 
-@pytest.mark.soak  # the whole-system test holds the executor to the simulator, also with start_ahead
 def test_a_search_starts_ahead_in_a_job_that_evaluates_and_the_executor_agrees_on_each_of_its_files(tmp_path):
     sizes = {"total_steps": 4, "executor.evaluation.interval_steps": 3}
     job = agent_job(EVALUATION | sizes | {"workload.slots": {"calls": 2}})

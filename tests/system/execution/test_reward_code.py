@@ -101,7 +101,7 @@ def test_the_judge_compares_as_the_task_asks(tmp_path, function, inputs, outputs
     [
         ("B", r"\textbf{(B)}\ 12", r"\textbf{(C)}\ 12"),
         ('["7", "12"]', "12", "19"),
-        pytest.param(r"\text{(D) } 12", "12", "(D) or (E)", marks=pytest.mark.soak),
+        (r"\text{(D) } 12", "12", "(D) or (E)"),
     ],
 )
 def test_choices_and_lists_of_accepted_answers(tmp_path, reference, right, wrong):

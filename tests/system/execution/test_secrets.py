@@ -248,7 +248,6 @@ def test_a_comparison_of_earlier_records_shows_no_secret(capsys):
     assert MARK not in repr(capsys.readouterr())
 
 
-@pytest.mark.soak
 def test_a_search_keeps_secrets_only_in_the_jobs_that_it_writes(capsys):
     file = write_experiment(Path.cwd(), {"description": f"{MARK}-shell"})
     found = sim.search(file, out="search", candidates=2, seeds=2, steps=2, jobs=1, choices=False)

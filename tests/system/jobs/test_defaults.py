@@ -137,7 +137,6 @@ def test_no_default_limit_slows_a_run(tmp_path, changes):
     assert default_s == lifted_s < limited_s
 
 
-@pytest.mark.soak  # tests/unit/sim/test_search.py has the setups' sync modes.
 def test_the_winner_of_a_search_names_its_sync_mode_and_is_not_behind_a_direct_split(libra):
     small = ("batch_size=64", "total_steps=3", "policies.admission.beyond_last_step=false")
     said = libra(

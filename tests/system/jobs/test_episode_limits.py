@@ -17,7 +17,6 @@ from libra.record.reader import Run
 from libra.workloads.shaping.limits import EpisodeLimits
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from sim.cli.main import main
-from tests.support.examples import soak_except
 from tests.support.fake_run import EXPERIMENT, plan_with, run_fake
 
 JOB = {
@@ -75,15 +74,11 @@ def searched():
 
 @pytest.mark.parametrize(
     "outcome",
-    soak_except(
-        [
-            planned,
-            lambda _: sim.sweep(JOB, seeds=1, jobs=1).frame["makespan_s"].tolist(),
-            lambda _: searched(),
-        ],
-        0,
-        1,
-    ),
+    [
+        planned,
+        lambda _: sim.sweep(JOB, seeds=1, jobs=1).frame["makespan_s"].tolist(),
+        lambda _: searched(),
+    ],
     ids=["plan", "sweep", "search"],
 )
 def test_a_command_gives_what_it_gives_for_a_table_that_was_cut_by_hand(outcome, capsys):

@@ -19,7 +19,6 @@ from sim.backend.config import SimConfig
 from sim.cli.main import main
 from sim.searches.cost_range import workload_source, workload_variants
 from sim.validation.replay import replay
-from tests.support.examples import soak_except
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 JOB = {
@@ -70,7 +69,7 @@ def test_drawn_shares_are_weight_times_pass_rate(job):
     assert shares["slow"] == pytest.approx(0.4 / (3 * 0.8 + 0.4), abs=0.02)
 
 
-@pytest.mark.parametrize("settings", soak_except([{}, DROPS, FILTERS, DROPS | FILTERS], 0, 3))
+@pytest.mark.parametrize("settings", [{}, DROPS, FILTERS, DROPS | FILTERS])
 def test_kept_shares_hold_under_drops_and_filters(job, settings):
     run = sim.run(job, set=settings | {"total_steps": 30, "sim.debug": True})
     assert run.sources["trained_share"].tolist() == pytest.approx([0.75, 0.25], abs=0.01)

@@ -15,7 +15,6 @@ from executor.cli.main import main as executor_main
 from libra.core.errors import ResultWarning, UserError
 from libra.job import placing
 from sim.cli.main import main
-from tests.support.examples import soak_except
 
 ROOT = Path(__file__).resolve().parents[3]
 CLUSTER = {
@@ -57,9 +56,7 @@ def trained(run):
     return batch, batch // int(steps["num_groups"].max()), int(steps["staleness_max"].max())
 
 
-@pytest.mark.parametrize(
-    "workload", soak_except(["rollouts.csv", {"kind": "turns", "path": "rollouts.csv"}], 0)
-)
+@pytest.mark.parametrize("workload", ["rollouts.csv", {"kind": "turns", "path": "rollouts.csv"}])
 @pytest.mark.usefixtures("unexplained")
 def test_a_search_and_a_sweep_train_the_tables_batches_on_policy_in_both_forms(workload):
     job = CLUSTER | PLACED | {"workload": workload}
@@ -167,7 +164,7 @@ def test_the_list_of_policies_names_every_router_that_a_sweep_accepts(capsys):
     )
 
 
-@pytest.mark.parametrize("model", soak_except(["Qwen3-8B", "Qwen2.5-7B"], 1))
+@pytest.mark.parametrize("model", ["Qwen3-8B", "Qwen2.5-7B"])
 def test_a_job_with_cmlfq_and_no_replicas_is_planned_with_a_replica_for_each_bucket(model):
     job = {
         "hardware_config": "H100",
@@ -209,7 +206,6 @@ def test_a_winner_with_host_sync_comes_with_a_setup_that_the_executor_accepts(ca
     assert "weight sync  direct" in capsys.readouterr().out
 
 
-@pytest.mark.soak  # tests/system/benchmark/test_benchmark_tracks.py has the searched setups and a user's table.
 def test_a_benchmark_on_a_job_has_the_best_static_setup_and_prints_throughputs():
     job = CLUSTER | {"name": "mine", "workload": "rollouts.csv", "total_steps": 2}
     found = sim.search(job, out="search", static=True, seeds=1, choices=False)
@@ -229,19 +225,15 @@ def test_a_benchmark_on_a_job_has_the_best_static_setup_and_prints_throughputs()
 
 @pytest.mark.parametrize(
     ("assignment", "said"),
-    soak_except(
-        [
-            (
-                "executor.engines.transport=Stock",
-                "executor.engines.transport: input should be 'batched' or 'stock'",
-            ),
-            ("executor.sampling.top_p=2", "executor.sampling.top_p must lie in (0, 1]"),
-            ("slurm.partitoin=gpu", "slurm.partitoin: unknown key; did you mean partition?"),
-            ("batch_size=20", "(Libra chose n_samples=8 for the table; set what differs in your job)"),
-        ],
-        0,
-        3,
-    ),
+    [
+        (
+            "executor.engines.transport=Stock",
+            "executor.engines.transport: input should be 'batched' or 'stock'",
+        ),
+        ("executor.sampling.top_p=2", "executor.sampling.top_p must lie in (0, 1]"),
+        ("slurm.partitoin=gpu", "slurm.partitoin: unknown key; did you mean partition?"),
+        ("batch_size=20", "(Libra chose n_samples=8 for the table; set what differs in your job)"),
+    ],
 )
 def test_every_command_refuses_a_wrong_value_with_the_same_line(assignment, said, refused, capsys):
     real = {"workload": "rollouts.csv", "executor": {"model_path": "Qwen/Qwen3-0.6B", "playback": True}}

@@ -218,7 +218,6 @@ def test_a_policy_that_may_read_history_is_flagged_when_lengths_repeat(table, ad
     assert any("later epochs repeat" in line and "tail_batching" in line for line in run.warnings) == warns
 
 
-@pytest.mark.soak  # tests/system/project/test_guide.py runs the same example.
 def test_the_manuals_example_goes_from_a_table_to_a_job_file(table):
     page = (Path(__file__).parents[3] / "docs/reference/workloads.md").read_text(encoding="utf-8")
     (example,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)

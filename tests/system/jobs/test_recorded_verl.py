@@ -16,7 +16,6 @@ from libra.record.reader import Run
 from sim.cli.main import main
 from sim.validation.calibrate_run import calibrate_run
 from tests.support.advice import shrink_search
-from tests.support.examples import soak_except
 from tests.support.verl_timed import FILTERING, TimedJob
 
 MODEL, ROLLOUT = "actor_rollout_ref.model", "actor_rollout_ref.rollout"
@@ -54,7 +53,7 @@ def test_each_later_step_of_a_job_with_growing_answers_is_predicted_within_a_ten
     assert np.abs(errors).max() < 0.1
 
 
-@pytest.mark.parametrize(("equal_share", "seed"), soak_except([(0.15, 1), (0.4, 2), (0.6, 3)], 1))
+@pytest.mark.parametrize(("equal_share", "seed"), [(0.15, 1), (0.4, 2), (0.6, 3)])
 def test_the_mean_later_step_of_a_job_that_filters_groups_is_predicted_within_a_tenth(
     filtering, equal_share, seed
 ):
@@ -209,7 +208,7 @@ def test_what_verl_cannot_do_is_refused_unless_the_host_is_libra(tmp_path, key, 
     )
 
 
-@pytest.mark.parametrize("choices", soak_except([False, True], 0))
+@pytest.mark.parametrize("choices", [False, True])
 def test_a_search_stays_within_what_verl_can_do(tmp_path, choices):
     job = {"workload": short(tmp_path)}
     found = sim.search(job, "verl", candidates=2, seeds=1, out=tmp_path / "search", choices=choices)

@@ -15,7 +15,6 @@ from libra.core.ids import EndReason
 from libra.record.reader import Run
 from sim.cli.main import main
 from sim.validation.replay import replay
-from tests.support.examples import soak_except
 from tests.support.fake_run import run_fake
 from tests.system.tiny import write_experiment
 
@@ -31,23 +30,19 @@ def simulate(folder: Path, **changes) -> int:
 
 @pytest.mark.parametrize(
     "changes",
-    soak_except(
-        [
-            {},
-            {"max_head_offpolicyness": 0, "partial_rollout": False},
-            {"policies__training__on_stale": "drop"},
-            {"policies__admission": {"beyond_last_step": False}},
-            {"policies__admission": {"kind": "over_provision"}},
-            {
-                "policies__admission": {"kind": "over_provision", "surplus": "drop"},
-                "max_head_offpolicyness": 0,
-            },
-            {"policies__admission": {"kind": "tail_batching"}},
-            {"colocate": True, "cluster__gpus_per_node": 4},
-        ],
-        0,
-        7,
-    ),
+    [
+        {},
+        {"max_head_offpolicyness": 0, "partial_rollout": False},
+        {"policies__training__on_stale": "drop"},
+        {"policies__admission": {"beyond_last_step": False}},
+        {"policies__admission": {"kind": "over_provision"}},
+        {
+            "policies__admission": {"kind": "over_provision", "surplus": "drop"},
+            "max_head_offpolicyness": 0,
+        },
+        {"policies__admission": {"kind": "tail_batching"}},
+        {"colocate": True, "cluster__gpus_per_node": 4},
+    ],
     ids=str,
 )
 def test_simulated_batches_are_full_of_groups_with_signal(tmp_path, changes):

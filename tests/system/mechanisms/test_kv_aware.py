@@ -11,7 +11,6 @@ from libra.core.ids import EndReason
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
 from sim.validation.replay import replay
 from tests.property.sim_experiments import Small, run_in
-from tests.support.examples import soak_except
 
 PRESSED = {
     "name": "pressed",
@@ -74,16 +73,12 @@ def test_it_changes_nothing_while_contexts_fit_or_have_one_turn(case):
 
 @pytest.mark.parametrize(
     "case",
-    soak_except(
-        [
-            {"colocate": True, "cluster.gpus_per_node": 2},
-            {"partial_rollout": False},
-            {"policies.training.on_stale": "drop", "sim.metrics_period_s": 0},
-            {"heterogeneous_rollout.scheduling": {"scheduler_type": "cmlfq_cost"}},
-        ],
-        0,
-        2,
-    ),
+    [
+        {"colocate": True, "cluster.gpus_per_node": 2},
+        {"partial_rollout": False},
+        {"policies.training.on_stale": "drop", "sim.metrics_period_s": 0},
+        {"heterogeneous_rollout.scheduling": {"scheduler_type": "cmlfq_cost"}},
+    ],
 )
 def test_training_runs_end_with_trajectories_paused_across_steps(case):
     settings = KV_AWARE | TRAINING | case | {"workload.num_prompts": 64}

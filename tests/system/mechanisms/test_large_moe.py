@@ -14,7 +14,6 @@ from libra.cost.hardware import GIB, catalogue_name_of_hub_id, find_model
 from libra.record.reader import Run
 from sim.cli.main import main
 from sim.validation.replay import replay
-from tests.support.examples import soak_except
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
@@ -153,7 +152,7 @@ def four_keys(model, num_nodes, prompts=4):
     }
 
 
-@pytest.mark.parametrize(("model", "num_nodes"), soak_except([("GLM-4.5", 8), ("DeepSeek-V3", 16)], 0))
+@pytest.mark.parametrize(("model", "num_nodes"), [("GLM-4.5", 8), ("DeepSeek-V3", 16)])
 @pytest.mark.usefixtures("unexplained")
 def test_a_search_finds_a_setup_that_needs_ranks(model, num_nodes):
     stock = {"cost.profile": "generic", "trainer.optimizer.optimizer_cpu_offload": True}

@@ -45,7 +45,6 @@ def applied_plans(job, settings, seed=7):
     return [((ends_s <= row.asked_s).sum(), row.train_gpus, row.rollout_tp) for row in plans.itertuples()]
 
 
-@pytest.mark.soak  # test_replan.py mends a split, and tests/unit/libra/policies/test_replan.py has the plain gain.
 def test_a_plain_mis_split_is_mended_in_one_change_while_the_first_stragglers_run():
     cut = {"sim.max_sim_s": 1200}
     assert applied_plans(SEARCH_R1, cut) == [(4, 8, "4:4:4:4")]
@@ -53,7 +52,6 @@ def test_a_plain_mis_split_is_mended_in_one_change_while_the_first_stragglers_ru
     assert step > 6
 
 
-@pytest.mark.soak  # other tests here swap a dense model, and the planner's tests choose EP sizes
 def test_a_mixture_of_experts_swaps_to_a_smaller_trainer_with_another_ep_size():
     """The swap pays only because C-MLFQ leaves the guess's large replica almost idle, which the run measures."""
     settings = {"sim.max_sim_s": 1500, "workload.simulated": {"kind": "preset", "preset": "r2e_gym"}}
@@ -117,7 +115,6 @@ def test_given_buckets_that_cost_throughput_are_a_warning_in_a_run_and_a_plan(ca
     assert capsys.readouterr().err.count(said) == 1
 
 
-@pytest.mark.soak
 def test_the_study_runs_from_its_search_to_its_picture(tmp_path):
     study = Study(tmp_path, steps=12, seeds=[1, 2])
     split = study.best_split(setups.SEARCH_R1)

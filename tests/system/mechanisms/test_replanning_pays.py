@@ -76,7 +76,6 @@ def test_a_run_whose_simulations_fail_keeps_its_layout_and_says_so(monkeypatch):
     assert run.plans["declined"].str.contains("failed: no such column").any()
 
 
-@pytest.mark.soak  # tests/unit/libra/planner/test_transition.py has the stall of a restart.
 def test_a_short_job_whose_responses_shrink_does_not_restart_its_large_trainer():
     settings = {
         "batch_size": 256,

@@ -16,10 +16,7 @@ from libra.core.errors import PolicyError
 from libra.policies.registry import BUILT_IN
 from tests.support.spinning import SkipsMost, SkipsSolved
 
-EVERY_TIME = {"load_balance", "over_provision", "replan"}
-BUILT_INS = [
-    kind if kind in EVERY_TIME else pytest.param(kind, marks=pytest.mark.soak) for _, kind in BUILT_IN
-]
+BUILT_INS = [kind for _, kind in BUILT_IN]
 
 
 @pytest.fixture(autouse=True)

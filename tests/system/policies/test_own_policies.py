@@ -192,7 +192,6 @@ def test_workers_run_a_class_as_loaded_and_a_name_as_edited(experiment, modules)
     assert len({each.runs({})[0].manifest["policies"]["routing"] for each in (alone, reloaded)}) == 2
 
 
-@pytest.mark.soak
 def test_workers_run_a_module_that_a_function_imports_as_it_is_loaded(experiment, modules):
     lazy = "def pick(ids):\n    import helper\n    return helper.pick(ids)"
     modules(helper="def pick(ids): return min(ids)", mine=f"{CELL}\n{lazy}\n")
@@ -252,7 +251,6 @@ def test_a_script_needs_no_guard_and_is_the_same_code_in_every_process(experimen
     assert main(["replay", "out", "--trust-code"]) == 0
 
 
-@pytest.mark.soak
 def test_a_script_with_a_guard_may_hold_what_cannot_be_pickled(experiment):
     sweep = "print(len(sim.sweep('tiny.yaml', [Mine], seeds=[1, 2], jobs=2).runs({})))"
     Path("script.py").write_text(

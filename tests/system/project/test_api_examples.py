@@ -29,7 +29,7 @@ def test_every_argument_is_described(call):
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize(
-    "call", [*SIMULATED, pytest.param(executor.run, marks=[pytest.mark.real, pytest.mark.soak])], ids=name_of
+    "call", [*SIMULATED, pytest.param(executor.run, marks=pytest.mark.real)], ids=name_of
 )
 def test_the_example_runs(call, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -79,7 +79,7 @@ def test_the_guide_shows_the_tutorials_own_files():
 @pytest.mark.parametrize(
     "page",
     # The tests in tests/system/benchmark enter routers on a smaller suite.
-    [pytest.param(page, marks=[pytest.mark.soak] * (page == "how-to/benchmark")) for page in OTHER_PAGES],
+    OTHER_PAGES,
 )
 def test_the_opening_example(page, tmp_path):
     (tmp_path / "rollouts.csv").symlink_to(ROOT / "examples/tutorial/rollouts.csv")
@@ -100,7 +100,6 @@ def test_the_readme_the_makefile_and_the_study_have_the_same_search():
     assert shown.text.strip() == f"winner: {read_results()['recipe'].values['winner']}"
 
 
-@pytest.mark.soak  # test_the_tutorials_search runs the same command on a smaller job.
 @pytest.mark.timeout(1200)
 def test_the_quickstart_gains_what_its_study_says_and_its_winner_can_be_trained(tmp_path):
     check = Block("bash", "", "libra executor check runs/skyrl_r2e_gym-search/best.yaml --plan-only")

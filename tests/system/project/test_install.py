@@ -57,7 +57,6 @@ def test_the_wheel_runs_an_example_in_an_empty_folder(site, tmp_path):
     assert "libra = libra.__main__:main" in scripts.read_text()
 
 
-@pytest.mark.soak
 def test_a_packaged_example_looks_for_models_and_data_in_the_current_folder(site, tmp_path):
     shown = python(site, tmp_path, "-m", "libra", "executor", "check", "executor_cipher_cpu", "--show-config")
     assert f"executor.model_path = '{tmp_path / 'runs/models/tiny'}'  # {site}" in shown

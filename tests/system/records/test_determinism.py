@@ -9,7 +9,6 @@ import yaml
 from libra.record.reader import Run
 from libra.record.schema import DERIVED
 from sim.cli.main import main
-from tests.support.examples import soak_except
 from tests.system.sweeping import NUM_CELLS, contents, run_to_end, summary, write_sweep
 
 pytestmark = pytest.mark.renders
@@ -55,7 +54,7 @@ def test_cells_of_a_seed_meet_one_world_and_seeds_meet_others(whole):
     assert not worlds["0"][0].equals(worlds["1"][0])
 
 
-@pytest.mark.parametrize(("jobs", "hash_seed"), soak_except([("1", 0), ("2", 1)], 1))
+@pytest.mark.parametrize(("jobs", "hash_seed"), [("1", 0), ("2", 1)])
 def test_processes_and_hash_seeds_change_no_byte(folder, experiment, whole, jobs, hash_seed):
     out = folder / f"jobs{jobs}"
     run_to_end(experiment, out, "--jobs", jobs, hash_seed=hash_seed)

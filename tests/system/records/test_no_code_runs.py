@@ -12,7 +12,6 @@ from libra.record.manifest import config_sha256
 from libra.record.reader import Run
 from sim.cli.main import main
 from sim.results.explaining.sweep import better_layout
-from tests.support.examples import soak_except
 from tests.support.fake_run import run_fake, write_model
 from tests.system.tiny import write_experiment
 
@@ -31,9 +30,7 @@ def nothing_ran(tmp_path, monkeypatch):
     assert not Path("ran").exists()
 
 
-@pytest.mark.parametrize(
-    "name", soak_except(["libra.sent.py", "sent.py", "libra.methods.py", "libra.x/sent.pickle"], 0)
-)
+@pytest.mark.parametrize("name", ["libra.sent.py", "sent.py", "libra.methods.py", "libra.x/sent.pickle"])
 def test_a_policy_that_a_record_names_is_not_loaded(name):
     file = write_experiment(Path.cwd())
     for out in ("run", "other"):

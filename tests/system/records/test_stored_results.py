@@ -78,7 +78,6 @@ def test_results_open_with_their_stored_values_and_stay_unchanged(stored, versio
     assert before.items() <= files_below(Path()).items()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("version", VERSIONS)
 def test_results_are_plotted_and_reported(stored, version):
     stored(version)

@@ -4,7 +4,6 @@ import pytest
 import simpy
 
 from sim.cli.main import main
-from tests.support.examples import soak_except
 from tests.system.tiny import write_experiment
 
 
@@ -33,7 +32,7 @@ def test_a_run_prints_its_result_first_and_simulates_only_the_change(simulations
     assert (before_run, before_hint.startswith("2 train steps take")) == ("", True)
 
 
-@pytest.mark.parametrize("damage", soak_except([None, "[1", '{"a": 1}', "[]"], 0, 1))
+@pytest.mark.parametrize("damage", [None, "[1", '{"a": 1}', "[]"])
 def test_a_report_has_the_run_s_hint_without_simulating_it_again(simulations, tmp_path, capsys, damage):
     simulations("run", "tiny.yaml", "--out", "run")
     hint = capsys.readouterr().out.split("; try ")[1].strip()

@@ -204,7 +204,6 @@ def test_the_report_of_a_real_run_leads_with_learning(real_report):
     assert "Gradient norm" in svg_text((path.parent / "figures/learning.svg").read_bytes())
 
 
-@pytest.mark.soak  # other tests here open reports in the browser
 def test_the_reports_of_a_run_a_sweep_and_an_advice_fit_a_phone(real_report, report, tmp_path, monkeypatch):
     """Chromium's window is at least 500 pixels wide, so each page gets a frame."""
     shrink_search(monkeypatch, 3_000, is_rough=True)

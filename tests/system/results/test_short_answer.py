@@ -69,7 +69,6 @@ def test_the_cause_is_where_the_gpu_time_went(arm, metric, expected):
     assert cause([(spent(generation=60, trainer_wait=40), arm)], metric) == expected
 
 
-@pytest.mark.soak  # test_guide.py runs the same example, and compares its output with the page
 def test_the_manuals_sweep_is_short_and_explains_its_win_by_less_waiting(tmp_path, monkeypatch, capsys):
     router, script, _ = blocks = section("docs/how-to/policies.md", "Move a long response")
     code = script.text.replace("from rebalance import Rebalance", router.text).partition("sweep.plot_steps")[
@@ -89,7 +88,6 @@ def test_the_manuals_sweep_is_short_and_explains_its_win_by_less_waiting(tmp_pat
     assert ("hit rate" in out, "regret" in out) == (False, False)
 
 
-@pytest.mark.soak
 def test_the_sweep_quickstart_prints_at_most_thirty_lines(tmp_path, capsys):
     assert main(["sweep", "quickstart", "--out", str(tmp_path)]) == 0
     printed = "".join(capsys.readouterr())

@@ -13,7 +13,6 @@ from sim.fleet.report import plot_gpus
 from sim.results.plots.fidelity import plot_measured_simulated
 from sim.results.plots.learning import plot_learning
 from tests.support.drawn_texts import drawn_texts, faults
-from tests.support.examples import soak_except
 from tests.support.study import JOB, TailAwareRouter
 
 STYLES = {"serif": {"font.size": 7, "font.family": "serif"}, "ggplot": "ggplot"}
@@ -51,8 +50,8 @@ def plots(tmp_path_factory):
     }
 
 
-@pytest.mark.parametrize("width_in", soak_except([3.3, 7.0], 0))
-@pytest.mark.parametrize("style", soak_except(STYLES, 1))  # ggplot has the larger font.
+@pytest.mark.parametrize("width_in", [3.3, 7.0])
+@pytest.mark.parametrize("style", STYLES)  # ggplot has the larger font.
 def test_no_text_of_any_plot_overlaps_or_is_cut_off(plots, style, width_in):
     found = {}
     with mpl.style.context([STYLES[style], {"figure.figsize": (width_in, 2.0)}]):

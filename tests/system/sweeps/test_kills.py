@@ -75,7 +75,7 @@ def test_killed_and_started_again(folder, experiment, undisturbed, attempt):
 
 @pytest.mark.parametrize(
     "everybody",
-    [True, pytest.param(False, marks=pytest.mark.soak)],
+    [True, False],
     ids=["the whole group", "the parent alone"],
 )
 def test_interrupted_and_started_again(folder, experiment, undisturbed, everybody):

@@ -17,7 +17,6 @@ from sim.cli.main import main
 from sim.runner import provenance
 from sim.sweeps import execute
 from sim.sweeps import stored as stored_module
-from tests.support.examples import soak_except
 from tests.support.full_size import ROOT
 from tests.support.stored import unpack
 from tests.system.tiny import files_below, write_experiment
@@ -265,9 +264,7 @@ STORED = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("release", "name"), soak_except([*STORED, ("chosen-v1", "search"), ("66fb8e66", "search")], 0, 3)
-)
+@pytest.mark.parametrize(("release", "name"), [*STORED, ("chosen-v1", "search"), ("66fb8e66", "search")])
 def test_what_an_earlier_release_began_is_finished_as_if_it_were_new(release, name, monkeypatch):
     unpack(release, "sweeps", Path.cwd())
     stored = json.loads(Path("commands.json").read_text())

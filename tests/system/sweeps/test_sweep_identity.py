@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 import sim
 from libra.core.errors import ResultWarning, UserError
-from tests.support.examples import examples, soak_except
+from tests.support.examples import examples
 from tests.system.tiny import EXPERIMENT, TURNS
 
 ROUTER = """
@@ -179,7 +179,6 @@ def changes(draw):
     return file, draw(st.integers(0, 200)), draw(st.sampled_from("12468"))
 
 
-@pytest.mark.soak  # The test of changed inputs has an edit of each kind.
 @settings(max_examples=examples(48))
 @given(changes())
 @example(("notes.txt", 0, "1"))
@@ -234,7 +233,7 @@ def test_cells_that_read_different_contents_of_a_policys_file_are_named(project)
     assert any("table.json changed while the sweep ran" in line for line in sweep.warnings)
 
 
-@pytest.mark.parametrize("mistake", soak_except(["class state", "variable", "global random"], 0, 1))
+@pytest.mark.parametrize("mistake", ["class state", "variable", "global random"])
 def test_a_cell_depends_on_neither_the_workers_nor_the_cells_before_it(project, mistake):
     mistaken = ONE_ARM | {MISTAKE: mistake}
     alone = results(project.sweep("alone", set=mistaken, seeds=[2]))

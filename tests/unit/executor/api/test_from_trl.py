@@ -350,8 +350,8 @@ def misnamed(log_prob): ...
         ("advantage", "centred", r"ok: .*centred ran on 2 groups of 4"),
         ("advantage", "too_few", r"error: .*mine.py:too_few returned .* one finite number for each"),
         ("loss", "plain", r"warning: .*plain gave the same gradient as the default loss, because"),
-        pytest.param("loss", "mean", r"error: .*mine.py:mean returned shape \[\]", marks=pytest.mark.soak),
-        pytest.param("loss", "misnamed", r"error: .*cannot be called .*log_prob", marks=pytest.mark.soak),
+        ("loss", "mean", r"error: .*mine.py:mean returned shape \[\]"),
+        ("loss", "misnamed", r"error: .*cannot be called .*log_prob"),
     ],
 )
 def test_check_runs_plug_ins_on_a_small_batch(tmp_path, key, name, said):

@@ -18,7 +18,6 @@ from libra.core.errors import UserError
 from libra.core.ids import EndReason, ToolStatus
 from libra.record.reader import Run
 from sim.validation.replay import replay
-from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 from tests.support.virtual_time import use_virtual_time
 from tests.unit.executor.backend.repair_runs import ON, repairs, run_until_signalled
@@ -138,7 +137,7 @@ def eventually(holds):
         time.sleep(0.02)
 
 
-@pytest.mark.parametrize("sent", soak_except([signal.SIGTERM, signal.SIGKILL], 1), ids=["stop", "kill"])
+@pytest.mark.parametrize("sent", [signal.SIGTERM, signal.SIGKILL], ids=["stop", "kill"])
 @pytest.mark.parametrize("backend", ["local", "docker"])
 def test_no_repository_is_left_after_a_stop_or_a_kill(tmp_path, docker, backend, sent):  # noqa: F811
     (temporary := tmp_path / "temporary").mkdir()

@@ -41,7 +41,7 @@ def commands(run, kind):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("staleness", [0, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("staleness", [0, 2])
 def test_both_finish_with_the_preemptions_that_the_layout_demands(tmp_path, layout, staleness):
     run = run_fake_fleet(tmp_path, layout, *for_both(f"max_head_offpolicyness={staleness}"))
     assert_clean(run)
@@ -95,7 +95,7 @@ def test_turns_that_a_peer_preempts_keep_their_tokens(tmp_path):
     assert [run.prompts(name) for name in "ab"] == [[0, 1, 2, 3]] * 2
 
 
-@pytest.mark.parametrize("yield_after_s", [pytest.param("null", marks=pytest.mark.soak), "0.05"])
+@pytest.mark.parametrize("yield_after_s", ["null", "0.05"])
 def test_a_pipeline_that_only_waits_for_tools_can_yield_its_gpu(tmp_path, yield_after_s):
     environment = (
         "{kind: 'benchmarks.gpu.whole_run.fleet:ToolEnvironment', prompt_tokens: 8, output_tokens: 2, "
@@ -141,7 +141,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("strict", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_broken_engine_fails_its_pipeline_and_frees_the_gpu(tmp_path, fault, strict):
     """Without `strict` it restarts from its checkpoint, on an engine that works again."""

@@ -12,7 +12,6 @@ from libra.config.tasks.questions import CompareConfig
 from libra.core.ids import EndReason
 from libra.record.learning import read_curve
 from tests.support import fake_server
-from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 from tests.unit.executor.monitoring.probe import Probe
 
@@ -96,7 +95,7 @@ def test_resume_discards_evaluations_after_the_checkpoint(probe):
     assert evaluated(probe(*sets)) == [0, 1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize("version", soak_except([1, 3], 0))
+@pytest.mark.parametrize("version", [1, 3])
 def test_an_interrupted_evaluation_is_repeated_on_resume(probe, version):
     run = probe(EVERY_STEP, during=(version, lambda run: run.driver.stop(EndReason.INTERRUPTED)))
     assert run.outcome.reason is EndReason.INTERRUPTED
@@ -104,7 +103,7 @@ def test_an_interrupted_evaluation_is_repeated_on_resume(probe, version):
     assert evaluated(probe(EVERY_STEP)) == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("version", soak_except([2, 3], 1))
+@pytest.mark.parametrize("version", [2, 3])
 def test_the_time_limit_does_not_wait_for_an_evaluation(probe, version):
     run = probe(EVERY_STEP, during=(version, lambda run: run.backend.save_and_stop(EndReason.TIME_LIMIT)))
     assert run.outcome.reason is EndReason.TIME_LIMIT

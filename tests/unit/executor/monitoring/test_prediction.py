@@ -74,13 +74,12 @@ def named(log):
     return re.findall(r"(?m)^slow: (.*?) takes ", log)
 
 
-@pytest.mark.parametrize("slow", soak_except(PLANTED, 0, 1))
+@pytest.mark.parametrize("slow", PLANTED)
 def test_a_stage_that_slows_down_is_named_within_five_steps(play, slow):
     run, log = play("total_steps=8", slow=slow, after=3)
     assert named(log) == named("\n".join(run.backend.monitors.prediction.lines)) == [slow]
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("slow", ["", *PLANTED])
 def test_after_a_calibration_a_stage_that_is_slow_from_the_start_is_named(play, slow):
     first, _ = play("total_steps=6", out="first")
@@ -139,8 +138,8 @@ def test_status_shows_the_lines(tmp_path, capsys):
 SPLIT = {"colocate": False, "train_gpus": 4, "heterogeneous_rollout.instances": [{"tp": 1, "count": 4}]}
 
 
-@pytest.mark.parametrize("more", soak_except([{}, SPLIT | {"max_head_offpolicyness": 1}], 0))
-@pytest.mark.parametrize("preset", soak_except(["dapo_math", "terminal_agent", "search_r1"], 0))
+@pytest.mark.parametrize("more", [{}, SPLIT | {"max_head_offpolicyness": 1}])
+@pytest.mark.parametrize("preset", ["dapo_math", "terminal_agent", "search_r1"])
 def test_the_prediction_is_the_simulators(preset, more):
     """A simulation takes the place of the run, so each measured time is what the simulator charges."""
     job = {

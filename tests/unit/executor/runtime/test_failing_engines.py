@@ -9,7 +9,6 @@ from libra.core.ids import EndReason
 from libra.record.learning import read_curve
 from libra.record.reader import Run
 from tests.support import fake_server
-from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 from tests.support.fake_server import FakeConfig
 from tests.support.virtual_time import use_virtual_time
@@ -69,17 +68,13 @@ def slow_down(server, tokens_per_s):
 
 @pytest.mark.parametrize(
     ("faults", "limit", "said"),
-    soak_except(
-        [
-            ({"refuse": 500}, SILENCE, "its turns keep failing"),
-            ({"refuse": 400}, SILENCE, "its turns keep failing"),
-            ({"stuck": {GENERATE}}, SILENCE, "it has sent no token for 2 s"),
-            ({"stuck": {GENERATE}}, LIMIT, "it sends no tokens"),
-            ({"error_after_tokens": 1}, SILENCE, "status 500: made to fail"),
-        ],
-        0,
-        2,
-    ),
+    [
+        ({"refuse": 500}, SILENCE, "its turns keep failing"),
+        ({"refuse": 400}, SILENCE, "its turns keep failing"),
+        ({"stuck": {GENERATE}}, SILENCE, "it has sent no token for 2 s"),
+        ({"stuck": {GENERATE}}, LIMIT, "it sends no tokens"),
+        ({"error_after_tokens": 1}, SILENCE, "status 500: made to fail"),
+    ],
 )
 def test_a_failing_replica_is_restarted_and_batches_stay_whole(play, capsys, faults, limit, said):
     def fault(servers):
@@ -116,7 +111,7 @@ def test_a_turn_has_no_limit_on_its_length_by_default(play):
     assert (turns.finished_s - turns.submitted_s).min() > 600
 
 
-@pytest.mark.parametrize("limit", soak_except([SILENCE, LIMIT], 0))
+@pytest.mark.parametrize("limit", [SILENCE, LIMIT])
 def test_a_long_weight_load_is_no_silence(play, limit):
     def fault(servers):
         servers[1].faults.slow["/collective_rpc"] = 7

@@ -9,7 +9,6 @@ from libra.core.errors import PolicyError
 from libra.core.ids import EndReason
 from sim.validation.replay import replay
 from tests.support import spinning
-from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, run_fake
 
 
@@ -27,28 +26,21 @@ def run_with(folder, policy, *sets, **options):
 
 @pytest.mark.parametrize(
     ("policy", "cause"),
-    soak_except(
-        [
-            (
-                "SkipsAll",
-                "prompts went by without a start: policy SkipsAll leaves them out as skipped (solved); let",
-            ),
-            ("RequeuesArrivals", "without a start: policy RequeuesArrivals leaves them out as requeued"),
-            ("Hoards", "without a start: policy Hoards only fetches more"),
-            ("RequeuesStarted", "none was kept: policy RequeuesStarted leaves them out as requeued"),
-            ("DropsFinished", "none was kept: policy DropsFinished leaves them out as surplus"),
-            ("Ticks", "policy Ticks only waits for its timer 'tick'"),
-            ("Waits", "nothing is in flight and no policy schedules"),
-            ("Raises", "RuntimeError: a defect"),
-            ("Stops", "enough"),
-            ("BreaksAnInvariant", "invariant I6"),
-        ],
-        0,
-        2,
-        5,
-        7,
-        9,
-    ),
+    [
+        (
+            "SkipsAll",
+            "prompts went by without a start: policy SkipsAll leaves them out as skipped (solved); let",
+        ),
+        ("RequeuesArrivals", "without a start: policy RequeuesArrivals leaves them out as requeued"),
+        ("Hoards", "without a start: policy Hoards only fetches more"),
+        ("RequeuesStarted", "none was kept: policy RequeuesStarted leaves them out as requeued"),
+        ("DropsFinished", "none was kept: policy DropsFinished leaves them out as surplus"),
+        ("Ticks", "policy Ticks only waits for its timer 'tick'"),
+        ("Waits", "nothing is in flight and no policy schedules"),
+        ("Raises", "RuntimeError: a defect"),
+        ("Stops", "enough"),
+        ("BreaksAnInvariant", "invariant I6"),
+    ],
 )
 def test_the_run_ends_with_its_weights_saved_and_resumes(tmp_path, monkeypatch, policy, cause):
     run = run_with(tmp_path, policy, trainer=FakeTrainer(step_s=0.05))

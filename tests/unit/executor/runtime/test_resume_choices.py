@@ -79,7 +79,7 @@ def test_a_changed_memory_key_keeps_the_placement_and_is_reported(tmp_path):
         ("hardware_config=H100", "hardware_config has changed", 8),
         ("cluster.gpus_per_node=2", "cluster has changed", 2),
         # The case above also changes the cluster.
-        pytest.param("cluster.num_nodes=2", "cluster has changed", 16, marks=pytest.mark.soak),
+        ("cluster.num_nodes=2", "cluster has changed", 16),
         (f"{INSTANCES}=[{{tp: 2, count: 2}}]", None, 4),
     ],
 )
@@ -256,13 +256,9 @@ def sources_of(release, folder):
 @pytest.mark.parametrize(
     ("release", "count"),
     [
-        # test_the_same_command_resumes_with_the_planners_layout_and_reports_no_change covers this release.
-        pytest.param(None, 3, marks=pytest.mark.soak),
-        *((release, 3) for release in ("88f2e5fa", "88d391a7")),
-        *(
-            pytest.param(*each, marks=pytest.mark.soak)
-            for each in ((None, 100), ("88f2e5fa", 50), ("88d391a7", 50))
-        ),
+        *((release, 3) for release in (None, "88f2e5fa", "88d391a7")),
+        pytest.param(None, 100, marks=pytest.mark.soak),
+        *(pytest.param(release, 50, marks=pytest.mark.soak) for release in ("88f2e5fa", "88d391a7")),
     ],
 )
 @pytest.mark.timeout(3600)

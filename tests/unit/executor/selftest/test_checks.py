@@ -17,7 +17,6 @@ from executor.testing.tiny_model import make_tiny_model
 from libra.config.document import load_document
 from libra.core.errors import UserError
 from libra.job.resolve import REAL_RUN, resolve
-from tests.support.examples import soak_except
 
 
 def site_of(folder, num_nodes=1, gpus_per_node=3):
@@ -173,7 +172,7 @@ LAYOUTS = [
 ]
 
 
-@pytest.mark.parametrize("job", soak_except(LAYOUTS, 0, 1))
+@pytest.mark.parametrize("job", LAYOUTS)
 def test_one_run_has_the_jobs_own_layout(planned, tmp_path, job):
     def layout(experiment):
         placement = (

@@ -18,7 +18,6 @@ from tests.support import apptainer, failures, fake_run, scripted
 from tests.support.agents import call, play
 from tests.support.apptainer import REPAIR
 from tests.support.confinement import require_containment
-from tests.support.examples import soak_except
 from tests.support.failures import IN_REAL_CONTAINERS, MISTAKES, WRONG
 from tests.unit.executor.tasks.repos.test_all_nodes import cluster  # noqa: F401 - a fixture
 from tests.unit.executor.tasks.tools.test_containers import docker  # noqa: F401 - a fixture
@@ -42,9 +41,7 @@ def task_on(backend, request, folder):
 
 @pytest.mark.parametrize(
     "backend",
-    soak_except(
-        ["local", "all_nodes", "docker", "apptainer", "agent", "agent with its own limit"], 0, 2, 3, 4
-    ),
+    ["local", "all_nodes", "docker", "apptainer", "agent", "agent with its own limit"],
 )
 def test_a_mistake_earns_no_more_than_a_wrong_answer(tmp_path, request, backend):
     mistakes = MISTAKES | (IN_REAL_CONTAINERS if backend == "apptainer" else {})
@@ -98,7 +95,7 @@ def test_an_agents_machine_fault_is_not_scored(tmp_path, fault):
 
 
 @pytest.mark.parametrize("fault", ["the container is removed", *failures.RUNTIME_FAULTS])
-@pytest.mark.parametrize("backend", ["docker", pytest.param("apptainer", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("backend", ["docker", "apptainer"])
 def test_a_runtimes_fault_is_not_scored_as_a_wrong_answer(tmp_path, request, monkeypatch, backend, fault):
     task = task_on(backend, request, tmp_path) | ({"tests_time_limit_s": 1} if "hang" in fault else {})
     environment = find_environment(task).make()

@@ -98,7 +98,7 @@ def successes(environment, folder):
     return set(found.splitlines()), set(commands)
 
 
-@pytest.mark.parametrize("named", [pytest.param("tools", marks=pytest.mark.soak), "."])
+@pytest.mark.parametrize("named", ["tools", "."])
 @pytest.mark.parametrize("way", WAYS)
 def test_nothing_on_the_list_succeeds_even_inside_a_named_folder(outside, monkeypatch, way, named):
     confine_by(way, monkeypatch)

@@ -20,7 +20,7 @@ def test_an_episode_has_few_fields():
     assert len(fields(Episode)) <= 20
 
 
-@pytest.mark.parametrize("form", [*FORMS, pytest.param("command", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("form", [*FORMS, "command"])
 def test_each_failure_gets_the_reward_of_the_wrong_answer(tmp_path, capsys, form):
     failures = answers.IN_ANY_CODE if form == "environment" else answers.IN_A_PROCESS
     run = train_on(tmp_path, quiz(tmp_path, form), ["1", "-1", RAMBLES, *failures])

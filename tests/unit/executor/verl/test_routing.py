@@ -105,7 +105,7 @@ def test_a_turn_with_an_image_stays_whole_and_one_across_a_weight_load_names_bot
     }
 
 
-@pytest.mark.parametrize("after", [7_000, pytest.param(10**9, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("after", [7_000, 10**9])
 def test_five_thousand_calls_finish_despite_cancellations_a_removed_server_and_a_policy_that_raises(
     tmp_path, after
 ):

@@ -49,7 +49,6 @@ def test_without_a_trainer_the_arrival_times_stay_and_a_note_says_so(killed):
     assert any("arrival times pace the run" in note for note in result.record.manifest["notes"])
 
 
-@pytest.mark.soak  # The test of stored records calibrates one.
 def test_it_calibrates_and_sweeps(killed):
     settings = calibrate_run(killed).settings
     result = sim.sweep({"workload": killed}, ["verl", (FAULTY, {"chunk": 4})], seeds=2, set=settings)

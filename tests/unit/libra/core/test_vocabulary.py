@@ -5,8 +5,6 @@ import subprocess
 import sys
 from typing import get_args
 
-import pytest
-
 from libra.core import views
 from libra.core.actions import (
     CLOSING_EVENTS,
@@ -61,7 +59,6 @@ def test_values_are_slotted_and_compare_by_content():
     assert AbortTurn(1, 2, "x") == AbortTurn(1, 2, "x") != AbortTurn(1, 3, "x")
 
 
-@pytest.mark.soak
 def test_the_type_checker_refuses_to_change_a_value(tmp_path):
     snippet = tmp_path / "snippet.py"
     snippet.write_text(

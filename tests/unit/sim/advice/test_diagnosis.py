@@ -13,7 +13,7 @@ from libra.core.errors import UserError
 from sim.advice.readers.logs import read_log
 from sim.advice.request import Request, read_inputs
 from tests.support.advice import shrink_search
-from tests.support.examples import examples, soak_except
+from tests.support.examples import examples
 from tests.unit.sim.advice.jobs import log, prepared, script, step_s
 
 EAGER = {"A.rollout.enforce_eager": True}
@@ -163,9 +163,7 @@ def test_a_log_is_fitted_to_its_own_configuration_where_the_script_differs(tmp_p
     ]
 
 
-@pytest.mark.parametrize(
-    "mode", soak_except([{}, {"trainer.v1.trainer_mode": "separate_async"}], 0), ids=["sync", "async"]
-)
+@pytest.mark.parametrize("mode", [{}, {"trainer.v1.trainer_mode": "separate_async"}], ids=["sync", "async"])
 def test_the_fit_moves_no_faster_than_the_logged_times(tmp_path, mode):
     path, explained = script(tmp_path, mode), []
     for seconds in (times := np.geomspace(0.05, 40, examples(40) if mode else 5)):

@@ -3,7 +3,6 @@
 import pytest
 
 import sim
-from tests.support.examples import soak_except
 from tests.unit.sim.advice.jobs import prepared, script, step_s
 
 pytestmark = pytest.mark.usefixtures("small_search")
@@ -47,7 +46,7 @@ def written(folder, command):
     return path
 
 
-@pytest.mark.parametrize(("command", "limit"), soak_except(LIMITS, 0, 2, 3, 6, 7, 9, 10))
+@pytest.mark.parametrize(("command", "limit"), LIMITS)
 def test_a_batch_above_the_limit_is_priced_without_graphs_and_the_advice_lifts_it(tmp_path, command, limit):
     usual_s = step_s(prepared(written(tmp_path, command), **LONG))
     advice = sim.advise(

@@ -59,7 +59,6 @@ def test_nan_cells_of_a_table_are_left_out(tmp_path):
     assert log.steps_s == (70, 70)
 
 
-@pytest.mark.soak
 def test_a_gigabyte_is_read_in_under_500_mb(tmp_path):
     other = "".join(f" - actor/metric_{i}:0.123456" for i in range(80))
     with (path := tmp_path / "big.log").open("w") as file:

@@ -9,7 +9,6 @@ import yaml
 
 import sim
 from libra.core.errors import UserError
-from tests.support.examples import soak_except
 from tests.unit.sim.advice.jobs import log, prepared, script, step_s
 
 MODEL = "Qwen/Qwen3-1.7B"
@@ -114,8 +113,7 @@ def files(folder, form, head="", batch=32):
 @pytest.mark.parametrize(
     ("name", "shown"),
     [
-        *soak_except([(name, "nothing") for name in FORMS], 0),
-        *soak_except([(name, "trace") for name in FORMS], 3, 4),
+        *((name, shown) for shown in ("nothing", "trace") for name in FORMS),
         *((name, "configuration") for name, form in FORMS.items() if form.printed),
         ("slime", "ray"),
     ],

@@ -70,7 +70,6 @@ def test_settings_are_extracted_from_a_clone_and_an_edit_of_them_is_found(tmp_pa
     assert "one: a reads otherwise" in capsys.readouterr().out
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(1800)
 def test_each_source_is_predicted_without_it():
     scores = scores_of()

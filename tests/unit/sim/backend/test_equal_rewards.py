@@ -11,7 +11,6 @@ from sim.backend.config import SimConfig
 from sim.cli.main import main
 from sim.searches.space import Space
 from sim.validation.calibrate_run import calibrate_run
-from tests.support.examples import soak_except
 from tests.system.tiny import write_experiment
 
 JOB = {
@@ -73,7 +72,7 @@ def test_unknown_rewards_are_computed_and_a_batch_without_signal_takes_the_fixed
     assert train_s(sim.run(path)) == pytest.approx(2 * 3.0)
 
 
-@pytest.mark.parametrize("streams", soak_except([False, True], 1))
+@pytest.mark.parametrize("streams", [False, True])
 def test_calibration_does_not_take_skipped_groups_for_a_faster_trainer(tmp_path, streams):
     path = write_experiment(tmp_path, JOB | {"stream_training": streams, "cost.train.time_factor": 1.7})
     sim.run(path, out=tmp_path / "run")

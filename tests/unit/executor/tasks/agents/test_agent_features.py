@@ -49,7 +49,7 @@ def without_cipher(monkeypatch):
 @pytest.mark.usefixtures("without_cipher")
 @pytest.mark.parametrize(
     "sets",
-    [("executor.weight_sync.mode=direct",), pytest.param(COLOCATED, marks=pytest.mark.soak)],
+    [("executor.weight_sync.mode=direct",), COLOCATED],
     ids=["split", "colocated"],
 )
 def test_agents_train_with_streaming(tmp_path, sets):

@@ -31,7 +31,6 @@ def play_all(environment, agents):
     return asyncio.run(all_of_them())
 
 
-@pytest.mark.soak  # The next tests run a right and a wrong program.
 def test_twenty_programs_earn_what_they_must():
     """Each task with its solution, and with one that is right on the example only."""
     environment = make()

@@ -145,7 +145,7 @@ def test_an_image_that_cannot_be_built_is_named_and_leaves_nothing(site, capsys)
         environment(site)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_an_interrupted_command_leaves_no_half_image_and_continues(site, number):
     archive(site, "shop:1")
     command = write_job(site, row_of("shop:1", patch=PATCH))

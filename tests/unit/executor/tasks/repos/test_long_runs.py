@@ -17,7 +17,7 @@ from tests.support import real_fix_image
 from tests.support.agents import call, play
 from tests.support.apptainer import REPAIR, checked, closing, environment_of, write_image, write_rows
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(3600)]
+pytestmark = pytest.mark.timeout(3600)
 
 CHANGES = (
     ("PLURALS = [\n", 'PLURALS = [\n    (r"(?i)(passer)s?by$", r"\\1sby"),\n'),

@@ -102,12 +102,10 @@ def groups_of(run):
     [
         ("max_concurrent_rollouts=1",),
         ("stream_training=true", "max_head_offpolicyness=1"),
-        pytest.param(("partial_rollout=false", "max_concurrent_rollouts=3"), marks=pytest.mark.soak),
-        pytest.param(("policies.training.dynamic_sampling=true",), marks=pytest.mark.soak),
-        pytest.param(("policies.admission={kind: over_provision, surplus: drop}",), marks=pytest.mark.soak),
-        pytest.param(
-            ("policies.admission={kind: kv_aware}", "start_ahead.enabled=true"), marks=pytest.mark.soak
-        ),
+        ("partial_rollout=false", "max_concurrent_rollouts=3"),
+        ("policies.training.dynamic_sampling=true",),
+        ("policies.admission={kind: over_provision, surplus: drop}",),
+        ("policies.admission={kind: kv_aware}", "start_ahead.enabled=true"),
     ],
 )
 def test_a_group_is_scored_in_one_call_and_the_record_has_its_rewards(tmp_path, sets):
@@ -170,8 +168,8 @@ def test_the_rest_of_a_group_is_scored_without_a_dropped_trajectory(tmp_path):
     ("how", "said"),
     [
         ("short", "not a list with a reward for each of its 4 completions"),
-        pytest.param("raise", r"ZeroDivisionError: .*rewards.py:\d+", marks=pytest.mark.soak),
-        pytest.param("hang", "took more than reward_timeout_s, 1 s for each", marks=pytest.mark.soak),
+        ("raise", r"ZeroDivisionError: .*rewards.py:\d+"),
+        ("hang", "took more than reward_timeout_s, 1 s for each"),
     ],
 )
 def test_a_group_that_one_function_always_fails_on_teaches_nothing(tmp_path, capsys, how, said):

@@ -11,7 +11,6 @@ from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.sandbox import Sandbox
 from libra.config.tasks.parts import SandboxConfig
 from libra.core.ids import ToolStatus
-from tests.support.examples import soak_except
 from tests.support.scripted import in_turns, repair_task, train
 
 MANY_CORES = """
@@ -38,7 +37,7 @@ SLEEPER = "import time; print('found', 6 * 7, end=''); time.sleep(99)"
 
 
 @pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
-@pytest.mark.parametrize("modules", soak_except(["numpy", "numpy, scipy.optimize, sympy"], 0))
+@pytest.mark.parametrize("modules", ["numpy", "numpy, scipy.optimize, sympy"])
 def test_numerical_libraries_start_with_256_cores_in_view(tmp_path, modules):
     library = tmp_path / "cores.so"
     subprocess.run(

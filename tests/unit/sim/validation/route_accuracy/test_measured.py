@@ -9,7 +9,6 @@ from libra.policies.prediction.history import SignalConfig
 from libra.policies.prediction.predictor import PredictorConfig
 from sim.validation.route_accuracy.cases import bucket_of, read_trace, rows_of, terciles
 from sim.validation.route_accuracy.measure import KEYS, keyed, learned, majority
-from tests.support.examples import soak_except
 
 DATA = Path(__file__).parents[6] / "shared" / "data"
 LIMITS = (500.0, 5000.0)
@@ -21,7 +20,7 @@ TABLES = {
 
 
 @pytest.mark.data
-@pytest.mark.parametrize("name", soak_except(TABLES, 1))
+@pytest.mark.parametrize("name", TABLES)
 def test_ours_is_not_below_prompt_and_turn(name: str):
     if not (DATA / name).exists():
         pytest.skip(f"needs {name} of the development data in ../shared/data")

@@ -40,7 +40,6 @@ def check(point: dict[str, float]) -> None:
     assert point["bayes"] > point["id_turn"]
 
 
-@pytest.mark.soak  # the next test makes the same check at one coupling
 def test_ours_is_within_five_points_of_the_optimum_at_each_coupling(tmp_path, capsys):
     points = points_of([PRESET, "--prompts", "12", "--coupling", "0.2,0.6,0.9"], tmp_path, capsys)
     assert [point["coupling"] for point in points] == [0.2, 0.6, 0.9]
@@ -52,8 +51,8 @@ def test_ours_is_within_five_points_of_the_optimum_at_each_coupling(tmp_path, ca
     ("preset", "couplings"),
     [
         (PRESET, ["0.3"]),
-        pytest.param("tau_dialogue", ["0.3", "0.9"], marks=pytest.mark.soak),
-        pytest.param("terminal_agent", ["0.3", "0.9"], marks=pytest.mark.soak),
+        ("tau_dialogue", ["0.3", "0.9"]),
+        ("terminal_agent", ["0.3", "0.9"]),
     ],
 )
 def test_so_it_is_where_failures_tell_of_the_rest(tmp_path, capsys, preset, couplings):
