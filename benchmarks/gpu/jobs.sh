@@ -10,8 +10,8 @@
 set -u
 unset PYTHONDONTWRITEBYTECODE  # On a host whose packages lack bytecode, every process would compile them again.
 JOBS=(kernels ablation gradients cp moerank e2e4 trl4 e2eagent trlagent onesplit triton layouts wave join train policy
-  choices spec selftest chunks draft e2etail fp8tail trltail lora moe trltiny e2elora trllora e2e06 trl06 fleet readme bare4
-  fp8train fp8resume)
+  admission choices spec selftest chunks draft e2etail fp8tail trltail lora moe trltiny e2elora trllora e2e06 trl06 fleet
+  readme bare4 fp8train fp8resume)
 LIMIT_FACTOR=${LIMIT_FACTOR:-1}
 PY=${PY:-python}
 [[ $PY != */* || $PY == /* ]] || PY=$PWD/$PY
@@ -92,6 +92,7 @@ job_trltiny() { phase 130 trltiny trl --long-tail --trl-micro-batch-size 1 4; }
 
 # The goal is the ratio in benchmarks/data/h200/whole_run/policy_prediction.json, within 15 %.
 job_policy() { phase 400 policy policy --model-shape qwen3-4b; }
+job_admission() { phase 480 admission admission --model-shape qwen3-4b; }  # The goal is the gain within 15 %.
 job_choices() { TAIL=12 phase 780 choices choices --model-shape qwen3-4b; }  # The goal is each ratio within 15 %.
 job_chunks() { phase 400 chunks chunks --model-shape qwen3-4b; }  # The goal is each slowdown within 15 %.
 job_selftest() { TAIL=30 limited 600 selftest "$PY" -m executor selftest --out "$OUT/selftest"; }
