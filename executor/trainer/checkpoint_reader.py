@@ -9,6 +9,7 @@ import pickle
 import re
 import warnings
 from collections.abc import Iterator
+from enum import Enum, EnumType
 from io import BytesIO
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
@@ -90,9 +91,18 @@ class _KnownClasses(pickle.Unpickler):
     def find_class(self, module_name: str, global_name: str) -> Any:
         if module_name.partition(".")[0] == "pathlib" and global_name == "PosixPath":
             return PurePosixPath
+        if (module_name, global_name) == ("builtins", "getattr"):
+            return _enum_member
         if global_name not in _KNOWN.get(module_name, ()):
             raise pickle.UnpicklingError(f"it refers to {module_name}.{global_name}")
         return super().find_class(module_name, global_name)
+
+
+def _enum_member(enum: Any, name: Any) -> Enum:
+    """Stand in for `getattr`, through which Python 3.11.2 pickles an enum's member, and reach nothing else."""
+    if not isinstance(enum, EnumType):
+        raise pickle.UnpicklingError("it refers to an attribute that is no member of an enum")
+    return enum[name]
 
 
 def damaged(folder: Path) -> UserError:
