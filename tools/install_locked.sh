@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # install_locked.sh PYTHON LOCK [PIN...] -- install exactly these packages, and Libra, into PYTHON's environment.
-# install_locked.sh PYTHON --into OTHER FILE -- install a file's requirements into the environment of the Python OTHER.
+# install_locked.sh PYTHON --into OTHER FILE [ARG...] -- install a file's requirements for the Python OTHER, by uv.
 # install_locked.sh PYTHON --write [--upgrade] -- write the lock files anew. Without --upgrade, allowed versions stay.
 #
 # uv installs several times as fast as pip. It does not read pip's settings, so a site's mirror is passed on here.
@@ -36,7 +36,7 @@ if [ "$2" = --write ]; then
   write_locks "${@:3}"
   exit
 elif [ "$2" = --into ]; then
-  uv_pip install --requirement "$4"
+  uv_pip install --requirement "${@:4}"
   exit
 fi
 uv_pip install --no-deps --requirement "$2" "${@:3}"
