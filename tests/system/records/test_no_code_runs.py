@@ -82,3 +82,28 @@ def test_a_checkpoint_entry_that_is_no_tensor_is_not_unpickled():
     dcp.save({"weight": Marker()}, checkpoint_id="checkpoint", no_dist=True)
     with pytest.raises(dcp.CheckpointException, match="not a tensor"):
         dcp.load({"weight": None}, storage_reader=CheckpointReader("checkpoint"), no_dist=True)
+
+
+class Attribute:
+    def __init__(self, owner, name):
+        self.arguments = owner, name
+
+    def __reduce__(self):
+        return getattr, self.arguments
+
+
+@pytest.mark.real
+def test_getattr_in_a_checkpoint_reaches_only_the_members_of_enums():
+    """Python 3.11.2 pickles a member as `getattr(Enum, name)`."""
+    metadata = pytest.importorskip("torch.distributed.checkpoint.metadata")
+    from executor.trainer.checkpoint_reader import CheckpointReader
+
+    def read(owner, name):
+        Path(".metadata").write_bytes(pickle.dumps(metadata.Metadata({}, Attribute(owner, name))))
+        return CheckpointReader(".").read_metadata().planner_data
+
+    enum = metadata._MEM_FORMAT_ENCODING
+    assert read(enum, "TORCH_CHANNELS_LAST") is enum.TORCH_CHANNELS_LAST
+    for owner, name in ((metadata.Metadata, "__init__"), (enum, "__new__"), ({"key": 1}, "key")):
+        with pytest.raises(pickle.UnpicklingError):
+            read(owner, name)
