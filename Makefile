@@ -6,8 +6,9 @@ VENV := .venv
 PY := $(VENV)/bin/python
 STAMPS := $(VENV)/.stamps
 DATA := data
-# TIER=quick or TIER=rest limits a target to that tier of tests. Loading the plugin for notebooks would take two seconds.
-TESTS = $(PY) -m pytest -p no:nbmake $(if $(TIER),--tier $(TIER)) $(if $(COSTS),--record-costs $(COSTS))
+# TIER=quick or TIER=rest limits a target to that tier of tests, and SLICE=1 to 8 leaves out the other slices.
+# Loading the plugin for notebooks would take two seconds.
+TESTS = $(PY) -m pytest -p no:nbmake $(if $(TIER),--tier $(TIER)) $(if $(SLICE),--slice $(SLICE)) $(if $(COSTS),--record-costs $(COSTS))
 PYTEST = $(TESTS) -n 2 --dist worksteal
 REAL = $(TESTS) --dist loadfile --no-loadscope-reorder -rsfE -m real
 # Most installed modules are never imported, so each is compiled at its first import, and kept.
@@ -30,7 +31,7 @@ DEVICE ?= $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),gpu,cpu)
 
 .PHONY: quickstart install install-real install-engines install-gpu install-system lock compiled uncompiled train train-cpu train-gpu
 .PHONY: test test-all test-rest test-fast test-essential test-real test-engines test-slurm test-pythons test-emulated test-compiled
-.PHONY: test-emulated-oldest test-costs test-faults check lint types unit notebooks bench bench-timed docs soak soak-tests soak-newest soak-verl soak-verl-oldest clean
+.PHONY: test-emulated-oldest test-costs test-faults snapshots check lint types unit notebooks bench bench-timed docs soak soak-tests soak-newest soak-verl soak-verl-oldest clean
 
 quickstart: $(STAMPS)/base  ## install, and search for the fastest setup of SkyRL's R2E-Gym recipe
 	$(PY) -m sim search skyrl_r2e_gym --keep concurrency --no-choices --candidates 8 --seeds 1 --fresh
@@ -97,17 +98,18 @@ $(STAMPS)/compiled: pyproject.toml | $(VENV)/bin/python
 	@mkdir -p $(STAMPS) && touch $@ $(STAMPS)/base
 
 # The numbers are budgets in CPU minutes. CONTRIBUTING.md says what each tier runs.
-test:  ## lint, every cheap test, the oracles, and one real run that learns; needs no root
+test:  ## lint, the tests that reach the most code a second, the oracles, and one real run that learns; needs no root
 	+@status=0; TIER=quick tools/stages.sh "make test:17" install install-engines test-fast+test-essential,lint || status=$$?; \
 	  $(HAS_ENGINES) || echo "$(LEFT_OUT)"; exit $$status
 
-test-all:  ## `make test`, and then all other tests outside soak, the types and a notebook
+test-all:  ## `make test`, and then all slices of the other tests, the types and the notebooks
 	+@$(MAKE) --no-print-directory test
 	+@$(MAKE) --no-print-directory test-rest
 
-test-rest:
-	+@TIER=rest tools/stages.sh "make test-rest:70" install,install-real+install-system \
-	  test-fast,test-engines+test-slurm,types,notebooks$(BESIDE)
+test-rest:  ## what `make test-all` adds to `make test`; with SLICE=N, what CI runs of that
+	+@TIER=rest tools/stages.sh "make test-rest:$(if $(SLICE),60,300)" install,install-real+install-system \
+	  test-fast,test-engines+test-slurm,types,notebooks$(BESIDE) || \
+	  { echo "To repeat these tests, run: make test-rest$(if $(SLICE), SLICE=$(SLICE))" >&2; exit 1; }
 
 test-fast: $(STAMPS)/dev  ## every test that needs no real engine
 	$(PYTEST) -rsfE -m "not real" tests
@@ -115,10 +117,14 @@ test-fast: $(STAMPS)/dev  ## every test that needs no real engine
 test-essential: $(STAMPS)/dev  ## the real tests of `make test`
 	if $(HAS_ENGINES); then $(REAL) --tier quick tests/real; fi
 
-test-costs: install-system $(STAMPS)/dev $(STAMPS)/real  ## run all tests, and choose the tiers anew by their cost
-	mkdir -p build && rm -f build/costs.jsonl
-	+@COSTS=build/costs.jsonl tools/stages.sh "make test-costs:110" test-fast,test-engines+test-slurm
-	$(PY) -m tests.support.tiers build/costs.jsonl
+test-costs: install-system $(STAMPS)/dev $(STAMPS)/real  ## measure all tests, or the files in ARGS, and choose their tiers
+	rm -rf build/costs
+	+@$(if $(ARGS),$(PYTEST) --record-costs build/costs $(ARGS), \
+	  COSTS=build/costs tools/stages.sh "make test-costs:320" test-fast,test-engines+test-slurm)
+	$(PY) -m tests.support.tiers.choosing build/costs
+
+snapshots: $(STAMPS)/dev  ## rewrite the snapshots of commands, after an intended change; then read their diff
+	LIBRA_TEST_WRITE_SNAPSHOTS=1 $(TESTS) tests/system/commands
 
 test-faults: install-system $(STAMPS)/dev $(STAMPS)/real  ## plant one-line faults in a copy, and see which tier catches each
 	$(PY) -m tools.planted_faults $(ARGS)
@@ -174,8 +180,10 @@ unit: $(STAMPS)/dev
 	$(PYTEST) --tier quick -m "not real" tests
 
 # A notebook that trains on real engines gets the time limit of the real tests, which only a hang reaches.
-notebooks: $(STAMPS)/dev  ## the first notebook; in soak, all
-	$(PY) -m pytest --nbmake --timeout 1800 --nbmake-timeout 1800 -q $(if $(LIBRA_SOAK),notebooks,$(wildcard notebooks/01_*.ipynb))
+NOTEBOOKS := $(sort $(wildcard notebooks/*.ipynb))
+notebooks: $(STAMPS)/dev  ## all notebooks; with SLICE=N, the first and the N-th
+	$(PY) -m pytest --nbmake --timeout 1800 --nbmake-timeout 1800 -q \
+	  $(if $(SLICE),$(sort $(firstword $(NOTEBOOKS)) $(word $(SLICE),$(NOTEBOOKS))),$(NOTEBOOKS))
 
 docs: $(STAMPS)/dev  ## the manual as a site in build/site; fails on a broken link
 	NO_MKDOCS_2_WARNING=1 $(PY) -m mkdocs build
