@@ -24,6 +24,7 @@ from libra.cost.serving.speculation import SpeculationConfig
 _STORED: Final = "benchmarks/data/h200"
 _DATA: Final = f"{_STORED}/whole_run"
 _DEFAULTS: Final = f"{_STORED}/at_2731f7b1"
+_LEARNING: Final = f"{_STORED}/at_d542fa87/train"
 _PAIRS: Final = (
     ("The defaults", "at_2731f7b1/e2e.json", "at_2731f7b1/trl.json"),
     (
@@ -170,7 +171,7 @@ def _ttft(kind: str, output_tokens: int) -> str:
 
 
 def _learning() -> dict[str, str]:
-    lines = (ROOT / _DATA / "make_train_eval.jsonl").read_text(encoding="utf-8").splitlines()
+    lines = (ROOT / _LEARNING / "eval.jsonl").read_text(encoding="utf-8").splitlines()
     first, *_, last = (json.loads(line)["reward_mean"] for line in lines)
     return {"reward_before": f"{first:.2f}", "reward_after": f"{last:.2f}"}
 

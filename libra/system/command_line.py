@@ -171,11 +171,6 @@ EXPERIMENTAL: Final = (
     Feature("Outside agents", "how-to/agents.md", "an outside agent trains on a GPU", ("record",)),
     Feature("Containers", "how-to/containers.md", "a job runs one of R2E-Gym's own images", ("images",)),
     Feature("Recording and routing inside verl", "how-to/verl.md", "a verl job is recorded on a GPU"),
-    Feature(
-        "The trainer's custom kernels",
-        "reference/trainer.md#kernels",
-        "a model learns with the kernels on a GPU",
-    ),
     Feature("Pace", "reference/mechanisms.md#pace", "Pace beats `built_in` in the benchmark", ("pace",)),
     Feature(
         "Overlap",
