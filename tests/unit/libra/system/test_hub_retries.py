@@ -35,6 +35,21 @@ def test_the_pause_grows_or_is_what_the_hub_asks_for(sleep):
 
 
 @pytest.mark.parametrize(
+    ("header", "pause_s"),
+    [
+        ('"api";r=0;t=200', 200),
+        ('"resolvers"; r=0; t=55', 55),
+        ('"api";r=7;t=290, "resolvers";r=0;t=30', 30),
+        ('"api";r=400;t=200', 1),
+        ('"api";r=0;t=0', 1),
+    ],
+)
+def test_a_spent_window_is_awaited(sleep, header, pause_s):
+    assert retried(mock.Mock(side_effect=[refusal(429, RateLimit=header), "file"])) == "file"
+    sleep.assert_called_once_with(pause_s)
+
+
+@pytest.mark.parametrize(
     ("error", "num_calls"), [(refusal(404), 1), (ConnectionError(), 1), (refusal(503), 7)]
 )
 def test_a_lasting_error_propagates(sleep, error, num_calls):
