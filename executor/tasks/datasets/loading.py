@@ -303,7 +303,7 @@ def read_rows(path: str | Path) -> Iterator[tuple[str, Row | BadRow]]:
             if isinstance(value, streams.Unreadable):
                 yield place, BadRow(value.reason)
             elif isinstance(value, dict):
-                yield place, Row(value, place, table.container)
+                yield place, Row(value, place, table.container, table.row_type)
             else:
                 yield place, BadRow("is not a JSON object")
 

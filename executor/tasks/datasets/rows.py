@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 
+from libra.system.tables.json_type import is_json, type_inside
 from libra.system.tables.names import find_name
 
 _MAX_COLUMNS_SHOWN: Final = 12
@@ -39,11 +40,17 @@ class Row:
         values: All column values, without validation.
         place: The row's file and line.
         container: The file format, such as "parquet", or "delimited" for CSV.
+
+    Args:
+        arrow_type: The type of a Parquet file's rows.
     """
 
-    __slots__ = ("_cells", "container", "place", "values")
+    __slots__ = ("_arrow_type", "_cells", "container", "place", "values")
 
-    def __init__(self, values: dict[str, Any], place: str = "", container: str = "") -> None:
+    def __init__(
+        self, values: dict[str, Any], place: str = "", container: str = "", arrow_type: Any = None
+    ) -> None:
+        self._arrow_type = arrow_type
         self._cells = self.values = values
         if container == "delimited":
             self.values = {name: _cell(text) for name, text in values.items()}
@@ -82,17 +89,24 @@ class Row:
     def nested(self, path: str) -> Any:
         """Return a column's value, decoding a list or dict that is stored as JSON or as a Python literal.
 
-        Null entries in Parquet dicts are removed, because Parquet gives every dict the keys of all rows.
+        Null entries in Parquet dicts are removed, because Parquet gives every dict the keys of all rows. Values
+        of the JSON type keep theirs.
 
         Raises:
             BadRow: If the column is missing.
         """
         value = self.value(path)
         return (
-            _without_nulls(value)
+            _without_nulls(value, self._type_at(path))
             if self.container == "parquet" and not isinstance(value, str)
             else _nested(value)
         )
+
+    def _type_at(self, path: str) -> Any:
+        kind = self._arrow_type
+        for name in path.split(".") if _key(path, self.values) is None else [path]:
+            kind = type_inside(kind, find_name(name, getattr(kind, "names", ())) or name)
+        return kind
 
     def texts(self, path: str) -> tuple[str, ...]:
         """Return a string or list column as a non-empty tuple of strings, or raise `BadRow`."""
@@ -158,10 +172,13 @@ def _nested(value: Any) -> Any:
     return value
 
 
-def _without_nulls(value: Any) -> Any:
+def _without_nulls(value: Any, kind: Any) -> Any:
+    if is_json(kind):
+        return value
     if isinstance(value, dict):
-        return {key: _without_nulls(each) for key, each in value.items() if each is not None}
-    return [_without_nulls(each) for each in value] if isinstance(value, list) else value
+        kept = (key for key in value if value[key] is not None)
+        return {key: _without_nulls(value[key], type_inside(kind, key)) for key in kept}
+    return [_without_nulls(each, type_inside(kind)) for each in value] if isinstance(value, list) else value
 
 
 def _text(value: Any, path: str, may_be_empty: bool) -> str:

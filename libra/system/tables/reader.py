@@ -22,6 +22,7 @@ from libra.core.errors import UserError
 from libra.system.tables import streams
 from libra.system.tables.delimited import Irregular, find_layout
 from libra.system.tables.delimited import csv_value as _cell
+from libra.system.tables.json_type import has_json, with_json_decoded
 from libra.system.tables.names import find_name, items_of, top_name, value_at
 from libra.system.tables.streams import BadRecord, Stream, Unreadable, binary, not_utf8, open_stream
 from libra.system.tables.table import Cells, Ints, Lines, Table, to_array, to_text
@@ -73,9 +74,16 @@ class TableFile:
         if self._layout is not None:
             return tuple(filter(None, self._layout.header))
         if self._stream.container == "parquet":
-            with self._parquet() as file:
-                return tuple(file.schema_arrow.names)
+            return tuple(self.row_type.names)
         return tuple(self.first) if isinstance(self.first, dict) else ()
+
+    @cached_property
+    def row_type(self) -> Any:
+        """The Arrow type of a Parquet file's rows, as a struct. Other formats have None."""
+        if self._stream.container != "parquet":
+            return None
+        with self._parquet() as file:
+            return pa.struct(file.schema_arrow)
 
     @cached_property
     def first(self) -> Any:
@@ -132,9 +140,10 @@ class TableFile:
         seen = dict.fromkeys(self.names)
         layout = self._layout
         is_nested = any(top_name(path, seen) != find_name(path, seen) for path in (columns or {}).values())
-        if is_nested or self._stream.container in ("json", "jsonl"):
+        found, fields = _match_columns(columns, seen), self.row_type or ()
+        reads_json = any(field.name in found.values() and has_json(field.type) for field in fields)
+        if is_nested or reads_json or self._stream.container in ("json", "jsonl"):
             return self._table(self._record_batches(columns, limit, seen), columns, seen, row_filter)
-        found = _match_columns(columns, seen)
         if layout is None:
             batches = _select_columns(
                 self._parquet_batches(sorted(set(found.values()))), found, limit, first=1
@@ -305,15 +314,23 @@ def _raw_cell(text: str) -> Any:
 
 
 def _records_of(batch: Any) -> list[Any]:
-    """Convert an Arrow batch to dicts, with `Unreadable` for rows that contain invalid UTF-8.
+    """Convert an Arrow batch to dicts, with `Unreadable` for rows that contain invalid UTF-8 or JSON.
 
     The batch is converted row by row only if it contains such text.
     """
     try:
-        return batch.to_pylist()
-    except UnicodeDecodeError as error:
+        records = batch.to_pylist()
+        for field in (each for each in batch.schema if has_json(each.type)):
+            for record in records:
+                record[field.name] = with_json_decoded(record[field.name], field.type)
+        return records
+    except (ValueError, RecursionError) as error:
         if batch.num_rows > 1:
             return [_records_of(batch.slice(i, 1))[0] for i in range(batch.num_rows)]
+        if isinstance(error, RecursionError):
+            return [Unreadable(streams.TOO_DEEP)]
+        if not isinstance(error, UnicodeDecodeError):
+            return [Unreadable(f"has a value that does not fit its column's type ({error})")]
         byte = f"byte {error.start + 1} of a text is 0x{error.object[error.start]:02x}"
         return [Unreadable(f"is not UTF-8 ({byte})")]
 
