@@ -55,7 +55,7 @@ from libra.job.findings.statement import job_lines, stated
 from libra.job.policies.requirements import ahead_limits, evaluation_limit
 from libra.job.resolved import Resolved
 from libra.job.runnable.fast_rollouts import fp8_keys
-from libra.job.runnable.rules import require_data
+from libra.job.runnable.rules import require_new_run
 from libra.record.manifest import package_versions
 from libra.system import atomic
 from libra.system.slurm import commands, script
@@ -97,7 +97,7 @@ def check(args: argparse.Namespace) -> int:
     importlib.import_module("executor.runtime.supervisor")  # Report any missing package early.
     root = run_root(args, resolved)
     if stored_config(root) is None:
-        require_data(resolved)
+        require_new_run(resolved)
     plan = make_plan(resolved, root)
     if plan.layout.on_gpus and (warning := _one_machine_warning(plan)):
         say(f"warning: {warning}")  # Printed first, because it explains why this machine may be rejected.

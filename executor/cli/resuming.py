@@ -14,7 +14,7 @@ from libra.config.reading.tree import dotted, leaves
 from libra.core.errors import RunFinished
 from libra.job.choices import is_chosen, recorded_choices
 from libra.job.resolved import Resolved
-from libra.job.runnable.rules import require_data
+from libra.job.runnable.rules import require_new_run
 
 _DERIVED: Final = ("cost.", "workload.simulated", "workload.limits", "workload.slots", "workload.evaluation")
 """Prefixes of the config keys that Libra derives. Their changes are reported only if the user set them."""
@@ -28,7 +28,7 @@ def check_folder(plan: RunPlan, root: Path, *, fresh: bool) -> None:
     """
     resolved = plan.resolved
     if fresh or stored_config(root) is None:
-        require_data(resolved)
+        require_new_run(resolved)
     try:
         RunFolder.check(root, resolved.tree(), fresh=fresh)
     except RunFinished as error:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from libra.config.launchers import abilities_of
+from libra.config.tasks.coding import R2EGymConfig
 from libra.config.unchecked import origin_at
 from libra.core.errors import Key, Location, UserError, changed
 from libra.cost.hardware import Model, find_model
@@ -268,16 +269,29 @@ def _check_task(resolved: Resolved) -> None:
         )
 
 
-def require_data(resolved: Resolved) -> None:
-    """Raise UserError if a task lacks its dataset, unless the job explicitly asks for generated toy problems."""
+def require_new_run(resolved: Resolved) -> None:
+    """Run the config checks from which a resumed run is exempt, raising UserError at the first failure."""
     for name, job in resolved.sources().items():
-        if job.spec.needs_data:
-            with in_source(name):
-                raise job.spec.error(
-                    "workload.environment.data_path",
-                    "is required; name the data set, or set workload.environment.num_tasks to train on generated "
-                    "tasks",
-                )
+        with in_source(name):
+            _check_has_data(job.spec)
+            _check_tests_stay_hidden(job.spec)
+
+
+def _check_has_data(spec: Spec) -> None:
+    if spec.needs_data:
+        raise spec.error(
+            "workload.environment.data_path",
+            "is required; name the data set, or set workload.environment.num_tasks to train on generated tasks",
+        )
+
+
+def _check_tests_stay_hidden(spec: Spec) -> None:
+    """A container runs the hidden tests beside the agent's files, which can keep a copy for a later turn."""
+    if isinstance(task := spec.task, R2EGymConfig) and task.stop_reward and task.backend != "local":
+        raise spec.error(
+            "workload.environment.stop_reward",
+            f"{task.stop_reward:g} lets an agent read the hidden tests with backend {task.backend}; leave it out",
+        )
 
 
 def _check_has_trainer(resolved: Resolved) -> None:

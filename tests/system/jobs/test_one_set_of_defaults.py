@@ -1,5 +1,6 @@
 """Each default is the right one, whichever other keys a job has."""
 
+import json
 import re
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from libra.core.errors import UserError
 from libra.job.resolve import REAL_RUN, resolve
 from sim.backend.config import SimConfig
 from tests.support.fake_run import plan_with
+from tests.support.scripted import repair_task, write_rows
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
@@ -201,6 +203,19 @@ def test_a_whole_check_refuses_a_job_without_data_as_its_run_would(tmp_path, cap
     (tmp_path / "job.yaml").write_text(str(real({"kind": "gsm8k"}) | COLOCATED))
     assert executor_main(["check", "job.yaml"]) == 2
     assert "workload.environment.data_path: is required" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("backend", ["apptainer", "docker"])
+def test_a_new_run_refuses_stop_reward_where_it_shows_the_hidden_tests(tmp_path, backend):
+    task = {"kind": "r2e_gym", "data_path": "d.jsonl", "stop_reward": 1.0}
+    repair_task(tmp_path)
+    rows = tmp_path / "d.jsonl"
+    write_rows(rows, [json.loads(rows.read_text()) | {"docker_image": "org/image"}])
+    with pytest.raises(
+        UserError, match=f"stop_reward: 1 lets an agent read the hidden tests with backend {backend}"
+    ):
+        check_folder(plan_with(tmp_path, task | {"backend": backend}), tmp_path / "run", fresh=False)
+    check_folder(plan_with(tmp_path, task), tmp_path / "run", fresh=False)
 
 
 def test_a_new_run_needs_data_unless_it_asks_for_generated_tasks(tmp_path):
