@@ -8,14 +8,14 @@ import sys
 from importlib import import_module
 
 from libra.system.fast_startup import start_quickly
-from libra.usercode.shadowing import ROOT, is_shadowed, module_command
+from libra.usercode.shadowing import is_shadowed, module_command
 
 
 def main() -> int:
     """Run the command line and return the exit status."""
     folders = [os.getcwd()]  # As with `python -m`, so that policy modules in this folder can be imported.
     if is_shadowed():
-        folders.insert(0, str(ROOT))
+        folders.insert(0, import_module("libra.system.import_paths").libra_folder())
         os.environ["PYTHONPATH"] = os.pathsep.join([*folders, *filter(None, [os.environ.get("PYTHONPATH")])])
     # Re-exec, because the executor's subprocesses import their parent's main module.
     if sys.argv[1:2] == ["executor"]:

@@ -24,7 +24,6 @@ from executor.storage.roots import default_root
 from executor.storage.run_folder import deleted_by_fresh, stored_config
 from executor.storage.run_state import Exit, RunState, request_stop
 from executor.system.error_text import first_line
-from executor.system.launchers.base import import_path
 from executor.system.launchers.local import guarded
 from libra.config.document import apply_overrides
 from libra.config.inputs import named_files, refuse_to_delete
@@ -50,6 +49,7 @@ from libra.job.sources.arguments import (
 from libra.job.sources.env_table import VARIABLES
 from libra.system.attempts import RUN_FILE
 from libra.system.hub_retries import retried
+from libra.system.import_paths import callers_variables
 from libra.system.outputs import has_mark
 from libra.system.secrets import remember_secrets
 from libra.system.slurm.jobs import require_slurm
@@ -363,8 +363,7 @@ def _run(argv: list[str], root: Path) -> None:
         UserError: If the command fails or is killed.
     """
     # A pickled function may import the caller's own modules.
-    paths = os.pathsep.join([import_path(), *map(os.path.abspath, sys.path)])
-    env = os.environ | {"PYTHONPATH": paths, "PYTHONUNBUFFERED": "1"}
+    env = os.environ | callers_variables() | {"PYTHONUNBUFFERED": "1"}
     last, num_interrupts = "", 0
     pipes: dict[str, Any] = {
         "stdin": subprocess.DEVNULL,

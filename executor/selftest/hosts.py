@@ -34,12 +34,13 @@ from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan
 from executor.startup.shared_files import mount_of
 from executor.system.clock import await_all
-from executor.system.launchers.base import Launcher, Node, Program, import_path, last_words
+from executor.system.launchers.base import Launcher, Node, Program, last_words
 from executor.system.launchers.containers import uses_container
 from libra.core.errors import ANOTHER_OUT, OUT, UserError
 from libra.cost.collectives import CollectiveConfig
 from libra.cost.hardware import GIB, Gpu, find_gpu
 from libra.system import atomic
+from libra.system.import_paths import import_path
 from libra.system.locks import take_lock
 
 _DISK_GIB: Final = 1.0
@@ -62,7 +63,8 @@ async def _open_site(site: Site) -> AsyncIterator[tuple[RunPlan, Launcher]]:
 
 
 async def _last_output_line(node: Node, argv: Sequence[str], log: Path) -> str:
-    process = await node.start(Program(f"a probe on {node.name}", argv, log, {"PYTHONPATH": import_path()}))
+    variables = {"PYTHONPATH": import_path(argv[0])}
+    process = await node.start(Program(f"a probe on {node.name}", argv, log, variables))
     try:
         if await process.wait():
             raise UserError(last_words(process).partition(" (log: ")[0])

@@ -13,12 +13,12 @@ import pytest
 
 import sim
 from executor.engines.http.metrics import read_cache
-from executor.system.launchers.base import import_path
 from libra.core import events as ev
 from libra.core.bookkeeping.entities import Replica
 from libra.core.ids import ReplicaStatus
 from libra.cost.hardware import find_model
 from libra.cost.serving.kv_cache import CacheGroups, KvCache
+from libra.system.import_paths import import_path
 from tests.support.vllm_cache_use import CACHE_BYTES, CASES
 
 pytestmark = pytest.mark.real

@@ -10,8 +10,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from executor.system.launchers.base import import_path
 from executor.trainer.checkpoint_metadata import write_facts
+from libra.system.import_paths import import_path
 from tests.support.fake_run import EXPERIMENT, write_model
 
 pytestmark = pytest.mark.real

@@ -10,11 +10,11 @@ from typing import Final
 
 from executor.startup.checks.memory import Verdict
 from executor.startup.plan import RunPlan
-from executor.system.launchers.base import import_path
 from executor.system.launchers.containers import uses_container
 from libra.config.executor.trainer import ESTIMATORS, LOSSES
 from libra.core.errors import UserError
 from libra.job.deriving.trainer import SECTION
+from libra.system.import_paths import import_path
 from libra.usercode.shadowing import module_command
 
 _NEEDS_GPU: Final = re.compile(r"cuda|nvidia|triton", re.IGNORECASE)
@@ -37,7 +37,7 @@ def try_plugins(plan: RunPlan) -> list[Verdict]:
     ]
     argv.append(str(plan.resolved.experiment.n_samples))
     try:
-        env = os.environ | {"PYTHONPATH": import_path()}
+        env = os.environ | {"PYTHONPATH": import_path(plan.config.trainer_python)}
         done = subprocess.run(argv, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=limit_s)
     except subprocess.TimeoutExpired:
         raise UserError(

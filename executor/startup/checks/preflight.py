@@ -486,7 +486,8 @@ async def check_kernels(plan: RunPlan, launcher: Launcher) -> list[Verdict]:
 async def _probe_gpu(plan: RunPlan, node: Node, log_path: Path) -> str:
     argv = module_command(plan.config.trainer_python, "executor.trainer.gpu_probe")
     argv += [str(plan.model_path)] * plan.trainer.fsdp
-    timeout_s, env = plan.config.engines.startup_timeout_s, rank_environment(0, 0, on_gpus=True)
+    timeout_s = plan.config.engines.startup_timeout_s
+    env = rank_environment(0, 0, on_gpus=True, python=plan.config.trainer_python)
     probe = await node.start(Program("the GPU probe", argv, log_path, env, (0,)))
     try:
         status = await asyncio.wait_for(probe.wait(), timeout_s)
@@ -546,7 +547,7 @@ async def check_collective(
         ranks: list[Process] = []
         for rank, (node, local_rank) in enumerate(places):
             name = f"probe on {node.name}" + (f" GPU {local_rank}" if on_gpus else "")
-            env = rank_environment(rank, local_rank, on_gpus)
+            env = rank_environment(rank, local_rank, on_gpus, plan.config.trainer_python)
             if times_links:  # These override the site's own variables and its nccl.conf.
                 env |= {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT,NET,P2P,SHM,ENV"}
                 env["NCCL_DEBUG_FILE"] = str(logs / f"nccl-{rank}.log")

@@ -8,13 +8,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from executor.system.launchers.base import Node, Program, import_path
+from executor.system.launchers.base import Node, Program
 from executor.system.launchers.containers import uses_container
 from libra.config.launchers import abilities_of
 from libra.core.errors import UserError
 from libra.job.resolved import Resolved
 from libra.job.runnable.vllm import Device, Installed, vllm_on_paper
 from libra.system.slurm.config import SlurmConfig, for_containers
+from libra.usercode.shadowing import ROOT
 
 _CONTAINER_START_TIMEOUT_S: Final = 1800.0
 """The container start timeout, which allows for downloading and unpacking the image."""
@@ -58,7 +59,7 @@ def device_mismatch(resolved: Resolved, installed: Installed | None) -> str:
 
 async def check_mounts(site: SlurmConfig, nodes: Sequence[Node], paths: Sequence[str]) -> None:
     """Raise UserError unless the job's container starts on every node and can read Libra's code and `paths`."""
-    libra = Path(import_path().partition(os.pathsep)[0]) / "libra"
+    libra = ROOT / "libra"
     with tempfile.TemporaryDirectory() as logs:
         looks = (_container_access_error(node, [str(libra), *paths], Path(logs, node.name)) for node in nodes)
         problems = await asyncio.gather(*looks, return_exceptions=True)

@@ -135,12 +135,6 @@ class Launcher(Protocol):
         ...
 
 
-def import_path() -> str:
-    """Return a PYTHONPATH that lets another interpreter import this copy of Libra, installed or not."""
-    root = str(Path(__file__).resolve().parents[3])
-    return os.pathsep.join(filter(None, (root, os.environ.get("PYTHONPATH"))))
-
-
 def thread_variables(count: int) -> dict[str, str]:
     """Return environment variables that give a CPU process `count` OpenMP threads.
 

@@ -24,11 +24,12 @@ from executor.system.clock import await_all, unless_silent
 from executor.system.launchers import guard
 from executor.system.launchers.agent import NOTICE
 from executor.system.launchers.allocation import AllocatedNode, Allocation
-from executor.system.launchers.base import NodeLost, Program, import_path
+from executor.system.launchers.base import NodeLost, Program
 from executor.system.launchers.containers import StepCommand, step_command
 from executor.system.launchers.local import ManagedProcess
 from libra.core.errors import Key, UserError
 from libra.core.ids import NodeId
+from libra.system.import_paths import import_path
 from libra.system.slurm.commands import ask
 from libra.system.slurm.config import SlurmConfig
 from libra.system.slurm.jobs import find_job
@@ -294,7 +295,7 @@ class SlurmNode:
         self.why_lost = self._cause = ""
         self._job_id, self._share, self._settings = job_id, share, settings
         self._inherited = step_environment(os.environ, settings.site.keep_env)
-        self._env = {"PYTHONPATH": import_path()}
+        self._env = {"PYTHONPATH": import_path(settings.python)}
         self._steps: list[SlurmStep] = []
         self._agent: ManagedProcess | None = None
         self._beating: asyncio.Task[None] | None = None

@@ -26,6 +26,7 @@ from executor.tasks.tools.result import CallFailed, EnvironmentFailed
 from executor.tasks.workers.channel import Channel, WorkerLost
 from executor.tasks.workers.frames import DRIVER_VARIABLE
 from libra.config.tasks.agent import AgentConfig
+from libra.system.import_paths import inherited_path, last_folders
 from libra.usercode.loading import is_file
 
 _IMPORT_S: Final = 600.0
@@ -71,13 +72,17 @@ class _ForkServer:
             await self.process.stop(_STOP_S)
 
 
+def _path_variables(argv: Sequence[str]) -> dict[str, str]:
+    return {"PYTHONPATH": inherited_path(argv[0])} if "PYTHONPATH" in os.environ else {}
+
+
 async def _start_here(argv: Sequence[str], log: Path, hidden: Collection[str]) -> _ForkServer:
     """Start a fork server on this node, without the environment variables in `hidden`."""
     inherited = {name: value for name, value in os.environ.items() if name not in hidden}
     ours, theirs = socket.socketpair()
     with ours, theirs:
         process = await ManagedProcess.start(
-            "agents", argv, {}, log, inherited=inherited, stdin=theirs.fileno()
+            "agents", argv, _path_variables(argv), log, inherited=inherited, stdin=theirs.fileno()
         )
         connection = await asyncio.open_connection(sock=ours.dup())
     return _ForkServer(process, Channel(connection, _MAX_REPORT_BYTES))
@@ -88,7 +93,8 @@ async def _start_on(
 ) -> _ForkServer:
     """Start a fork server on `node`, and wait for it to connect to `address`. Raises UserError if it does not."""
     async with call_from(address) as call:
-        process = await node.start(Program(f"agents {node.name}", argv, log, {DRIVER_VARIABLE: call.target}))
+        variables = _path_variables(argv) | {DRIVER_VARIABLE: call.target}
+        process = await node.start(Program(f"agents {node.name}", argv, log, variables))
         try:
             if (connection := await call.before(process.wait())) is None:
                 is_silent = process.returncode is None
@@ -224,6 +230,7 @@ class AgentRunner:
             "command": config.command,
             "folder": os.path.abspath(config.cwd_path),
             "path": None if config.interpreter_path else [*map(os.path.abspath, sys.path)],
+            "last_folders": last_folders(config.interpreter_path) if config.interpreter_path else [],
             "base_url": base_url,
             "variables": _variables(base_url, config.anthropic_variables),
             "hidden_variables": [name for name in hidden if name],

@@ -124,7 +124,8 @@ class _Server:
         for name in settings["hidden_variables"]:
             os.environ.pop(name, None)
         os.environ.update(settings["variables"])
-        sys.path[:] = [*map(os.path.abspath, settings["path"] or sys.path), settings["folder"]]
+        folders = [*(settings["path"] or sys.path), *settings["last_folders"], settings["folder"]]
+        sys.path[:] = map(os.path.abspath, folders)
         os.chdir(settings["folder"])
         if settings["command"]:
             return ""

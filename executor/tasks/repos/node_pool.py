@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.system.clock import cancel_all
-from executor.system.launchers.base import Launcher, Node, NodeLost, Program, import_path
+from executor.system.launchers.base import Launcher, Node, NodeLost, Program
 from executor.system.launchers.local import last_lines
 from executor.system.launchers.reverse_connection import Connection, address_seen_from, call_from
 from executor.tasks.repos.tasks import Files, RepairTask
@@ -32,6 +32,7 @@ from executor.tasks.workers.channel import Channel, WorkerLost
 from executor.tasks.workers.frames import DRIVER_VARIABLE
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
+from libra.system.import_paths import import_path
 
 _SERVER: Final = "executor.tasks.repos.node_server"
 _START_S: Final = 120.0

@@ -4,10 +4,12 @@ import json
 import shutil
 import subprocess
 import sys
+import tomllib
 import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.specifiers import SpecifierSet
 
 import libra
 from executor.cli.main import main as executor_main
@@ -17,6 +19,7 @@ from libra.config.reading import locating
 from libra.job.fleet import load_fleet
 from libra.record.host import code_hash
 from sim.cli.main import main
+from tests.support.other_pythons import NEWEST, OLDEST, python_of
 
 ROOT = Path(__file__).parents[3]
 TINY = ["--set", "total_steps=1", "--set", "batch_size=8", "--set", "workload.num_prompts=2"]
@@ -84,10 +87,39 @@ print(manual_page("reference/costs"), install_vllm(with_trainer=True), sep="\\n"
     assert Path(advice.split(" -r ")[1].split()[0]).is_file()
 
 
+@pytest.mark.parametrize("version", [OLDEST, NEWEST])
+def test_another_python_gets_the_wheel_but_not_the_packages_beside_it(site, tmp_path, version):
+    (site / "numpy.py").write_text("raise ImportError('built for another Python')")
+    script = """
+import os, subprocess, sys
+from libra.system.import_paths import import_path
+variables = os.environ | {"PYTHONPATH": import_path(sys.argv[1])}
+subprocess.run([sys.argv[1], *sys.argv[2:]], env=variables, check=True)
+"""
+    code = "import executor, libra.api, numpy, sim; print(executor.__file__, libra.__file__, sim.__file__)"
+    try:
+        files = python(site, tmp_path, "-c", script, python_of(version), "-c", code)
+        usage = python(site, tmp_path, "-c", script, python_of(version), "-m", "executor", "--help")
+    finally:
+        (site / "numpy.py").unlink()
+    assert files.split() == [f"{site}/{name}/__init__.py" for name in ("executor", "libra", "sim")]
+    assert "libra executor COMMAND" in usage
+
+
+def test_pip_admits_every_python_that_is_tested():
+    wanted = SpecifierSet(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["requires-python"])
+    assert all(each in wanted for each in (OLDEST, (ROOT / ".python-version").read_text().strip(), NEWEST))
+    assert "3.11" not in wanted
+    assert f"OTHER_PYTHONS := {OLDEST} {NEWEST}\n" in (ROOT / "Makefile").read_text()
+
+
 def test_messages_name_the_versions_that_make_installs():
     makefile = (ROOT / "Makefile").read_text()
     assert f"VLLM := {install_paths.CPU_VLLM}\n" in makefile
     assert f"GPU_PACKAGES := {install_paths.GPU_PACKAGES}\n" in makefile
+    assert (ROOT / ".python-version").read_text().strip() == "{}.{}".format(
+        *install_paths.NEWEST_ENGINE_PYTHON
+    )
 
 
 @pytest.mark.parametrize(("words", "status"), [(["--help"], 0), (["check", "train/compare_cpu"], 2)])

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from executor.monitoring import dashboards
-from executor.system.launchers.base import import_path
+from libra.system.import_paths import import_path
 from tests.support.fake_fleet import for_both, run_fake_fleet
 from tests.support.fake_run import FakeTrainer, run_fake
 
