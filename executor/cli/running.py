@@ -41,6 +41,7 @@ from executor.storage.run_folder import SOURCES, STATE_FILE, RunFolder
 from executor.storage.run_state import Exit, RunState
 from executor.system import liveness, progress
 from executor.system.launchers.allocation import Allocation
+from executor.tasks.workers.python_defaults import main_loop
 from libra.core.errors import Option, UserError
 from libra.core.ids import EndReason
 from libra.job.findings.statement import marks_of
@@ -111,7 +112,9 @@ def _run(args: argparse.Namespace) -> int:
         time_left_s=time_left_s,
         margin_s=plan.slurm.checkpoint_margin_s,
     )
-    ending = asyncio.run(_run_supervised(plan, allocation, root, supervisor, fresh=fresh))
+    ending = asyncio.run(
+        _run_supervised(plan, allocation, root, supervisor, fresh=fresh), loop_factory=main_loop
+    )
     _tell(ending, supervisor.state.first_error, root, getattr(args, "error_file", None))
     if ending.wants_allocation:
         go_on(job, plan.slurm.max_requeues, supervisor.state, root)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias, get_type_hints
 
 from libra.core.errors import UserError
+from libra.core.signatures import plain_signature
 from libra.policies.admission import Admission
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE
 from libra.policies.kv_aware import KvAware
@@ -76,7 +77,7 @@ def _entry(kind: str, role: Role, policy: type[Any]) -> tuple[tuple[Role, str], 
 
 def _requested_dependencies(policy: type[Any]) -> frozenset[str]:
     """Return the constructor's parameters after `config` and `rng` that are required or listed in `GIVEN`."""
-    parameters = list(inspect.signature(policy.__init__).parameters.values())[3:]
+    parameters = list(plain_signature(policy.__init__).parameters.values())[3:]
     return frozenset(p.name for p in parameters if p.name in GIVEN or p.default is inspect.Parameter.empty)
 
 

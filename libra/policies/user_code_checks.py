@@ -9,6 +9,7 @@ from numbers import Integral, Real
 from typing import Any, Final, TypeAlias, cast, get_args, get_origin, get_type_hints
 
 from libra.core.actions import Action
+from libra.core.signatures import plain_signature
 from libra.usercode.shadowing import PACKAGES
 
 _ACTIONS: Final = get_args(Action)
@@ -115,7 +116,7 @@ def check_callable(what: str, function: Any, parameters: str) -> None:
     if not callable(function):
         raise TypeError(f"{what} is {function!r:.60}; give a function of ({parameters})")
     if not takes(function, parameters):
-        found = inspect.signature(function, follow_wrapped=False)
+        found = plain_signature(function, follow_wrapped=False)
         raise TypeError(f"{what} takes {found}, but is called with ({parameters}); a method also needs self")
 
 
@@ -125,7 +126,7 @@ def takes(function: Any, parameters: str) -> bool:
     Returns True if its signature cannot be inspected.
     """
     try:
-        signature = inspect.signature(function, follow_wrapped=False)
+        signature = plain_signature(function, follow_wrapped=False)
     except (TypeError, ValueError):
         return True
     try:

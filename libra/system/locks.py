@@ -16,18 +16,34 @@ _NO_LOCKS: Final = frozenset({errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS, errno.E
 
 
 class HeldLock:
-    """An exclusive file lock held by this process, as returned by `take_lock`."""
+    """An exclusive file lock held by this process, as returned by `take_lock`.
+
+    A fork of the process does not hold it, so a user's process pool cannot keep a dead run's folder locked.
+    """
 
     __slots__ = ("_file",)
 
     def __init__(self, file: int) -> None:
         self._file: int | None = file
+        _held.add(self)
 
     def let_go(self) -> None:
         """Release the lock. Calling this again has no effect."""
         file, self._file = self._file, None
         if file is not None:
+            _held.discard(self)
             os.close(file)
+
+
+_held: Final[set[HeldLock]] = set()
+
+
+def _let_go_in_fork() -> None:
+    for lock in list(_held):
+        lock.let_go()
+
+
+os.register_at_fork(after_in_child=_let_go_in_fork)
 
 
 def take_lock(path: Path, mode: int = 0o666) -> HeldLock | None:

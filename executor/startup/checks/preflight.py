@@ -46,6 +46,7 @@ from executor.system.launchers.containers import uses_container
 from executor.system.launchers.network import check_host
 from executor.tasks.environments.base import Environment, Prepared, describe_error
 from executor.tasks.environments.deadline import OverdueError, await_in_time
+from executor.tasks.environments.in_driver import run_environments
 from executor.tasks.environments.lifetime import close_environment
 from executor.tasks.environments.mixed import parts_of
 from executor.tasks.prompts.chat import ChatTokens, import_tokenizers_only
@@ -182,7 +183,7 @@ def look_at_environment(environment: Environment) -> list[str]:
 
     Failures raise UserError.
     """
-    notes = by_source(parts_of(environment), lambda own: asyncio.run(_run_environment_preflight(own)))
+    notes = by_source(parts_of(environment), lambda own: run_environments(_run_environment_preflight(own)))
     return [about_source(line, name) for name, lines in notes.items() for line in lines]
 
 

@@ -4,7 +4,6 @@ Environments do not declare their answer format, so common formats are tried unt
 empty response.
 """
 
-import asyncio
 import inspect
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
@@ -15,6 +14,7 @@ from typing import Any, Final
 from executor.startup.plan import RunPlan
 from executor.startup.tasks import HostsPrograms
 from executor.tasks.environments.base import End, Environment, Observation, Task, ToolCall, call_tool
+from executor.tasks.environments.in_driver import run_environments
 from executor.tasks.environments.lifetime import (
     IS_TRIAL,
     OpenEpisodes,
@@ -267,7 +267,7 @@ class Trial:
             await self._open.close_all()
 
     def run[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run `work` in a new event loop, and then close the environment."""
+        """Run `work` on an event loop, and then close the environment."""
 
         async def closing() -> T:
             IS_TRIAL.set(True)
@@ -277,7 +277,7 @@ class Trial:
                 await self._open.close_all()
                 await close_environment(self.environment)
 
-        return asyncio.run(closing())
+        return run_environments(closing())
 
 
 def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:

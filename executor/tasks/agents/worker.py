@@ -78,6 +78,10 @@ def _exit(status: int) -> NoReturn:
     os._exit(status)
 
 
+def _unwind(number: int, _: Any) -> NoReturn:
+    sys.exit(128 + number)
+
+
 class _Server:
     def __init__(self) -> None:
         self._frames = runpy.run_path(str(Path(__file__).parents[1] / "workers/frames.py"))
@@ -89,6 +93,9 @@ class _Server:
             "descendants"
         ]
         self._faults = runpy.run_path(str(Path(__file__).parents[1] / "environments/faults.py"))
+        self._defaults = runpy.run_path(str(Path(__file__).parents[1] / "workers/python_defaults.py"))
+        self._defaults["apply"]()
+        self._loop_of_import: Any = None
         self._function: Any = None
         self._settings: dict[str, Any] = {}
 
@@ -131,11 +138,12 @@ class _Server:
             return ""
         if isinstance(function := _load(settings["source"], settings["attribute"]), str):
             return function
+        signatures = runpy.run_path(str(Path(__file__).parents[3] / "libra/core/signatures.py"))
         try:
-            inspect.signature(function).bind({}, "", "", **settings["kwargs"])
+            signatures["plain_signature"](function).bind({}, "", "", **settings["kwargs"])
         except TypeError as error:
             return f"it must take (row, base_url, api_key) and the keys of function_kwargs: {error}"
-        self._function = function
+        self._function, self._loop_of_import = function, self._defaults["held_loop"]()
         gc.freeze()  # Otherwise garbage collection would copy every page into every child.
         return ""
 
@@ -237,7 +245,8 @@ class _Server:
         self._driver.close()
         os.setpgid(0, 0)
         self._prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+        signal.signal(signal.SIGTERM, _unwind)
+        self._defaults["let_sigterm_end_forks"](lambda handler: handler is _unwind)
         signal.pthread_sigmask(signal.SIG_SETMASK, set())
         os.environ.update(dict.fromkeys(self._settings["key_variables"], request["key"]))
         row = pickle.loads(request["row"])
@@ -252,6 +261,8 @@ class _Server:
         atexit._clear()  # Exit handlers registered during the import belong to the server.
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
             numpy_random.seed()  # Unlike Python's `random`, NumPy is not reseeded after a fork.
+        if self._loop_of_import is not None:
+            self._defaults["adopt_loop"](self._loop_of_import)
         os.write(output.fileno(), json.dumps(self._call(row, request["key"])).encode())
         atexit._run_exitfuncs()
 
@@ -259,7 +270,9 @@ class _Server:
         try:
             value = self._function(row, self._settings["base_url"], key, **self._settings["kwargs"])
             if inspect.isawaitable(value):
-                value = importlib.import_module("asyncio").run(_awaited(value))
+                asyncio = importlib.import_module("asyncio")
+                with asyncio.Runner(loop_factory=self._defaults["main_loop"]) as runner:
+                    value = runner.run(_awaited(value))
         except SystemExit as error:
             failure = {"error": f"it called sys.exit({error.code!r})", "kind": self._faults["kind_of"](error)}
             return failure if error.code else {}

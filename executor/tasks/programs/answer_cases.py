@@ -1,9 +1,9 @@
 """A sandbox script that runs a program on test inputs and prints one JSON result line per case.
 
 The input is a JSON object with `code`, `function` (empty for a program that uses stdin and stdout), `given`
-(a text or argument list per case) and `case_limit_s`. Each result is `{"answer": ...}`, `{"error": "..."}` or
-`{"late": true}`. Each case runs in its own process, so cases cannot see each other's state. The script never
-receives the expected outputs, so the program cannot find them.
+(a text or argument list per case), `case_limit_s`, and `setup` (a statement to run first). Each result is
+`{"answer": ...}`, `{"error": "..."}` or `{"late": true}`. Each case runs in its own process, so cases cannot see each
+other's state. The script never receives the expected outputs, so the program cannot find them.
 
 A program runs as under `python main.py`, with a normal interpreter shutdown: threads are joined, `atexit`
 handlers run and files are flushed. A function also gets the names that LeetCode's starter code assumes, such
@@ -45,6 +45,7 @@ def main() -> int:
     with open(_FILE, "w", encoding="utf-8", errors="replace") as file:  # Tracebacks quote this file.
         file.write(job["code"])
     site.setquit()  # Define `exit` and `quit`, which -S omits.
+    exec(job["setup"])
     supplied = _supplied_names() if job["function"] else {}
     sys.stdout.write(READY)
     sys.stdout.flush()

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeGuard
 
 from executor.tasks.programs import answer_cases
+from executor.tasks.tools.python_tool import SET_DEFAULTS
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
 from executor.tasks.tools.sandbox import Sandbox
 from libra.core.ids import ToolStatus
@@ -98,6 +99,7 @@ async def judge(
         "function": function,
         "given": [case.given for case in cases],
         "case_limit_s": case_limit_s,
+        "setup": SET_DEFAULTS,
     }
     argv = (sys.executable, "-I", "-B", *(() if packages else ("-S",)), answer_cases.__file__)
     with long_integers():

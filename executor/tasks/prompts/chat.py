@@ -11,7 +11,6 @@ imported only when a tokenizer is loaded.
 import contextlib
 import copy
 import importlib
-import inspect
 import json
 import logging
 import re
@@ -31,6 +30,7 @@ from executor.tasks.prompts.dialects import Dialect, dialect_of
 from executor.tasks.prompts.tool_calls import INVALID
 from executor.tasks.prompts.written_calls import masked, without_thoughts
 from libra.core.errors import Key, UserError
+from libra.core.signatures import plain_signature
 
 NO_CHAT: Final = "set chat: false"
 _OR_DIALOGUE: Final = "(for some tasks, under dialogue)"
@@ -223,7 +223,7 @@ class ChatTokens:
 
     def is_reserved(self, name: str) -> bool:
         """Return whether a template variable name collides with an argument of `apply_chat_template`."""
-        arguments = inspect.signature(self._tokenizer.apply_chat_template).parameters
+        arguments = plain_signature(self._tokenizer.apply_chat_template).parameters
         return name in _OWN_OPTIONS or (name in arguments and name != "documents")
 
     @lru_cache(maxsize=16)  # noqa: B019 - as below

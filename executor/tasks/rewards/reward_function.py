@@ -26,6 +26,7 @@ import threading
 import traceback
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -33,6 +34,7 @@ from executor.system.clock import cancel_all
 from executor.tasks.environments.base import Task, describe_error
 from executor.tasks.environments.deadline import OverdueError, await_in_time
 from executor.tasks.environments.faults import STALLED, UNKNOWN, kind_of
+from executor.tasks.environments.in_driver import prepare_for_user_code
 from executor.tasks.prompts.written_calls import without_open_thought, without_thoughts
 from executor.tasks.rewards import worker
 from executor.tasks.rewards.groups import Completion, Schedule, trial_group
@@ -381,6 +383,7 @@ class _InThread:
     """A thread-based runner for a function that other processes cannot import, such as one in a notebook."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
+        prepare_for_user_code()
         self._function = function
         self.signature = signature_of(function)
         self.digest, self.place = identity(function)
@@ -413,7 +416,10 @@ def _in_daemon_thread(call: Callable[[], Any]) -> asyncio.Future[Any]:
     def work() -> None:
         if future.set_running_or_notify_cancel():
             try:
-                future.set_result(call())
+                with closing(asyncio.new_event_loop()) as loop:
+                    asyncio.set_event_loop(loop)  # For a function that calls `asyncio.get_event_loop()`.
+                    value = call()
+                future.set_result(value)
             except (StopIteration, SystemExit) as error:  # asyncio cannot propagate these.
                 future.set_exception(RuntimeError(repr(error)).with_traceback(error.__traceback__))
             except Exception as error:

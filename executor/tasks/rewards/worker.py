@@ -148,15 +148,14 @@ def _parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]
 
     The wrapper's own parameters win if they disagree on whether a call scores one response or a group.
     """
-    declared, own = inspect.signature(function).parameters, _own_parameters(function)
-    return declared if form_of(own) in ("", form_of(declared)) else own
+    from libra.core.signatures import plain_signature  # A worker finds Libra only at the end of this file.
 
-
-def _own_parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
+    declared = plain_signature(function).parameters
     try:
-        return inspect.signature(function, follow_wrapped=False).parameters
+        own = plain_signature(function, follow_wrapped=False).parameters
     except (TypeError, ValueError):
-        return {}
+        return declared
+    return declared if form_of(own) in ("", form_of(declared)) else own
 
 
 def _takes_all(parameters: Mapping[str, inspect.Parameter]) -> bool:
@@ -174,14 +173,14 @@ def _error_location(error: BaseException) -> str:
 
 
 class _Server:
-    def __init__(self) -> None:
+    def __init__(self, main_loop: Callable[[], Any]) -> None:
         from libra.usercode.reads import watching_reads
         from libra.usercode.snapshot import identity
 
         self._watching_reads, self._identity = watching_reads, identity
         self._kind_of = _run_file("environments/faults.py")["kind_of"]
         self._function: Any = None
-        self._loop: Any = None
+        self._main_loop = main_loop
 
     def load(self, greeting: tuple[list[str], str, str, str]) -> tuple[Any, ...] | str:
         """Import the function, and return its parameters, code hash and location, or an error message."""
@@ -202,8 +201,7 @@ class _Server:
                 group = GroupCall(self._function, arguments) if GROUP in arguments else None
                 value = self._function(**(group.arguments if group else arguments))
                 if inspect.isawaitable(value):
-                    self._loop = self._loop or importlib.import_module("asyncio").new_event_loop()
-                    value = self._loop.run_until_complete(value)
+                    value = self._main_loop().run_until_complete(value)
                 answer = group.answer(value) if group else scores_in(value)
             except BaseException as error:
                 how = self._kind_of(error), "".join(traceback.format_exception(error))
@@ -220,6 +218,8 @@ if __name__ in ("__main__", "__mp_main__"):  # `__mp_main__` is a process spawne
     # In a submitted job, this redirects imports to the job's copy of the code.
     importlib.import_module("libra")
     del sys.path[0]
-if __name__ == "__main__":
-    _server = _Server()
-    _run_file("workers/frames.py")["serve"](_server.load, _server.call)
+    _defaults = _run_file("workers/python_defaults.py")
+    _defaults["apply"]()
+    if __name__ == "__main__":
+        _server = _Server(_defaults["main_loop"])
+        _run_file("workers/frames.py")["serve"](_server.load, _server.call)

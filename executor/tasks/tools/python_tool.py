@@ -6,9 +6,12 @@ from pathlib import Path
 from executor.tasks.tools import calculator
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
+from executor.tasks.workers import python_defaults
 
 _BARE = ("-I", "-S", "-B")
 """Interpreter flags for a fast, isolated start: no site packages, user settings, environment or bytecode files."""
+SET_DEFAULTS = f"exec({Path(python_defaults.__file__).read_text('utf-8') + 'apply()'!r}, {{}})"
+"""A statement that applies `python_defaults` in a sandbox, which cannot see Libra's files."""
 _LOADER = """
 def load():
     import os, site, sys
@@ -40,7 +43,7 @@ async def run_python(sandbox: Sandbox, code: str, *, stdin: str = "", packages: 
     options = ("-I", "-B") if packages else _BARE
     source = code.encode("utf-8", "replace")
     # Run unbuffered, so that output is not lost if the program is killed.
-    argv = (sys.executable, *options, "-u", "-c", _LOADER, str(len(source)))
+    argv = (sys.executable, *options, "-u", "-c", SET_DEFAULTS + _LOADER, str(len(source)))
     return await sandbox.run(argv, stdin=source + stdin.encode("utf-8", "replace"), folder=True)
 
 

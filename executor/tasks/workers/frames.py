@@ -88,6 +88,8 @@ def serve(start: Callable[[Any], Any], answer: Callable[[Any], Any]) -> None:
         answer: Takes each later request, and returns the reply.
     """
     with connect() as connection, contextlib.suppress(ConnectionError, EOFError):
+        # A fork that outlived this worker would hide its death from the driver.
+        os.register_at_fork(after_in_child=connection.close)
         handle = start
         while True:
             request_id, body = receive_frame(connection)

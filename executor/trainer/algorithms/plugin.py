@@ -1,10 +1,10 @@
 """Loading and calling of user-defined advantage estimators and losses."""
 
-import inspect
 from collections.abc import Callable
 from typing import Any
 
 from libra.core.errors import Function, UserError
+from libra.core.signatures import plain_signature
 from libra.policies.guard import described
 from libra.usercode.loading import load_module, module_name
 
@@ -27,7 +27,7 @@ class Plugin:
         if not callable(function):
             raise self.error("is not a function; name one")
         self.function: Callable[..., Any] = function
-        signature = inspect.signature(function)
+        signature = plain_signature(function)
         takes_all = any(each.kind is each.VAR_KEYWORD for each in signature.parameters.values())
         self._wanted = [each for each in offered if takes_all or each in signature.parameters]
         try:
