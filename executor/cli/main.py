@@ -27,7 +27,7 @@ from libra.usercode import submitted as _submitted
 
 _EXTRA = frozenset(
     {"aiohttp", "prometheus_client", "torch", "megatron", "transformers", "tokenizers", "huggingface_hub"}
-    | {"safetensors", "math_verify", "tensorboardX"}
+    | {"safetensors", "math_verify", "tensorboardX", "jinja2"}
 )
 """The import names of the packages that the `executor` extra installs."""
 

@@ -99,6 +99,8 @@ class ChatTokens:
             raise UserError(f"model {path}: no such folder; name a folder with a model and its tokenizer")
         from transformers import AutoTokenizer  # pyright: ignore[reportMissingImports]
 
+        # Without torch it may be missing, and every chat template would then seem to refuse its messages.
+        importlib.import_module("jinja2")
         try:
             tokenizer = AutoTokenizer.from_pretrained(path, local_files_only=True)
         except Exception as error:  # A corrupt file can raise any exception.
