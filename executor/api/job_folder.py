@@ -8,11 +8,12 @@ from typing import Final, Self
 
 from executor.storage.run_state import RunState
 from libra.core.errors import UserError
+from libra.migrations.snapshots import has_bytecode
 from libra.system import atomic
 from libra.system.attempts import ATTEMPTS, LOCK_FILE
 from libra.system.locks import take_lock
 from libra.system.outputs import is_unedited, keep_numbered, remember
-from libra.usercode.snapshot import SUFFIX
+from libra.usercode.snapshot import LISTING_SUFFIX, SUFFIX
 
 _BACKUP_FOLDER: Final = ".earlier"
 
@@ -65,9 +66,9 @@ class JobFolder:
         return has_attempts or RunState.read(self.root) != self._state
 
     def write(self, files: Mapping[str, bytes]) -> None:
-        """Write files to the staging folder. Pickled functions are owner-only, since they may contain an API key."""
+        """Write files to the staging folder. Snapshots are owner-only, since they may contain an API key."""
         for name, content in files.items():
-            atomic.write_file(self.draft / name, content, private=name.endswith(SUFFIX))
+            atomic.write_file(self.draft / name, content, private=name.endswith((SUFFIX, LISTING_SUFFIX)))
 
     def install(self) -> None:
         """Move the staged files into place, backing up any replaced files for `undo`."""
@@ -87,6 +88,19 @@ class JobFolder:
         if self.path in self._created and self.root in self._created:
             self.install()
             self._installed = []
+
+    def keep_source(self) -> None:
+        """Exempt from `undo` each installed snapshot that holds as source what the replaced one held as bytecode.
+
+        A finished run then replays under any Python. The replaced snapshot is kept under a numbered name.
+        """
+        for earlier in sorted((self.draft / _BACKUP_FOLDER).glob(f"*{SUFFIX}")):
+            if has_bytecode(earlier.read_bytes()) and not has_bytecode(
+                (self.path / earlier.name).read_bytes()
+            ):
+                keep_numbered(earlier, self.path, "held bytecode instead of source")
+                names = earlier.name, earlier.stem + LISTING_SUFFIX
+                self._installed = [name for name in self._installed if name not in names]
 
     def undo(self) -> None:
         """Roll back `install`, unless another call is using the run folder."""

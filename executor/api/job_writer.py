@@ -7,12 +7,12 @@ import json
 import keyword
 import math
 import os
+import pickle
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from numbers import Real
 from pathlib import Path
-from pickle import PicklingError
 from typing import Any, Final, cast
 
 import pandas as pd
@@ -32,7 +32,7 @@ from libra.core.errors import Function, Key, Location, Part, Subject, UserError,
 from libra.job.planned_file import absolute_yaml
 from libra.job.resolved import origins_of
 from libra.migrations.tree import value_of
-from libra.usercode.snapshot import identity, pickled
+from libra.usercode.snapshot import SUFFIX, capture, identity
 
 _SURPRISING_TRL_DEFAULTS: Final = (
     "num_train_epochs", "per_device_train_batch_size", "num_generations", "max_completion_length",
@@ -466,15 +466,15 @@ def _store(
     name = getattr(getattr(function, "func", function), "__name__", unnamed)
     if not name.isidentifier() or keyword.iskeyword(name) or f"{name}.pickle" in files:
         name = spare
-    try:
-        files[f"{name}.pickle"], module = pickled(function)
-    except PicklingError as error:
+    snapshot = capture({getattr(function, "__name__", type(function).__name__): function})
+    if not snapshot.can_travel:
         raise UserError(
-            f"{role}: {name} cannot be sent to another process ({error}); create that object inside the "
+            f"{role}: {name} cannot be sent to another process ({snapshot.problem}); create that object inside the "
             "function, or define both at the top level of another file and give 'file.py:function'"
-        ) from None
-    if module:
-        notes.append(f"note: {name} gets a copy of its {module}, which training does not update")
+        )
+    files |= snapshot.files(name + SUFFIX, pickle.dumps(snapshot.saved(0)))
+    if snapshot.model:
+        notes.append(f"note: {name} gets a copy of its {snapshot.model}, which training does not update")
     source = f"{name} = _pickle.loads(_Path(__file__).with_name('{name}.pickle').read_bytes())\n"
     files[file] = files.get(file, _HEAD) + source.encode()
     return f"{file}:{name}"

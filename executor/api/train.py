@@ -324,6 +324,7 @@ def _start(folder: JobFolder, given: Iterable[str], backend: str, *, fresh: bool
     except RunFinished as error:
         if error.difference:
             raise
+        folder.keep_source()
         folder.undo()  # Keep the finished run's original job files.
         _say(f"{root}: this run is finished already; fresh=True would train it again")
     return trained

@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -9,12 +10,19 @@ from typing import Any, Final
 from executor.runtime.changes import changed_since_finished, check_resume
 from executor.runtime.fresh import check_fresh
 from executor.startup.plan import RunPlan
-from executor.storage.run_folder import RunFolder, run_finished, stored_config, with_new_defaults
+from executor.storage.run_folder import (
+    RunFolder,
+    read_run_file,
+    run_finished,
+    stored_config,
+    with_new_defaults,
+)
 from libra.config.reading.tree import dotted, leaves
 from libra.core.errors import RunFinished
 from libra.job.choices import is_chosen, recorded_choices
 from libra.job.resolved import Resolved
 from libra.job.runnable.rules import require_data
+from libra.migrations.run_folder import unchecked_code_note
 
 _DERIVED: Final = ("cost.", "workload.simulated", "workload.limits", "workload.slots", "workload.evaluation")
 """Prefixes of the config keys that Libra derives. Their changes are reported only if the user set them."""
@@ -29,6 +37,9 @@ def check_folder(plan: RunPlan, root: Path, *, fresh: bool) -> None:
     resolved = plan.resolved
     if fresh or stored_config(root) is None:
         require_data(resolved)
+    own_roles = [role for role, chosen in resolved.policies.items() if chosen.entry.is_own]
+    if not fresh and (note := unchecked_code_note(read_run_file(root) or {}, own_roles)):
+        sys.stderr.write(f"{note}\n")
     try:
         RunFolder.check(root, resolved.tree(), fresh=fresh)
     except RunFinished as error:

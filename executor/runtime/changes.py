@@ -41,11 +41,11 @@ from executor.trainer.checkpoint_metadata import MODEL_FILES
 from executor.trainer.models.shape import TOKENIZER_PREFIXES, base_digest, small_files
 from libra.core.errors import ANOTHER_OUT, UserError
 from libra.job.resolved import hash_tree
-from libra.migrations.hashes import differs, is_comparable
-from libra.migrations.run_folder import EARLIER_CONFIG, sampling_of
+from libra.migrations.hashes import differs, to_store
+from libra.migrations.run_folder import EARLIER_CONFIG, sampling_of, stored_policies
 from libra.record.learning import EVAL_FILE, curve_of, read_curve
+from libra.usercode.bytecode import PYTHON
 from libra.usercode.reads import digest_of
-from libra.usercode.snapshot import PYTHON
 from libra.usercode.sources import source_digests as code_of
 from libra.workloads.mix import under_source
 from libra.workloads.table import AGENT_COLUMNS
@@ -131,8 +131,9 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
     curves = _curves_before(known, entry, folder.root)
     if plan.splits.held_out is not None:
         warnings += _choose_curve(_evaluation(plan, entry, now.model), curves, folder)
-    digests = _reward_digests(plan) or known.get("rewards")
-    folder.store({"rewards": digests, "inputs": now._asdict(), "curves": curves, "python": PYTHON}, warnings)
+    digests = to_store(_reward_digests(plan)) or known.get("rewards")
+    inputs, curves = now._replace(training=to_store(now.training))._asdict(), list(map(to_store, curves))
+    folder.store({"rewards": digests, "inputs": inputs, "curves": curves, "python": PYTHON}, warnings)
     return [f"warning: {each}" for each in (*of_data, *warnings)]
 
 
@@ -282,15 +283,7 @@ def _earlier_config(known: _Values) -> _Values:
 
 def _inputs_before(known: _Values, entry: EnvironmentEntry | None, checkpoint: Path | None) -> _Inputs:
     if known.get("inputs"):
-        inputs = _Inputs(*(known["inputs"][name] for name in _Inputs._fields))
-        if known.get("python") == PYTHON or not any(
-            name.startswith("the code in ") for name in inputs.training
-        ):
-            return inputs
-        # Hashes of loaded code differ between versions of Python, so the hashes of its source files decide.
-        return inputs._replace(
-            training={name: each for name, each in inputs.training.items() if not is_comparable(each)}
-        )
+        return _Inputs(*(known["inputs"][name] for name in _Inputs._fields))
     if not known.get("done") and checkpoint is None:
         return _Inputs({}, {}, {})
     config = _earlier_config(known)
@@ -377,7 +370,7 @@ def _changed_rewards(plan: RunPlan, known: _Values) -> str:
 
 def _first_job_difference(plan: RunPlan, known: _Values) -> str:
     """Describe a difference from a finished run in rewards, data, steps or scheduling policies, or return ""."""
-    resolved, recorded = plan.resolved, known.get("policies", {})
+    resolved, recorded = plan.resolved, stored_policies(known)
     if changed := _changed_rewards(plan, known):
         return f"another reward {changed}"
     if known.get("tasks") not in (None, fingerprint(plan.environment.tasks)):

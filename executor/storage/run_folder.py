@@ -49,6 +49,7 @@ from libra.migrations.run_folder import (
     format_fields,
     migrated_run,
     sampling_of,
+    stored_policies,
     without_stored_secrets,
 )
 from libra.migrations.tree import put, value_of
@@ -218,7 +219,9 @@ class RunFolder:
             elif known is not None:
                 folder._check_identity(known, config)
                 before = known.get("policies", {})
-                roles = edited(before) if edited else [r for r in policies if before.get(r) != policies[r]]
+                roles = [role for role in policies if before.get(role) != policies[role]]
+                if edited:
+                    roles = edited(stored_policies(known))
                 folder.warnings = [*known.get("warnings", ()), *folder._code_changes(known, roles, code)]
                 folder.sampling = sampling_of(known)
                 # The planner's last plan was for the previous GPUs.

@@ -28,6 +28,7 @@ from libra.job.policies.sections import kind_key, section_key
 from libra.job.problem import planning_problem
 from libra.job.router_files import HistoryPaths, history_paths
 from libra.job.spec import Spec
+from libra.migrations.hashes import differs
 from libra.migrations.tree import put
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.guard import described
@@ -38,7 +39,8 @@ from libra.policies.replanning.splitter import Splitter
 from libra.policies.start_ahead import StartAhead
 from libra.record.manifest import config_sha256
 from libra.system.secrets import without_secrets
-from libra.usercode.digest import code_of, digests_of
+from libra.usercode.digest import code_of
+from libra.usercode.snapshot import identity
 from libra.workloads.environment import episode_slots
 from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.mix import MixWorkload
@@ -312,10 +314,10 @@ def _source_hash(entry: PolicyEntry) -> str:
 
 def _policy_code_changed(entry: PolicyEntry, recorded: str) -> bool:
     """Return whether a policy's code differs from the recorded hash, of its loaded code or of its source text."""
-    if recorded == policy_hash(entry) or (entry.is_own and recorded in digests_of(entry.policy)[1:]):
+    if recorded == policy_hash(entry) or (entry.is_own and not differs(recorded, identity(entry.policy)[0])):
         return False
     try:
-        return recorded != _source_hash(entry)
+        return not recorded.startswith(_source_hash(entry))
     except UserError:
         return True
 

@@ -1,6 +1,6 @@
 """Upgrades a training run's `run.json`, and reads the step and evaluation logs of earlier releases."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -12,6 +12,7 @@ from libra.migrations.config import (
     kept_defaults,
     migrated,
 )
+from libra.migrations.hashes import migrated_hash, migrated_hashes, other_python
 from libra.system.secrets import remember_secrets, without_secrets
 
 KEPT_DEFAULTS: Final = "kept_defaults"
@@ -85,9 +86,46 @@ def migrated_run(stored: Mapping[str, Any], path: Path) -> dict[str, Any]:
     if kept := kept_defaults(stored["config"], version):
         known[KEPT_DEFAULTS] = list(dict.fromkeys([*stored.get(KEPT_DEFAULTS, ()), *kept]))
     known.pop(EARLIER_CONFIG, None)
+    known |= _with_migrated_hashes(stored)
     if (stored.get(_VERSION) or 1) == 1 and not stored.get("inputs"):
         known[EARLIER_CONFIG] = migrated(stored.get(EARLIER_CONFIG, stored["config"]), version)
     return known
+
+
+def _with_migrated_hashes(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of `run.json` that have hashes of the user's functions, in the current format."""
+    python, found = stored.get("python") or "", dict[str, Any]()
+    if stored.get("rewards"):
+        found["rewards"] = migrated_hashes(stored["rewards"], python)
+    if stored.get("inputs"):
+        found["inputs"] = {
+            **stored["inputs"],
+            "training": migrated_hashes(stored["inputs"]["training"], python),
+        }
+    if stored.get("curves"):
+        found["curves"] = [migrated_hashes(each, python) for each in stored["curves"]]
+    return found
+
+
+def stored_policies(known: Mapping[str, Any]) -> dict[str, str]:
+    """Return the hashes of a run's policies by role, given its `run.json`. Use only those of the user's policies."""
+    policies: Mapping[str, str] = known.get("policies") or {}
+    return {role: migrated_hash(digest, known.get("python") or "") for role, digest in policies.items()}
+
+
+def unchecked_code_note(known: Mapping[str, Any], own_roles: Collection[str]) -> str:
+    """Return a note that names the code of which a run has only hashes of another Python's bytecode, or ""."""
+    policies = stored_policies(known)
+    hashes: dict[str, Any] = {f"the {role} policy": policies.get(role) for role in own_roles}
+    hashes |= {f"the reward {label}": each for label, each in dict(known.get("rewards") or {}).items()}
+    hashes |= known["inputs"]["training"] if known.get("inputs") else {}
+    unchecked = {name: python for name, each in hashes.items() if (python := other_python(each))}
+    if not unchecked:
+        return ""
+    return (
+        f"note: the run knows {' and '.join(unchecked)} only by bytecode of {max(unchecked.values())}, so the "
+        "present code is taken to be the same"
+    )
 
 
 def changed_weights(metrics: Mapping[str, Any]) -> bool:

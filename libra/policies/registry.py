@@ -26,9 +26,10 @@ from libra.policies.routing.load_balance import LoadBalance, VerlRouter
 from libra.policies.routing.srpt import Srpt
 from libra.policies.train_loop import TrainLoop
 from libra.policies.user_code_checks import place_of, takes
-from libra.usercode.classes import is_importable, load_class
+from libra.usercode.classes import load_class
 from libra.usercode.loading import config_class
 from libra.usercode.pickling import with_hints
+from libra.usercode.portable import is_importable
 from libra.usercode.snapshot import is_saved, load_saved
 
 Role: TypeAlias = Literal["admission", "training", "planning", "routing", "recovery"]

@@ -28,7 +28,7 @@ REPORT_INDEX: Final = ".libra-report.json"
 HINTS_FILE: Final = ".libra-hints.json"
 """A cache of what other settings and layouts would gain for a run."""
 
-_SIDECAR_FILES: Final = (POLICIES_FILE, HINTS_FILE, "host.json", "summary.json")
+_SIDECAR_FILES: Final = (POLICIES_FILE, "policies.py.txt", HINTS_FILE, "host.json", "summary.json")
 _HISTORY_FORMAT: Final = b'"libra evidence '
 """The marker near the start of every trajectory history file."""
 

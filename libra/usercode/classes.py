@@ -12,9 +12,10 @@ from typing import Any, Final
 
 from libra.core.errors import UserError
 from libra.system.secrets import without_secrets
-from libra.usercode.digest import MAIN, code_of
+from libra.usercode.digest import code_of
 from libra.usercode.edits import remember
 from libra.usercode.loading import is_file, load_module, module_name
+from libra.usercode.portable import MAIN
 
 _import_time_digests: Final[dict[str, str]] = {}
 """The import-time digest of each class whose user modules were all first imported by Libra, by class name."""
@@ -72,11 +73,6 @@ def is_as_imported(name: str, digest: str) -> bool:
     already loaded before that import.
     """
     return _import_time_digests.get(name) == digest
-
-
-def is_importable(cls: type[Any]) -> bool:
-    """Return whether a class is importable from its module, unlike a copy or a class in `__main__`."""
-    return cls.__module__ not in MAIN and getattr(sys.modules.get(cls.__module__), cls.__name__, None) is cls
 
 
 def _classes_in(module: ModuleType) -> str:

@@ -6,13 +6,15 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib.machinery import SourceFileLoader
-from importlib.util import cache_from_source, resolve_name
+from importlib.util import cache_from_source, decode_source, resolve_name
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, cast
 
 from libra.core.errors import warn_caller
-from libra.usercode.digest import code_of, nested_code
+from libra.usercode.bytecode import nested_code
+from libra.usercode.digest import code_of
+from libra.usercode.function_source import keep_text
 from libra.usercode.sources import imports_in, is_users_file
 
 
@@ -72,6 +74,8 @@ def remember(name: str) -> None:
     if _is_tracked(name):
         return
     source = _read(Path(file))
+    with suppress(SyntaxError, ValueError):
+        keep_text(file, decode_source(source or b""))
     imports = frozenset(_imports(source or b"", module.__package__))
     _loaded[name] = _Loaded(
         module.__spec__, Path(file), source if _matches_loaded_code(source, module) else None, imports

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Pickles user code with cloudpickle, so that the copy behaves like the original.
+"""Pickles user code with the modules that it uses, so that the copy behaves like the original.
 
 Code from a notebook or script is always pickled by value. Code from a module is pickled by reference, unless
 the caller passes that module to `dumps`.
@@ -10,77 +10,65 @@ import dataclasses
 import functools
 import inspect
 import io
-import marshal
 import pickle
 import sys
 from collections import deque
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from importlib import import_module
-from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, Final, get_type_hints
-
-import cloudpickle
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, Final, NamedTuple, get_type_hints
 
 from libra.core.errors import UserError
-from libra.usercode.classes import is_importable
-from libra.usercode.digest import (
-    MAIN,
-    Code,
-    can_copy,
-    code_of,
-    copied_modules,
-    is_model,
-    loaded_class,
-    nested_code,
-    process_name,
-)
+from libra.migrations.bytecode_hashes import has_hash
+from libra.usercode.bytecode import usage_of
+from libra.usercode.declarations import annotations_of
+from libra.usercode.digest import Code, code_of, copied_modules
+from libra.usercode.lazy_imports import global_value
 from libra.usercode.loading import load_module, source_of
+from libra.usercode.portable import Call, SourcePickler, closure_of
+from libra.usercode.values import can_copy, is_model, loaded_class, process_name
 
 _CACHED_FUNCTION: Final[Any] = type(functools.cache(len))
-_NOT_COPIED: Final = ("__builtins__", "__loader__", "__spec__")
+_NOT_COPIED: Final = ("__builtins__", "__loader__", "__spec__", "__annotate__", "__annotations__")
 
 
-@dataclasses.dataclass(eq=False)
-class Call:
-    """A deferred call that unpickles as the result of `function(*arguments)`."""
+class Dump(NamedTuple):
+    """A pickle of user code.
 
-    function: Any
-    arguments: tuple[Any, ...]
+    Attributes:
+        model: The class name of the first torch model in it, or "".
+        copied: The functions and classes that it holds by value.
+    """
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return self.function, self.arguments
+    content: bytes = b""
+    model: str = ""
+    copied: Sequence[Any] = ()
 
 
-def dumps(
-    content: tuple[list[Any], Any], codes: Sequence[Code], modules: Sequence[ModuleType]
-) -> tuple[bytes, str]:
+def dumps(content: tuple[list[Any], Any], codes: Sequence[Code], modules: Sequence[ModuleType]) -> Dump:
     """Pickle user classes or functions for another process.
 
     Args:
         content: The objects to pickle, and any other data to store with them.
         codes: The hash and dependencies of each object.
-        modules: The modules to pickle by value.
-
-    Returns:
-        The pickle, and the class name of the first torch model in it, or "".
+        modules: The modules to pickle by value, with their loaded submodules.
 
     Raises:
         PicklingError: If an object cannot be pickled. The message names its variable if possible.
     """
     stream = io.BytesIO()
-    pickler = _Pickler(stream, codes, modules)
-    with ExitStack() as stack:
-        for module in modules:
-            if module.__name__ not in cloudpickle.list_registry_pickle_by_value():
-                cloudpickle.register_pickle_by_value(module)
-                stack.callback(cloudpickle.unregister_pickle_by_value, module)
-        try:
-            pickler.dump(Call(with_hints, (content, list(pickler.hints()))))
-        except Exception as error:  # Unpicklable objects can raise any exception.
-            variable = _variable_holding(pickler.last_object, content[0], codes)
-            raise pickle.PicklingError(" ".join(f"{variable}{error}".split())) from error
-    return stream.getvalue(), pickler.first_model
+    prefixes = tuple(f"{module.__name__}." for module in modules)
+    submodules = [
+        module for name, module in list(sys.modules.items()) if module and name.startswith(prefixes)
+    ]
+    pickler = _Pickler(stream, codes, [*modules, *submodules])
+    try:
+        pickler.dump(Call(with_hints, (content, list(pickler.hints()))))
+    except Exception as error:  # Unpicklable objects can raise any exception.
+        variable = _variable_holding(pickler.last_object, content[0], codes)
+        raise pickle.PicklingError(" ".join(f"{variable}{error}".split())) from error
+    return Dump(stream.getvalue(), pickler.first_model, pickler.copied)
 
 
 def loads(pickled: bytes) -> Any:
@@ -94,22 +82,22 @@ def with_hints(content: Any, hints: Sequence[tuple[Any, dict[str, Any]]]) -> Any
         for name in inspect.get_annotations(owner):
             owner.__annotations__[name] = types[name]
         for field in dataclasses.fields(owner) if dataclasses.is_dataclass(owner) else ():
-            field.type = types[field.name]
+            field.type = types.get(field.name, field.type)
     return content
 
 
-class _Pickler(cloudpickle.Pickler):
+class _Pickler(SourcePickler):
     """A pickler that copies user modules, so that each copy's functions still share its global variables.
 
     Globals that cannot be copied, such as API clients, locks and models, are imported on unpickling instead.
     """
 
     def __init__(self, file: io.BytesIO, codes: Sequence[Code], modules: Sequence[ModuleType]) -> None:
-        super().__init__(file)
+        super().__init__(file, {module.__name__ for module in modules})
         self.first_model = ""
         self.last_object: Any = None
-        self._codes, self._names = codes, {*MAIN, *(module.__name__ for module in modules)}
-        self._scopes = {id(vars(module)) for module in modules}
+        self._codes = codes
+        self._module_scopes = {id(vars(module)) for module in modules}
         self._blanks: dict[int, Call] = {}
         self._imported: dict[int, tuple[str, str, str]] = {}
 
@@ -119,13 +107,13 @@ class _Pickler(cloudpickle.Pickler):
         The receiving process lacks the names needed to resolve string annotations.
         """
         for cls in (cls for code in self._codes for cls in code.classes):
-            if cls.__module__ not in self._names and is_importable(cls):
+            if not self.is_copied(cls):
                 continue
             with suppress(NameError):  # Nothing reads annotations that cannot be resolved.
                 if dataclasses.is_dataclass(cls):
                     yield cls, get_type_hints(cls, include_extras=True)
-                if "config" in getattr(vars(cls).get("__init__"), "__annotations__", ()):
-                    yield cls.__init__, get_type_hints(cls.__init__, include_extras=True)
+                if inspect.isfunction(init := vars(cls).get("__init__")) and "config" in annotations_of(init):
+                    yield init, get_type_hints(init, include_extras=True)
 
     def persistent_id(self, obj: Any) -> Any:
         """Return (module source, variable name, hash) if `obj` is an uncopyable global, otherwise None.
@@ -135,47 +123,32 @@ class _Pickler(cloudpickle.Pickler):
         return self._imported.get(id(obj))
 
     def reducer_override(self, obj: Any) -> Any:
-        """Customize the pickling of objects that cloudpickle would not reproduce faithfully."""
+        """Customize the pickling of modules, models and the objects that each process has for itself."""
         self.last_object = obj
-        if obj is dataclasses.MISSING:  # This sentinel is compared by identity.
-            return getattr, (dataclasses, "MISSING")
         if name := process_name(obj):
             return getattr, (Call(import_module, name[:1]), name[1])
-        if isinstance(obj, CodeType):  # cloudpickle drops the file name, which tracebacks should show.
-            return marshal.loads, (marshal.dumps(obj),)
-        if isinstance(obj, functools.cached_property):
-            return functools.cached_property, (obj.func,), {"attrname": obj.attrname}
-        if isinstance(obj, _CACHED_FUNCTION) and (
-            obj.__module__ in self._names or "<locals>" in obj.__qualname__
-        ):
-            return cached, (obj.__wrapped__, obj.cache_parameters())
-        if isinstance(obj, ModuleType) and (blank := self._empty_module_for(vars(obj))):
-            members = {name: value for name, value in vars(obj).items() if name not in _NOT_COPIED}
-            self._choose_imports(vars(obj), members)
+        if isinstance(obj, ModuleType) and (blank := self._empty_module_for(scope := vars(obj))):
+            members = {name: global_value(scope, name) for name in list(scope) if name not in _NOT_COPIED}
+            self._choose_imports(scope, members)
             return with_hints, (blank, ()), members
+        if isinstance(obj, _CACHED_FUNCTION) and self.is_copied(obj):
+            return cached, (obj.__wrapped__, obj.cache_parameters())
         if is_model(obj):
             self.first_model = self.first_model or type(obj).__name__
         if isinstance(obj, loaded_class("transformers.modeling_utils", "PreTrainedModel")):
             return _new_model, (type(obj), obj.config), obj.__getstate__()
-        reduced: Any = super().reducer_override(obj)
-        if isinstance(obj, FunctionType) and isinstance(reduced, tuple):
-            return self._function(obj, *reduced)
-        if isinstance(reduced, tuple) and reduced[0].__name__.startswith("_make_skeleton"):
-            # Drop cloudpickle's tracking id, or unpickling in this process would overwrite the live class.
-            build, (*arguments, _, extra), *rest = reduced
-            return build, (*arguments, None, extra), *rest
-        return reduced
+        return super().reducer_override(obj)
 
-    def _function(self, function: FunctionType, build: Any, arguments: Any, state: Any, *rest: Any) -> Any:
-        scope, used = function.__globals__, state[1]["__globals__"]
-        if any({"globals", "eval"}.intersection(each.co_names) for each in nested_code(function.__code__)):
-            used |= self._reads(scope)
+    def globals_of(self, function: FunctionType) -> tuple[Any, dict[str, Any]]:
+        """Return the globals of the module's copy if the function's module is copied, and the variables to set."""
+        target, variables = super().globals_of(function)
+        scope = function.__globals__
+        if usage_of(function.__code__).reads_any_global:
+            variables |= self._reads(scope)
         if blank := self._empty_module_for(scope):
-            code, header, *others = arguments
-            used |= header
-            arguments = code, Call(vars, (blank,)), *others
-            self._choose_imports(scope, used)
-        return build, arguments, state, *rest
+            target = Call(vars, (blank,))
+            self._choose_imports(scope, variables)
+        return target, variables
 
     def _empty_module_for(self, scope: dict[str, Any]) -> Call | None:
         """Return a placeholder that unpickles as an empty module, to be filled with the globals in `scope`.
@@ -184,7 +157,7 @@ class _Pickler(cloudpickle.Pickler):
         """
         name = scope.get("__name__", "")
         is_copy = name in copied_modules and getattr(sys.modules.get(name), "__dict__", None) is not scope
-        if is_copy or id(scope) in self._scopes:
+        if is_copy or id(scope) in self._module_scopes:
             return self._blanks.setdefault(id(scope), Call(ModuleType, (name,)))
         return None
 
@@ -203,7 +176,7 @@ class _Unpickler(pickle.Unpickler):
     def persistent_load(self, pid: Any) -> Any:
         source, name, digest = pid
         value = getattr(load_module(source), name, None)
-        if digest and code_of(value).digest != digest:
+        if digest and not has_hash(value, digest):
             raise UserError(
                 f"{source}: {name} cannot be pickled, and is no longer what importing that module gives; make the "
                 "change in the file and restart Python, or create that object where it is used"
@@ -255,8 +228,7 @@ def _variable_holding(target: Any, objects: list[Any], codes: Sequence[Code]) ->
 def _parts(name: str, value: Any) -> list[tuple[str, Any]]:
     """Return the objects that `value` references, each with an expression that accesses it."""
     if isinstance(value, FunctionType):
-        with suppress(ValueError):  # A closure variable is not assigned yet.
-            return list(inspect.getclosurevars(value).nonlocals.items())
+        return list(closure_of(value).items())
     if isinstance(value, MethodType):
         return [("self", value.__self__), (name, value.__func__)]
     if isinstance(value, functools.partial):

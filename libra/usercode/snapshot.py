@@ -1,8 +1,8 @@
-"""Snapshots of the user's classes and functions as loaded in memory: their hashes and pickled copies.
+"""Snapshots of the user's classes and functions as loaded in memory: their hashes, source text and data.
 
-Snapshots carry user code to simulations and jobs, and reveal code changes on resume. Another process restores
-one by importing the user's modules, so that they behave normally. If the imported code or values differ from
-the snapshot, it uses the pickled copies instead.
+Snapshots carry user code to simulations and jobs, under any version of Python, and reveal code changes on resume.
+Another process restores one by importing the user's modules, so that they behave normally. If the imported code or
+values differ from the snapshot, it uses the pickled copies instead.
 """
 
 import pickle
@@ -10,23 +10,26 @@ import pickletools
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import UserError
-from libra.migrations.hashes import joined_forms
-from libra.migrations.pickles import has_unversioned_bytecode
+from libra.migrations.bytecode_hashes import earlier_hashes, has_hash
+from libra.migrations.snapshots import SNAPSHOT_VERSION, check_bytecode, migrated_snapshot
 from libra.usercode.classes import check_may_load
-from libra.usercode.digest import code_of, copied_modules, digests_of, innermost
+from libra.usercode.digest import code_of, copied_modules, innermost
+from libra.usercode.listing import listing_of
 from libra.usercode.loading import load_module, source_of
-from libra.usercode.pickling import Call, dumps, loads
+from libra.usercode.pickling import Dump, dumps, loads
+from libra.usercode.portable import Call
 
 SUFFIX: Final = ".pickle"
-PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
+LISTING_SUFFIX: Final = ".py.txt"
+"""The suffix of the file beside a snapshot's pickle that shows its code to a person."""
 _captured: Final[dict[int, tuple[object, str]]] = {}
-"""The objects that this process has restored from files, each with its digest at capture time, by `id`."""
+"""The objects that this process has restored from files, each with its hash forms at capture time, by `id`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +37,7 @@ class Snapshot:
     """User classes or functions that were pickled together, so that shared objects stay shared.
 
     Attributes:
+        hashes: The forms of each object's code hash, as `identity` returns them.
         modules: The names of the user modules that the objects use.
         sources: The file path or name from which to load each module.
         by_import: A pickle of the objects that refers to those modules by name, or empty if unavailable.
@@ -41,11 +45,11 @@ class Snapshot:
         by_value: A pickle of the objects with copies of the modules, or empty if pickling failed.
         problem: Why `by_value` could not be created.
         model: The class name of a torch model in `by_value`, or "".
-        python: The Python minor version that wrote the pickles, or "" if unknown.
+        listing: The code in `by_value`, as a text for people.
     """
 
     names: tuple[str, ...]
-    digests: tuple[str, ...]
+    hashes: tuple[str, ...]
     modules: tuple[str, ...]
     sources: tuple[str, ...]
     by_import: bytes
@@ -53,7 +57,12 @@ class Snapshot:
     by_value: bytes
     problem: str
     model: str
-    python: str = ""
+    listing: str = field(default="", compare=False)
+
+    @property
+    def digests(self) -> tuple[str, ...]:
+        """The code hash of each object."""
+        return tuple(each.split()[0] for each in self.hashes)
 
     @property
     def can_travel(self) -> bool:
@@ -62,12 +71,16 @@ class Snapshot:
 
     def copies(self) -> list[Any]:
         """Return new copies of the objects that share no data with the originals. Requires `by_value`."""
-        self._check_python(self.by_value)
         return loads(self.by_value)[0]
 
     def saved(self, index: int) -> Call:
         """Return a picklable placeholder that unpickles as the captured object at `index`."""
-        return Call(_restored, (asdict(self), index))
+        return Call(_restored, ({**asdict(self), "listing": "", "version": SNAPSHOT_VERSION}, index))
+
+    def files(self, name: str, content: bytes) -> dict[str, bytes]:
+        """Return the files to write, by name, for a pickle `name` that holds `saved` placeholders."""
+        listing = {name.removesuffix(SUFFIX) + LISTING_SUFFIX: self.listing.encode(errors="replace")}
+        return {name: content} | (listing if self.listing else {})
 
     def restore(self) -> list[Any]:
         """Return the captured objects, importing them if their code is unchanged, else unpickling copies.
@@ -76,7 +89,6 @@ class Snapshot:
             UserError: If neither way works. A corrupt pickle may raise any exception.
         """
         load = loads if len(self.names) == 1 else _load_once
-        self._check_python(self.by_import)
         loaded = {name for name in self.modules if name in sys.modules and name not in copied_modules}
         with suppress(Exception, SystemExit):  # Edited files may fail in any way.
             for source in self.sources if self.by_import else ():
@@ -89,7 +101,6 @@ class Snapshot:
                 f"pickled ({self.problem}); make the change in the file and restart Python, or create that object "
                 "where it is used"
             )
-        self._check_python(self.by_value)
         copied_modules.update(set(self.modules) - loaded)
         objects, imported = load(self.by_value)
         sys.modules.update({name: module for name, module in imported.items() if name not in loaded})
@@ -101,21 +112,7 @@ class Snapshot:
         return objects
 
     def _is_expected(self, objects: list[Any]) -> bool:
-        return all(old in digests_of(each) for old, each in zip(self.expected, objects, strict=True))
-
-    def _check_python(self, pickled: bytes) -> None:
-        """Reject bytecode of another or an unknown Python version, which would load but then crash."""
-        # `dumps` stores bytecode with marshal.
-        if self.python != PYTHON and b"marshal" in pickled:
-            raise _other_python(self.names[0], self.python)
-
-
-def _other_python(name: object, python: str) -> UserError:
-    writer = f"Python {python}" if python else "an unknown version of Python"
-    return UserError(
-        f"{name}: was saved by {writer}, and this is Python {PYTHON}; run the script or notebook that defines it "
-        "again, or save the code in a file and name it as file.py:NAME"
-    )
+        return all(has_hash(each, old) for old, each in zip(self.expected, objects, strict=True))
 
 
 def capture(objects: Mapping[str, Any]) -> Snapshot:
@@ -126,47 +123,46 @@ def capture(objects: Mapping[str, Any]) -> Snapshot:
     modules = list(
         {**{module.__name__: module for code in codes for module in code.modules}, **imported}.values()
     )
-    by_import, by_value, problem, model = b"", b"", "", ""
-    digests = expected = tuple(code.digest for code in codes)
+    by_import, by_value, problem = b"", Dump(), ""
+    hashes = tuple(
+        " ".join([code.digest, *earlier_hashes(each)]) for each, code in zip(content, codes, strict=True)
+    )
+    expected = tuple(code.digest for code in codes)
     try:
-        by_value, model = dumps((content, imported), codes, modules)
+        by_value = dumps((content, imported), codes, modules)
     except pickle.PicklingError as error:
         problem = str(error)
     with suppress(Exception):  # A pickle may also fail to load.
         if modules:
-            pickled, _ = dumps((content, {}), codes, [])
+            pickled = dumps((content, {}), codes, []).content
             by_import, expected = pickled, tuple(code_of(each).digest for each in loads(pickled)[0])
-    names = tuple(module.__name__ for module in modules)
-    sources = tuple(source_of(vars(each)) for each in modules)
     return Snapshot(
-        tuple(objects), digests, names, sources, by_import, expected, by_value, problem, model, PYTHON
+        tuple(objects),
+        hashes,
+        tuple(module.__name__ for module in modules),
+        tuple(source_of(vars(each)) for each in modules),
+        by_import,
+        expected,
+        by_value.content,
+        problem,
+        by_value.model,
+        listing_of(by_value.copied, codes),
     )
 
 
-def pickled(function: Any) -> tuple[bytes, str]:
-    """Pickle a function, and return the bytes and the class name of any torch model that they contain.
-
-    Raises:
-        PicklingError: If the function cannot be sent to another process.
-    """
-    snapshot = capture({getattr(function, "__name__", type(function).__name__): function})
-    if not snapshot.can_travel:
-        raise pickle.PicklingError(snapshot.problem)
-    return pickle.dumps(snapshot.saved(0)), snapshot.model
-
-
 def identity(function: Any) -> tuple[str, str]:
-    """Return the code hash of a function or class, and the `file:line` of its definition if known.
+    """Return the forms of the code hash of a function or class, and the `file:line` of its definition if known.
 
-    An object restored from a snapshot keeps the hash stored in that snapshot. Compare two hashes with
-    `libra.migrations.hashes.differs`.
+    An object restored from a snapshot keeps the hash stored in that snapshot. Compare the result with a stored hash
+    by `differs`, and store it by `to_store`, both of `libra.migrations.hashes`.
     """
-    digests = digests_of(function)
     if id(function) in _captured:
-        digests[0] = _captured[id(function)][1]
+        forms = _captured[id(function)][1]
+    else:
+        forms = " ".join([code_of(function).digest, *earlier_hashes(function)])
     inner = innermost(function)
     code = getattr(inner, "__code__", None) or getattr(type(inner).__call__, "__code__", None)
-    return joined_forms(digests), f"{code.co_filename}:{code.co_firstlineno}" if code else ""
+    return forms, f"{code.co_filename}:{code.co_firstlineno}" if code else ""
 
 
 def is_saved(name: str) -> bool:
@@ -183,8 +179,7 @@ def load_saved(file: Path, then: Callable[[Any], Any] = lambda content: content)
     check_may_load(str(file))
     try:
         content = file.read_bytes()
-        if has_unversioned_bytecode(content):
-            raise _other_python(file, "")
+        check_bytecode(content, file)
         return then(pickle.loads(content))
     except UserError:
         raise
@@ -206,9 +201,9 @@ def _restored(fields: dict[str, Any], index: int) -> Any:
 
     Saved pickles refer to this function by name, so do not rename it.
     """
-    snapshot = Snapshot(**fields)
+    snapshot = Snapshot(**migrated_snapshot(fields))
     found = snapshot.restore()[index]
-    _captured[id(found)] = found, snapshot.digests[index]
+    _captured[id(found)] = found, snapshot.hashes[index]
     return found
 
 

@@ -16,11 +16,14 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from libra.migrations.hashes import FROM_SOURCE, earlier_file_hash, earlier_text, forms_of_job_file
 from libra.usercode.loading import is_file
 from libra.usercode.shadowing import PACKAGES, ROOT
 from libra.usercode.submitted import as_submitted
+from libra.usercode.syntax import parsed, syntax_hash
 
 _MODULE: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
+_HASH_LINE: Final = re.compile(r"^# (\S.*)$", re.MULTILINE)
 _STDLIB = Path(sysconfig.get_path("stdlib")).resolve()
 """The standard library's folder. It is resolved at import, because the first `sysconfig` call opens files
 that would otherwise be tracked as reads.
@@ -41,7 +44,7 @@ def is_users_file(file: str | None) -> bool:
 def imports_in(source: bytes) -> Iterator[tuple[int, str]]:
     """Yield (relative import level, name) for each module that the source code may import."""
     with suppress(SyntaxError, ValueError):  # The error is reported when the file is loaded.
-        for node in ast.walk(ast.parse(source)):
+        for node in ast.walk(parsed(source)):
             if isinstance(node, ast.Import):
                 yield from ((0, alias.name) for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
@@ -75,14 +78,15 @@ def source_digests(names: Iterable[str], *more_folders: Path) -> dict[str, str |
     The keys are labels such as "the code in agent.py".
     """
     by_name: dict[str, list[bytes]] = {}
+    digests: dict[str, str | None] = {}
     for file in files_behind([name.rpartition(":")[0] for name in names if ":" in name], *more_folders):
-        if code := _code(file):
-            kind = "snapshot" if file.parent.suffix == ".job" else "code"
-            by_name.setdefault(f"the {kind} in {file.name}", []).append(code)
-    return {
-        name: hashlib.sha256(b"".join(sorted(codes))).hexdigest()[:16]
-        for name, codes in sorted(by_name.items())
-    }
+        if file.parent.suffix != ".job":
+            by_name.setdefault(f"the code in {file.name}", []).append(_source(file))
+        elif functions := _HASH_LINE.findall(_source(file).decode(errors="replace")):
+            # `executor.train` generates these files, which only load snapshots and list their hashes.
+            digests[f"the snapshot in {file.name}"] = forms_of_job_file(functions)
+    digests |= {name: digest for name, sources in by_name.items() if (digest := _files_digest(sources))}
+    return dict(sorted(digests.items()))
 
 
 def _files_of(module: str, folders: Iterable[Path]) -> Iterator[Path]:
@@ -101,19 +105,28 @@ def _source(file: Path) -> bytes:
         return b""
 
 
-def _code(file: Path) -> bytes:
-    """Return a file's code without comments, docstrings and formatting, or its raw source if it does not parse."""
-    source = _source(file)
-    if file.parent.suffix == ".job":  # `executor.train` generates these files, which only load snapshots.
-        return b"".join(re.findall(rb"# snapshot:\w+", source))
-    try:
-        tree = ast.parse(source)
-    except (SyntaxError, ValueError):  # An agent may use the syntax of a newer Python.
-        return source
+def _files_digest(sources: list[bytes]) -> str:
+    """Hash files without their comments, docstrings and formatting. Return "" if they have no code."""
+    hashes: list[str] = []
+    texts: list[bytes] = []
+    for source in sources:
+        try:
+            tree = _without_docstrings(parsed(source))
+        except (SyntaxError, ValueError):  # An agent may use the syntax of a newer Python.
+            hashes.append(source.hex())
+            texts.append(source)
+        else:
+            hashes += [syntax_hash(tree)] if tree.body else []
+            texts.append(earlier_text(tree))
+    digest = hashlib.sha256(" ".join(sorted(hashes)).encode()).hexdigest()[:16]
+    return f"{digest}{FROM_SOURCE} {earlier_file_hash(texts)}" if hashes else ""
+
+
+def _without_docstrings(tree: ast.Module) -> ast.Module:
     for node in ast.walk(tree):
         if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
             node.body = [each for each in node.body if not _is_bare_constant(each)]
-    return ast.unparse(tree).encode(errors="replace")
+    return tree
 
 
 def _is_bare_constant(statement: ast.stmt) -> bool:

@@ -33,6 +33,7 @@ from libra.policies.recovery import Recovery, RecoveryConfig
 from libra.policies.registry import BUILT_IN, PolicyEntry, Role, find_policy
 from libra.policies.user_code_checks import place_of, place_of_class
 from libra.usercode.digest import code_of
+from libra.usercode.lazy_imports import global_value
 from libra.usercode.loading import located
 from libra.workloads.mix import MixedSource
 from libra.workloads.shaping.groups import group_of
@@ -470,7 +471,7 @@ def _shared_state(entries: list[PolicyEntry]) -> dict[str, object]:
             values = {f"{cls.__name__}.{key}": value for key, value in vars(cls).items() if key[:2] != "__"}
             for method in filter(inspect.isfunction, vars(cls).values()):
                 used = method.__globals__.keys() & _names_in(method.__code__)
-                values |= {f"the global {key}": method.__globals__[key] for key in sorted(used)}
+                values |= {f"the global {key}": global_value(method.__globals__, key) for key in sorted(used)}
             state |= {key: repr(value) for key, value in values.items()}
         state[f"data in the module of {entry.policy.__name__}"] = code.digest
     return state

@@ -48,8 +48,12 @@ def source_hash() -> str:
 
 
 def software_hash(source: str) -> str:
-    """Combine the hash of Libra's source with the versions of Python and the numerical libraries."""
-    return hashlib.sha256(f"{source}{package_versions()}".encode()).hexdigest()
+    """Combine the hash of Libra's source with the versions of the numerical libraries.
+
+    The version of Python does not count, because simulations give the same records on all of them.
+    """
+    libraries = {name: version for name, version in package_versions().items() if name != "python"}
+    return hashlib.sha256(f"{source}{libraries}".encode()).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from libra.core.errors import UserError
 from libra.job.loading.steps import name_of
 from libra.job.resolved import Resolved, hash_tree, policy_hash
 from libra.job.sources.arguments import cell_name
+from libra.migrations.hashes import other_python
 from libra.record.host import code_hash
 from libra.record.versions import VERSION_KEY
 from libra.usercode.reads import digest_of, watching_reads
@@ -124,7 +125,10 @@ def first_difference(found: Mapping[str, Any], described: Mapping[str, Any]) -> 
     # Ignore paths that only one side has, which may be the same file in a moved project.
     known, present = ({**each.get("policies", {}), **each.get("files", {})} for each in (before, now))
     edited = (name for name, digest in present.items() if known.get(name, digest) != digest)
-    name = next(edited, "") or _first_change(before.get("settings", {}), now["settings"])
+    name = next(edited, "")
+    if python := other_python(known.get(name)):
+        return f"{name} has no source, and is known only by bytecode of {python}"
+    name = name or _first_change(before.get("settings", {}), now["settings"])
     return name and f"{name} has changed"
 
 

@@ -12,7 +12,8 @@ from libra.core.actions import Action
 from libra.core.errors import UserError
 from libra.policies.registry import PolicyEntry
 from libra.policies.start_ahead import AheadLimits
-from libra.usercode.digest import code_of, nested_code
+from libra.usercode.bytecode import nested_code
+from libra.usercode.digest import code_of
 
 _SUPPORTED_ACTIONS: Final = frozenset({"SubmitTurn", "SetTimer", "EvictTrajectory"})
 _OPTIONAL: Final = {

@@ -19,7 +19,8 @@ from libra.system import atomic
 from libra.usercode.classes import is_as_imported, load_class
 from libra.usercode.digest import code_of
 from libra.usercode.loading import located, module_name
-from libra.usercode.pickling import Call, with_hints
+from libra.usercode.pickling import with_hints
+from libra.usercode.portable import Call
 from libra.usercode.snapshot import SUFFIX, Snapshot, capture, is_saved, load_saved
 
 Key: TypeAlias = tuple[Role, str]
@@ -128,8 +129,8 @@ def move_to_files(document: Document, folder: Path, *, by_hash: bool) -> dict[st
     """
     files: dict[str, bytes] = {}
 
-    def move(key: str, name: str, content: bytes) -> None:
-        files[name] = content
+    def move(key: str, name: str, snapshot: Snapshot, content: bytes) -> None:
+        files.update(snapshot.files(name, content))
         class_name = value_at(document, key).rpartition(":")[2]
         document.replace(key, f"{folder.resolve() / name}:{class_name}", origin_at(document, key))
 
@@ -139,13 +140,18 @@ def move_to_files(document: Document, folder: Path, *, by_hash: bool) -> dict[st
         check_can_travel(policies.snapshot)
         for role, kind in policies:
             name = policies.file_name((role, kind)) if by_hash else f"{role}-policy{SUFFIX}"
-            move(f"{section_key(role)}.{kind_key(role)}", name, policies.pickled((role, kind)))
+            move(
+                f"{section_key(role)}.{kind_key(role)}",
+                name,
+                policies.snapshot,
+                policies.pickled((role, kind)),
+            )
     for key in (f"{each}.environment.kind" for each in workload_keys(document)):
         if snapshot := _environment(document, key):
             check_can_travel(snapshot)
             # The sources of a mix need files of their own.
             version = f"-{snapshot.digests[0][:12]}" if by_hash or source_places(document) else ""
-            move(key, f"environment{version}{SUFFIX}", pickle.dumps(snapshot.saved(0)))
+            move(key, f"environment{version}{SUFFIX}", snapshot, pickle.dumps(snapshot.saved(0)))
     return files
 
 
@@ -163,7 +169,10 @@ def spare_copies(document: Document) -> tuple[dict[str, str], dict[str, bytes]]:
     if not entries or not (policies := CapturedPolicies(entries)).snapshot.can_travel:
         return {}, {}
     names = {key[1]: policies.file_name(key) for key in policies}
-    return names, {policies.file_name(key): policies.pickled(key) for key in policies}
+    files: dict[str, bytes] = {}
+    for key in policies:
+        files |= policies.snapshot.files(policies.file_name(key), policies.pickled(key))
+    return names, files
 
 
 def _environment(document: Document, key: str) -> Snapshot | None:
@@ -196,7 +205,9 @@ def store(entries: Iterable[PolicyEntry], folder: Path) -> list[str]:
             f"{kind} cannot be pickled ({problem}), so the run replays only where that class is defined"
             for _, kind in own
         ]
-    atomic.write_file(folder / POLICIES_FILE, pickle.dumps([policies.pickled(key) for key in policies]))
+    pickled = pickle.dumps([policies.pickled(key) for key in policies])
+    for name, content in policies.snapshot.files(POLICIES_FILE, pickled).items():
+        atomic.write_file(folder / name, content)
     return []
 
 

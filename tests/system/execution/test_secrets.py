@@ -224,6 +224,7 @@ def test_the_job_folder_of_a_python_call(monkeypatch):
     with contextlib.suppress(UserError):
         executor.train("Qwen/Qwen3-0.6B", "d.jsonl", lambda response: len(captured), out="run", set=keys)
     assert_private("run.job", "job.yaml", "reward_0.pickle")
+    assert not Path("run.job/reward_0.py.txt").stat().st_mode & 0o077
 
 
 def test_simulations_of_a_job_with_secrets(capsys):

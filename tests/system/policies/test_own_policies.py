@@ -18,6 +18,7 @@ from libra.policies.registry import find_policy
 from libra.usercode.digest import code_of
 from libra.usercode.snapshot import identity
 from sim.cli.main import main
+from tests.support.cells import run_cell
 from tests.system.tiny import write_experiment
 
 ROOT = Path(__file__).parents[3]
@@ -111,7 +112,7 @@ def notebook(monkeypatch):
     monkeypatch.setitem(sys.modules, "__main__", module)
 
     def run(cell):
-        exec(cell, vars(module))
+        run_cell(cell, vars(module))
         return module
 
     return run
@@ -274,8 +275,8 @@ def test_a_script_with_a_guard_may_hold_what_cannot_be_pickled(experiment):
 )
 def test_functions_beside_an_eval_count_only_if_it_can_call_them(notebook, call, counts_others):
     reward = notebook(f"def reward(text): return {call}\ndef other(): return 1").reward
-    before, released = identity(reward)[0], code_of(reward, isolates_eval=False).digest
-    assert not differs(f"snapshot:{released}", before), "a released run resumes"
+    before, *released = identity(reward)[0].split()
+    assert len(released) == 2 - counts_others, "release 0.5 counted the others in any case"
     notebook("def other(): return 2")
     assert differs(before, identity(reward)[0]) == counts_others
     assert ("other" in code_of(reward).reads.get(id(reward.__globals__), {})) == counts_others
