@@ -174,7 +174,7 @@ def by_arguments(obj: Any) -> tuple[Any, ...] | None:
     kind = type(obj)
     if id(obj) in _SENTINELS:
         return getattr, (dataclasses, _SENTINELS[id(obj)])
-    if isinstance(obj, PurePath) and kind.__module__.startswith("pathlib"):
+    if issubclass(kind, PurePath) and kind.__module__.startswith("pathlib"):
         return kind, (str(obj),)
     if kind is functools.partial:
         return kind, (obj.func,), (obj.func, obj.args, obj.keywords, vars(obj))

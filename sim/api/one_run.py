@@ -76,9 +76,5 @@ def _archive_if_bytecode(directory: Path, resolved: Resolved) -> bool:
         return False
     archive = next(each for number in count(1) if not (each := directory / "earlier" / str(number)).exists())
     move(record_files(directory), directory, archive)
-    say(
-        [
-            f"note: the run in {directory} has its policy only as bytecode of Python {python}, so it goes to {archive}"
-        ]
-    )
+    say([f"note: the run in {directory} holds bytecode of Python {python}, so it goes to {archive}"])
     return True
