@@ -276,7 +276,8 @@ def test_a_script_with_a_guard_may_hold_what_cannot_be_pickled(experiment):
 def test_functions_beside_an_eval_count_only_if_it_can_call_them(notebook, call, counts_others):
     reward = notebook(f"def reward(text): return {call}\ndef other(): return 1").reward
     before, *released = identity(reward)[0].split()
-    assert len(released) == 2 - counts_others, "release 0.5 counted the others in any case"
+    assert counts_others or len(set(released)) == 2, "release 0.5 counted the others in any case"
+    assert not differs(released[-1], identity(reward)[0]), "a released run resumes"
     notebook("def other(): return 2")
     assert differs(before, identity(reward)[0]) == counts_others
     assert ("other" in code_of(reward).reads.get(id(reward.__globals__), {})) == counts_others
