@@ -9,7 +9,7 @@ import pickle
 import re
 import warnings
 from collections.abc import Iterator
-from enum import Enum, EnumType
+from enum import EnumType
 from io import BytesIO
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
@@ -98,7 +98,7 @@ class _KnownClasses(pickle.Unpickler):
         return super().find_class(module_name, global_name)
 
 
-def _enum_member(enum: Any, name: Any) -> Enum:
+def _enum_member(enum: Any, name: Any) -> Any:
     """Stand in for `getattr`, through which Python 3.11.2 pickles an enum's member, and reach nothing else."""
     if not isinstance(enum, EnumType):
         raise pickle.UnpicklingError("it refers to an attribute that is no member of an enum")

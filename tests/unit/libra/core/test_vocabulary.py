@@ -5,6 +5,8 @@ import subprocess
 import sys
 from typing import get_args
 
+import pytest
+
 from libra.core import views
 from libra.core.actions import (
     CLOSING_EVENTS,
@@ -60,6 +62,7 @@ def test_values_are_slotted_and_compare_by_content():
 
 
 def test_the_type_checker_refuses_to_change_a_value(tmp_path):
+    pytest.importorskip("pyright", reason="the Pythons of `make test-pythons` have no checkers")
     snippet = tmp_path / "snippet.py"
     snippet.write_text(
         "from libra.core.actions import AbortTurn\n"
