@@ -221,8 +221,15 @@ def _placeholder_class(name: str) -> type:
     return type(name, (_Pickled,), {})
 
 
+def _enum_value(_: type, name: str) -> str:
+    """Stand in for `getattr`, through which Python 3.11.2 pickles an enum's member. Its value is its name."""
+    return name.lower()
+
+
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("builtins", "getattr"):
+            return _enum_value
         if module.startswith("libra."):
             return _placeholder_class(name)
         if (module.partition(".")[0], name) not in _NUMBERS:
