@@ -7,10 +7,11 @@ possibly in another Python environment.
 import dataclasses
 import importlib
 import importlib.util
+import inspect
 import sys
 import zlib
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any, get_type_hints
 
 
@@ -52,9 +53,19 @@ def source_of(members: dict[str, Any]) -> str:
 def config_class(cls: type[Any]) -> type[Any] | None:
     """Return the dataclass that annotates the constructor's `config` parameter, or None.
 
-    Errors from evaluating string annotations propagate.
+    Errors from evaluating that annotation propagate. The others may name what only a type checker imports.
     """
-    config = get_type_hints(cls.__init__).get("config")
+    constructor = inspect.unwrap(cls.__init__)
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        hints = annotationlib.get_annotations(cls.__init__, format=annotationlib.Format.FORWARDREF)
+    else:
+        hints = inspect.get_annotations(cls.__init__)
+    if "config" not in hints:
+        return None
+    only_config = SimpleNamespace(__annotations__={"config": hints["config"]})
+    config = get_type_hints(only_config, getattr(constructor, "__globals__", {}))["config"]
     return config if isinstance(config, type) and dataclasses.is_dataclass(config) else None
 
 
