@@ -6,12 +6,6 @@ set -euo pipefail
 python=$1 version=$2 stamp=$3
 folder=$PWD/$(dirname "$stamp")
 
-# Tests that run side by side may all ask for the same Python.
-mkdir -p "$(dirname "$folder")"
-exec 9>"$folder.lock"
-"$python" -c 'import fcntl; fcntl.flock(9, fcntl.LOCK_EX)'
-[ ! "$stamp" -nt pyproject.toml ] || exit 0
-
 if [ ! -e "$stamp" ]; then
   rm -rf "$folder"
   micromamba create --quiet --yes --prefix "$folder" --channel conda-forge "python=$version"

@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 from executor.testing.tiny_model import make_tiny_model
 from libra.core import events as ev
 from tests.real.test_run import ROOT, Command, assert_replays, attempts_of, events_of, steps_of
-from tests.support.installs import python_of
+from tests.support.installs import python_with
 
 pytestmark = [
     pytest.mark.real,
@@ -62,7 +62,7 @@ def test_an_agent_that_rewrites_its_history_trains_and_log_probs_agree_on_its_fo
 
 @pytest.fixture
 def python():
-    return python_of("agents")
+    return python_with("agents")
 
 
 def test_a_verifiers_environment_trains_unmodified(tmp_path, model, python):

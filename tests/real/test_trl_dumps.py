@@ -10,7 +10,7 @@ import pytest
 from executor.testing.tiny_model import make_tiny_model
 from libra.workloads.check import drain
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
-from tests.support.installs import python_of
+from tests.support.installs import python_with
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -20,7 +20,12 @@ pytestmark = [pytest.mark.real, pytest.mark.installs, pytest.mark.timeout(900)]
 def trained(folder, settings):
     """Return the dump as a source, and the prompts and rewards of each step that generated."""
     model = make_tiny_model(folder / "model", words=[f"w{number} " for number in range(20)])
-    command = [python_of("trl"), ROOT / "tests/support/trl_oracle/whole_run.py", folder, json.dumps(settings)]
+    command = [
+        python_with("trl"),
+        ROOT / "tests/support/trl_oracle/whole_run.py",
+        folder,
+        json.dumps(settings),
+    ]
     for status in (9, 0):
         done = subprocess.run(
             command, env=os.environ | {"HF_HUB_OFFLINE": "1"}, capture_output=True, text=True

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from executor.testing.tiny_model import make_tiny_model
-from tests.support.installs import python_of
+from tests.support.installs import python_with
 
 pytestmark = [pytest.mark.real, pytest.mark.installs, pytest.mark.timeout(1800)]
 
@@ -79,7 +79,7 @@ def root(tmp_path_factory):
     env = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
     libra = [sys.executable, "-m", "tests.support.trl_oracle.in_libra", root]
     for command in (
-        [python_of("trl"), ROOT / "tests/support/trl_oracle/in_trl.py", root],
+        [python_with("trl"), ROOT / "tests/support/trl_oracle/in_trl.py", root],
         [*libra, "megatron"],
         [*libra, "fsdp"],
     ):

@@ -4,38 +4,20 @@ Each has Libra's base dependencies, pytest, ipykernel and nbclient. It lacks Lib
 Libra gets there: `with_libra()` returns variables that put this checkout on the path.
 """
 
-import functools
 import os
-import shutil
-import subprocess
 import sys
-from pathlib import Path
 
-import pytest
+from tests.support.installs import ROOT, made
 
-ROOT = Path(__file__).resolve().parents[2]
 OLDEST, NEWEST = "3.12", "3.15"
 THIS = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
-@functools.cache
 def python_of(version: str) -> str:
-    """Return an interpreter of `OLDEST`, `NEWEST` or `THIS` version.
-
-    Without micromamba this skips the test, or fails it in CI.
-    """
+    """Return an interpreter of `OLDEST`, `NEWEST` or `THIS` version."""
     if version == THIS:
         return sys.executable
-    folder = Path("build", f"python{version}")
-    stamp = folder / ".installed"
-    if not shutil.which("micromamba") and not (ROOT / stamp).exists():
-        reason = f"needs micromamba, which installs Python {version}"
-        (pytest.fail if os.environ.get("REQUIRE_SYSTEM_PACKAGES") else pytest.skip)(reason)
-    # The flags of the `make` that started the tests name file descriptors that this process lacks.
-    variables = os.environ | {"MAKEFLAGS": ""}
-    made = subprocess.run(["make", str(stamp)], cwd=ROOT, env=variables, capture_output=True, text=True)
-    assert made.returncode == 0, f"Python {version} could not be installed:\n{made.stdout}{made.stderr}"
-    return str(ROOT / folder / "bin/python")
+    return str(made(f"build/python{version}", "micromamba") / "bin/python")
 
 
 def with_libra() -> dict[str, str]:

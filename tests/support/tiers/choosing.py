@@ -101,7 +101,7 @@ def fill_quick(tests, lines, given, budget_s):
 
 def with_slices(rows):
     """Divide the tests without a tier into slices of equal cost. A file stays whole, for its shared fixtures."""
-    pool = {test: row for test, row in rows.items() if row.tier not in ("quick", "always")}
+    pool = {test: row for test, row in rows.items() if row.tier in ("", *SLICES)}
     slice_s, slice_of = dict.fromkeys(SLICES, 0.0), {}
     for file, cost_s in sorted(seconds_by_file(pool).items(), key=lambda each: (-each[1], each[0])):
         slice_of[file] = min(slice_s, key=slice_s.get)

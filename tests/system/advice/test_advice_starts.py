@@ -12,7 +12,7 @@ import pytest
 
 import sim
 from tests.support.advice import shrink_search
-from tests.support.installs import python_of
+from tests.support.installs import python_with
 
 ROOT = Path(__file__).parents[3]
 pytestmark = [pytest.mark.installs, pytest.mark.timeout(900)]
@@ -56,7 +56,11 @@ def verdicts(validator, scripts, wrong):
     text = "\n".join([*lines, f"{lines[0]} {wrong}"])
     env = os.environ | {"HF_HUB_OFFLINE": "1"}
     done = subprocess.run(
-        [python_of("frameworks"), "-c", validator + MAIN], input=text, env=env, capture_output=True, text=True
+        [python_with("frameworks"), "-c", validator + MAIN],
+        input=text,
+        env=env,
+        capture_output=True,
+        text=True,
     )
     assert done.returncode == 0, done.stderr
     return [line[9:] for line in done.stdout.splitlines() if line.startswith("verdict: ")]

@@ -67,6 +67,7 @@ def of_rank(python):
     return rank_environment(0, 0, False, python)
 
 
+@pytest.mark.installs
 @pytest.mark.usefixtures("as_in_a_run")
 @pytest.mark.parametrize(("version", "variables_of"), [(OLDEST, of_engine), (NEWEST, of_rank)])
 def test_engines_and_ranks_find_libra_the_users_modules_and_their_own_packages(
@@ -90,6 +91,7 @@ def test_the_same_interpreter_finds_what_the_caller_finds(tmp_path):
     ]
 
 
+@pytest.mark.installs
 @pytest.mark.usefixtures("as_in_a_run")
 def test_a_program_that_a_reward_or_a_prologue_starts_keeps_its_own_library():
     python = python_of(OLDEST)
@@ -97,6 +99,7 @@ def test_a_program_that_a_reward_or_a_prologue_starts_keeps_its_own_library():
     assert all(Path(found[name]).is_relative_to(Path(python).parents[1]) for name in ("tokenize", "numpy"))
 
 
+@pytest.mark.installs
 @pytest.mark.usefixtures("as_in_a_run")
 @pytest.mark.parametrize("version", [OLDEST, NEWEST])
 def test_an_agent_runs_on_its_own_interpreter(tmp_path, version):
@@ -105,6 +108,7 @@ def test_an_agent_runs_on_its_own_interpreter(tmp_path, version):
     assert [each.reward for each in run.trainer.batches[1].samples] == [int(version[2:])] * 2
 
 
+@pytest.mark.installs
 def test_a_python_without_a_build_of_vllm_is_told_how_to_name_another(tmp_path):
     code = "import executor; executor.run('train/lookup_cpu')"
     done = subprocess.run(

@@ -50,6 +50,7 @@ def test_a_reward_function_forks_and_gets_an_event_loop(tmp_path):
     assert rewards(environment, "0.5", "3/4", "2/4") == [1, 0, 1]
 
 
+@pytest.mark.installs
 @pytest.mark.parametrize("version", [OLDEST, NEWEST])
 def test_the_defaults_hold_on_other_pythons_and_import_nothing_slow(tmp_path, version):
     code = f"""
@@ -128,6 +129,7 @@ def with_habits(row, base_url, api_key):
 """
 
 
+@pytest.mark.installs
 @pytest.mark.parametrize(
     ("function", "version"), [("with_habits", THIS), ("on_the_imported_loop", THIS), ("with_habits", NEWEST)]
 )

@@ -79,6 +79,7 @@ def libraries_of(manifest):
     return {name: version for name, version in manifest["packages"].items() if name != "python"}
 
 
+@pytest.mark.installs
 @pytest.mark.timeout(900)
 def test_a_sweep_of_a_jupyter_cell_replays_continues_and_submits_under_every_other_python(
     tmp_path, monkeypatch
@@ -104,6 +105,7 @@ def test_a_sweep_of_a_jupyter_cell_replays_continues_and_submits_under_every_oth
         assert not Path(first, "sweep/earlier").exists()
 
 
+@pytest.mark.installs
 def test_an_imported_policy_reaches_another_python(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("router.py").write_text(ONE_CELL)
@@ -112,6 +114,7 @@ def test_an_imported_policy_reaches_another_python(tmp_path, monkeypatch):
     assert "#SBATCH" in under(THIS, "-c", REPLAY_AND_SUBMIT, "sweep")
 
 
+@pytest.mark.installs
 def test_a_search_keeps_the_source_of_its_policy_for_another_python(experiment, notebook):
     sim.search(experiment, notebook(ONE_CELL).Rebalance, out="search", candidates=2, seeds=1, jobs=1)
     (listing,) = Path("search").glob("*.py.txt")
@@ -120,6 +123,7 @@ def test_a_search_keeps_the_source_of_its_policy_for_another_python(experiment, 
     under(OTHER, "-m", "libra", "check", "search/best.yaml")
 
 
+@pytest.mark.installs
 def test_a_lazy_import_is_no_shared_state(experiment):
     Path("router.py").write_text("lazy " + ONE_CELL)
     sweep = "sim.sweep('tiny.yaml', [router.Rebalance], jobs=1, out='sweep')"
@@ -128,12 +132,14 @@ def test_a_lazy_import_is_no_shared_state(experiment):
     assert not Path("sweep/earlier").exists()
 
 
+@pytest.mark.installs
 def test_a_sweep_says_why_it_repeats_a_policy_without_source_under_another_python(experiment):
     code = f"import sim; exec({ONE_CELL!r}); sim.sweep('tiny.yaml', [Rebalance], out='sweep')"
     under(OLDEST, "-c", code)
     assert f"has no source, and is known only by bytecode of Python {OLDEST}" in under(NEWEST, "-c", code)
 
 
+@pytest.mark.installs
 def test_a_script_replaces_a_run_that_has_its_policy_only_as_another_pythons_bytecode(experiment, notebook):
     under(OTHER, "-c", f"import sim; exec({ONE_CELL!r}); sim.run('tiny.yaml', Rebalance, out='run')")
     first = Path("run/manifest.json").read_bytes()

@@ -87,6 +87,7 @@ print(manual_page("reference/costs"), install_vllm(with_trainer=True), sep="\\n"
     assert Path(advice.split(" -r ")[1].split()[0]).is_file()
 
 
+@pytest.mark.installs
 @pytest.mark.parametrize("version", [OLDEST, NEWEST])
 def test_another_python_gets_the_wheel_but_not_the_packages_beside_it(site, tmp_path, version):
     (site / "numpy.py").write_text("raise ImportError('built for another Python')")

@@ -75,6 +75,7 @@ def test_a_copy_behaves_as_the_original_and_an_edit_changes_the_hash(name):
     assert other_digest != digest
 
 
+@pytest.mark.installs
 def test_every_python_gives_the_same_hashes_and_runs_the_copies_of_every_other():
     versions = list(dict.fromkeys([OLDEST, THIS, NEWEST]))
     originals = []
@@ -129,6 +130,7 @@ def test_a_copy_names_the_original_file_and_line_in_a_traceback():
     assert (str(entry.path), entry.lineno + 1, entry.name) == (original.__code__.co_filename, 7, "f")
 
 
+@pytest.mark.installs
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions evaluate annotations at once")
 def test_an_annotation_may_name_what_is_not_imported():
     cell = "class A:\n    x: Missing = 1\ndef f(y: Missing | None = None) -> list[Missing]: return A.x"
@@ -136,6 +138,7 @@ def test_an_annotation_may_name_what_is_not_imported():
     assert under(OLDEST, "-c", LOAD) == "1"
 
 
+@pytest.mark.installs
 @pytest.mark.parametrize("version", [OLDEST, NEWEST])
 def test_code_of_a_command_line_has_its_source(version):
     digest = under(version, "-c", f"def f(): return 7\n{SAVE}", "an argument")
@@ -143,6 +146,7 @@ def test_code_of_a_command_line_has_its_source(version):
     assert load_saved(Path("f.pickle"))() == 7
 
 
+@pytest.mark.installs
 def test_code_without_source_runs_under_its_own_python_and_is_refused_under_another():
     assert under(OTHER, "-", input=f"def f(): return 7\n{SAVE}").endswith(f"-py{OTHER}")
     assert under(OTHER, "-c", LOAD) == "7"
@@ -152,6 +156,7 @@ def test_code_without_source_runs_under_its_own_python_and_is_refused_under_anot
         load_saved(Path("f.pickle"))
 
 
+@pytest.mark.installs
 def test_a_module_is_imported_under_another_python_unless_it_has_changed_in_memory():
     Path("limits.py").write_text(
         "import os\nLIMIT, PID = 64, os.getpid()\ndef f(): return LIMIT, f.__globals__.get('PID') == os.getpid()"
@@ -171,12 +176,14 @@ def test_a_file_that_was_edited_after_its_import_is_not_taken_for_the_loaded_cod
     assert capture({"f": module.edited}).copies()[0]() == 2
 
 
+@pytest.mark.installs
 def test_a_script_that_is_edited_while_it_runs_keeps_its_source():
     edit = "import libra.usercode.snapshot\nopen(__file__, 'w').write('def f(): return 8')"
     Path("script.py").write_text(f"def f(): return 7\n{edit}\n{SAVE}")
     assert under(THIS, "script.py") == code_of(defined("def f(): return 7")).digest
 
 
+@pytest.mark.installs
 def test_syntax_that_an_older_python_lacks_is_refused_there_by_name():
     Path("script.py").write_text(f"\ndef f(): return [*each for each in [[1], [2]]]\n{SAVE}")
     under(NEWEST, "script.py")
@@ -193,6 +200,7 @@ def f(): return floor(statistics.mean([1.5])), xml.dom.minidom.parseString("<a/>
 """
 
 
+@pytest.mark.installs
 def test_a_lazy_import_counts_as_a_plain_one_before_and_after_its_use():
     Path("limits.py").write_text("LIMIT = 64")
     Path("script.py").write_text(f"{LAZY}{SAVE}f(){SAVE.replace('f.pickle', 'later.pickle')}")
@@ -200,6 +208,7 @@ def test_a_lazy_import_counts_as_a_plain_one_before_and_after_its_use():
     assert under(OLDEST, "-c", LOAD) == "(1, 'a', 64)"
 
 
+@pytest.mark.installs
 def test_a_lazy_import_may_be_missing_until_it_is_used():
     code = "lazy import cluster_only\ndef f(on_cluster=False): return cluster_only.LIMIT if on_cluster else 0"
     Path("script.py").write_text(f"{code}\n{SAVE}")
