@@ -34,6 +34,8 @@ class Usage:
         names: The names of all global variables, attributes and modules.
         loads: The global variables and built-ins that the code reads.
         writes: The global variables that the code assigns or deletes.
+        cells: The variables of enclosing functions that the code uses. Python 3.12 also keeps those that only a
+            variable's annotation names.
         texts: The string constants.
         imports: The module of each import statement, with a dot for each relative level, and the imported members.
         reads_any_global: Whether the code calls `globals`, or `eval` without globals of its own.
@@ -42,6 +44,7 @@ class Usage:
     names: tuple[str, ...]
     loads: tuple[str, ...]
     writes: tuple[str, ...]
+    cells: tuple[str, ...]
     texts: tuple[str, ...]
     imports: tuple[tuple[str, tuple[str, ...]], ...]
     reads_any_global: bool
@@ -52,6 +55,7 @@ def usage_of(function_code: CodeType) -> Usage:
     """Return the names, strings and imports in a function's code."""
     codes = list(nested_code(function_code))
     loads, writes, imports = set[str](), set[str](), set[tuple[str, tuple[str, ...]]]()
+    cells = {"__class__"}  # `super()` reads it without an instruction.
     has_open_eval = False
     for instructions in map(instructions_of, codes):
         for i, each in enumerate(instructions):
@@ -60,12 +64,15 @@ def usage_of(function_code: CodeType) -> Usage:
                 has_open_eval |= each.argval == "eval" and not has_explicit_globals(instructions[i:])
             elif each.opname in ("STORE_GLOBAL", "DELETE_GLOBAL"):
                 writes.add(each.argval)
+            elif each.opname.endswith("_DEREF"):
+                cells.add(each.argval)
             elif each.opname == "IMPORT_NAME":
                 imports.add(import_at(instructions, i))
     return Usage(
         tuple(sorted({name for code in codes for name in code.co_names})),
         tuple(sorted(loads)),
         tuple(sorted(writes)),
+        tuple(sorted(cells.intersection(function_code.co_freevars))),
         tuple(sorted({text for code in codes for text in _strings_in(code.co_consts)})),
         tuple(sorted(imports)),
         has_open_eval or "globals" in loads,

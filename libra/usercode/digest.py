@@ -158,7 +158,8 @@ class Walk:
         self.texts.update(usage.texts)
         text = hash_of(source) if source else behaviour_of(code)
         defaults = function.__defaults__, function.__kwdefaults__
-        return ["function", text, *defaults, vars(function), closure, list(self._globals(usage, scope))]
+        used = [(name, value) for name, value in closure if name in usage.cells]
+        return ["function", text, *defaults, vars(function), used, list(self._globals(usage, scope))]
 
     def class_parts(self, cls: type[Any]) -> list[Any]:
         """Return a type label followed by the parts of a user's class, or by the name of any other."""
@@ -171,9 +172,10 @@ class Walk:
         self.classes.append(cls)
         parts = declaration_of(cls)
         members = sorted(each for each in parts.members.items() if not _UNHASHED_MEMBERS.fullmatch(each[0]))
-        generated = parts.dataclass and (
-            *parts.dataclass._replace(fields=list(map(tuple, parts.dataclass.fields))),
-        )
+        generated = None
+        if parts.dataclass:  # Plain tuples keep the names of Libra's own classes out of the hash.
+            options, fields, *constructor = parts.dataclass
+            generated = options, list(map(tuple, fields)), *constructor
         shape = cls.__name__, type(cls), cls.__bases__, parts.layout, generated, parts.enum_attributes
         return ["class", *shape, *members]
 

@@ -280,7 +280,7 @@ class Shape(abc.ABC):
     @abc.abstractmethod
     def size(self): ...
 class Box[T: int](Shape):
-    def __init__(self, item: T): self.item = item
+    def __init__(self, item: T): self.item: T = item
     def size(self) -> Tree: return self.item
 def call[R](function: typing.Callable[P, R]) -> R: return function()
 def f():
