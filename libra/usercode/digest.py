@@ -171,7 +171,9 @@ class Walk:
             return ["library", _stable_path(cls.__module__), cls.__qualname__]
         self.classes.append(cls)
         parts = declaration_of(cls)
-        members = sorted(each for each in parts.members.items() if not _UNHASHED_MEMBERS.fullmatch(each[0]))
+        members = sorted(each for each in parts.members.items() if _is_hashed(*each))
+        for name, field in parts.members.get("__pydantic_fields__", {}).items():
+            members.append((name, (field.default, field.default_factory, field.metadata)))
         generated = None
         if parts.dataclass:  # Plain tuples keep the names of Libra's own classes out of the hash.
             options, fields, *constructor = parts.dataclass
@@ -353,6 +355,14 @@ class Walk:
 def is_libras(module: str) -> bool:
     """Return whether the named module is in one of Libra's packages."""
     return module.partition(".")[0] in PACKAGES
+
+
+def _is_hashed(name: str, member: Any) -> bool:
+    """Return whether a class's member counts. What attrs generates differs between processes, unlike its fields."""
+    if inspect.isfunction(member):
+        is_generated = member.__code__.co_filename.startswith("<attrs generated")
+        return not is_generated and member.__globals__.get("__package__") != "attr"
+    return not _UNHASHED_MEMBERS.fullmatch(name)
 
 
 def _stable_path(module: str) -> str:

@@ -307,6 +307,20 @@ class Answer(pydantic.BaseModel):
     def more(cls, value): return value + NUMBER
 def f(): return Answer(value="1").value
 """,
+    "default of a pydantic field": """
+import pydantic
+class Limits(pydantic.BaseModel):
+    size: int = pydantic.Field(NUMBER, gt=0)
+def f(): return Limits().size
+""",
+    "attrs class": """
+import attrs
+@attrs.frozen
+class A:
+    x: int = NUMBER
+    y: list = attrs.field(factory=list)
+def f(): return repr(A()), A() == A()
+""",
     "data of the standard library": """
 import collections, datetime, decimal, fractions, logging, operator, random, re
 from math import floor
